@@ -92,9 +92,11 @@ async def test_supervisor_need_not_answer_while_the_sandbox_is_frozen(
         freeze_lock = node.sandboxes._state.handles[SANDBOX].freeze_lock
         async with freeze_lock:
             supervisor.answers = False
+            # A start has the same time limit, and needs more than this on a busy machine.
+            exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["bomb"], detach=True))
             with monkeypatch.context() as short:
                 short.setattr(limits, "SUPERVISOR_TIMEOUT_S", 0.01)
-                await reach_time_limit(execs)
+                execs.signal(exec_, signal.SIGKILL)
                 async with asyncio.timeout(10):
                     while not freeze_lock._waiters:  # noqa: ASYNC110
                         await asyncio.sleep(0.001)
