@@ -16,6 +16,7 @@ from prism_client.errors import ClientError
 from prism_common.addresses import parse_address
 from prism_common.errors import InvalidArgumentError, StartupError
 from prism_common.names import validate_name
+from prism_common.regions import validate_patterns
 
 if TYPE_CHECKING:
     from prism_common.rpc import tls
@@ -199,7 +200,7 @@ def _choose_name(setting: str, given: str | None, context: dict[str, Any]) -> st
     if given is None:
         given = _text_of(context, setting) or ""
     if given:
-        validate_name(given.replace("*", "x") if setting == "region" else given, setting)
+        (validate_patterns if setting == "region" else validate_name)(given, setting)
     return given
 
 

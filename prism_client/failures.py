@@ -28,8 +28,11 @@ _LOCAL: Final = ("127.", "localhost:", "[::1]:")
 SANDBOX_ENDED_REASONS: Final = frozenset({"SANDBOX_GONE", "SANDBOX_LOST", "NODE_LOST", "LOST"})
 #: After one of these errors the server may have carried out the request: the answer is lost.
 OUTCOME_UNKNOWN_REASONS: Final = frozenset(
-    {"UNAVAILABLE", "OUTCOME_UNKNOWN", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN", "INTERNAL"}
-)
+    {
+        "UNAVAILABLE", "OUTCOME_UNKNOWN", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN", "INTERNAL",
+        "REGION_UNREACHABLE",
+    }
+)  # fmt: skip
 #: These statuses of a retry do not tell whether an earlier attempt was carried out.
 _INCONCLUSIVE_STATUSES: Final = frozenset(
     {

@@ -154,6 +154,12 @@ class NodeUnreachableError(PrismError):
     reason = "NODE_UNREACHABLE"
 
 
+class RegionUnreachableError(PrismError):
+    """The control nodes of another region do not answer. `prismctl region ls` says since when."""
+
+    reason = "REGION_UNREACHABLE"
+
+
 class RegistryUnreachableError(PrismError):
     """The container registry does not answer, or its answers are invalid. Retry later."""
 

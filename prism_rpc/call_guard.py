@@ -81,9 +81,9 @@ class CallMetrics:
 #: Returns who makes a call of "/package.Service/Method"; raises an error if this identity may not
 #: make it.
 Identify = Callable[[str, ServerCall], Awaitable[Caller]]
-#: Takes a method, its request or an iterator of its requests, and the call. Returns the request,
-#: and what serves it in place of the handler, or None.
-Route = Callable[[str, Any, ServerCall], Awaitable[tuple[Any, Any]]]
+#: Takes a method, its request or an iterator of its requests, the call and its handler. Returns
+#: the request, and what serves it.
+Route = Callable[[str, Any, ServerCall, Any], Awaitable[tuple[Any, Any]]]
 
 
 class CallGuard:
@@ -207,8 +207,7 @@ class CallGuard:
                 try:
                     serve = behaviour
                     if self._route is not None:
-                        request, other = await self._route(path, request, context)
-                        serve = other or behaviour
+                        request, serve = await self._route(path, request, context, serve)
                     response = await serve(request, context)
                 finally:
                     self._limiter.release(client, size, me.project)
@@ -259,8 +258,7 @@ class CallGuard:
                 with self._limiter.admit(client, 0, me.project):
                     serve = behaviour
                     if self._route is not None:
-                        request, other = await self._route(path, request, context)
-                        serve = other or behaviour
+                        request, serve = await self._route(path, request, context, serve)
                     result = serve(request, context)
                     if inspect.isawaitable(result):
                         # The handler writes the responses itself, as the health service's Watch.

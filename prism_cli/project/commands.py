@@ -21,6 +21,15 @@ class FileFormat(str, Enum):  # noqa: UP042  (typer lists the values of an Enum 
     JSON = "json"
 
 
+class Placement(str, Enum):  # noqa: UP042
+    """Which region gets a sandbox."""
+
+    HERE = "here"
+    NEAREST = "nearest"
+    CHEAPEST = "cheapest"
+    MOST_FREE = "most-free"
+
+
 _Name = Annotated[
     str,
     typer.Argument(
@@ -36,6 +45,22 @@ _Weight = Annotated[
         min=1,
         max=1000,
         help="Share of the cluster, relative to other projects, when sandboxes wait for resources.",
+    ),
+]
+_Regions = Annotated[
+    str,
+    typer.Option(
+        "--regions",
+        metavar="PATTERN[,…]",
+        help="Regions in which its sandboxes and data may be, such as 'eu-*', or any.",
+    ),
+]
+_Placement = Annotated[
+    Placement | None,
+    typer.Option(
+        "--placement",
+        help="Which region with room gets a sandbox whose request names none. With here, it stays "
+        "in the region that gets the request.",
     ),
 ]
 
@@ -54,6 +79,8 @@ def create(
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the new project.")],
     quota: "project_pb2.Quota",
     weight: _Weight = None,
+    regions: _Regions = "",
+    placement: _Placement = None,
 ) -> None:
     """Create a project. Without options, it has no limits."""
     import uuid
@@ -68,6 +95,8 @@ def create(
         name=name,
         quota=quota,
         weight=weight or 0,
+        regions=regions,
+        placement=placement.value if placement else "",
     )
     with Client(settings.client_config()) as client:
         project = client.call(lambda stubs: stubs.projects.CreateProject, request)
@@ -79,6 +108,7 @@ def create(
     examples=[
         "prismctl project update evals --sandboxes 200 --volumes 20",
         "prismctl project update default --weight 4",
+        "prismctl project update health --regions 'eu-*' --placement nearest",
     ],
 )
 @takes_quota
@@ -87,6 +117,8 @@ def update(
     name: _Name,
     quota: "project_pb2.Quota",
     weight: _Weight = None,
+    regions: _Regions = "",
+    placement: _Placement = None,
 ) -> None:
     """Change limits of a project. Existing sandboxes are not affected, even above a new limit."""
     from prism.project.v1 import project_pb2
@@ -98,6 +130,8 @@ def update(
         name=name,
         quota=quota,
         weight=weight or 0,
+        regions=regions,
+        placement=placement.value if placement else "",
     )
     with Client(settings.client_config()) as client:
         project = client.call(lambda stubs: stubs.projects.UpdateProject, request)

@@ -19,7 +19,7 @@ from prism.image.v1 import image_pb2_grpc
 from prism.node.v1 import node_group_pb2_grpc, node_pb2_grpc
 from prism.project.v1 import project_pb2_grpc
 from prism.region.v1 import region_pb2, region_pb2_grpc
-from prism.sandbox.v1 import sandbox_pb2_grpc
+from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 from prism.secret.v1 import secret_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2_grpc
 from prism.volume.v1 import volume_pb2_grpc
@@ -157,6 +157,11 @@ class Connection:
         if name not in self._regions:
             self._regions[name] = Connection(replace(self.config, region=name))
         return self._regions[name]
+
+    def to(self, sandbox: sandbox_pb2.Sandbox) -> "Connection":
+        """Return the connection to the region of a sandbox that this connection has returned."""
+        is_here = sandbox.region in ("", self.config.region)
+        return self if is_here else self.in_region(sandbox.region)
 
     @property
     def address(self) -> str:

@@ -79,7 +79,7 @@ class AsyncSandbox:
     """
 
     def __init__(self, connection: Connection, sandbox: pb.Sandbox) -> None:
-        self._connection = connection
+        self._connection = connection = connection.to(sandbox)
         #: The sandbox as it was last seen. It may still start.
         self._sandbox = sandbox
         self.files = AsyncFiles(connection, sandbox.id)

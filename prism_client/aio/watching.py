@@ -114,6 +114,7 @@ async def wait_until(
             reason NO_SUITABLE_NODE; or the time is up, with the reason WAIT_TIMEOUT. The metadata
             has the sandbox's name.
     """
+    connection, region = connection.to(sandbox), sandbox.region
     limit_s = connection.timeout_s if timeout_s is None else timeout_s
     deadline = Deadline(limit_s)
     revision = sandbox.revision
@@ -121,6 +122,7 @@ async def wait_until(
         try:
             async for seen in _changes_of(connection, sandbox, revision, deadline):
                 sandbox = seen
+                sandbox.region = region
                 if sandbox.reason == NO_SUITABLE_NODE and not waits_for_node:
                     raise _unsuitable(sandbox)
                 on_change(sandbox)
@@ -161,6 +163,23 @@ async def wait_for_all(
     except those whose image is being pulled. `on_change` is called with each that has not failed.
     For `waits_for_node` and `is_enough` see `wait_until`.
     """
+    for region in sorted({sandbox.region for sandbox in sandboxes}):
+        part = [sandbox for sandbox in sandboxes if sandbox.region == region]
+        async for sandbox, error in _wait_in_region(
+            connection.to(part[0]), part, wanted, on_change, waits_for_node, is_enough
+        ):
+            sandbox.region = region
+            yield sandbox, error
+
+
+async def _wait_in_region(
+    connection: Connection,
+    sandboxes: Sequence[pb.Sandbox],
+    wanted: int,
+    on_change: Callable[[pb.Sandbox], None],
+    waits_for_node: bool,
+    is_enough: Callable[[pb.Sandbox], bool],
+) -> AsyncIterator[tuple[pb.Sandbox, PrismError | None]]:
     waiting = {sandbox.id: sandbox for sandbox in sandboxes}
     deadline = Deadline(connection.timeout_s)
     # The changes since the last response say all that a list would say, and sooner.

@@ -47,6 +47,7 @@ class ApiContext:
         expect_image: Takes a node id and the reference of an image that the node has, but has not
             reported yet. The next sandboxes are placed accordingly. Works only on the leader.
         cipher: Encrypts secrets for the log.
+        region: Returns the name of this region; empty: this cluster is none.
     """
 
     machine: Callable[[], Machine]
@@ -60,6 +61,7 @@ class ApiContext:
     last_seen_ms: Callable[[str], int]
     expect_image: Callable[[str, str], None]
     cipher: SecretCipher
+    region: Callable[[], str] = str
 
     def channel_to(self, node: NodeRow) -> grpc.aio.Channel:
         """Return the channel to a node's agent."""

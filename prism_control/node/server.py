@@ -22,8 +22,9 @@ from prism_control.api.cluster import ClusterView
 from prism_control.api.context import ApiContext
 from prism_control.api.forward import Forwarder
 from prism_control.api.login.service import LoginServicer
-from prism_control.api.region_router import RegionRouter
-from prism_control.api.regions import RegionServicer
+from prism_control.api.regions.calls import RegionCalls
+from prism_control.api.regions.router import RegionRouter
+from prism_control.api.regions.service import RegionServicer
 from prism_control.batching.batcher import Batcher
 from prism_control.batching.rates import CreateRates
 from prism_control.dispatch.dispatcher import Dispatcher
@@ -77,6 +78,7 @@ class ControlNode:
         self._cipher = SecretCipher(settings.secrets_keys)
         self._agents = ChannelPool(PeerRole.AGENT)
         self._peers = ChannelPool()
+        self._region_calls = RegionCalls(self._peers)
         #: Notified when the leader, this member's role or the configuration may have changed.
         self.changed = Notifier()
         self._formation: ClusterFormation | None = None
@@ -139,7 +141,7 @@ class ControlNode:
             settings.api, "--api", self._metrics.calls, identify=authority.identify,
             audit=settings.audit,
             route=RegionRouter(
-                lambda: self._replica.machine, self._read_barrier, self._cluster_id, self._peers
+                lambda: self._replica.machine, self._read_barrier, self._region, self._region_calls
             ).route,
         )  # fmt: skip
         raft_server = RpcServer(
@@ -351,6 +353,7 @@ class ControlNode:
             last_seen_ms=self._last_seen_ms,
             expect_image=self._expect_image,
             cipher=self._cipher,
+            region=self._region,
         )
         view = ClusterView(
             cluster=self._cluster,
@@ -373,6 +376,10 @@ class ControlNode:
 
     def _cluster_id(self) -> str:
         return self._member.cluster_id if self._member is not None else ""
+
+    def _region(self) -> str:
+        row = self._replica.machine.region_of(self._cluster_id()) if self._member else None
+        return "" if row is None else row.name
 
     def _regions(self) -> RegionExchange | None:
         return self._member.leader_duties.regions if self._member is not None else None

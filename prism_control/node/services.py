@@ -25,7 +25,7 @@ from prism_control.api.node_groups import NodeGroupServicer
 from prism_control.api.nodes import NodeServicer
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.projects.service import ProjectServicer
-from prism_control.api.regions import RegionServicer
+from prism_control.api.regions.service import RegionServicer
 from prism_control.api.sandboxes.service import SandboxServicer
 from prism_control.api.secrets import SecretServicer
 from prism_control.api.snapshots.service import SnapshotServicer

@@ -43,7 +43,7 @@ _regions: Final = msgspec.msgpack.Decoder(tuple[RegionRow, ...])
 def describe(machine: Machine, cluster_id: str) -> tuple[bytes, bytes]:
     """Return the version and the content of this region's directory."""
     projects = (
-        SharedProject(row.name, row.quota, row.weight)
+        SharedProject(row.name, row.quota, row.weight, row.regions, row.placement)
         for row in machine.projects()
         if row.name and not row.region
     )
@@ -114,11 +114,6 @@ def _check_regions(rows: Iterable[RegionRow]) -> None:
             raise InvalidArgumentError(f"region {row.name} has no address", field="regions")
         for address in row.api:
             parse_address(address, "regions")
-
-
-def find_region(machine: Machine, cluster_id: str) -> RegionRow | None:
-    """Return the row of a region that has not left."""
-    return next((row for row in machine.regions() if row.cluster_id == cluster_id), None)
 
 
 def new_secret(cipher: SecretCipher) -> tuple[PutSecret, bytes]:

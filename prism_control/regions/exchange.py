@@ -20,7 +20,7 @@ from prism_common.errors import PrismError
 from prism_common.rpc.channels import ChannelPool
 from prism_common.rpc.status import from_rpc_error
 from prism_control.encoding.secret_cipher import SecretCipher
-from prism_control.regions.directory import find_region, proof, read_directory
+from prism_control.regions.directory import proof, read_directory
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
 from prism_control.state.regions import LeaveRegions, PutRegions, RegionAccess, RegionRow
@@ -101,7 +101,7 @@ class RegionExchange:
         async with asyncio.TaskGroup() as tasks:
             keepers: dict[str, asyncio.Task[None]] = {}
             while True:
-                own = find_region(self._machine(), self._cluster_id)
+                own = self._machine().region_of(self._cluster_id)
                 if own is None and self._machine().all_regions():
                     # It was removed, or the state comes from a backup, which makes a new cluster.
                     await self._propose(LeaveRegions())
@@ -121,7 +121,7 @@ class RegionExchange:
 
     async def _keep(self, cluster_id: str) -> None:
         contact, turn = self.contacts[cluster_id], 0
-        while (row := find_region(self._machine(), cluster_id)) is not None:
+        while (row := self._machine().region_of(cluster_id)) is not None:
             try:
                 await self._ask(row, contact, row.api[turn % len(row.api)])
                 contact.problem = ""

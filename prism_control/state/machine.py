@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from prism_common.errors import AmbiguousError, NotFoundError
 from prism_common.limits import PAGE_SIZE_MAX
+from prism_common.regions import matches
 from prism_control.state import (
     commands,
     node_group_handlers,
@@ -538,6 +539,16 @@ class Machine:
     def region(self, name: str) -> RegionRow | None:
         """Return a region by its name."""
         return next((row for row in self.regions() if row.name == name), None)
+
+    def region_of(self, cluster_id: str) -> RegionRow | None:
+        """Return the region that a cluster is; None if it is none, or has left."""
+        row = self._tables.regions.get(cluster_id)
+        return None if row is None or row.is_gone else row
+
+    def may_be_in(self, project: str, region: str) -> bool:
+        """Return whether the sandboxes and the data of a project may be in a region."""
+        row = self._tables.projects.get(project)
+        return row is None or matches(region, row.regions)
 
     def all_regions(self) -> tuple[RegionRow, ...]:
         """Return the rows of all regions, also of those that have left."""

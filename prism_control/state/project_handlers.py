@@ -43,11 +43,12 @@ def create_project(tables: Tables, command: CreateProject) -> ProjectOk | Refuse
             f"there are {PROJECTS_MAX} projects, which is the maximum: delete some first",
         )
     row = _new_row(tables, command.name, command.quota, command.weight, command.request_id)
+    row = replace(row, regions=command.regions, placement=command.placement)
     return ProjectOk(tables.put_project(row))
 
 
 def update_project(tables: Tables, command: UpdateProject) -> ProjectOk | Refused:
-    """Change the quota and the weight of a project."""
+    """Change the settings of a project."""
     known = tables.projects.get(command.name)
     if known is None and command.name:
         return no_project(command.name)
@@ -63,7 +64,10 @@ def update_project(tables: Tables, command: UpdateProject) -> ProjectOk | Refuse
         )
     )
     weight = known.weight if command.weight == UNCHANGED else command.weight
-    return ProjectOk(tables.put_project(replace(known, quota=quota, weight=weight)))
+    regions = known.regions if command.regions is None else command.regions
+    placement = command.placement or known.placement
+    row = replace(known, quota=quota, weight=weight, regions=regions, placement=placement)
+    return ProjectOk(tables.put_project(row))
 
 
 def delete_project(tables: Tables, command: DeleteProject) -> Applied | Refused:

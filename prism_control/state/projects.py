@@ -6,6 +6,7 @@ It always exists, and has a row only after its quota or its weight was changed.
 
 from __future__ import annotations
 
+import enum
 from typing import Final
 
 from msgspec import Struct
@@ -53,6 +54,16 @@ class Quota(Struct, frozen=True, array_like=True, gc=False):
 NO_QUOTA: Final = Quota()
 
 
+class Placement(enum.StrEnum):
+    """Which region gets a new sandbox, among those that have room for it."""
+
+    #: The region that gets the request, even if the sandbox must wait there.
+    HERE = "here"
+    NEAREST = "nearest"
+    CHEAPEST = "cheapest"
+    MOST_FREE = "most-free"
+
+
 class ProjectAmounts(Struct, frozen=True, array_like=True, gc=False):
     """What the sandboxes and volumes of a project use; the names are those of `Quota`."""
 
@@ -75,6 +86,8 @@ class ProjectRow(Struct, frozen=True, array_like=True, gc=False):
         request_id: Request id of its creation, so that a repeated request succeeds.
         create_revision: Unique among all projects, also among deleted ones.
         region: Id of the cluster in which it was created; empty: this one.
+        regions: Patterns of the regions in which its sandboxes and data may be; empty: all.
+        placement: For sandboxes whose request leaves the choice of the region to the cluster.
     """
 
     name: str
@@ -85,6 +98,8 @@ class ProjectRow(Struct, frozen=True, array_like=True, gc=False):
     create_revision: int
     revision: int
     region: str = ""
+    regions: str = ""
+    placement: Placement = Placement.HERE
 
 
 class CreateProject(Struct, frozen=True, array_like=True, gc=False, tag=30):
@@ -94,20 +109,25 @@ class CreateProject(Struct, frozen=True, array_like=True, gc=False, tag=30):
     name: str
     quota: Quota
     weight: int
+    regions: str = ""
+    placement: Placement = Placement.HERE
 
 
 class UpdateProject(Struct, frozen=True, array_like=True, gc=False, tag=31):
-    """Changes the quota and the weight. Result: ProjectOk, or Refused (NOT_FOUND).
+    """Changes a project. Result: ProjectOk, or Refused (NOT_FOUND).
 
     Attributes:
         name: Empty: the default project.
         quota: The new limits; those that are UNCHANGED stay.
         weight: The new weight, or UNCHANGED.
+        regions, placement: As in `ProjectRow`; None: they stay.
     """
 
     name: str
     quota: Quota
     weight: int
+    regions: str | None = None
+    placement: Placement | None = None
 
 
 class DeleteProject(Struct, frozen=True, array_like=True, gc=False, tag=32):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from prism_control.state.projects import WEIGHT_DEFAULT, ProjectRow, Quota
 from prism_control.state.regions import REGIONS_MAX, LeaveRegions, PutRegions, RegionAccess
@@ -41,9 +41,9 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
             )  # fmt: skip
         elif known.region != command.cluster_id:
             continue  # this region has one of the same name
-        elif (known.quota, known.weight) == (shared.quota, shared.weight):
-            continue
-        tables.put_project(replace(known, quota=shared.quota, weight=shared.weight))
+        fresh = replace(known, **asdict(shared))
+        if fresh != tables.projects.get(shared.name):
+            tables.put_project(fresh)
     _release_projects(tables, command)
     return Applied(1)
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from prism_control.state.projects import Quota
+from prism_control.state.projects import Placement, Quota
 from prism_control.state.tokens import TokenRow
 
 #: Name of the secret with which this cluster proves to other regions who it is.
@@ -46,6 +46,8 @@ class SharedProject(Struct, frozen=True, array_like=True, gc=False):
     name: str
     quota: Quota
     weight: int
+    regions: str = ""
+    placement: Placement = Placement.HERE
 
 
 class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):

@@ -9,7 +9,8 @@ from prism.project.v1 import project_pb2_grpc
 
 from prism_common.errors import InvalidArgumentError, NotFoundError, WrongStateError
 from prism_common.image_names import SNAPSHOT, add_owner
-from prism_common.names import validate_name
+from prism_common.names import shorten, validate_name
+from prism_common.regions import ANY, validate_patterns
 from prism_control.api import validation
 from prism_control.api.context import (
     DEFAULT_PROJECT,
@@ -28,7 +29,14 @@ from prism_control.encoding.rows import timestamp
 from prism_control.state import projects
 from prism_control.state.machine import Machine
 from prism_control.state.model import IMAGE_LABEL
-from prism_control.state.projects import NO_QUOTA, UNCHANGED, WEIGHT_DEFAULT, ProjectRow, Quota
+from prism_control.state.projects import (
+    NO_QUOTA,
+    UNCHANGED,
+    WEIGHT_DEFAULT,
+    Placement,
+    ProjectRow,
+    Quota,
+)
 from prism_control.state.results import ProjectOk
 from prism_daemon import caller
 
@@ -63,15 +71,19 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             request.name,
             _parse_quota(request.quota, 0),
             _parse_weight(request.weight) or WEIGHT_DEFAULT,
+            _parse_regions(request.regions) or "",
+            _parse_placement(request.placement) or Placement.HERE,
         )
         return await self._change(request, context, command)
 
     async def UpdateProject(self, request: pb.UpdateProjectRequest, context: Context) -> pb.Project:
-        """Change the quota or the weight of a project."""
+        """Change the settings of a project."""
         command = projects.UpdateProject(
             _state_name(request.name),
             _parse_quota(request.quota, UNCHANGED),
             _parse_weight(request.weight) or UNCHANGED,
+            _parse_regions(request.regions),
+            _parse_placement(request.placement),
         )
         return await self._change(request, context, command)
 
@@ -197,12 +209,29 @@ def _parse_weight(weight: int) -> int:
     return weight
 
 
+def _parse_regions(patterns: str) -> str | None:
+    if not patterns:
+        return None
+    return "" if ANY in validate_patterns(patterns, "regions").split(",") else patterns
+
+
+def _parse_placement(text: str) -> Placement | None:
+    try:
+        return Placement(text) if text else None
+    except ValueError:
+        raise InvalidArgumentError(
+            f"placement: use one of {', '.join(Placement)}, not {shorten(text)}", field="placement"
+        ) from None
+
+
 def _proto(machine: Machine, row: ProjectRow) -> pb.Project:
     used = machine.used_by_project(row.name)
     return pb.Project(
         name=row.name or DEFAULT_PROJECT,
         quota=pb.Quota(**{name: getattr(row.quota, name) for name in Quota.__struct_fields__}),
         weight=row.weight,
+        regions=row.regions,
+        placement=row.placement,
         create_time=timestamp(row.create_ms) if row.name else None,
         usage=pb.ProjectUsage(
             sandboxes=used.sandboxes,

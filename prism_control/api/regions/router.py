@@ -1,38 +1,46 @@
-"""Passes calls for other regions on to them. Any control node serves calls for any region.
+"""Finds the region that serves a call. Any control node takes calls for any region.
 
-A client names the region in the metadata `prism-region`, or before the name of a sandbox:
-`west/web`. The other region checks the caller again. Messages stay as they are.
+The first of these decides: the region before the name of a sandbox (`west/web`), the region in its
+id, the metadata `prism-region`. If a create names no single region, `placing` chooses one.
 """
 
-from __future__ import annotations
-
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
-import grpc.aio
 from google.protobuf.message import Message
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_common.errors import NotFoundError, PrismError
+from prism_common.errors import NotFoundError, PrismError, WrongStateError
 from prism_common.names import shorten
-from prism_common.rpc.channels import ChannelPool
-from prism_common.rpc.status import from_rpc_error
+from prism_common.regions import HERE, is_choice, tag_of_region, tag_of_sandbox
+from prism_common.rpc.status import to_status
 from prism_control.api.access.rules import ROLES
-from prism_control.api.agent_calls import early_failure, encode, method_kind
-from prism_control.api.context import wait_for_writes
-from prism_control.api.forward import REGION, regional_metadata, time_left_s
+from prism_control.api.agent_calls import method_kind
+from prism_control.api.context import current_project, wait_for_writes
+from prism_control.api.forward import REGION, time_left_s
+from prism_control.api.regions.calls import RegionCalls
+from prism_control.api.sandboxes.batches import check_batch
 from prism_control.state.machine import Machine
 from prism_control.state.regions import RegionRow
 from prism_daemon import caller
 from prism_rpc.call import ServerCall
 
 _EXCHANGE: Final = "/prism.region.v1.RegionExchange"
-_SANDBOXES: Final = "/prism.sandbox.v1."
-
-
-class RegionUnreachableError(PrismError):
-    """The control nodes of a region do not answer."""
-
-    reason = "REGION_UNREACHABLE"
+_SANDBOXES: Final = "/prism.sandbox.v1.SandboxService/"
+_BATCH_DELETE: Final = f"{_SANDBOXES}BatchDeleteSandboxes"
+#: Calls that leave data of a project in a region. Creates are checked when their region is chosen.
+_STORING: Final = frozenset(
+    {
+        "/prism.volume.v1.VolumeService/CreateVolume",
+        "/prism.secret.v1.SecretService/CreateSecret",
+        "/prism.image.v1.ImageService/PullImage",
+        "/prism.image.v1.ImageService/ImportImage",
+    }
+)
+#: The regions that serve parts of a batch must answer so much earlier than the whole call ends.
+_BATCH_MARGIN_S: Final = 0.2
 
 
 class RegionRouter:
@@ -41,43 +49,69 @@ class RegionRouter:
     Args:
         machine: Returns the replicated state.
         read_barrier: Returns when `machine` contains all writes that were acknowledged before.
-        cluster_id: Returns the id of this cluster.
-        peers: Channels to control nodes.
+        here: Returns the name of this region; empty: this cluster is none.
+        calls: Passes calls on.
     """
 
     def __init__(
         self,
         machine: Callable[[], Machine],
         read_barrier: Callable[[], Awaitable[None]],
-        cluster_id: Callable[[], str],
-        peers: ChannelPool,
+        here: Callable[[], str],
+        calls: RegionCalls,
     ) -> None:
         self._machine = machine
         self._read_barrier = read_barrier
-        self._cluster_id = cluster_id
-        self._peers = peers
-        #: Changes the control node that is asked after a failure.
-        self._turns: dict[str, int] = {}
+        self._here = here
+        self._calls = calls
 
-    async def route(self, path: str, request: Any, context: ServerCall) -> tuple[Any, Any]:
-        """Return the request, and what serves it in another region; None: this region does.
+    async def route(
+        self, path: str, request: Any, context: ServerCall, serve_here: Any
+    ) -> tuple[Any, Any]:
+        """Return the request, and what serves it.
 
         Args:
             path: "/package.Service/Method".
             request: The request, or an iterator of the requests.
             context: The call.
+            serve_here: Serves the call in this region.
 
         Raises:
             NotFoundError: There is no such region.
             NoLeaderError: This node does not know the region, and no leader can tell it.
+            WrongStateError: The project may not store data here.
         """
-        name = caller.metadata_text(caller.metadata.get(), REGION)
         if path not in ROLES or path.startswith(_EXCHANGE):
-            return request, None
-        if not name and path.startswith(_SANDBOXES):
-            name, request = await _split_reference(request, context)
-        if not name:
-            return request, None
+            return request, serve_here
+        metadata, here = caller.metadata.get(), self._here()
+        name = caller.metadata_text(metadata, REGION)
+        if name == HERE or is_choice(name):
+            name = ""
+        # A control node has decided already. Deciding again could lead in a circle.
+        is_passed_on = bool(caller.metadata_text(metadata, caller.ORIGIN))
+        if path == _BATCH_DELETE and here and not is_passed_on:
+            return request, partial(self._delete_everywhere, name, serve_here)
+        if not is_passed_on:
+            first, request = await _look_at_first(path, request)
+            name = self._take_region(first) or name
+        if name in ("", here):
+            if path in _STORING:
+                check_may_be_here(self._machine(), here)
+            return request, serve_here
+        row = await self._find(name, context)
+        if row.name == self._here():  # this cluster has become a region a moment ago
+            return request, serve_here
+        if is_passed_on:
+            raise WrongStateError(f"an address of the region {name} leads to the region {here}")
+        if not isinstance(request, Message):
+            context.leave_encoded()
+        if method_kind(path).endswith("_stream"):
+            return request, partial(self._calls.stream, row, path)
+        return request, lambda sent, _: self._calls.answer(
+            row, path, sent, context.time_remaining()
+        )
+
+    async def _find(self, name: str, context: ServerCall) -> RegionRow:
         row = self._machine().region(name)
         if row is None:  # it may have joined a moment ago
             await wait_for_writes(self._read_barrier, time_left_s(context))
@@ -85,69 +119,94 @@ class RegionRouter:
         if row is None:
             text = f"there is no region {shorten(name)}: see `prismctl region ls`"
             raise NotFoundError(text, field="region")
-        if row.cluster_id == self._cluster_id():
-            return request, None
-        return request, self._server(path, row)
+        return row
 
-    def _server(self, path: str, row: RegionRow) -> Any:
-        kind = method_kind(path)
-
-        def open_call(request: Any, context: ServerCall) -> Any:
-            address = row.api[self._turns.get(row.cluster_id, 0) % len(row.api)]
-            call = getattr(self._peers.get(address), kind)(path, request_serializer=encode)
-            if not isinstance(request, Message):
-                context.leave_encoded()
-            return call(
-                request, timeout=context.time_remaining(), metadata=regional_metadata(row.name)
-            )
-
-        async def answer(request: Any, context: ServerCall) -> Any:
-            try:
-                return await open_call(request, context)
-            except grpc.aio.AioRpcError as error:
-                raise self._error(error, row) from None
-
-        async def stream(request: Any, context: ServerCall) -> AsyncIterator[Any]:
-            call = open_call(request, context)
-            try:
-                if (failure := await early_failure(call)) is not None:
-                    raise failure
-                async for response in call:
-                    yield response
-            except grpc.aio.AioRpcError as error:
-                raise self._error(error, row) from None
-            finally:
-                call.cancel()
-
-        return stream if kind.endswith("_stream") else answer
-
-    def _error(self, error: grpc.aio.AioRpcError, row: RegionRow) -> PrismError:
-        remote = from_rpc_error(error)
-        # Without ErrorInfo, the connection has failed.
-        if remote.reason != "UNAVAILABLE":
-            return remote
-        self._turns[row.cluster_id] = self._turns.get(row.cluster_id, 0) + 1
-        text = f"the region {row.name} does not answer: {remote.message}"
-        return RegionUnreachableError(text, retry_after_s=1.0)
-
-
-async def _split_reference(request: Any, context: ServerCall) -> tuple[str, Any]:
-    """Return the region before the name of a sandbox, and the request without it."""
-    if isinstance(request, Message):
-        return _take_region(request), request
-    first = await anext(request, None)
-    if first is None:
-        return "", request
-    return _take_region(first), _chain(first, request)
-
-
-def _take_region(request: Message) -> str:
-    named: Any = getattr(request, "start", request)
-    region, slash, name = getattr(named, "sandbox", "").partition("/")
-    if not slash:
+    def _take_region(self, request: Any) -> str:
+        """Return the region of the sandbox in a request, and remove it from the sandbox's name."""
+        named = getattr(request, "start", request)
+        is_create = isinstance(request, pb.CreateSandboxRequest)
+        for field in ("name", "near") if is_create else ("sandbox",):
+            reference = getattr(named, field, "")
+            region, slash, name = reference.partition("/")
+            if slash and region:
+                setattr(named, field, name)
+                return str(region)
+            if field != "name" and (region := self._region_of_id(reference)):
+                return region
         return ""
-    named.sandbox = name
-    return region
+
+    def _region_of_id(self, reference: str) -> str:
+        here = self._here()
+        tag = here and tag_of_sandbox(reference)
+        # The id of a sandbox that is older than its region ends with random digits.
+        if not tag or self._machine().sandbox(reference, current_project()) is not None:
+            return tag and here
+        names = (row.name for row in self._machine().regions())
+        return next((name for name in names if tag_of_region(name) == tag), "")
+
+    async def _delete_everywhere(
+        self,
+        default: str,
+        serve_here: Any,
+        request: pb.BatchDeleteSandboxesRequest,
+        context: ServerCall,
+    ) -> Any:
+        """Give each region its part of a batch. One that does not answer delays no other one."""
+        check_batch(request)
+        here = self._here()
+        parts: dict[str, list[int]] = {}
+        for position, item in enumerate(request.requests):
+            parts.setdefault(self._take_region(item) or default or here, []).append(position)
+        if list(parts) == [here]:
+            return await serve_here(request, context)
+        results: dict[int, pb.ItemResult] = {}
+
+        async def delete(name: str, positions: list[int]) -> None:
+            part = pb.BatchDeleteSandboxesRequest(requests=[request.requests[i] for i in positions])
+            try:
+                if name == here:
+                    answer = await serve_here(part, context)
+                    found = list(pb.BatchDeleteSandboxesResponse.FromString(answer).results)
+                else:
+                    row = await self._find(name, context)
+                    timeout_s = time_left_s(context) - _BATCH_MARGIN_S
+                    found = await self._calls.results(row, _BATCH_DELETE, part, timeout_s)
+            except PrismError as error:
+                status = to_status(error)
+                failed = pb.ItemResult(
+                    code=status.code, reason=error.reason, message=status.message
+                )
+                found = [failed] * len(positions)
+            results.update(zip(positions, found, strict=True))
+
+        async with asyncio.TaskGroup() as tasks:
+            for name, positions in parts.items():
+                tasks.create_task(delete(name, positions))
+        return pb.BatchDeleteSandboxesResponse(results=[results[i] for i in sorted(results)])
+
+
+def check_may_be_here(machine: Machine, here: str) -> None:
+    """Check that the project of the call may have sandboxes and data in this region.
+
+    Raises:
+        WrongStateError: It may not. The reason is REGION_NOT_ALLOWED.
+    """
+    row = machine.project(current_project())
+    if here and row is not None and not machine.may_be_in(row.name, here):
+        others = [each.name for each in machine.regions() if machine.may_be_in(row.name, each.name)]
+        raise WrongStateError(
+            f"project {row.name or 'default'!r} must stay in the regions {row.regions}, and this "
+            f"is {here}" + (f": use --region {others[0]}" if others else ""),
+            reason="REGION_NOT_ALLOWED",
+        )
+
+
+async def _look_at_first(path: str, request: Any) -> tuple[Message | None, Any]:
+    """Return the message that can name a sandbox, and the request as it was."""
+    if isinstance(request, Message):
+        return request, request
+    first = await anext(request, None) if path.startswith(_SANDBOXES) else None
+    return first, request if first is None else _chain(first, request)
 
 
 async def _chain(first: Message, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:

@@ -26,7 +26,6 @@ from prism_control.regions.directory import (
     count_room,
     describe,
     encode_regions,
-    find_region,
     new_secret,
     proof,
     read_regions,
@@ -157,7 +156,7 @@ class RegionServicer(
             AlreadyExistsError: It has another name.
         """
         machine = self._api.machine()
-        own = find_region(machine, self._cluster_id())
+        own = machine.region_of(self._cluster_id())
         if own is not None:
             if name not in ("", own.name):
                 raise AlreadyExistsError(f"this cluster is the region {own.name}", field="name")

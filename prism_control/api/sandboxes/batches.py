@@ -88,7 +88,9 @@ class BatchHandler:
         """Create sandboxes; return an encoded BatchCreateSandboxesResponse."""
         deadline_s = asyncio.get_running_loop().time() + left_s - _ENCODING_S
         requests = list(request.requests)
-        create = functools.partial(_create_commands, machine=self._api.machine())
+        create = functools.partial(
+            _create_commands, machine=self._api.machine(), region=self._api.region()
+        )
         commands = await self._quota.check_creates(await self._chunks.map(create, requests))
         if tracing.is_enabled():
             _remember_trace(commands)
@@ -214,7 +216,7 @@ class BatchHandler:
 
 
 def _create_commands(
-    requests: Iterable[sandbox_pb2.CreateSandboxRequest], machine: Machine | None = None
+    requests: Iterable[sandbox_pb2.CreateSandboxRequest], machine: Machine, region: str
 ) -> list[_SizedCommand | PrismError]:
     results: list[_SizedCommand | PrismError] = []
     for request in requests:
@@ -225,7 +227,7 @@ def _create_commands(
                     "wait_for_quota: not possible in a batch: use CreateSandbox for each sandbox",
                     field="wait_for_quota",
                 )
-            results.append(create_command(request, machine))
+            results.append(create_command(request, machine, region))
         except PrismError as error:
             results.append(error)
     return results

@@ -14,6 +14,7 @@ from prism_common.errors import (
     WrongStateError,
 )
 from prism_common.image_names import add_owner
+from prism_common.regions import add_tag
 from prism_control.api import validation
 from prism_control.api.context import current_project, full_name, image_owner
 from prism_control.api.sandboxes import specs
@@ -39,13 +40,14 @@ _WAIT_UNTIL_VALUES: Final = frozenset(sandbox_pb2.WaitUntil.values())
 
 
 def create_command(
-    request: sandbox_pb2.CreateSandboxRequest, machine: Machine | None = None
+    request: sandbox_pb2.CreateSandboxRequest, machine: Machine | None = None, region: str = ""
 ) -> tuple[commands.CreateSandbox, int]:
     """Return the command for a create request, and its approximate encoded size in bytes.
 
     Args:
         request: The request.
         machine: The state of the leader; None: the command will not be proposed.
+        region: Name of this region, which becomes a part of the id; empty: this cluster is none.
 
     Raises:
         InvalidArgumentError: A field is invalid.
@@ -59,6 +61,8 @@ def create_command(
         )
     spec, fingerprint, size = specs.parse_create(request)
     sandbox_id = names.generate_id("sb")
+    if region:
+        sandbox_id = add_tag(sandbox_id, region)
     name = name or names.generate_name()
     project = current_project()
     if project and spec.private is not None:

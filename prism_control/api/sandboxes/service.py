@@ -88,7 +88,7 @@ class SandboxServicer(DataPath):
         return await self._api.forwarder.call(request, context, self._create)
 
     async def _create(self, request: sandbox_pb2.CreateSandboxRequest, left_s: float) -> bytes:
-        command, size = create_command(request, self._api.machine())
+        command, size = create_command(request, self._api.machine(), self._api.region())
         (checked,) = await self._stored_quota.check_creates([(command, size)])
         if isinstance(checked, PrismError):
             raise checked

@@ -205,12 +205,19 @@ class Project(_message.Message):
     WEIGHT_FIELD_NUMBER: _builtins.int
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    REGIONS_FIELD_NUMBER: _builtins.int
+    PLACEMENT_FIELD_NUMBER: _builtins.int
+    USAGE_ELSEWHERE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Unique name, up to 63 characters: a-z, 0-9 and "-"."""
     weight: _builtins.int
     """When sandboxes of several projects wait for free resources, projects get them in proportion to
     their weights. Default: 1.
     """
+    regions: _builtins.str
+    """The regions in which its sandboxes and its data may be, such as "eu-*,west". Empty: all."""
+    placement: _builtins.str
+    """Where a sandbox runs whose request names no region: "here", "nearest", "cheapest" or "most-free"."""
     @_builtins.property
     def quota(self) -> Global___Quota:
         """Limits for all its sandboxes together."""
@@ -223,6 +230,12 @@ class Project(_message.Message):
     def usage(self) -> Global___ProjectUsage:
         """What its sandboxes use."""
 
+    @_builtins.property
+    def usage_elsewhere(self) -> Global___ProjectUsage:
+        """What it uses in the other regions, as they have told last. This counts towards its quota too. Regions only
+        tell this for projects with a quota, and without images and snapshots.
+        """
+
     def __init__(
         self,
         *,
@@ -231,10 +244,13 @@ class Project(_message.Message):
         weight: _builtins.int = ...,
         create_time: _timestamp_pb2.Timestamp | None = ...,
         usage: Global___ProjectUsage | None = ...,
+        regions: _builtins.str = ...,
+        placement: _builtins.str = ...,
+        usage_elsewhere: Global___ProjectUsage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "quota", b"quota", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "quota", b"quota", "usage", b"usage", "usage_elsewhere", b"usage_elsewhere"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "name", b"name", "quota", b"quota", "usage", b"usage", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "name", b"name", "placement", b"placement", "quota", b"quota", "regions", b"regions", "usage", b"usage", "usage_elsewhere", b"usage_elsewhere", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -250,12 +266,18 @@ class CreateProjectRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     QUOTA_FIELD_NUMBER: _builtins.int
     WEIGHT_FIELD_NUMBER: _builtins.int
+    REGIONS_FIELD_NUMBER: _builtins.int
+    PLACEMENT_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Idempotency key, as in CreateSandboxRequest."""
     name: _builtins.str
     """Name of the project."""
     weight: _builtins.int
     """Its weight, 1 to 1,000. 0 selects the default."""
+    regions: _builtins.str
+    """As in Project."""
+    placement: _builtins.str
+    """As in Project. Default: "here"."""
     @_builtins.property
     def quota(self) -> Global___Quota:
         """Its limits."""
@@ -267,10 +289,12 @@ class CreateProjectRequest(_message.Message):
         name: _builtins.str = ...,
         quota: Global___Quota | None = ...,
         weight: _builtins.int = ...,
+        regions: _builtins.str = ...,
+        placement: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "quota", b"quota", "request_id", b"request_id", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "placement", b"placement", "quota", b"quota", "regions", b"regions", "request_id", b"request_id", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -361,10 +385,16 @@ class UpdateProjectRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     QUOTA_FIELD_NUMBER: _builtins.int
     WEIGHT_FIELD_NUMBER: _builtins.int
+    REGIONS_FIELD_NUMBER: _builtins.int
+    PLACEMENT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the project."""
     weight: _builtins.int
     """The new weight, 1 to 1,000. 0 does not change it."""
+    regions: _builtins.str
+    """The new regions, as in Project; "any": all. Empty does not change them."""
+    placement: _builtins.str
+    """The new placement, as in Project. Empty does not change it."""
     @_builtins.property
     def quota(self) -> Global___Quota:
         """The limits to change."""
@@ -375,10 +405,12 @@ class UpdateProjectRequest(_message.Message):
         name: _builtins.str = ...,
         quota: Global___Quota | None = ...,
         weight: _builtins.int = ...,
+        regions: _builtins.str = ...,
+        placement: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "quota", b"quota", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "placement", b"placement", "quota", b"quota", "regions", b"regions", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

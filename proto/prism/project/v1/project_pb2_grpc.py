@@ -75,7 +75,7 @@ class ProjectServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def UpdateProject(self, request, context):
-        """Changes the quota or the weight of a project. Existing sandboxes are not affected.
+        """Changes the settings of a project. Existing sandboxes are not affected.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

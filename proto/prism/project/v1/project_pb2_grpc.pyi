@@ -45,7 +45,7 @@ class ProjectServiceStub:
     ListProjects: _grpc.UnaryUnaryMultiCallable[_project_pb2.ListProjectsRequest, _project_pb2.ListProjectsResponse]
     """Lists the projects that the caller may see, in order of their names."""
     UpdateProject: _grpc.UnaryUnaryMultiCallable[_project_pb2.UpdateProjectRequest, _project_pb2.Project]
-    """Changes the quota or the weight of a project. Existing sandboxes are not affected."""
+    """Changes the settings of a project. Existing sandboxes are not affected."""
     ListUsage: _grpc.UnaryUnaryMultiCallable[_project_pb2.ListUsageRequest, _project_pb2.ListUsageResponse]
     """Returns what the sandboxes of projects have used, by day, ordered by day and project."""
     DeleteProject: _grpc.UnaryUnaryMultiCallable[_project_pb2.DeleteProjectRequest, _empty_pb2.Empty]
@@ -63,7 +63,7 @@ class ProjectServiceAsyncStub(ProjectServiceStub):
     ListProjects: _aio.UnaryUnaryMultiCallable[_project_pb2.ListProjectsRequest, _project_pb2.ListProjectsResponse]  # type: ignore[assignment]
     """Lists the projects that the caller may see, in order of their names."""
     UpdateProject: _aio.UnaryUnaryMultiCallable[_project_pb2.UpdateProjectRequest, _project_pb2.Project]  # type: ignore[assignment]
-    """Changes the quota or the weight of a project. Existing sandboxes are not affected."""
+    """Changes the settings of a project. Existing sandboxes are not affected."""
     ListUsage: _aio.UnaryUnaryMultiCallable[_project_pb2.ListUsageRequest, _project_pb2.ListUsageResponse]  # type: ignore[assignment]
     """Returns what the sandboxes of projects have used, by day, ordered by day and project."""
     DeleteProject: _aio.UnaryUnaryMultiCallable[_project_pb2.DeleteProjectRequest, _empty_pb2.Empty]  # type: ignore[assignment]
@@ -102,7 +102,7 @@ class ProjectServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _project_pb2.UpdateProjectRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_project_pb2.Project, _abc.Awaitable[_project_pb2.Project]]:
-        """Changes the quota or the weight of a project. Existing sandboxes are not affected."""
+        """Changes the settings of a project. Existing sandboxes are not affected."""
 
     @_abc_1.abstractmethod
     def ListUsage(

@@ -1041,8 +1041,9 @@ class Sandbox(_message.Message):
     PROJECT_FIELD_NUMBER: _builtins.int
     PREEMPTION_FIELD_NUMBER: _builtins.int
     EXPLANATION_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """Unique id, such as "sb-0f3a…". The system chooses it and never uses it again."""
+    """Unique id, such as "sb-0f3a…". The system chooses it and never uses it again. It works in all regions."""
     name: _builtins.str
     """Name chosen by the user. Unique among the sandboxes of the project that are not DELETED."""
     state: Global___SandboxState.ValueType
@@ -1069,6 +1070,8 @@ class Sandbox(_message.Message):
     """Which sandbox has taken the place of this one, or whose place this one has taken. Empty if there was
     no preemption.
     """
+    region: _builtins.str
+    """Name of its region, if another region has passed the call on. Not set in lists and watches."""
     @_builtins.property
     def spec(self) -> Global___SandboxSpec:
         """Desired properties, with default values filled in."""
@@ -1138,10 +1141,11 @@ class Sandbox(_message.Message):
         project: _builtins.str = ...,
         preemption: _builtins.str = ...,
         explanation: _abc.Iterable[_builtins.str] | None = ...,
+        region: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "last_seen_time", b"last_seen_time", "ready_time", b"ready_time", "schedule_time", b"schedule_time", "spec", b"spec", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "explanation", b"explanation", "generation", b"generation", "id", b"id", "last_seen_time", b"last_seen_time", "message", b"message", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "placement", b"placement", "preemption", b"preemption", "project", b"project", "ready_time", b"ready_time", "reason", b"reason", "revision", b"revision", "runtime", b"runtime", "schedule_time", b"schedule_time", "spec", b"spec", "state", b"state", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "explanation", b"explanation", "generation", b"generation", "id", b"id", "last_seen_time", b"last_seen_time", "message", b"message", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "placement", b"placement", "preemption", b"preemption", "project", b"project", "ready_time", b"ready_time", "reason", b"reason", "region", b"region", "revision", b"revision", "runtime", b"runtime", "schedule_time", b"schedule_time", "spec", b"spec", "state", b"state", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,1 @@
+"""RegionService, and calls that other regions serve."""
