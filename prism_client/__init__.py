@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from prism_common.errors import PermissionDeniedError as PermissionDeniedError
     from prism_common.errors import PrismError as PrismError
     from prism_common.errors import QuotaExceededError as QuotaExceededError
+    from prism_common.errors import RegionUnreachableError as RegionUnreachableError
     from prism_common.errors import SandboxGoneError as SandboxGoneError
     from prism_common.errors import UnauthenticatedError as UnauthenticatedError
     from prism_common.errors import WrongStateError as WrongStateError
@@ -92,8 +93,8 @@ _MODULES = {
     "prism_common.dockerfile.parser": "DockerfileError",
     "prism_common.errors": (
         "AlreadyExistsError InvalidArgumentError NoCapacityError NotFoundError "
-        "PermissionDeniedError PrismError QuotaExceededError SandboxGoneError "
-        "UnauthenticatedError WrongStateError"
+        "PermissionDeniedError PrismError QuotaExceededError RegionUnreachableError "
+        "SandboxGoneError UnauthenticatedError WrongStateError"
     ),
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}

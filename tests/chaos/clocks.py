@@ -10,8 +10,9 @@ from typing import Final
 from google.protobuf.duration_pb2 import Duration
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from tests.chaos.cluster import ChaosCluster, wait_until
+from tests.chaos.cluster import ChaosCluster
 from tests.chaos.scenario import scenario
+from tests.chaos.waiting import wait_until
 
 _JUMP_S: Final = 3 * 24 * 3600
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -14,6 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2_grpc
 
 from prism_client import AsyncPrism
 from prism_common.rpc.channels import ChannelPool
+from tests.chaos.waiting import PREPARE_S
 from tests.integration.agent.process import AgentProcess
 from tests.nemesis.fault_injector import FaultInjector
 from tests.nemesis.hosts import Host, Hosts
@@ -22,8 +22,6 @@ from tests.registry import write_settings
 
 _CONTROL_NODES: Final = 3
 _WORKERS: Final = 2
-#: Limit for a condition that is no promise but the beginning of a scenario, on a busy machine.
-PREPARE_S: Final = 30.0
 #: No machine has this address.
 SILENT_REGISTRY: Final = "10.213.0.250:5000"
 
@@ -135,19 +133,3 @@ async def chaos_cluster(directory: Path) -> AsyncIterator[ChaosCluster]:
             yield cluster
         finally:
             await cluster.close()
-
-
-async def wait_until(
-    what: str, ready: Callable[[], Awaitable[bool]], timeout_s: float = PREPARE_S
-) -> float:
-    """Wait for a condition, and return how long that took in seconds.
-
-    Raises:
-        AssertionError: The condition did not become true in time.
-    """
-    begin = time.monotonic()
-    while not await ready():
-        if time.monotonic() - begin > timeout_s:
-            raise AssertionError(f"not within {timeout_s:g} s: {what}")
-        await asyncio.sleep(0.02)
-    return time.monotonic() - begin

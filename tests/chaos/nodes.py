@@ -16,8 +16,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_common.errors import PrismError
 from prism_common.rpc.status import from_rpc_error
-from tests.chaos.cluster import SILENT_REGISTRY, ChaosCluster, wait_until
+from tests.chaos.cluster import SILENT_REGISTRY, ChaosCluster
 from tests.chaos.scenario import Scenario, scenario
+from tests.chaos.waiting import wait_until
 from tests.chaos.workload import COUNT, counting, following
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess

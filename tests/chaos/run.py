@@ -29,6 +29,7 @@ from rich.table import Table
 from tests.chaos.cluster import ChaosCluster, chaos_cluster
 from tests.chaos.scenario import Scenario
 from tests.chaos.scenarios import SCENARIOS
+from tests.nemesis.network import enter_namespaces
 
 #: What the preparation of a scenario and its end may take in addition to the bound, so that a run
 #: always ends.
@@ -36,7 +37,6 @@ _SETUP_S: Final = 90.0
 _PROBLEM_LENGTH_MAX: Final = 300
 #: Columns of the table if the output is a file.
 _TABLE_WIDTH: Final = 130
-_INSIDE: Final = "PRISM_CHAOS_INSIDE"
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,17 +133,6 @@ def show(outcomes: Sequence[Outcome]) -> None:
     console.print(table)
 
 
-def _enter_namespaces() -> None:
-    """Start this program again in new namespaces."""
-    os.environ[_INSIDE] = "1"
-    # The shell is the first process of its namespace. It collects orphans, and when it ends, the
-    # kernel kills all that are left.
-    script = 'mkdir -p /run/netns && mount -t tmpfs prism-chaos /run/netns; "$@"; exit $?'
-    command = (sys.executable, "-m", "tests.chaos.run", *sys.argv[1:])
-    spaces = ("--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
-    os.execvp("unshare", ("unshare", *spaces, "sh", "-c", script, "sh", *command))
-
-
 def main() -> int:
     """Run the command line. Return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -151,11 +140,7 @@ def main() -> int:
     parser.add_argument("--only", action="append", choices=names, metavar="NAME")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to a file")
     arguments = parser.parse_args()
-    if os.geteuid() != 0:
-        print("chaos: run this as root; it creates network namespaces", file=sys.stderr)
-        return 2
-    if _INSIDE not in os.environ:
-        _enter_namespaces()
+    enter_namespaces("tests.chaos.run")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     chosen = [each for each in SCENARIOS if not arguments.only or each.name in arguments.only]
     with tempfile.TemporaryDirectory(prefix="prism-chaos-") as directory:

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from prism_client import AsyncProcess, AsyncSandbox
-from tests.chaos.cluster import wait_until
+from tests.chaos.waiting import wait_until
 
 #: Prints 0, 1, 2 and so on, ten numbers a second.
 COUNT: Final = "i=0; while :; do echo $i; i=$((i + 1)); sleep 0.1; done"

@@ -18,8 +18,11 @@ from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
 
 #: Without model.py, which downloads 80 MB: `make providers PROVIDER=huggingface` tests it.
+#: `make regions` tests regions.py.
 EXAMPLES = sorted(
-    path for path in (harness.ROOT / "docs/examples").glob("*.py") if path.name != "model.py"
+    path
+    for path in (harness.ROOT / "docs/examples").glob("*.py")
+    if path.stem not in ("model", "regions")
 )
 
 

@@ -10,12 +10,12 @@ import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
 from tests.nemesis.fault_injector import FaultInjector, build
-from tests.nemesis.network import NETWORK, Machine, create_bridge, run
+from tests.nemesis.network import Machine, create_bridge, run
 
 ROOT: Final = Path(__file__).parents[2]
 #: The nodes start much faster, if no other programs use the machine.
@@ -39,12 +39,19 @@ def wait_until(what: str, ready: Callable[[], bool], timeout_s: float) -> float:
 
 
 class Host(Machine):
-    """A control node with its own network namespace and disk."""
+    """A control node with its own network namespace and disk.
+
+    Attributes:
+        flags: Further flags for the next start. They replace those of the same name.
+        code: The folder with the package `prism_control` that the next start runs.
+    """
 
     def __init__(self, number: int, directory: Path, library: Path) -> None:
         super().__init__(number)
         self.name = f"n{number}"
         self.api = f"{self.address}:8008"
+        self.flags: tuple[str, ...] = ("--insecure",)
+        self.code = ROOT
         self._directory = directory
         self._disk = directory / self.name
         self._ballast = self._disk / "ballast"
@@ -66,14 +73,14 @@ class Host(Machine):
 
     # ── Process ──────────────────────────────────────────────────────────────────────────────
 
-    def start(self, members: int) -> None:
-        """Start the node."""
-        join = ",".join(f"{NETWORK}.{10 + i}:4200" for i in range(members))
+    def start(self, members: Sequence[Host]) -> None:
+        """Start the node as one of these members."""
+        join = ",".join(f"{member.address}:4200" for member in members)
         argv = (
             "ip", "netns", "exec", self.namespace, sys.executable, "-m", "prism_control.main",
             f"--name={self.name}", f"--data-dir={self._disk / 'data'}",
             f"--raft={self.address}:4200", f"--api={self.api}", f"--metrics={self.address}:9420",
-            f"--bootstrap-expect={members}", f"--join={join}", "--insecure",
+            f"--bootstrap-expect={len(members)}", f"--join={join}", *self.flags,
         )  # fmt: skip
         with (self._directory / f"{self.name}.log").open("ab") as log:
             self._process = subprocess.Popen(
@@ -81,6 +88,7 @@ class Host(Machine):
                 stdout=log,
                 stderr=log,
                 stdin=subprocess.DEVNULL,
+                cwd=self.code,
                 env=os.environ
                 | {"PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'proto'}"}
                 | self.injector.environment,
@@ -152,21 +160,26 @@ class Host(Machine):
 
 
 class Hosts:
-    """All control nodes of a run, and their bridge.
+    """The control nodes of a cluster. A `with` block creates the bridge, and runs them.
 
     The caller must be in a new network namespace, because the bridge is created there.
+
+    Args:
+        count: How many.
+        directory: For their disks and logs.
+        first: Number of the first machine.
     """
 
-    def __init__(self, count: int, directory: Path) -> None:
+    def __init__(self, count: int, directory: Path, first: int = 0) -> None:
         library = build(directory)
-        self.all = [Host(number, directory, library) for number in range(count)]
+        self.all = [Host(first + number, directory, library) for number in range(count)]
 
     def __enter__(self) -> Hosts:
         create_bridge()
         try:
             for host in self.all:
                 host.build()
-                host.start(len(self.all))
+                host.start(self.all)
             self.wait_healthy(START_TIMEOUT_S)
         except BaseException:
             self.__exit__()
@@ -196,4 +209,4 @@ class Hosts:
             host.signal(signal.SIGCONT)
             if not host.is_running:
                 host.kill()
-                host.start(len(self.all))
+                host.start(self.all)

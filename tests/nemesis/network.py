@@ -6,6 +6,7 @@ import json
 import os
 import re
 import subprocess
+import sys
 from collections.abc import Iterable
 from typing import Final
 
@@ -13,6 +14,7 @@ NETWORK: Final = "10.213.0"
 #: Address of the processes that are in no machine, such as the clients.
 CLIENTS: Final = f"{NETWORK}.1"
 _BRIDGE: Final = "prism0"
+_INSIDE: Final = "PRISM_TEST_INSIDE_NAMESPACES"
 
 
 def run(*argv: str, stdin: str | None = None) -> str:
@@ -23,6 +25,25 @@ def run(*argv: str, stdin: str | None = None) -> str:
     """
     done = subprocess.run(argv, input=stdin, capture_output=True, text=True, check=True)
     return done.stdout
+
+
+def enter_namespaces(module: str) -> None:
+    """Start a program again in new namespaces, unless it is there. Its processes end with it.
+
+    Raises:
+        SystemExit: The user is not root.
+    """
+    if _INSIDE in os.environ:
+        return
+    if os.geteuid() != 0:
+        raise SystemExit(f"run {module} as root: it creates network namespaces")
+    os.environ[_INSIDE] = "1"
+    # The shell is the first process of its namespace. It collects orphans, and when it ends, the
+    # kernel kills all that are left.
+    script = 'mkdir -p /run/netns && mount -t tmpfs prism-tests /run/netns; "$@"; exit $?'
+    command = (sys.executable, "-m", module, *sys.argv[1:])
+    spaces = ("--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+    os.execvp("unshare", ("unshare", *spaces, "sh", "-c", script, "sh", *command))
 
 
 def create_bridge() -> None:

@@ -1,231 +1,194 @@
-"""Three regions on this machine, 50 and 150 ms away: `make regions`.
+"""Three regions on this machine, 50 and 150 ms apart: `make regions`.
 
-A best-of-eight run uses all of them through one address, while one is cut off and comes back.
+It measures what the distance costs. Then it runs the example of the README, cuts one region off
+meanwhile, and lets it return. Needs root, iproute2, nftables and a C compiler. The exit status is 1
+if a step fails. A missed goal is only reported.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import os
+import signal
 import statistics
+import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from prism.access.v1 import access_pb2
-from prism.region.v1 import region_pb2 as pb
+from prism.sandbox.v1 import sandbox_pb2
 
-from prism_client import AsyncPrism, PrismError
+from prism_client.aio.connection import Stubs
+from prism_client.failures import Deadline
+from tests.chaos.waiting import wait_until
 from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.ports import free_port
+from tests.integration.test_examples import promised_output
+from tests.nemesis.network import create_bridge, enter_namespaces
+from tests.regions.distance import ROUND_TRIPS_MS
+from tests.regions.federation import Federation, Region, refusal, wait_for_answer
 
-#: The time in which a message reaches each region and its answer comes back.
-ROUND_TRIPS_MS: Final = {"east": 0, "west": 50, "asia": 150}
-CANDIDATES: Final = 8
-WAIT_S: Final = 60
-#: Each candidate approximates pi in another way, and prints its error.
-PROGRAM: Final = (
-    "import math, random; random.seed({}); print(abs(math.pi - random.uniform(3, 3.3)))"
-)
-
-
-class Distance:
-    """A way to a region: everything takes half a round trip, in both directions."""
-
-    def __init__(self, target: str, round_trip_ms: int) -> None:
-        self.address = f"127.0.0.1:{free_port()}"
-        self._target = target
-        self._delay_s = round_trip_ms / 2000
-        self._connections: set[asyncio.StreamWriter] = set()
-        self._server: asyncio.Server | None = None
-
-    async def open(self) -> None:
-        host, port = self.address.split(":")
-        self._server = await asyncio.start_server(self._connect, host, int(port))
-
-    def cut(self) -> None:
-        """End all connections, and accept no new ones."""
-        if self._server is not None:
-            self._server.close()
-        for connection in self._connections:
-            connection.transport.abort()
-
-    async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        host, port = self._target.split(":")
-        self._connections.add(writer)
-        target_reader, target_writer = await asyncio.open_connection(host, int(port))
-        try:
-            await asyncio.gather(
-                self._carry(reader, target_writer), self._carry(target_reader, writer)
-            )
-        finally:
-            self._connections.remove(writer)
-
-    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        loop = asyncio.get_running_loop()
-        with contextlib.suppress(ConnectionError):
-            while data := await reader.read(65536):
-                loop.call_later(self._delay_s, writer.write, data)
-        writer.close()
+EXAMPLE: Final = harness.ROOT / "docs/examples/regions.py"
+SAMPLES: Final = 40
+#: Three times the interval of gRPC's pings.
+IDLE_S: Final = 30
+ADDED_MS_MAX: Final = 2
+IDLE_BYTES_PER_S_MAX: Final = 1000
+#: For all steps together.
+TIMEOUT_S: Final = 600
 
 
-class Regions:
-    """The clusters with their agents, and how to reach them."""
-
-    def __init__(self, clusters: dict[str, harness.Cluster], ways: dict[str, Distance]) -> None:
-        self.clusters, self.ways = clusters, ways
-        self.api = clusters["east"].nodes[0].api
-        self.token = ""
-        self.rows: list[tuple[str, str]] = []
-
-    def prism(self, region: str = "", api: str = "") -> AsyncPrism:
-        """Return the SDK for a region, by default through the first one."""
-        return AsyncPrism(api or self.api, token=self.token, region=region or None, timeout=20)
-
-    def note(self, what: str, result: str) -> None:
-        self.rows.append((what, result))
-        print(f"{what:62} {result}", flush=True)
+def show(step: str, result: str, goal: str = "", *, is_met: bool = True) -> None:
+    """Print a row of the table."""
+    print(f"{step:56}{result:40}{goal}{'' if is_met else ', missed'}".rstrip(), flush=True)
 
 
-@contextlib.asynccontextmanager
-async def three_regions(directory: Path) -> AsyncIterator[Regions]:
-    """Run a control node and an agent for each region."""
-    with contextlib.ExitStack() as stack:
-        clusters, ways, agents = {}, {}, []
-        for name, round_trip_ms in ROUND_TRIPS_MS.items():
-            port = free_port()
-            cluster = harness.cluster(directory / name, 1, f"--region-api=127.0.0.1:{port}")
-            clusters[name] = stack.enter_context(cluster)
-            ways[name] = Distance(clusters[name].nodes[0].api, round_trip_ms)
-            ways[name].address = f"127.0.0.1:{port}"
-            await ways[name].open()
-            agent = AgentProcess(
-                directory / f"agent-{name}", clusters[name].nodes[0].api, "--on-exit=delete",
-                f"--name={name}-1",
-            )  # fmt: skip
-            agents.append(agent)
-            await agent.start()
-        try:
-            yield Regions(clusters, ways)
-        finally:
-            for way in ways.values():
-                way.cut()
-            for agent in agents:
-                await agent.clear()
+async def medians_ms(*actions: Callable[[], Awaitable[object]]) -> list[float]:
+    """Return how long each action takes. They take turns, so all see the same machine."""
+    took_ms: list[list[float]] = [[] for _ in actions]
+    for _ in range(SAMPLES):
+        for action, its in zip(actions, took_ms, strict=True):
+            started = time.perf_counter()
+            await action()
+            its.append(1000 * (time.perf_counter() - started))
+    return [statistics.median(each) for each in took_ms]
 
 
-async def join(regions: Regions) -> None:
-    """Connect the regions, and create a token that works in all of them."""
+async def join(federation: Federation) -> None:
     started = time.monotonic()
-    async with regions.prism() as prism:
-        for name in ("west", "asia"):
-            request = pb.JoinRegionRequest(
-                name=name, api_addresses=[regions.ways[name].address], here="east"
-            )
-            await prism._connection.call(lambda stubs: stubs.regions.JoinRegion, request)
-    regions.note("two clusters join the first one", f"{time.monotonic() - started:.1f} s")
-    for name in ROUND_TRIPS_MS:
-        async with AsyncPrism(regions.clusters[name].nodes[0].api) as prism:
-            request = access_pb2.CreateTokenRequest(name="root", role=access_pb2.ROLE_OPERATOR)
-            made = await prism._connection.call(lambda stubs: stubs.access.CreateToken, request)
-            regions.token = regions.token or made.secret
-    started = time.monotonic()
-    for name in ("west", "asia"):
-        await until(lambda name=name: can_list(regions, name))
-    regions.note("a new token works in all regions after", f"{time.monotonic() - started:.1f} s")
+    await federation.join(federation.west)
+    await federation.join(federation.asia)
+    await federation.wait_connected()
+    show("west and asia join east, and all reach each other", f"{time.monotonic() - started:.1f} s")
+    token = await federation.new_token(federation.west, "new")
+    clients = [federation.client(each, token=token) for each in federation.regions.values()]
+    took_s = max(await asyncio.gather(*map(wait_for_answer, clients)))
+    show("a new token works in all regions", f"{took_s:.1f} s", "2 s", is_met=took_s <= 2)
 
 
-async def can_list(regions: Regions, region: str) -> bool:
-    """Return whether a region answers to the token."""
-    async with regions.prism(region) as prism:
-        try:
-            await prism.sandboxes()
-        except PrismError:
-            return False
-    return True
+async def measure_idle(federation: Federation) -> None:
+    await federation.heal()  # ends the connections of clients
+    before = federation.distance.traffic().carried_bytes
+    await asyncio.sleep(IDLE_S)
+    carried = federation.distance.traffic().carried_bytes - before
+    rate = carried / IDLE_S / len(ROUND_TRIPS_MS)
+    result, goal = f"{rate:.0f} bytes/s", f"{IDLE_BYTES_PER_S_MAX} bytes/s"
+    show("traffic of two idle regions", result, goal, is_met=rate <= IDLE_BYTES_PER_S_MAX)
 
 
-async def until(check: Callable[[], Awaitable[bool]]) -> None:
-    """Wait until a condition holds."""
-    async with asyncio.timeout(WAIT_S):
-        while not await check():  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
+async def measure_distance(federation: Federation, far: Region) -> None:
+    """Compare a forwarded call and a key in a terminal with the round trip of a packet."""
+    prism = federation.client(federation.east, far.name)
 
+    async def round_trip() -> None:
+        try:  # the kernel answers at once that nothing listens
+            await asyncio.open_connection(far.far_apis[0].partition(":")[0], 9)
+        except ConnectionRefusedError:
+            return
 
-async def measure_calls(regions: Regions) -> None:
-    """Compare a call through the first region with the distance."""
-    for name, round_trip_ms in ROUND_TRIPS_MS.items():
-        async with regions.prism(name) as prism:
-            took_ms = []
-            for _ in range(20):
-                started = time.perf_counter()
-                await prism.sandboxes()
-                took_ms.append(1000 * (time.perf_counter() - started))
-        regions.note(
-            f"a call for {name}, {round_trip_ms} ms away", f"{statistics.median(took_ms):.1f} ms"
+    async with (
+        prism.create() as sandbox,
+        await sandbox.start(["cat"], terminal=(24, 80)) as terminal,
+    ):
+        output, request = aiter(terminal), sandbox_pb2.GetSandboxRequest(sandbox=sandbox.id)
+        # Without the SDK, which could choose another way.
+        stubs: list[Stubs] = [
+            (await federation.client(at)._connection.connect(Deadline(10))).stubs
+            for at in (federation.east, far)
+        ]
+
+        async def press_key() -> None:
+            await terminal.write("x")
+            await anext(output)
+
+        bare_ms, forwarded_ms, local_ms, key_ms = await medians_ms(
+            round_trip,
+            lambda: stubs[0].sandboxes.GetSandbox(request, timeout=10),
+            lambda: stubs[1].sandboxes.GetSandbox(request, timeout=10),
+            press_key,
         )
+        await terminal.kill()
+    show(f"east to {far.name}: round trip of a packet", f"{bare_ms:.1f} ms")
+    show(f"  a call within {far.name}", f"{local_ms:.1f} ms")
+    added_ms = forwarded_ms - bare_ms
+    result, goal = f"{forwarded_ms:.1f} ms: round trip {added_ms:+.1f} ms", f"+{ADDED_MS_MAX} ms"
+    show("  the same call, forwarded by east", result, goal, is_met=added_ms <= ADDED_MS_MAX)
+    show("  echo of a key in a terminal", f"{key_ms:.1f} ms: round trip {key_ms - bare_ms:+.1f} ms")
 
 
-async def best_of_eight(regions: Regions) -> None:
-    """Run eight candidates in all regions, and cut one region off before they are ready."""
-    started, names = time.monotonic(), list(ROUND_TRIPS_MS)
-    errors: dict[int, float] = {}
+async def best_of_eight(federation: Federation, *, cut: bool) -> None:
+    """Run the example. With `cut`, asia is cut off as soon as it has its sandboxes."""
+    started, asia = time.monotonic(), federation.client(federation.asia)
+    settings = federation.east.environment() | {"PRISM_TOKEN": federation.token}
+    example = await asyncio.create_subprocess_exec(
+        sys.executable, str(EXAMPLE), stdout=asyncio.subprocess.PIPE,
+        env=harness.environment() | settings,
+    )  # fmt: skip
 
-    async def try_one(number: int) -> None:
-        for turn in range(len(names)):
-            name = names[(number + turn) % len(names)]
-            async with regions.prism(name) as prism:
-                try:
-                    async with asyncio.timeout(10), prism.create(timeout="1m") as sandbox:
-                        await sandbox.run("sleep 1")
-                        done = await sandbox.run(["python3", "-c", PROGRAM.format(number)])
-                        errors[number] = float(done.stdout)
-                        return
-                except (PrismError, TimeoutError):
-                    continue  # another region does it
+    async def has_work() -> bool:
+        return sum(each.state == "READY" for each in await asia.sandboxes()) == 2
 
-    async with asyncio.TaskGroup() as tasks:
-        for number in range(CANDIDATES):
-            tasks.create_task(try_one(number))
-        await asyncio.sleep(0.7)
-        regions.ways["asia"].cut()
-    assert len(errors) == CANDIDATES, "no region has answered some of them"
-    best = min(errors, key=lambda number: errors[number])
-    regions.note(
-        f"best of {CANDIDATES}, though asia is cut off meanwhile",
-        f"{len(errors)} answers in {time.monotonic() - started:.1f} s; number {best} wins",
+    await wait_until("two attempts run in asia", has_work)
+    if cut:
+        federation.distance.cut_off(["asia"])
+    output = (await example.communicate())[0].decode().strip()
+    assert (example.returncode, output) == (0, promised_output(EXAMPLE)), output
+    step = "the same, and asia is cut off meanwhile" if cut else "best of eight in three regions"
+    show(step, f"8 answers in {time.monotonic() - started:.1f} s")
+
+
+async def work_apart_and_return(federation: Federation, old_token: str) -> None:
+    """Use both sides of the cut, and end it."""
+    east, asia = federation.east, federation.asia
+    assert federation.distance.traffic().dropped_packets, "the cut had no effect"
+    await federation.revoke_token(east, "old")
+    started = time.monotonic()
+    reason = await refusal(federation.client(east, "asia"))
+    assert reason == "REGION_UNREACHABLE", reason
+    show("  a call from east to asia", f"{reason} after {time.monotonic() - started:.1f} s")
+    started = time.monotonic()
+    alone = await federation.client(asia).create(name="alone")
+    await alone.run("echo kept > note", check=True)
+    show("  asia alone: a new sandbox and a command", f"{time.monotonic() - started:.2f} s")
+    federation.distance.cut_off(())
+    calls_s, token_s = await asyncio.gather(
+        wait_for_answer(federation.client(east, "asia")),
+        wait_for_answer(federation.client(asia, token=old_token), "UNAUTHENTICATED"),
     )
+    show("asia is back: calls from east work again", f"{calls_s:.1f} s")
+    show("  it refuses a token that east has revoked meanwhile", f"{token_s:.1f} s")
+    same = await federation.client(east).connect("asia/alone")
+    assert await same.files.read("note") == "kept\n"
+    show("  east reads the file that asia has written alone", "works")
 
 
-async def while_cut_off(regions: Regions) -> None:
-    """Show that the region works alone, and then let it return."""
-    alone = regions.clusters["asia"].nodes[0].api
-    async with regions.prism(api=alone) as prism, prism.create(name="alone") as sandbox:
-        started = time.monotonic()
-        text = (await sandbox.run("echo works")).stdout.strip()
-        regions.note(
-            "asia alone: a command", f"{text}, {1000 * (time.monotonic() - started):.0f} ms"
-        )
-        started = time.monotonic()
-        await regions.ways["asia"].open()
-        await until(lambda: can_list(regions, "asia"))
-        regions.note("asia is back: calls work again after", f"{time.monotonic() - started:.1f} s")
-        async with regions.prism("asia") as far:
-            assert "alone" in [each.name for each in await far.sandboxes()]
+async def run_all(directory: Path) -> None:
+    federation = Federation(directory)
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            await federation.start()
+            show("step", "measured", "goal")
+            old_token = await federation.new_token(federation.east, "old")
+            await join(federation)
+            await measure_idle(federation)
+            await measure_distance(federation, federation.west)
+            await measure_distance(federation, federation.asia)
+            await best_of_eight(federation, cut=False)
+            await best_of_eight(federation, cut=True)
+            await work_apart_and_return(federation, old_token)
+            print(f"Load of this machine: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores.")
+    finally:
+        await federation.close()
 
 
-async def main() -> None:
-    """Run all steps."""
-    with tempfile.TemporaryDirectory() as directory:
-        async with three_regions(Path(directory)) as regions:
-            await join(regions)
-            await measure_calls(regions)
-            await best_of_eight(regions)
-            await while_cut_off(regions)
+def main() -> None:
+    enter_namespaces("tests.regions.run")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    create_bridge()
+    with tempfile.TemporaryDirectory(prefix="prism-regions-") as directory:
+        asyncio.run(run_all(Path(directory)))
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    main()

@@ -1,0 +1,84 @@
+"""Draws the results of `bench.scale.cluster` or `bench.scale.regions`.
+
+pip install matplotlib
+python bench/scale/plot.py regions.json docs/images/scale-regions.svg
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from pathlib import Path
+from typing import Any
+
+import matplotlib
+from matplotlib.figure import Figure
+
+#: For each benchmark: the figure on the x axis, and its label.
+X_AXES = {"cluster": ("time_s", "seconds"), "regions": ("regions", "regions")}
+#: For each benchmark: the title of each panel, with the figures in it and their labels.
+PANELS = {
+    "cluster": {
+        "Sandboxes per second": {"created_per_s": "created", "deleted_per_s": "deleted"},
+        "Time of a create, ms": {"p50_ms": "p50", "p99_ms": "p99"},
+        "Sandboxes that are READY": {"ready_sandboxes": ""},
+        "Memory, MB": {"leader_mb": "leader", "follower_mb": "a follower"},
+        "CPU, cores": {
+            "leader_cores": "leader", "follower_cores": "a follower", "agents_cores": "all agents",
+            "load_cores": "the load",
+        },
+        "Nodes that are READY": {"ready_nodes": ""},
+    },
+    "regions": {
+        "Memory of a control node, MB": {"node_mb": ""},
+        "CPU of an idle control node, cores": {"node_cores": ""},
+        "CPU of all together, cores": {"all_cores": ""},
+        "Traffic of a pair, bytes per second": {"pair_bytes_per_s": ""},
+        "Traffic of a region, bytes per second": {"region_bytes_per_s": ""},
+        "Seconds until all regions know": {
+            "join_s": "a new region", "token_s": "a new token, median",
+            "token_max_s": "a new token, longest",
+        },
+    },
+}  # fmt: skip
+
+
+def draw(results: dict[str, Any]) -> Figure:
+    """Return a figure with a panel for each subject."""
+    benchmark, samples = results["benchmark"], results["samples"]
+    key, label = X_AXES[benchmark]
+    x = [each[key] for each in samples]
+    figure = Figure(figsize=(11, 6), layout="constrained")
+    for axes, (title, lines) in zip(
+        figure.subplots(2, 3).flat, PANELS[benchmark].items(), strict=True
+    ):
+        for name, text in lines.items():
+            y = [each.get(name, float("nan")) for each in samples]
+            axes.plot(x, y, "o-" if benchmark == "regions" else "-", label=text, markersize=4)
+        if benchmark == "regions":
+            axes.set_xscale("log")
+            axes.set_xticks(x, map(str, x))
+            axes.minorticks_off()
+        axes.set_title(title, loc="left", fontsize="medium")
+        axes.set(xlabel=label, ylim=(0, 1.1 * axes.get_ylim()[1]))
+        axes.grid(alpha=0.3)
+        axes.spines[["top", "right"]].set_visible(False)
+        if len(lines) > 1:
+            axes.legend(frameon=False, fontsize="small")
+    return figure
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("json", type=Path, help="results of a benchmark")
+    parser.add_argument("picture", type=Path, help="a file that ends with .svg or .png")
+    arguments = parser.parse_args()
+    # Text stays text, and the same results give the same file.
+    matplotlib.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "prism"})
+    draw(json.loads(arguments.json.read_text())).savefig(arguments.picture, metadata={"Date": None})
+
+
+if __name__ == "__main__":
+    main()

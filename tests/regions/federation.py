@@ -1,0 +1,220 @@
+"""Three real regions in network namespaces, for `make regions` and `make chaos`.
+
+They use mutual TLS, each with its own authority. Within a region, and for this process, machines
+are reached over a bridge without delay. Between regions, all packets pass `distance`. For the
+addresses that regions tell each other, this process is in the region `east`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any, Final
+from unittest import mock
+
+from prism.access.v1 import access_pb2
+from prism.region.v1 import region_pb2 as pb
+
+from prism_client import AsyncPrism, PrismError
+from prism_client.aio.connection import Stubs
+from tests import certificates
+from tests.chaos.waiting import wait_until
+from tests.integration.agent.process import AgentProcess
+from tests.nemesis.hosts import START_TIMEOUT_S, Host, Hosts
+from tests.regions.distance import NAMES, Distance, far_address
+
+#: Control nodes of each region.
+_SIZES: Final = {"east": 3, "west": 3, "asia": 1}
+#: Machines with lower numbers belong to the cluster of `make chaos`.
+_FIRST_MACHINE: Final = 20
+
+
+class Region:
+    """A cluster with one agent, which runs on the machine of the first control node."""
+
+    def __init__(self, name: str, directory: Path) -> None:
+        self.name = name
+        self.directory = directory
+        self.tls = directory / "tls"
+        certificates.make(self.tls, "control", "agent", "client", "guest")
+        self.hosts = Hosts(_SIZES[name], directory, _FIRST_MACHINE + 10 * NAMES.index(name))
+        self.far_apis = [f"{far_address(name, host.number)}:8008" for host in self.hosts.all]
+        self.api = ",".join(host.api for host in self.hosts.all)
+        for host in self.hosts.all:
+            host.flags = (
+                *certificates.flags(self.tls, "control"), "--api=0.0.0.0:8008",
+                f"--advertise={host.address}", f"--region-api={','.join(self.far_apis)}",
+            )  # fmt: skip
+        first = self.hosts.all[0]
+        self.agent = AgentProcess(
+            directory / "agent", self.api, *certificates.flags(self.tls, "agent"),
+            f"--name={name}-1", f"--listen={first.address}:7117", "--runtime=namespaces",
+            # `ip netns exec` would hide the cgroups.
+            prefix=("nsenter", f"--net=/run/netns/{first.namespace}"),
+        )  # fmt: skip
+
+    async def start(self) -> None:
+        """Start all processes that do not run, and wait until they serve."""
+        await asyncio.to_thread(self.hosts.heal)
+        await asyncio.to_thread(self.hosts.wait_healthy, START_TIMEOUT_S)
+        if not self.agent.alive:
+            await self.agent.start()
+
+    async def destroy(self) -> None:
+        """Kill all processes, and delete their data."""
+        for host in self.hosts.all:
+            host.kill()
+            shutil.rmtree(self.directory / host.name / "data", ignore_errors=True)
+        if self.agent.log.exists():
+            await self.agent.clear()
+
+    def leader(self) -> Host:
+        """Return the control node that leads. The cluster must be healthy."""
+        return next(h for h in self.hosts.all if h.ready_text().startswith(f"{h.name} leads"))
+
+    def environment(self, role: str = "guest") -> dict[str, str]:
+        """Return the variables for a client in this region. A guest needs a token too."""
+        files = certificates.files(self.tls, role)
+        return {
+            "PRISM_API": self.api, "PRISM_TLS_CERT": files.certificate,
+            "PRISM_TLS_KEY": files.key, "PRISM_TLS_CA": files.authorities,
+        }  # fmt: skip
+
+
+class Federation:
+    """The regions, and their clients. The caller must have created the bridge.
+
+    Attributes:
+        token: An operator's token, which was created in `east`.
+    """
+
+    distance: Distance
+
+    def __init__(self, directory: Path) -> None:
+        self.regions = {name: Region(name, directory / name) for name in NAMES}
+        self.east, self.west, self.asia = self.regions.values()
+        self.token = ""
+        self._stack = AsyncExitStack()
+        self._clients: list[AsyncPrism] = []
+        trusted = [region.tls / "ca.pem" for region in self.regions.values()]
+        authorities = b"".join(path.read_bytes() for path in trusted)
+        for path in trusted:
+            path.write_bytes(authorities)
+
+    async def start(self) -> None:
+        """Run the clusters. They do not know each other yet."""
+        machines = {far_address("east", 0): ""}
+        for region in self.regions.values():
+            for host in region.hosts.all:
+                self._stack.callback(host.remove)
+                await asyncio.to_thread(host.build)
+                machines[far_address(region.name, host.number)] = host.namespace
+            self._stack.push_async_callback(region.destroy)
+        self.distance = Distance(machines)
+        self._stack.callback(self.distance.close)
+        await self.heal()
+        self.token = await self.new_token(self.east, "root")
+
+    async def join(self, region: Region) -> None:
+        """Connect a new cluster with `east`."""
+        token = await self.new_token(region, f"root-of-{region.name}")
+        request = pb.JoinRegionRequest(
+            name=region.name, api_addresses=region.far_apis, token=token, here="east"
+        )
+        await self.call(self.east, lambda stubs: stubs.regions.JoinRegion, request)
+
+    async def wait_connected(self) -> float:
+        """Wait until each region can use each other one. Return how long that took."""
+        clients = [self.client(each, name) for each in self.regions.values() for name in NAMES]
+
+        async def have_contact(region: Region) -> bool:
+            found = await self.list_regions(region)
+            return len(found) == len(NAMES) and all(
+                each.is_here or (each.HasField("last_contact_time") and not each.problem)
+                for each in found.values()
+            )
+
+        async def are_connected() -> bool:
+            return all(await asyncio.gather(*map(have_contact, self.regions.values()))) and not any(
+                await asyncio.gather(*map(refusal, clients))
+            )
+
+        return await wait_until("all regions reach each other", are_connected, 60)
+
+    async def heal(self) -> None:
+        """End all faults, close the clients, and start what does not run."""
+        self.distance.cut_off(())
+        await self._close_clients()
+        await asyncio.gather(*(region.start() for region in self.regions.values()))
+
+    async def close(self) -> None:
+        """End all processes, and remove the machines."""
+        await self._close_clients()
+        await self._stack.aclose()
+
+    async def _close_clients(self) -> None:
+        while self._clients:
+            await self._clients.pop().close()
+
+    # ── Clients ──────────────────────────────────────────────────────────────────────────────
+
+    def client(self, at: Region, region: str = "", **options: Any) -> AsyncPrism:
+        """Return the SDK of a user in a region. `heal` and `close` close it.
+
+        Args:
+            at: The region whose control nodes it calls.
+            region: The region that it asks for.
+            options: Other arguments of `AsyncPrism`.
+        """
+        with mock.patch.dict(os.environ, at.environment()):
+            self._clients.append(AsyncPrism(**{"token": self.token, "region": region} | options))
+        return self._clients[-1]
+
+    async def call(self, at: Region, method: Callable[[Stubs], Any], request: Any) -> Any:
+        """Call a region as its own operator, who has a certificate instead of a token."""
+        with mock.patch.dict(os.environ, at.environment("client")):
+            prism = AsyncPrism(token="", region="")
+        async with prism:
+            return await prism._connection.call(method, request)
+
+    async def new_token(self, at: Region, name: str) -> str:
+        """Create a token for an operator."""
+        request = access_pb2.CreateTokenRequest(name=name, role=access_pb2.ROLE_OPERATOR)
+        return str((await self.call(at, lambda stubs: stubs.access.CreateToken, request)).secret)
+
+    async def revoke_token(self, at: Region, name: str) -> None:
+        """Revoke a token."""
+        request = access_pb2.RevokeTokenRequest(token=name)
+        await self.call(at, lambda stubs: stubs.access.RevokeToken, request)
+
+    async def list_regions(self, at: Region) -> dict[str, pb.Region]:
+        """Return what a region knows about all regions, by name."""
+        found = await self.call(
+            at, lambda stubs: stubs.regions.ListRegions, pb.ListRegionsRequest()
+        )
+        return {each.name: each for each in found.regions}
+
+
+async def refusal(prism: AsyncPrism) -> str:
+    """Return the reason why a client cannot list sandboxes; "" if it can."""
+    try:
+        await prism.sandboxes()
+    except PrismError as error:
+        return error.reason
+    return ""
+
+
+async def wait_for_answer(prism: AsyncPrism, reason: str = "") -> float:
+    """Wait until a client can list sandboxes, or is refused for a reason. Return the seconds."""
+
+    async def has_answer() -> bool:
+        if await refusal(prism) == reason:
+            return True
+        await asyncio.sleep(0.1)  # an address that sends many wrong tokens gets late answers
+        return False
+
+    return await wait_until(f"the answer {reason or 'OK'}", has_answer, 60)
