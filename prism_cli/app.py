@@ -135,7 +135,9 @@ _REGION: Final = CommandGroup(
         "Commands": {
             "join": Entry("Connect this cluster with another one", "cluster.regions"),
             "ls": Entry("List the regions", "cluster.regions"),
-            "rm": Entry("Leave the regions, or forget one", "cluster.regions"),
+            "info": Entry("Show a region", "cluster.regions"),
+            "leave": Entry("Let this cluster leave the regions", "cluster.regions"),
+            "rm": Entry("Forget a region that is lost", "cluster.regions"),
         }
     },
 )

@@ -27,8 +27,9 @@ GLOBAL_OPTIONS: Final = (
     click.Option(
         ["global_region", "--region"],
         metavar="NAME",
-        help="Region in which to work; '*': the nearest one with room. Can also be set by "
-        "PRISM_REGION or by `region` in the context file.  [default: that of --api]",
+        help="Region in which to work. With any, or a pattern such as 'eu-*', the cluster chooses "
+        "one for each new sandbox. Can also be set by PRISM_REGION or by `region` in the context "
+        "file.  [default: that of --api]",
     ),
     click.Option(
         ["global_output", "-o", "--output"],

@@ -1,5 +1,6 @@
 """Explains failed calls, and decides whether a retry can help."""
 
+import re
 import time
 from typing import Final
 
@@ -21,8 +22,7 @@ NOT_CONNECTED: Final = "NOT_CONNECTED"
 _NOT_GRPC: Final = ("http1.x server", "http2 header with status", "Failed parsing HTTP/2")
 _HANDSHAKE_FAILED: Final = ("Ssl handshake failed", "is not in peer certificate")
 _CONNECT_FAILED: Final = "failed to connect"
-#: Addresses of a cluster on this machine begin with one of these.
-_LOCAL: Final = ("127.", "localhost:", "[::1]:")
+_LOCAL: Final = re.compile(r"(127(\.[0-9]+){3}|localhost|\[::1\]):[0-9]+")
 
 #: UNAVAILABLE with one of these reasons is final: the sandbox has ended, and a retry cannot help.
 SANDBOX_ENDED_REASONS: Final = frozenset({"SANDBOX_GONE", "SANDBOX_LOST", "NODE_LOST", "LOST"})
@@ -130,6 +130,11 @@ def to_typed(error: RemoteError) -> RemoteError:
     return error if kind is None else kind(error.status)
 
 
+def is_local(address: str) -> bool:
+    """Return whether HOST:PORT is on this machine."""
+    return _LOCAL.fullmatch(address) is not None
+
+
 def explain(
     rpc_error: grpc.RpcError, address: str, timeout_s: float, *, uses_tls: bool
 ) -> RemoteError:
@@ -147,7 +152,7 @@ def explain(
         error.add_note(f"gRPC: {error.message}")
         error.message = f"{address} answers, but is not a Prism API"
         error.reason = NOT_AN_API
-    elif error.reason == "UNAUTHENTICATED" and address.startswith(_LOCAL):
+    elif error.reason == "UNAUTHENTICATED" and is_local(address):
         error.message += "; after `make up`, the user who ran it is the operator"
     elif error.reason == "UNAVAILABLE":  # from gRPC itself, whose message helps few people
         grpc_message = error.message

@@ -14,7 +14,7 @@ ANY: Final = "any"
 HERE: Final = "here"
 
 _PATTERN: Final = re.compile(r"[a-z0-9-]*\*?[a-z0-9-]*")
-_PATTERNS_LENGTH_MAX: Final = 256
+_PATTERNS_LENGTH_MAX: Final = 128
 _SANDBOX_ID: Final = re.compile(r"sb-[0-9a-f]{20}")
 #: Digits at the end of an id that stand for the region. The other 64 bits are random.
 _TAG_DIGITS: Final = 4

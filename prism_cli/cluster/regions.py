@@ -58,8 +58,6 @@ def join(
 @command("ls", examples=["prismctl region ls"])
 def ls(settings: Settings) -> None:
     """List the regions."""
-    from prism.region.v1 import region_pb2 as pb
-
     from prism_cli.terminal.output import Column, write_list
 
     columns = [
@@ -67,23 +65,78 @@ def ls(settings: Settings) -> None:
         Column("STATE", _state),
         Column("NODES", lambda region: str(region.nodes)),
         Column("SANDBOXES", lambda region: str(region.sandboxes)),
+        Column("ROOM", lambda region: str(region.room)),
         Column("ROUND TRIP", _round_trip),
         Column("API", lambda region: ",".join(region.api_addresses)),
     ]
-    regions = _call(settings, "ListRegions", pb.ListRegionsRequest()).regions
+    regions = _list(settings)
     empty = "this cluster is no region; connect it with another one: prismctl region join"
     write_list(settings.format, regions, columns, lambda region: region.name, empty)
 
 
+@command("info", examples=["prismctl region info west"])
+def info(settings: Settings, name: Name) -> None:
+    """Show a region as this one knows it, also if it does not answer."""
+    from prism_cli.terminal.output import Column, format_time, write_one
+    from prism_common.errors import NotFoundError
+
+    region = next((each for each in _list(settings) if each.name == name), None)
+    if region is None:
+        raise NotFoundError(f"there is no region {name!r}: see `prismctl region ls`")
+    lines = [("Region", name), ("State", _state(region))]
+    if region.problem:
+        lines.append(("Problem", region.problem))
+    if region.HasField("last_contact_time"):
+        lines.append(("Last answer", format_time(region.last_contact_time)))
+        lines.append(("Round trip", _round_trip(region)))
+    tokens = str(region.tokens)
+    if region.tokens and region.HasField("lease_end_time"):
+        tokens += f", accepted until {format_time(region.lease_end_time)}"
+    lines += [
+        ("Nodes", str(region.nodes)),
+        ("Sandboxes", str(region.sandboxes)),
+        ("Room", f"{region.room} more with the default limits"),
+        ("Projects", str(region.projects)),
+        ("Tokens", tokens),
+        ("API", ",".join(region.api_addresses)),
+    ]
+    columns = [Column(title, lambda _, text=text: text) for title, text in lines]  # type: ignore[misc]
+    write_one(settings.format, region, name, columns)
+
+
+@command("leave", examples=["prismctl region leave", "prismctl --region west region leave"])
+def leave(settings: Settings) -> None:
+    """Let this cluster leave the regions. Its sandboxes go on.
+
+    It keeps the projects of the other regions, but their tokens do not work here any more.
+    """
+    from prism_common.errors import WrongStateError
+
+    own = next((each for each in _list(settings) if each.is_here), None)
+    if own is None:
+        raise WrongStateError("this cluster is no region")
+    _remove(settings, own.name)
+
+
 @command("rm", examples=["prismctl region rm west"])
 def rm(settings: Settings, name: Name) -> None:
-    """Let this cluster leave the regions, or forget another one that is lost.
+    """Forget a region that is lost for good. All other regions forget it too."""
+    _remove(settings, name)
 
-    The sandboxes of both go on.
-    """
+
+def _remove(settings: Settings, name: str) -> None:
     from prism.region.v1 import region_pb2 as pb
 
+    from prism_cli.terminal.output import write_lines
+
     _call(settings, "RemoveRegion", pb.RemoveRegionRequest(name=name))
+    write_lines([name])
+
+
+def _list(settings: Settings) -> "list[region_pb2.Region]":
+    from prism.region.v1 import region_pb2 as pb
+
+    return list(_call(settings, "ListRegions", pb.ListRegionsRequest()).regions)
 
 
 def _state(region: "region_pb2.Region") -> str:

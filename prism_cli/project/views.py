@@ -14,6 +14,7 @@ def _used(field: str, format_amount: Callable[[int], str] = str) -> Callable[[pb
 
     def text(project: pb.Project) -> str:
         used, limit = getattr(project.usage, field), getattr(project.quota, field)
+        used += getattr(project.usage_elsewhere, field)
         return format_amount(used) + (f" of {format_amount(limit)}" if limit else "")
 
     return text
@@ -59,6 +60,10 @@ def facts(project: pb.Project) -> list[tuple[str, str]]:
         ("Creates", f"{rate} per second" if rate else "no limit"),
         ("Weight", str(project.weight)),
     ]
+    if elsewhere := project.usage_elsewhere.sandboxes:
+        lines[1] = ("Sandboxes", f"{lines[1][1]}; {elsewhere} of them in other regions")
+    if project.regions or project.placement != "here":
+        lines += [("Regions", project.regions or "any"), ("Placement", project.placement)]
     if project.HasField("create_time"):
         lines.append(("Created", format_time(project.create_time)))
     return lines

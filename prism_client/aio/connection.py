@@ -7,7 +7,6 @@ import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from fnmatch import fnmatch
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -33,6 +32,7 @@ from prism_client.failures import (
     Backoff,
     Deadline,
     explain,
+    is_local,
     resume_delay_s,
     retry_delay_s,
 )
@@ -40,6 +40,7 @@ from prism_client.forks import use_grpc
 from prism_common import limits
 from prism_common.addresses import parse_address
 from prism_common.errors import PrismError
+from prism_common.regions import HERE, is_choice
 from prism_common.rpc import tls
 from prism_common.rpc.channels import CHANNEL_OPTIONS, ChannelWithMetadata
 from prism_common.rpc.status import RemoteError
@@ -48,6 +49,8 @@ Response = TypeVar("Response")
 
 #: The client tries the next address if one does not accept a connection in this time.
 _CONNECT_ATTEMPT_S: Final = limits.CONNECT_TIMEOUT_S
+#: Limit for the first call on a direct way to another region, with the handshakes.
+_DIRECT_TIMEOUT_S: Final = 5.0
 #: There is no notice about a stream that is back within this time.
 _NOTICE_AFTER_S: Final = 3.0
 _SOURCES: Final[dict[AddressSource, str]] = {
@@ -118,7 +121,6 @@ class Connection:
     Attributes:
         config: Where the cluster is.
         timeout_s: Limit for each call.
-        name_prefix: Such as "west/", if this connection has chosen the region itself; otherwise "".
 
     Raises:
         ClientError: A TLS file is missing or invalid.
@@ -127,7 +129,6 @@ class Connection:
     def __init__(self, config: ClientConfig) -> None:
         self.config = config
         self.timeout_s = config.timeout_s
-        self.name_prefix = ""
         self._identity = config.load_identity()
         self._addresses = list(config.addresses)
         self._address_source: AddressSource = config.address_source
@@ -135,6 +136,9 @@ class Connection:
         #: Why the last attempt to connect to an address failed.
         self._connect_errors: dict[str, str] = {}
         self._link: Link | None = None
+        #: Looks for a direct way to the region. The link before it still has its calls.
+        self._search: asyncio.Task[None] | None = None
+        self._former_link: Link | None = None
         #: Connections to other regions through the same addresses.
         self._regions: dict[str, Connection] = {}
         self._connecting = asyncio.Lock()
@@ -162,6 +166,15 @@ class Connection:
         """Return the connection to the region of a sandbox that this connection has returned."""
         is_here = sandbox.region in ("", self.config.region)
         return self if is_here else self.in_region(sandbox.region)
+
+    def in_one_region(self) -> "Connection":
+        """Return a connection whose sandboxes are all in the region that serves its other calls."""
+        is_open = not self.config.region or is_choice(self.config.region)
+        return self.in_region(HERE) if is_open else self
+
+    def name_of(self, sandbox: sandbox_pb2.Sandbox) -> str:
+        """Return the name under which this connection finds a sandbox, such as web or west/web."""
+        return sandbox.name if self.to(sandbox) is self else f"{sandbox.region}/{sandbox.name}"
 
     @property
     def address(self) -> str:
@@ -287,27 +300,42 @@ class Connection:
         if self._link is not None:
             return self._link
         async with self._connecting:
-            if "*" in self.config.region:
-                await self._choose_region(deadline)
             if self._link is None:
                 self._link = await self._open(deadline)
+                is_named = self.config.region not in ("", HERE) and not is_choice(
+                    self.config.region
+                )
+                if is_named and self._search is None:
+                    self._search = asyncio.get_running_loop().create_task(
+                        self._go_direct(self._link)
+                    )
             return self._link
 
-    async def _choose_region(self, deadline: Deadline) -> None:
-        """Use one region from now on: the nearest one that has room, or else the nearest one."""
-        pattern, found = self.config.region, []
+    async def _go_direct(self, link: Link) -> None:
+        """Send later calls straight to the region, if this machine can reach it.
+
+        Meanwhile, and if that way fails later, the given control nodes pass the calls on.
+        """
         request = region_pb2.ListRegionsRequest()
-        answer = await self.in_region("").call(
-            lambda stubs: stubs.regions.ListRegions, request, deadline.left_s
-        )
-        for region in answer.regions:
-            if fnmatch(region.name, pattern):
-                distance = region.round_trip.ToNanoseconds()
-                found.append((bool(region.problem), not region.room, distance, region.name))
-        if not found:
-            raise ClientError(f"no region is called {pattern}", reason="NO_REGION")
-        self.config = replace(self.config, region=min(found)[-1])
-        self.name_prefix = f"{self.config.region}/"
+        with suppress(grpc.RpcError):
+            answer = await link.stubs.regions.ListRegions(request, timeout=self.timeout_s)
+            addresses = [a for each in answer.regions if each.is_here for a in each.api_addresses]
+            if link.address in addresses or link.address.startswith(SOCKET_PREFIX):
+                return
+            for address in addresses:
+                # From here, the address may lead to a stranger, who must not get the token.
+                if self._identity is None and not (is_local(address) and is_local(link.address)):
+                    continue
+                direct = self._new_link(address)
+                with suppress(grpc.RpcError):
+                    await direct.stubs.regions.ListRegions(request, timeout=_DIRECT_TIMEOUT_S)
+                    self._addresses = [
+                        address,
+                        *(each for each in self._addresses if each != address),
+                    ]
+                    self._former_link, self._link = self._link, direct
+                    return
+                await direct.channel.close()
 
     def _enter_loop(self) -> None:
         """Use the connection in the running event loop from now on."""
@@ -321,6 +349,7 @@ class Connection:
                 reason="OTHER_EVENT_LOOP",
             )
         self._loop, self._link, self._connecting = loop, None, asyncio.Lock()
+        self._search = self._former_link = None
         # An event loop closes its asynchronous generators before it ends. gRPC would print errors
         # if its channels were still open then.
         self._closing = self._close_at_end()
@@ -339,7 +368,7 @@ class Connection:
         while True:
             for _ in self._addresses:
                 if await self._accepts(min(_CONNECT_ATTEMPT_S, max(connect_deadline.left_s, 0.05))):
-                    return self._new_link()
+                    return self._new_link(self.address)
                 self._addresses.append(self._addresses.pop(0))
             delay_s = backoff.next_s()
             if delay_s >= connect_deadline.left_s:
@@ -376,24 +405,24 @@ class Connection:
         writer.close()
         return True
 
-    def _new_link(self) -> Link:
+    def _new_link(self, address: str) -> Link:
         # A pool of its own: a new channel does not share the broken connection of an old one.
         options: tuple[tuple[str, Any], ...] = (
             *CHANNEL_OPTIONS,
             ("grpc.use_local_subchannel_pool", 1),
         )
-        is_socket = self.address.startswith(SOCKET_PREFIX)
+        is_socket = address.startswith(SOCKET_PREFIX)
         if self._identity is None or is_socket:
-            channel = grpc.aio.insecure_channel(self.address, options=options)
+            channel = grpc.aio.insecure_channel(address, options=options)
         else:
             options = (*options, tls.target_name_option(tls.PeerRole.CONTROL))
             credentials = self._identity.current().channel_credentials()
-            channel = grpc.aio.secure_channel(self.address, credentials, options=options)
+            channel = grpc.aio.secure_channel(address, credentials, options=options)
         metadata = self.config.metadata
         if is_socket:  # whoever can open the socket needs no token
             metadata = tuple(pair for pair in metadata if pair[0] != "authorization")
         channel = ChannelWithMetadata(channel, metadata)
-        return Link(self.address, channel, Stubs(channel))
+        return Link(address, channel, Stubs(channel))
 
     def leave(self, link: Link) -> None:
         """Use the next address for new calls, because this link has failed.
@@ -406,10 +435,12 @@ class Connection:
 
     async def close(self) -> None:
         """Close the connection and cancel its calls. A later call opens a new one."""
-        link, self._link = self._link, None
-        if link is not None:
+        if self._search is not None:
+            self._search.cancel()
+        links, self._link, self._former_link = (self._link, self._former_link), None, None
+        for link in filter(None, links):
             await link.channel.close()
-        for region in self._regions.values():
+        for region in list(self._regions.values()):
             await region.close()
 
     def to_error(self, rpc_error: grpc.RpcError, link: Link) -> RemoteError:

@@ -36,7 +36,7 @@ FORWARDED: Final = "prism-forwarded"
 #: Metadata key of the region that is to serve a call; missing: this one.
 REGION: Final = "prism-region"
 #: Metadata that a forwarded call keeps, so that the leader checks the caller again.
-_KEPT: Final = frozenset({"authorization", PROJECT, caller.FORWARDED_FOR})
+_KEPT: Final = frozenset({"authorization", PROJECT, REGION, caller.FORWARDED_FOR})
 #: Deadline of a call that has none, so that each remote call is bounded.
 _CALL_TIMEOUT_S: Final = 60.0
 #: How long a call waits for a leader. An election takes 1 to 2 s, or 2 to 4 s after a split vote.
@@ -109,7 +109,7 @@ def regional_metadata(region: str) -> tuple[tuple[str, str | bytes], ...]:
     It names the region, so that this one does not send the call on again.
     """
     metadata = forwarded_metadata(caller.metadata.get())
-    return ((REGION, region), *(pair for pair in metadata if pair[0] != FORWARDED))
+    return ((REGION, region), *(pair for pair in metadata if pair[0] not in (FORWARDED, REGION)))
 
 
 def _return_or_raise(outcome: Response | PrismError) -> Response:

@@ -23,6 +23,7 @@ from prism_control.api.context import ApiContext
 from prism_control.api.forward import Forwarder
 from prism_control.api.login.service import LoginServicer
 from prism_control.api.regions.calls import RegionCalls
+from prism_control.api.regions.placing import RegionPlacer
 from prism_control.api.regions.router import RegionRouter
 from prism_control.api.regions.service import RegionServicer
 from prism_control.batching.batcher import Batcher
@@ -38,6 +39,7 @@ from prism_control.node.settings import NodeSettings
 from prism_control.raft.errors import CorruptEntryError, InvariantError
 from prism_control.raft.membership.configuration import bootstrap
 from prism_control.raft.types import Configuration, Member
+from prism_control.regions.directory import OwnRegion
 from prism_control.regions.exchange import RegionExchange
 from prism_control.scaling.provider import Providers
 from prism_control.storage.directory import DataDirectory
@@ -363,6 +365,7 @@ class ControlNode:
             read_barrier=self._read_barrier,
             backup=lambda: encode_records(self._replica.backup()),
         )
+        own = OwnRegion(context.machine, self._cluster_id)
         add_services(
             server,
             context,
@@ -370,7 +373,8 @@ class ControlNode:
             AccessServicer(context, authority, self._peers, self._other_apis),
             LoginServicer(context, self._settings.login),
             GatewayServicer(self, dispatcher, context.machine, self._settings.node_authority),
-            RegionServicer(context, self._cluster_id, self._regions, self._peers),
+            RegionServicer(context, own, self._cluster_id, self._regions, self._peers),
+            RegionPlacer(context, own, self._regions, self._region_calls),
         )
         await server.start()
 

@@ -25,6 +25,7 @@ from prism_control.api.node_groups import NodeGroupServicer
 from prism_control.api.nodes import NodeServicer
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.projects.service import ProjectServicer
+from prism_control.api.regions.placing import RegionPlacer
 from prism_control.api.regions.service import RegionServicer
 from prism_control.api.sandboxes.service import SandboxServicer
 from prism_control.api.secrets import SecretServicer
@@ -43,6 +44,7 @@ def add_services(
     login: LoginServicer,
     gateway: GatewayServicer,
     regions: RegionServicer,
+    placer: RegionPlacer,
 ) -> None:
     """Add all services to the server of the API port.
 
@@ -54,11 +56,13 @@ def add_services(
         login: Logs people in with an identity provider.
         gateway: Serves the sessions of the agents.
         regions: Connects this cluster with others.
+        placer: Chooses the regions of new sandboxes.
     """
     quota = StoredQuota(context)
     nodes = NodeServicer(context, gateway.add_reported)
+    sandboxes = SandboxServicer(context, quota, placer)
     for register, servicer in (
-        (sandbox_pb2_grpc.add_SandboxServiceServicer_to_server, SandboxServicer(context, quota)),
+        (sandbox_pb2_grpc.add_SandboxServiceServicer_to_server, sandboxes),
         (node_pb2_grpc.add_NodeServiceServicer_to_server, nodes),
         (image_pb2_grpc.add_ImageServiceServicer_to_server, ImageServicer(context, quota)),
         (image_pb2_grpc.add_RegistryServiceServicer_to_server, RegistryServicer(context)),

@@ -1,119 +1,191 @@
-"""What a region tells the others: its regions, tokens and projects."""
+"""What a region tells the others: its tokens and projects, all regions, and a summary.
+
+Each part has a version, and is only sent to a region that has another one. Add new fields at the
+end, with a default: a region of the release before ignores them.
+"""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
-from typing import Final
+import time
+from collections.abc import Callable, Iterable
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from prism_common.addresses import parse_address
 from prism_common.errors import InvalidArgumentError, WrongStateError
-from prism_common.limits import MEMORY_BYTES_DEFAULT, RESERVED_MEMORY_DIVISOR
 from prism_common.names import validate_name
+from prism_common.regions import validate_patterns, validate_region_name
 from prism_control.encoding.secret_cipher import SecretCipher
+from prism_control.scheduler.regions import OFFERS_MAX, Offer, summarize
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeState
+from prism_control.state.projects import NO_QUOTA, ProjectAmounts
 from prism_control.state.regions import REGION_KEY, RegionRow, SharedProject
 from prism_control.state.secrets import PutSecret, SecretRow
 from prism_control.state.tokens import TokenRow
 from prism_daemon import tokens
 
+T = TypeVar("T")
+
+#: A summary is used for this time, because it takes 20 ms to make one for 1,000 nodes.
+_SUMMARY_AGE_MAX_S: Final = 0.5
+#: Far above the resources of any cluster, so that sums over all regions fit into 64 bits.
+_AMOUNT_MAX: Final = 1 << 55
+
 
 class Directory(Struct, frozen=True, array_like=True):
-    """The content of `ExchangeRegionResponse`. Add new fields at the end, with a default.
-
-    Attributes:
-        cluster_id: The region that has sent it.
-    """
+    """The tokens and projects that were created in the region with this id."""
 
     cluster_id: str
-    regions: tuple[RegionRow, ...]
     tokens: tuple[TokenRow, ...]
     projects: tuple[SharedProject, ...]
 
 
-_encoder: Final = msgspec.msgpack.Encoder()
-_directories: Final = msgspec.msgpack.Decoder(Directory)
-_regions: Final = msgspec.msgpack.Decoder(tuple[RegionRow, ...])
+class Summary(Struct, frozen=True, array_like=True):
+    """How large a region is, and what is free there.
 
-
-def describe(machine: Machine, cluster_id: str) -> tuple[bytes, bytes]:
-    """Return the version and the content of this region's directory."""
-    projects = (
-        SharedProject(row.name, row.quota, row.weight, row.regions, row.placement)
-        for row in machine.projects()
-        if row.name and not row.region
-    )
-    own_tokens = tuple(machine.tokens.rows.values())
-    content = _encoder.encode(
-        Directory(cluster_id, machine.all_regions(), own_tokens, tuple(projects))
-    )
-    return hashlib.sha256(content).digest()[:8], content
-
-
-def count_room(machine: Machine) -> int:
-    """Return for how many more sandboxes with the default limits a cluster has room."""
-    memory_bytes = MEMORY_BYTES_DEFAULT // RESERVED_MEMORY_DIVISOR
-    room = 0
-    for node in machine.nodes():
-        if node.state is NodeState.READY and not node.cordoned:
-            used = machine.allocated(node.id)
-            free = (node.capacity.memory_bytes - used.memory_bytes) // memory_bytes
-            room += max(0, min(free, node.capacity.slots - used.slots))
-    counts = machine.instance_counts()
-    for group in machine.node_groups():
-        if not group.problem:
-            more = group.nodes_max - sum(counts[group.name])
-            room += max(0, more) * max(1, group.capacity.slots)
-    return room
-
-
-def read_directory(content: bytes) -> Directory:
-    """Return a directory that another region has sent.
-
-    Raises:
-        InvalidArgumentError: It is damaged, or from a newer release.
+    Attributes:
+        offers: Its room. Whoever sends a sandbox there takes the room from its own copy.
+        used: What the projects with a quota use there, by their names.
     """
-    try:
-        directory = _directories.decode(content)
-    except msgspec.DecodeError as error:
-        raise InvalidArgumentError(f"the region has sent something else: {error}") from None
-    _check_regions(directory.regions)
-    for project in directory.projects:
-        validate_name(project.name, "projects")
-    return directory
+
+    nodes: int = 0
+    sandboxes: int = 0
+    offers: list[Offer] = []
+    used: dict[str, ProjectAmounts] = {}
+
+
+class Part(NamedTuple):
+    """Something that a region tells: encoded, and with a digest as its version."""
+
+    version: bytes
+    content: bytes
+
+
+_encoder: Final = msgspec.msgpack.Encoder(order="deterministic")
+
+
+class OwnRegion:
+    """Describes this region. Many others ask all the time, so each part is made only once.
+
+    Args:
+        machine: Returns the replicated state.
+        cluster_id: Returns the id of this cluster.
+    """
+
+    def __init__(self, machine: Callable[[], Machine], cluster_id: Callable[[], str]) -> None:
+        self._machine = machine
+        self._cluster_id = cluster_id
+        self._directory: tuple[object, Part] | None = None
+        #: With the monotonic time and the state at which it was made.
+        self._summary: tuple[float, object, Summary, Part] | None = None
+
+    @property
+    def directory_stamp(self) -> object:
+        """Changes whenever the directory may have changed. This costs almost nothing."""
+        machine = self._machine()
+        return machine, machine.list_changes.get("tokens"), machine.list_changes.get("projects")
+
+    def directory(self) -> Part:
+        """Return the encoded `Directory`."""
+        if self._directory is None or self._directory[0] != self.directory_stamp:
+            machine = self._machine()
+            projects = tuple(
+                SharedProject(row.name, row.quota, row.weight, row.regions, row.placement)
+                for row in machine.projects()
+                if row.name and not row.region
+            )
+            directory = Directory(self._cluster_id(), tuple(machine.tokens.rows.values()), projects)
+            self._directory = self.directory_stamp, _part(directory)
+        return self._directory[1]
+
+    def summary(self) -> tuple[Summary, Part]:
+        """Return the summary, also encoded."""
+        machine, now_s = self._machine(), time.monotonic()
+        known, state = self._summary, (machine, machine.applied_index)
+        if known is None or (known[1] != state and now_s - known[0] > _SUMMARY_AGE_MAX_S):
+            used = {
+                row.name: amounts
+                for row in machine.projects()
+                if row.name
+                and row.quota != NO_QUOTA
+                and (amounts := machine.used_by_project(row.name)) != ProjectAmounts()
+            }
+            summary = Summary(len(machine.nodes()), machine.sandbox_count, summarize(machine), used)
+            known = self._summary = now_s, state, summary, _part(summary)
+        return known[2:]
+
+
+def _part(value: object) -> Part:
+    content = _encoder.encode(value)
+    return Part(hashlib.sha256(content).digest()[:8], content)
+
+
+def regions_version(machine: Machine) -> bytes:
+    """Return a digest that is equal in all regions that have the same rows of regions."""
+    return _part(sorted((row.cluster_id, row.change_ms) for row in machine.all_regions())).version
 
 
 def encode_regions(rows: Iterable[RegionRow]) -> bytes:
-    """Return rows for `ExchangeRegionRequest`."""
+    """Return rows for the field `regions` of a request or a response."""
     return _encoder.encode(tuple(rows))
 
 
+# ── Reading. All control nodes will use what another region has sent, so it is checked. ──────────
+# Each function raises InvalidArgumentError if the content is damaged.
+
+
+def read_directory(content: bytes) -> Directory:
+    """Return the tokens and projects that another region has sent."""
+    directory = _decode(content, Directory)
+    for project in directory.projects:
+        validate_name(project.name, "projects")
+        if project.regions:
+            validate_patterns(project.regions, "projects")
+        _check_numbers([project.weight - 1], 1000)
+        _check_numbers(astuple(project.quota), 1 << 60)
+    return directory
+
+
+def read_summary(content: bytes) -> Summary:
+    """Return the summary that another region has sent."""
+    summary = _decode(content, Summary)
+    _check_numbers((summary.nodes, summary.sandboxes))
+    _check_numbers([len(summary.offers)], OFFERS_MAX)
+    for amounts in summary.used.values():
+        _check_numbers(astuple(amounts))
+    return summary
+
+
 def read_regions(content: bytes) -> tuple[RegionRow, ...]:
-    """Return the rows in an `ExchangeRegionRequest`.
-
-    Raises:
-        InvalidArgumentError: They are damaged, or from a newer release.
-    """
-    try:
-        rows = _regions.decode(content)
-    except msgspec.DecodeError as error:
-        raise InvalidArgumentError(f"regions: {error}", field="regions") from None
-    _check_regions(rows)
-    return rows
-
-
-def _check_regions(rows: Iterable[RegionRow]) -> None:
-    """Check rows of another region: all control nodes will use them."""
+    """Return the rows of regions that another region has sent."""
+    rows = _decode(content, tuple[RegionRow, ...])
     for row in rows:
-        validate_name(row.name, "regions")
+        validate_region_name(row.name, "regions")
+        _check_numbers([row.change_ms])
         if not row.api:
             raise InvalidArgumentError(f"region {row.name} has no address", field="regions")
         for address in row.api:
             parse_address(address, "regions")
+    return rows
+
+
+def _decode(content: bytes, kind: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(content, type=kind)
+    except msgspec.DecodeError as error:
+        raise InvalidArgumentError(f"the region has sent something else: {error}") from None
+
+
+def _check_numbers(numbers: Iterable[Any], maximum: int = _AMOUNT_MAX) -> None:
+    if not all(0 <= number <= maximum for number in numbers):
+        raise InvalidArgumentError("the region has sent a number that is out of range")
+
+
+# ── How a region proves who it is ────────────────────────────────────────────────────────────────
 
 
 def new_secret(cipher: SecretCipher) -> tuple[PutSecret, bytes]:

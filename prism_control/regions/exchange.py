@@ -1,14 +1,14 @@
-"""Asks the other regions what has changed. Only the leader does it, every 1.5 seconds.
+"""Asks the other regions what has changed. Only the leader does it.
 
-If nothing has changed, the answer is short. If a region does not answer for an hour, its tokens
-are refused here, because some of them may have been revoked.
+A region answers at once if its tokens or projects change, and otherwise after two seconds, with few
+bytes. If it does not answer for an hour, its tokens are refused here: some may have been revoked.
 """
 
 import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import grpc.aio
@@ -16,22 +16,42 @@ from msgspec.structs import replace
 from prism.region.v1 import region_pb2 as pb
 from prism.region.v1 import region_pb2_grpc
 
-from prism_common.errors import PrismError
+from prism_common.errors import PrismError, WrongStateError
 from prism_common.rpc.channels import ChannelPool
 from prism_common.rpc.status import from_rpc_error
 from prism_control.encoding.secret_cipher import SecretCipher
-from prism_control.regions.directory import proof, read_directory
+from prism_control.regions.directory import (
+    Summary,
+    proof,
+    read_directory,
+    read_regions,
+    read_summary,
+    regions_version,
+)
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
-from prism_control.state.regions import LeaveRegions, PutRegions, RegionAccess, RegionRow
+from prism_control.state.regions import (
+    LeaveRegions,
+    PutRegions,
+    RegionAccess,
+    RegionRow,
+    SetRegionUse,
+)
 from prism_control.state.results import Result
 
 logger = logging.getLogger(__name__)
 
-_INTERVAL_S: Final = 1.5
-#: With many regions, they ask less often, so that each is asked at most so many times a second.
-_CALLS_PER_S_MAX: Final = 10
+#: For how long a region may wait with its answer.
+_INTERVAL_S: Final = 2.0
+#: With many regions they wait longer, so that each gives at most so many answers a second.
+_CALLS_PER_S_MAX: Final = 5
+#: Pause after an answer with a change: at least this, and longer after a large one, because each
+#: becomes an entry of the log.
+_PAUSE_S: Final = 0.2
+_BYTES_PER_S_MAX: Final = 250_000
 _TIMEOUT_S: Final = 5.0
+#: How often the leader looks for regions that have joined or left.
+_LOOK_S: Final = 1.0
 #: How often it is written down that a region still has the same tokens.
 _CONFIRM_MS: Final = 600_000
 #: For how long the tokens of a region are accepted that does not answer.
@@ -44,23 +64,20 @@ class Contact:
 
     Attributes:
         seen_ms: When it has answered last, in milliseconds since 1970; 0: it has not.
-        round_trip_s: How long that took.
-        version: Of the directory that it has sent.
+        round_trip_s: How long that took; 0: it is not known yet.
         problem: Why it does not answer; empty: it does.
+        summary: Its last one, without the room for the sandboxes that were sent there since.
+        request: The next one, with the versions that this region has.
+        regions_version: Of the rows of regions that it has sent last.
     """
 
     seen_ms: int = 0
     round_trip_s: float = 0.0
-    nodes: int = 0
-    sandboxes: int = 0
-    room: int = 0
-    version: bytes = b""
     problem: str = ""
-
-    def note(self, answer: pb.ExchangeRegionResponse) -> None:
-        """Record an answer."""
-        self.seen_ms = time.time_ns() // 1_000_000
-        self.nodes, self.sandboxes, self.room = answer.nodes, answer.sandboxes, answer.room
+    summary: Summary = field(default_factory=Summary)
+    encoded_summary: bytes = b""
+    request: pb.ExchangeRegionRequest = field(default_factory=pb.ExchangeRegionRequest)
+    regions_version: bytes = b""
 
 
 class RegionExchange:
@@ -117,13 +134,20 @@ class RegionExchange:
                     now_ms = max(self._now_ms(), own.change_ms + 1)
                     new = replace(own, api=tuple(self.addresses()), change_ms=now_ms)
                     await self._propose(PutRegions((new,)))
-                await asyncio.sleep(_INTERVAL_S)
+                await asyncio.sleep(_LOOK_S)
 
     async def _keep(self, cluster_id: str) -> None:
         contact, turn = self.contacts[cluster_id], 0
-        while (row := self._machine().region_of(cluster_id)) is not None:
+        while True:
+            interval_s = max(_INTERVAL_S, len(self.contacts) / _CALLS_PER_S_MAX)
+            row = self._machine().region_of(cluster_id)
+            if row is None:  # `run` ends this task, unless the region comes back
+                await asyncio.sleep(interval_s)
+                continue
+            is_current = contact.round_trip_s and not contact.problem
+            contact.request.wait_ms = int(1000 * interval_s) if is_current else 0
             try:
-                await self._ask(row, contact, row.api[turn % len(row.api)])
+                pause_s = await self._ask(row, contact, row.api[turn % len(row.api)])
                 contact.problem = ""
             except PrismError as error:
                 turn += 1  # another control node may answer
@@ -131,40 +155,74 @@ class RegionExchange:
                     logger.warning("region %s does not answer: %s", row.name, error)
                 contact.problem = str(error)
                 await self._end_lease(cluster_id)
-            await asyncio.sleep(max(_INTERVAL_S, len(self.contacts) / _CALLS_PER_S_MAX))
+                pause_s = interval_s / 2 if turn % len(row.api) == 0 else _PAUSE_S
+            await asyncio.sleep(pause_s)
 
-    async def _ask(self, row: RegionRow, contact: Contact, address: str) -> None:
+    async def _ask(self, row: RegionRow, contact: Contact, address: str) -> float:
+        """Ask a region once, and return the pause before the next time."""
         began_s = time.monotonic()
-        request = pb.ExchangeRegionRequest(version=contact.version)
-        answer = await exchange(self._peers, address, request, proof(self._machine(), self._cipher))
-        contact.round_trip_s = time.monotonic() - began_s
+        metadata = proof(self._machine(), self._cipher)
+        answer = await exchange(self._peers, address, contact.request, metadata)
+        took_s = max(0.0, time.monotonic() - began_s - answer.waited_us / 1e6)
+        # A busy moment makes an answer late, never early.
+        contact.round_trip_s = min(took_s, 1.25 * contact.round_trip_s or took_s)
+        await self.accept(answer, row.cluster_id)
         access = self._machine().region_access(row.cluster_id)
-        contact.note(answer)
-        if answer.content:
-            await self.accept(answer)
-            contact.version = answer.version
-        elif access is not None and self._now_ms() - access.confirm_ms > _CONFIRM_MS:
+        if access is not None and self._now_ms() - access.confirm_ms > _CONFIRM_MS:
             await self._propose(replace(access, confirm_ms=self._now_ms()))
+        return _PAUSE_S + answer.ByteSize() / _BYTES_PER_S_MAX
 
-    async def accept(self, answer: pb.ExchangeRegionResponse) -> None:
-        """Store what another region has sent."""
-        content = answer.content
-        directory = read_directory(content)
-        self.contacts.setdefault(directory.cluster_id, Contact()).note(answer)
-        known = {row.cluster_id: row for row in self._machine().all_regions()}
-        new = tuple(row for row in directory.regions if known.get(row.cluster_id) != row)
-        if new:
-            await self._submit(PutRegions(new), len(content))
-        access = RegionAccess(
-            directory.cluster_id, directory.tokens, directory.projects, self._now_ms()
+    async def accept(self, answer: pb.ExchangeRegionResponse, cluster_id: str = "") -> None:
+        """Store what another region has sent.
+
+        Args:
+            answer: Its answer.
+            cluster_id: The region; empty: it joins, and its answer says who it is.
+
+        Raises:
+            PrismError: The answer is wrong, or was not committed.
+        """
+        directory = read_directory(answer.directory) if answer.directory or not cluster_id else None
+        if directory is not None and cluster_id not in ("", directory.cluster_id):
+            raise WrongStateError("another cluster answers at its address")
+        cluster_id = directory.cluster_id if directory is not None else cluster_id
+        contact = self.contacts.setdefault(cluster_id, Contact())
+        if answer.regions:
+            known = set(self._machine().all_regions())
+            if new := tuple(row for row in read_regions(answer.regions) if row not in known):
+                await self._submit(PutRegions(new), len(answer.regions))
+            contact.regions_version = answer.regions_version
+        contact.request.wants_regions = answer.regions_version not in (
+            contact.regions_version,
+            regions_version(self._machine()),
         )
-        await self._submit(access, len(content))
+        if directory is not None:
+            access = RegionAccess(cluster_id, directory.tokens, directory.projects, self._now_ms())
+            await self._submit(access, len(answer.directory))
+            contact.request.directory_version = answer.directory_version
+        await self._accept_summary(cluster_id, contact, answer)
+        contact.seen_ms = time.time_ns() // 1_000_000
+
+    async def _accept_summary(
+        self, cluster_id: str, contact: Contact, answer: pb.ExchangeRegionResponse
+    ) -> None:
+        # An old one is read again, which gives back the room of sandboxes that have not come.
+        contact.summary = read_summary(answer.summary or contact.encoded_summary)
+        access, used = (
+            self._machine().region_access(cluster_id),
+            tuple(contact.summary.used.items()),
+        )
+        if access is not None and access.used != used:
+            await self._submit(SetRegionUse(cluster_id, used), len(answer.summary))
+        if answer.summary:
+            contact.encoded_summary = answer.summary
+            contact.request.summary_version = answer.summary_version
 
     async def _end_lease(self, cluster_id: str) -> None:
         access = self._machine().region_access(cluster_id)
         if access and access.tokens and self._now_ms() - access.confirm_ms > LEASE_MS:
             logger.warning("the tokens of a region are refused, because it does not answer")
-            self.contacts[cluster_id].version = b""
+            self.contacts[cluster_id].request.directory_version = b""
             await self._propose(replace(access, tokens=()))
 
     async def _propose(self, command: Command) -> None:
@@ -189,6 +247,8 @@ async def exchange(
     stub: region_pb2_grpc.RegionExchangeServiceAsyncStub
     stub = region_pb2_grpc.RegionExchangeServiceStub(channel)
     try:
-        return await stub.ExchangeRegion(request, timeout=_TIMEOUT_S, metadata=metadata)
+        return await stub.ExchangeRegion(
+            request, timeout=_TIMEOUT_S + request.wait_ms / 1000, metadata=metadata
+        )
     except grpc.aio.AioRpcError as error:
         raise from_rpc_error(error) from None

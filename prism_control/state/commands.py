@@ -30,7 +30,7 @@ from prism_control.state.model import (
 )
 from prism_control.state.node_groups import ChangeInstances, PutNodeGroup, RemoveNodeGroup
 from prism_control.state.projects import CreateProject, DeleteProject, UpdateProject
-from prism_control.state.regions import LeaveRegions, PutRegions, RegionAccess
+from prism_control.state.regions import LeaveRegions, PassOn, PutRegions, RegionAccess, SetRegionUse
 from prism_control.state.secrets import PutSecret, ReencryptSecret, RemoveSecret
 from prism_control.state.tokens import PutToken, RemoveToken
 from prism_control.state.usage import RecordUsage
@@ -441,6 +441,8 @@ Command: TypeAlias = (
     | PutRegions
     | RegionAccess
     | LeaveRegions
+    | SetRegionUse
+    | PassOn
     | PutSecret
     | RemoveSecret
     | ReencryptSecret
@@ -463,6 +465,9 @@ INTERNAL: Final[frozenset[type]] = frozenset(
         SetNodeImages,
         RecordUsage,
         ChangeInstances,
+        PutRegions,
+        RegionAccess,
+        SetRegionUse,
     }
 )
 

@@ -56,7 +56,14 @@ from prism_control.state.projects import (
     UpdateProject,
     count_devices,
 )
-from prism_control.state.regions import LeaveRegions, PutRegions, RegionAccess, RegionRow
+from prism_control.state.regions import (
+    LeaveRegions,
+    PassOn,
+    PutRegions,
+    RegionAccess,
+    RegionRow,
+    SetRegionUse,
+)
 from prism_control.state.results import (
     Created,
     GroupOk,
@@ -92,9 +99,11 @@ _USER_HANDLERS: Final[dict[type, Callable[[Tables, Any], Ok | Refused]]] = {
     commands.UpdateSandbox: sandbox_handlers.update,
     commands.PauseSandbox: sandbox_handlers.pause,
     commands.ResumeSandbox: sandbox_handlers.resume,
+    PassOn: region_handlers.pass_on,
 }
 #: Appended to the fingerprint of a request, so that it differs between types of commands.
 _KIND_BYTES: Final = {kind: bytes([number]) for number, kind in enumerate(_USER_HANDLERS)}
+_KIND_BYTES[PassOn] = _KIND_BYTES[commands.CreateSandbox]  # both answer the same request
 #: Refusals that are not stored for a request id.
 _TEMPORARY: Final = frozenset({RefusalKind.QUOTA_EXCEEDED, RefusalKind.NO_CAPACITY})
 #: Commands without a request id. Repeating them is harmless.
@@ -124,6 +133,7 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     ChangeInstances: node_group_handlers.change,
     PutRegions: region_handlers.put,
     RegionAccess: region_handlers.set_access,
+    SetRegionUse: region_handlers.set_use,
     LeaveRegions: region_handlers.leave,
     CreateVolume: volume_handlers.create,
     RemoveVolume: volume_handlers.remove,
@@ -143,6 +153,9 @@ _LISTS: Final[dict[type, str]] = {
     CreateProject: "projects",
     UpdateProject: "projects",
     DeleteProject: "projects",
+    PutRegions: "projects",
+    RegionAccess: "projects",
+    LeaveRegions: "projects",
     CreateVolume: "volumes",
     RemoveVolume: "volumes",
 }
@@ -250,7 +263,9 @@ class Machine:
         creates = item.creates
         results: Sequence[Result]
         if self.is_answered(creates[0].request_id, item.project):
-            results = [self._execute(each) for each in creates]
+            results = [self._execute(creates[0])]
+            if isinstance(results[0], Ok):
+                results = [self._execute(each) for each in creates]
         else:
             results = sandbox_handlers.create_all(self._tables, creates)
             for create, result in zip(creates, results, strict=False):
@@ -367,7 +382,7 @@ class Machine:
         index = self._tables.project_indexes.get(project)
         if index is None or index.quota is NO_QUOTA:
             return None
-        used = index.used if in_use else ProjectAmounts()
+        used = self._tables.used_everywhere(project) if in_use else ProjectAmounts()
         for other in others:
             used = ProjectAmounts(
                 used.sandboxes + 1,
@@ -382,14 +397,13 @@ class Machine:
         return refused
 
     def used_by_project(self, name: str) -> ProjectAmounts:
-        """Return what a project uses of its quota."""
+        """Return what a project uses of its quota in this region."""
         index = self._tables.project_indexes.get(name)
         return ProjectAmounts() if index is None else index.used
 
-    def volume_count(self, project: str) -> int:
-        """Return the number of volumes of a project."""
-        index = self._tables.project_indexes.get(project)
-        return 0 if index is None else index.volume_count
+    def used_elsewhere(self, name: str) -> ProjectAmounts:
+        """Return what a project uses of its quota in the other regions."""
+        return self._tables.used_elsewhere.get(name, ProjectAmounts())
 
     def node(self, reference: str) -> NodeRow | None:
         """Return a node by id or exact name."""
@@ -481,6 +495,12 @@ class Machine:
             for key in self._tables.by_state[state]:
                 yield self._tables.sandboxes[key]
 
+    @property
+    def waiting_count(self) -> int:
+        """Number of the sandboxes that wait for a place on a node."""
+        by_state = self._tables.by_state
+        return len(by_state[SandboxState.PENDING]) + len(by_state[SandboxState.QUEUED])
+
     def pending(self) -> list[SandboxRow]:
         """Return the sandboxes that wait for a place on a node.
 
@@ -519,8 +539,13 @@ class Machine:
 
     def is_answered(self, request_id: str, project: str) -> bool:
         """Return whether a request of a project has its answer, which a repeated one gets too."""
+        return self.answer_to(request_id, project) is not None
+
+    def answer_to(self, request_id: str, project: str) -> Ok | Refused | None:
+        """Return the first answer to a request of a project; None if it has none."""
         index = self._tables.project_indexes.get(project)
-        return index is not None and index.request_prefix + request_id in self._tables.requests
+        known = index and self._tables.requests.get(index.request_prefix + request_id)
+        return known.result if known else None
 
     @property
     def tokens(self) -> TokenTable:

@@ -10,6 +10,7 @@ import enum
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from prism_control.state.model import Spec
 from prism_control.state.prefixes import PrefixIndex
@@ -72,6 +73,12 @@ class ProjectAmounts(Struct, frozen=True, array_like=True, gc=False):
     memory_bytes: int = 0
     disk_bytes: int = 0
     devices: int = 0
+    volumes: int = 0
+
+    def plus(self, other: ProjectAmounts, sign: int = 1) -> ProjectAmounts:
+        """Return the sum of two amounts, or their difference with sign −1."""
+        both = zip(astuple(self), astuple(other), strict=True)
+        return ProjectAmounts(*(mine + sign * its for mine, its in both))
 
 
 def count_devices(spec: Spec) -> int:
@@ -186,7 +193,8 @@ class ProjectIndex:
         sandboxes.
         """
         cpu, memory, disk, devices = self._sum()
-        return ProjectAmounts(len(self.names), cpu, memory, disk + self.volume_bytes, devices)
+        disk += self.volume_bytes
+        return ProjectAmounts(len(self.names), cpu, memory, disk, devices, self.volume_count)
 
     def _sum(self) -> tuple[int, int, int, int]:
         """Return the sums of the limits of all sandboxes that are not DELETED."""

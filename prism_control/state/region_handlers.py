@@ -5,8 +5,15 @@ from __future__ import annotations
 from msgspec.structs import asdict, replace
 
 from prism_control.state.projects import WEIGHT_DEFAULT, ProjectRow, Quota
-from prism_control.state.regions import REGIONS_MAX, LeaveRegions, PutRegions, RegionAccess
-from prism_control.state.results import Applied
+from prism_control.state.regions import (
+    REGIONS_MAX,
+    LeaveRegions,
+    PassOn,
+    PutRegions,
+    RegionAccess,
+    SetRegionUse,
+)
+from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.tables import Tables
 
 
@@ -28,9 +35,11 @@ def put(tables: Tables, command: PutRegions) -> Applied:
 def set_access(tables: Tables, command: RegionAccess) -> Applied:
     """Accept the tokens of a region, and create its projects here."""
     region = tables.regions.get(command.cluster_id)
-    if region is None or (region.is_gone and command.tokens):
+    if region is None or (region.is_gone and (command.tokens or command.projects)):
         return Applied(0)
-    tables.put_region_access(command)
+    before = tables.region_access.get(command.cluster_id)
+    used = () if before is None or region.is_gone else before.used
+    tables.put_region_access(replace(command, used=used))
     for shared in command.projects:
         known = tables.projects.get(shared.name)
         if known is None:
@@ -46,6 +55,21 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
             tables.put_project(fresh)
     _release_projects(tables, command)
     return Applied(1)
+
+
+def set_use(tables: Tables, command: SetRegionUse) -> Applied:
+    """Count what projects use in another region towards their quotas."""
+    access = tables.region_access.get(command.cluster_id)
+    if access is None or tables.regions[command.cluster_id].is_gone:
+        return Applied(0)
+    tables.put_region_access(replace(access, used=command.used))
+    return Applied(1)
+
+
+def pass_on(tables: Tables, command: PassOn) -> Refused:
+    """Return the answer that each later request with the same id gets."""
+    text = f"the region {command.region} creates this sandbox"
+    return Refused(RefusalKind.PASSED_ON, text, command.region)
 
 
 def _release_projects(tables: Tables, command: RegionAccess) -> None:
@@ -72,6 +96,7 @@ def leave(tables: Tables, command: LeaveRegions) -> Applied:
         tables.tokens.set_others(f"region {key}", ())
     tables.regions.clear()
     tables.region_access.clear()
+    tables.used_elsewhere.clear()
     for row in list(tables.projects.values()):
         if row.region:
             tables.put_project(replace(row, region=""))

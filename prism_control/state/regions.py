@@ -13,13 +13,13 @@ from typing import Final
 
 from msgspec import Struct
 
-from prism_control.state.projects import Placement, Quota
+from prism_control.state.projects import Placement, ProjectAmounts, Quota
 from prism_control.state.tokens import TokenRow
 
 #: Name of the secret with which this cluster proves to other regions who it is.
 REGION_KEY: Final = "/region"
-#: Each region asks each other one all the time.
-REGIONS_MAX: Final = 100
+#: Rows, also of regions that have left. Each region asks each other one all the time.
+REGIONS_MAX: Final = 250
 
 
 class RegionRow(Struct, frozen=True, array_like=True, gc=False):
@@ -56,12 +56,33 @@ class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):
     Attributes:
         cluster_id: The region.
         confirm_ms: When the region has sent them, by the clock of this cluster.
+        used: See `SetRegionUse`. This command does not change it.
     """
 
     cluster_id: str
     tokens: tuple[TokenRow, ...] = ()
     projects: tuple[SharedProject, ...] = ()
     confirm_ms: int = 0
+    used: tuple[tuple[str, ProjectAmounts], ...] = ()
+
+
+class SetRegionUse(Struct, frozen=True, array_like=True, gc=False, tag=59):
+    """Replaces what projects use in another region, by their names. Result: Applied."""
+
+    cluster_id: str
+    used: tuple[tuple[str, ProjectAmounts], ...]
+
+
+class PassOn(Struct, frozen=True, array_like=True, gc=False, tag=60):
+    """Records that another region creates a sandbox. The other fields are those of `CreateSandbox`.
+
+    Result: Refused (PASSED_ON); or the first result for the request id, if there is one.
+    """
+
+    request_id: str
+    fingerprint: bytes
+    region: str
+    project: str = ""
 
 
 class LeaveRegions(Struct, frozen=True, array_like=True, gc=False, tag=58):

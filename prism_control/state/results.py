@@ -22,6 +22,9 @@ class RefusalKind(enum.IntEnum):
     INVALID = 5
     NO_CAPACITY = 6
     QUOTA_EXCEEDED = 7
+    #: Another region serves the request; `field` is its name. An attempt that has not known this
+    #: is repeated.
+    PASSED_ON = 8
 
 
 _ERROR_OF: Final[dict[RefusalKind, type[errors.PrismError]]] = {
@@ -32,6 +35,7 @@ _ERROR_OF: Final[dict[RefusalKind, type[errors.PrismError]]] = {
     RefusalKind.INVALID: errors.InvalidArgumentError,
     RefusalKind.NO_CAPACITY: errors.NoCapacityError,
     RefusalKind.QUOTA_EXCEEDED: errors.QuotaExceededError,
+    RefusalKind.PASSED_ON: errors.OutcomeUnknownError,
 }
 
 

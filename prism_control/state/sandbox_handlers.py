@@ -69,7 +69,7 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
         )
     spec = command.spec
     if index.quota is not NO_QUOTA:
-        refused = check_quota(index.quota, index.used, project, spec, None)
+        refused = check_quota(index.quota, tables.used_everywhere(project), project, spec, None)
         if refused is not None:
             return refused
     if spec.secrets:
@@ -204,7 +204,9 @@ def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
         refused = (
             _reservation_refusal(row, spec)
             or _limits_refusal(tables, row, spec)
-            or check_quota(index.quota, index.used, row.project, spec, row.spec)
+            or check_quota(
+                index.quota, tables.used_everywhere(row.project), row.project, spec, row.spec
+            )
         )
         if refused is not None:
             return refused

@@ -43,7 +43,7 @@ from prism_control.state.model import (
     is_placed,
 )
 from prism_control.state.node_groups import InstanceRow, NodeGroupRow
-from prism_control.state.projects import ProjectIndex, ProjectRow
+from prism_control.state.projects import ProjectAmounts, ProjectIndex, ProjectRow
 from prism_control.state.regions import RegionAccess, RegionRow
 from prism_control.state.results import RequestRow
 from prism_control.state.search import CreationOrder, SandboxFilter
@@ -115,6 +115,8 @@ class Tables:
         # Derived from the rows.
         #: By name of the project; always has the default project.
         self.project_indexes: dict[str, ProjectIndex] = {"": ProjectIndex()}
+        #: By name of the project: the sum of what it uses in the other regions, if anything.
+        self.used_elsewhere: dict[str, ProjectAmounts] = {}
         #: Ids of the sandboxes in each state.
         self.by_state: list[set[str]] = [set() for _ in range(max(SandboxState) + 1)]
         #: Ids of the sandboxes placed on each node (`is_placed`).
@@ -156,6 +158,11 @@ class Tables:
             owner = None if index is None else index.names.get(reference)
             row = None if owner is None else self.sandboxes[owner]
         return row
+
+    def used_everywhere(self, project: str) -> ProjectAmounts:
+        """Return what counts towards the quota of a project: its use in all regions."""
+        here, elsewhere = self.project_indexes[project].used, self.used_elsewhere.get(project)
+        return here if elsewhere is None else here.plus(elsewhere)
 
     def with_prefix(self, prefix: str, project: str, count_max: int) -> set[str]:
         """Return the ids of the sandboxes of a project whose name or id starts with a prefix.
@@ -358,9 +365,16 @@ class Tables:
         self.tokens.set_others(f"region {row.cluster_id}", () if row.is_gone else (proof,))
 
     def put_region_access(self, access: RegionAccess) -> None:
-        """Accept the tokens of a region."""
+        """Accept the tokens of a region, and count what projects use there."""
+        before = self.region_access.get(access.cluster_id, RegionAccess(""))
         self.region_access[access.cluster_id] = access
-        self.tokens.set_others(access.cluster_id, access.tokens)
+        if access.tokens != before.tokens:
+            self.tokens.set_others(access.cluster_id, access.tokens)
+        for used, sign in ((before.used, -1), (access.used, 1)):
+            for project, amounts in used:
+                total = self.used_elsewhere.pop(project, ProjectAmounts()).plus(amounts, sign)
+                if total != ProjectAmounts():
+                    self.used_elsewhere[project] = total
 
     def put_node_group(self, row: NodeGroupRow) -> None:
         """Add or replace a node group."""

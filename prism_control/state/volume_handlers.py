@@ -110,9 +110,10 @@ def check_quota(
     quota = index.quota
     if quota is NO_QUOTA or not sizes:
         return None
-    if quota.volumes and index.volume_count + len(sizes) > quota.volumes:
-        return over_quota(project, f"{index.volume_count} of {quota.volumes} volumes in use")
-    more, now = sum(sizes), index.used.disk_bytes + disk_bytes
+    used = tables.used_everywhere(project)
+    if quota.volumes and used.volumes + len(sizes) > quota.volumes:
+        return over_quota(project, f"{used.volumes} of {quota.volumes} volumes in use")
+    more, now = sum(sizes), used.disk_bytes + disk_bytes
     if quota.disk_bytes and now + more > quota.disk_bytes:
         return over_quota(
             project,

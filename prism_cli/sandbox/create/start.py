@@ -65,7 +65,7 @@ def create_one(settings: Settings, request: pb.CreateSandboxRequest, wait: bool)
                 sandbox = create_sandbox(client, request)
             if wait:
                 sandbox = _wait_until_ready(client, sandbox, request.wait_for_node, show)
-            sandbox.name = client.connection.name_prefix + sandbox.name
+            sandbox.name = client.connection.name_of(sandbox)
     except (KeyboardInterrupt, SignalExitError, RemoteError, UnreachableError) as error:
         if sandbox.id:
             print_message(f"sandbox {sandbox.name} exists: prismctl sandbox info {sandbox.name}")
@@ -212,8 +212,7 @@ def create_many(
 
     def write() -> None:
         sandboxes = [batch.succeeded[position] for position in sorted(batch.succeeded)]
-        prefix = client.connection.name_prefix
-        write_results(settings, sandboxes, [prefix + sandbox.name for sandbox in sandboxes])
+        write_results(settings, sandboxes, list(map(client.connection.name_of, sandboxes)))
         sys.stdout.flush()
         failures = [
             (requests[position].name or f"sandbox {position + 1}", batch.failed[position])

@@ -148,7 +148,7 @@ class _Build:
     ) -> None:
         self.by_name: Mapping[str, Stage] = {}
         self.say = options.get("on_output") or (lambda _: None)
-        self._connection = connection
+        self._connection = connection.in_one_region()
         self._context = context
         self._options = options
         self._sandbox_options = sandbox_options

@@ -4,6 +4,7 @@ from typing import Any, Final, TypeAlias
 
 import grpc.aio
 from google.protobuf import empty_pb2
+from msgspec.structs import asdict
 from prism.project.v1 import project_pb2 as pb
 from prism.project.v1 import project_pb2_grpc
 
@@ -225,7 +226,6 @@ def _parse_placement(text: str) -> Placement | None:
 
 
 def _proto(machine: Machine, row: ProjectRow) -> pb.Project:
-    used = machine.used_by_project(row.name)
     return pb.Project(
         name=row.name or DEFAULT_PROJECT,
         quota=pb.Quota(**{name: getattr(row.quota, name) for name in Quota.__struct_fields__}),
@@ -233,12 +233,6 @@ def _proto(machine: Machine, row: ProjectRow) -> pb.Project:
         regions=row.regions,
         placement=row.placement,
         create_time=timestamp(row.create_ms) if row.name else None,
-        usage=pb.ProjectUsage(
-            sandboxes=used.sandboxes,
-            cpu_millicores=used.cpu_millicores,
-            memory_bytes=used.memory_bytes,
-            disk_bytes=used.disk_bytes,
-            devices=used.devices,
-            volumes=machine.volume_count(row.name),
-        ),
+        usage=pb.ProjectUsage(**asdict(machine.used_by_project(row.name))),
+        usage_elsewhere=pb.ProjectUsage(**asdict(machine.used_elsewhere(row.name))),
     )

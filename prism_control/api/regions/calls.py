@@ -1,21 +1,31 @@
 """Calls to other regions on behalf of clients. The other region checks the caller again."""
 
+import asyncio
 import time
-from collections.abc import AsyncIterator
-from typing import Any, Final
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any, Final, TypeVar
 
 import grpc.aio
 from google.protobuf.message import Message
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_common.errors import PrismError, RegionUnreachableError
+from prism_common.errors import NotFoundError, PrismError, RegionUnreachableError
+from prism_common.names import shorten
 from prism_common.rpc.channels import ChannelPool
-from prism_common.rpc.status import from_rpc_error
+from prism_common.rpc.status import from_rpc_error, to_status
 from prism_control.api.agent_calls import early_failure, encode, method_kind
 from prism_control.api.forward import regional_metadata
+from prism_control.state.machine import Machine
 from prism_control.state.regions import RegionRow
 from prism_rpc.call import ServerCall
 
+Batch = TypeVar(
+    "Batch", sandbox_pb2.BatchCreateSandboxesRequest, sandbox_pb2.BatchDeleteSandboxesRequest
+)
+#: Both batch responses have the results in the same field.
+_Results: Final = sandbox_pb2.BatchCreateSandboxesResponse
+#: Time for the way back from the farthest region, and for a client's answer.
+_MARGIN_S: Final = 0.5
 _SANDBOXES: Final = sandbox_pb2.DESCRIPTOR.services_by_name["SandboxService"]
 #: The methods that return a sandbox.
 _RETURN_SANDBOX: Final = frozenset(
@@ -61,17 +71,65 @@ class RegionCalls:
             return answer + sandbox_pb2.Sandbox(region=row.name).SerializeToString()
         return answer
 
-    async def results(
-        self, row: RegionRow, path: str, request: Message, timeout_s: float | None
-    ) -> list[sandbox_pb2.ItemResult]:
-        """Return the results of a batch, whose sandboxes get the name of the region."""
-        answer = await self.answer(row, path, request, timeout_s)
-        # Both batch responses have the results in the same field.
-        results = list(sandbox_pb2.BatchCreateSandboxesResponse.FromString(answer).results)
-        for result in results:
-            if result.HasField("sandbox"):
-                result.sandbox.region = row.name
-        return results
+    async def answer_in_time(
+        self, machine: Machine, region: str, path: str, request: Message, left_s: float
+    ) -> bytes:
+        """Return the same as `answer`, so early that the client still gets it."""
+        row = machine.region(region)
+        if row is None:
+            raise no_region(region)
+        return await self.answer(row, path, request, max(left_s - _MARGIN_S, left_s / 2))
+
+    async def spread(
+        self,
+        machine: Machine,
+        path: str,
+        batch: Batch,
+        regions: Sequence[str | None],
+        left_s: float,
+        serve_here: Callable[[Batch], Awaitable[bytes]],
+    ) -> bytes:
+        """Give each region its part of a batch, and return the encoded response to all of it.
+
+        Args:
+            machine: The replicated state.
+            path: The method.
+            batch: Its request.
+            regions: The region of each item; None: this one.
+            left_s: For how long the client waits.
+            serve_here: Returns the encoded response to the part of this region.
+        """
+        parts: dict[str | None, list[int]] = {}
+        for position, region in enumerate(regions):
+            parts.setdefault(region, []).append(position)
+        if list(parts) == [None]:
+            return await serve_here(batch)
+
+        async def serve(region: str | None) -> Sequence[sandbox_pb2.ItemResult]:
+            part: Any = batch
+            if len(parts) > 1:
+                items: list[Any] = [batch.requests[position] for position in parts[region]]
+                part = type(batch)(requests=items)
+            try:
+                if region is None:
+                    return _Results.FromString(await serve_here(part)).results
+                answer = await self.answer_in_time(machine, region, path, part, left_s)
+            except PrismError as error:
+                if len(parts) == 1:
+                    raise
+                return [_failure(error)] * len(parts[region])
+            results = _Results.FromString(answer).results
+            for result in results:
+                if result.HasField("sandbox"):
+                    result.sandbox.region = region
+            return results
+
+        by_position: dict[int, sandbox_pb2.ItemResult] = {}
+        for region, results in zip(parts, await asyncio.gather(*map(serve, parts)), strict=True):
+            by_position.update(zip(parts[region], results, strict=True))
+        return _Results(
+            results=[each for _, each in sorted(by_position.items())]
+        ).SerializeToString()
 
     async def stream(
         self, row: RegionRow, path: str, request: Any, context: ServerCall
@@ -108,3 +166,14 @@ class RegionCalls:
             retry_after_s=_RETRY_AFTER_S if is_new else None,
             metadata={"region": row.name},
         )
+
+
+def no_region(name: str) -> NotFoundError:
+    """Return the error for a region that does not exist."""
+    text = f"there is no region {shorten(name)}: see `prismctl region ls`"
+    return NotFoundError(text, field="region")
+
+
+def _failure(error: PrismError) -> sandbox_pb2.ItemResult:
+    status = to_status(error)
+    return sandbox_pb2.ItemResult(code=status.code, reason=error.reason, message=status.message)

@@ -4,7 +4,6 @@ The first of these decides: the region before the name of a sandbox (`west/web`)
 id, the metadata `prism-region`. If a create names no single region, `placing` chooses one.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final
@@ -12,15 +11,13 @@ from typing import Any, Final
 from google.protobuf.message import Message
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_common.errors import NotFoundError, PrismError, WrongStateError
-from prism_common.names import shorten
+from prism_common.errors import WrongStateError
 from prism_common.regions import HERE, is_choice, tag_of_region, tag_of_sandbox
-from prism_common.rpc.status import to_status
 from prism_control.api.access.rules import ROLES
 from prism_control.api.agent_calls import method_kind
 from prism_control.api.context import current_project, wait_for_writes
 from prism_control.api.forward import REGION, time_left_s
-from prism_control.api.regions.calls import RegionCalls
+from prism_control.api.regions.calls import RegionCalls, no_region
 from prism_control.api.sandboxes.batches import check_batch
 from prism_control.state.machine import Machine
 from prism_control.state.regions import RegionRow
@@ -39,8 +36,6 @@ _STORING: Final = frozenset(
         "/prism.image.v1.ImageService/ImportImage",
     }
 )
-#: The regions that serve parts of a batch must answer so much earlier than the whole call ends.
-_BATCH_MARGIN_S: Final = 0.2
 
 
 class RegionRouter:
@@ -93,7 +88,9 @@ class RegionRouter:
             return request, partial(self._delete_everywhere, name, serve_here)
         if not is_passed_on:
             first, request = await _look_at_first(path, request)
-            name = self._take_region(first) or name
+            if named := self._take_region(first):
+                name = named
+                _set_region(name)
         if name in ("", here):
             if path in _STORING:
                 check_may_be_here(self._machine(), here)
@@ -117,8 +114,7 @@ class RegionRouter:
             await wait_for_writes(self._read_barrier, time_left_s(context))
             row = self._machine().region(name)
         if row is None:
-            text = f"there is no region {shorten(name)}: see `prismctl region ls`"
-            raise NotFoundError(text, field="region")
+            raise no_region(name)
         return row
 
     def _take_region(self, request: Any) -> str:
@@ -151,38 +147,16 @@ class RegionRouter:
         request: pb.BatchDeleteSandboxesRequest,
         context: ServerCall,
     ) -> Any:
-        """Give each region its part of a batch. One that does not answer delays no other one."""
+        """Serve a batch of deletes, whose sandboxes can be in different regions."""
         check_batch(request)
         here = self._here()
-        parts: dict[str, list[int]] = {}
-        for position, item in enumerate(request.requests):
-            parts.setdefault(self._take_region(item) or default or here, []).append(position)
-        if list(parts) == [here]:
-            return await serve_here(request, context)
-        results: dict[int, pb.ItemResult] = {}
-
-        async def delete(name: str, positions: list[int]) -> None:
-            part = pb.BatchDeleteSandboxesRequest(requests=[request.requests[i] for i in positions])
-            try:
-                if name == here:
-                    answer = await serve_here(part, context)
-                    found = list(pb.BatchDeleteSandboxesResponse.FromString(answer).results)
-                else:
-                    row = await self._find(name, context)
-                    timeout_s = time_left_s(context) - _BATCH_MARGIN_S
-                    found = await self._calls.results(row, _BATCH_DELETE, part, timeout_s)
-            except PrismError as error:
-                status = to_status(error)
-                failed = pb.ItemResult(
-                    code=status.code, reason=error.reason, message=status.message
-                )
-                found = [failed] * len(positions)
-            results.update(zip(positions, found, strict=True))
-
-        async with asyncio.TaskGroup() as tasks:
-            for name, positions in parts.items():
-                tasks.create_task(delete(name, positions))
-        return pb.BatchDeleteSandboxesResponse(results=[results[i] for i in sorted(results)])
+        names = (self._take_region(item) or default or here for item in request.requests)
+        regions = [None if name == here else name for name in names]
+        _set_region(here)
+        return await self._calls.spread(
+            self._machine(), _BATCH_DELETE, request, regions, time_left_s(context),
+            lambda part: serve_here(part, context),
+        )  # fmt: skip
 
 
 def check_may_be_here(machine: Machine, here: str) -> None:
@@ -199,6 +173,12 @@ def check_may_be_here(machine: Machine, here: str) -> None:
             f"is {here}" + (f": use --region {others[0]}" if others else ""),
             reason="REGION_NOT_ALLOWED",
         )
+
+
+def _set_region(name: str) -> None:
+    """Let the metadata of the call name a region, also for the leader if the call goes there."""
+    others = (pair for pair in caller.metadata.get() if pair[0] != REGION)
+    caller.metadata.set(((REGION, name), *others))
 
 
 async def _look_at_first(path: str, request: Any) -> tuple[Message | None, Any]:

@@ -1,7 +1,9 @@
 """RegionService: connects this cluster with others (docs/adr/0117)."""
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+import time
+from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias
 
 import grpc.aio
@@ -18,25 +20,35 @@ from prism_common.errors import (
     PrismError,
     WrongStateError,
 )
-from prism_common.names import shorten, validate_name
+from prism_common.limits import MEMORY_BYTES_DEFAULT, RESERVED_MEMORY_DIVISOR
+from prism_common.names import shorten
+from prism_common.regions import tag_of_region, validate_region_name
 from prism_common.rpc.channels import ChannelPool
 from prism_control.api.context import ApiContext, commit
 from prism_control.api.forward import accept_missing
 from prism_control.regions.directory import (
-    count_room,
-    describe,
+    OwnRegion,
+    Summary,
     encode_regions,
     new_secret,
     proof,
     read_regions,
+    regions_version,
 )
-from prism_control.regions.exchange import Contact, RegionExchange, exchange
-from prism_control.state.regions import LeaveRegions, PutRegions, RegionRow
+from prism_control.regions.exchange import LEASE_MS, Contact, RegionExchange, exchange
+from prism_control.scheduler.regions import Needs, count_room
+from prism_control.state.regions import REGIONS_MAX, LeaveRegions, PutRegions, RegionRow
 from prism_daemon import tokens
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _ADDRESSES_MAX: Final = 7
+_WAIT_MAX_S: Final = 60.0
+_USUAL_SANDBOX: Final = Needs(
+    frozenset(), {"memory": MEMORY_BYTES_DEFAULT // RESERVED_MEMORY_DIVISOR, "slots": 1}
+)
+#: Whatever a region says, its room fits into the field.
+_ROOM_MAX: Final = 1 << 62
 
 
 class RegionServicer(
@@ -46,6 +58,7 @@ class RegionServicer(
 
     Args:
         api: The replicated state and the leader.
+        own: Describes this region.
         cluster_id: Returns the id of this cluster.
         exchange: Returns what asks the other regions; None: this control node does not lead.
         peers: Channels to control nodes.
@@ -54,6 +67,7 @@ class RegionServicer(
     def __init__(
         self,
         api: ApiContext,
+        own: OwnRegion,
         cluster_id: Callable[[], str],
         exchange: Callable[[], RegionExchange | None],
         peers: ChannelPool,
@@ -62,6 +76,9 @@ class RegionServicer(
         self._cluster_id = cluster_id
         self._exchange = exchange
         self._peers = peers
+        self._own = own
+        #: Only one call looks at each change of the state, however many regions wait.
+        self._looking = asyncio.Lock()
 
     async def ListRegions(
         self, request: pb.ListRegionsRequest, context: Context
@@ -81,25 +98,34 @@ class RegionServicer(
         return await self._api.forwarder.call(request, context, find)
 
     def _proto(self, row: RegionRow, contact: Contact | None) -> pb.Region:
-        region = pb.Region(name=row.name, api_addresses=row.api)
         machine = self._api.machine()
+        region = pb.Region(name=row.name, api_addresses=row.api)
+        summary, access = Summary(), machine.region_access(row.cluster_id)
         if row.cluster_id == self._cluster_id():
-            region.is_here = True
-            region.nodes, region.sandboxes = len(machine.nodes()), machine.sandbox_count
-            region.room = count_room(machine)
+            region.is_here, summary = True, self._own.summary()[0]
+            region.tokens = len(machine.tokens.rows)
+            region.projects = sum(
+                bool(each.name and not each.region) for each in machine.projects()
+            )
         elif contact is not None:
-            region.nodes, region.sandboxes = contact.nodes, contact.sandboxes
-            region.problem, region.room = contact.problem, contact.room
+            region.problem, summary = contact.problem, contact.summary
             if contact.seen_ms:
                 region.last_contact_time.FromMilliseconds(contact.seen_ms)
+            if contact.round_trip_s:
                 region.round_trip.FromMicroseconds(int(contact.round_trip_s * 1e6))
+        if access is not None:
+            region.tokens, region.projects = len(access.tokens), len(access.projects)
+            if region.problem:
+                region.lease_end_time.FromMilliseconds(access.confirm_ms + LEASE_MS)
+        region.nodes, region.sandboxes = summary.nodes, summary.sandboxes
+        region.room = min(count_room(summary.offers, _USUAL_SANDBOX), _ROOM_MAX)
         return region
 
     async def JoinRegion(self, request: pb.JoinRegionRequest, context: Context) -> pb.Region:
         """Connect two clusters, and thus all regions that they know."""
-        validate_name(request.name, "name")
+        validate_region_name(request.name, "name")
         if request.here:
-            validate_name(request.here, "here")
+            validate_region_name(request.here, "here")
         if not 1 <= len(request.api_addresses) <= _ADDRESSES_MAX:
             raise InvalidArgumentError(
                 f"api_addresses: use 1 to {_ADDRESSES_MAX}", field="api_addresses"
@@ -116,7 +142,9 @@ class RegionServicer(
             answer = await self._call_first(
                 addresses,
                 pb.ExchangeRegionRequest(
-                    regions=encode_regions(self._api.machine().all_regions()), name=request.name
+                    regions=encode_regions(self._api.machine().all_regions()),
+                    name=request.name,
+                    wants_regions=True,
                 ),
                 (tokens.to_metadata(request.token),) if request.token else (),
             )
@@ -207,30 +235,72 @@ class RegionServicer(
     ) -> pb.ExchangeRegionResponse:
         """Tell another region what has changed."""
         if not request.regions:
-            return self._answer(request)
+            began_s = time.monotonic()
+            if not request.wants_regions:
+                await self._wait_for_directory(request)
+            waited_us = int(1e6 * (time.monotonic() - began_s))
+            return self._answer(request, waited_us)
 
         async def merge(
             request: pb.ExchangeRegionRequest, left_s: float
         ) -> pb.ExchangeRegionResponse:
             rows = read_regions(request.regions)
             if request.name:
-                own = await self._name_this(request.name)
-                if any(row.name == own.name and not row.is_gone for row in rows if row != own):
-                    raise AlreadyExistsError(
-                        f"there is another region {own.name}: use another name", field="name"
-                    )
+                _check_names(
+                    [*self._api.machine().all_regions(), *rows], request.name, self._cluster_id()
+                )
+                await self._name_this(validate_region_name(request.name, "name"))
             await commit(self._api, PutRegions(rows), request.ByteSize())
             return self._answer(request)
 
         return await self._api.forwarder.call(request, context, merge)
 
-    def _answer(self, request: pb.ExchangeRegionRequest) -> pb.ExchangeRegionResponse:
+    async def _wait_for_directory(self, request: pb.ExchangeRegionRequest) -> None:
+        """Return when the directory is not the caller's any more, or when its time is up."""
+        version = request.directory_version
+        if version != self._own.directory().version:
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(min(request.wait_ms / 1000, _WAIT_MAX_S)), self._looking:
+                while version == self._own.directory().version:
+                    await self._api.changed.wait()
+
+    def _answer(
+        self, request: pb.ExchangeRegionRequest, waited_us: int = 0
+    ) -> pb.ExchangeRegionResponse:
         machine = self._api.machine()
-        version, content = describe(machine, self._cluster_id())
-        return pb.ExchangeRegionResponse(
-            version=version,
-            content=b"" if version == request.version else content,
-            nodes=len(machine.nodes()),
-            sandboxes=machine.sandbox_count,
-            room=count_room(machine),
+        answer = pb.ExchangeRegionResponse(
+            regions_version=regions_version(machine), waited_us=waited_us
         )
+        if (part := self._own.directory()).version != request.directory_version:
+            answer.directory_version, answer.directory = part
+        if (part := self._own.summary()[1]).version != request.summary_version:
+            answer.summary_version, answer.summary = part
+        if request.wants_regions:
+            answer.regions = encode_regions(machine.all_regions())
+        return answer
+
+
+def _check_names(rows: Iterable[RegionRow], name: str, cluster_id: str) -> None:
+    """Check that no two regions get the same name, or ids that end with the same digits.
+
+    Args:
+        rows: Those of both sides of a join.
+        name: The name that this cluster is to have.
+        cluster_id: Its id.
+
+    Raises:
+        AlreadyExistsError: Two would.
+    """
+    latest = {row.cluster_id: row for row in sorted(rows, key=lambda row: row.change_ms)}
+    names = {key: row.name for key, row in latest.items() if not row.is_gone} | {cluster_id: name}
+    if len(latest) >= REGIONS_MAX:
+        raise WrongStateError(f"there can be at most {REGIONS_MAX} regions, with those that left")
+    by_tag: dict[str, str] = {}
+    for each in names.values():
+        if (other := by_tag.get(tag_of_region(each))) is not None:
+            problem = f"there is another region {each}"
+            if other != each:
+                problem = f"ids of sandboxes could not tell {each} from {other}"
+            raise AlreadyExistsError(f"{problem}: use another name", field="name")
+        by_tag[tag_of_region(each)] = each

@@ -6,8 +6,9 @@ The base class in `data_path.py` has the calls that are relayed to an agent.
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Callable
-from typing import Any, Final, TypeAlias, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2
@@ -55,6 +56,8 @@ ChangeRequest = TypeVar(
     sandbox_pb2.UpdateSandboxRequest,
 )
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+#: Takes a request and the seconds that are left for it, and returns the encoded response.
+_Create: TypeAlias = Callable[[Any, float], Awaitable[bytes]]
 
 #: A watch sends a response at least this often, even if nothing has changed.
 _PROGRESS_INTERVAL_S: Final = 10.0
@@ -64,13 +67,34 @@ _USAGE_INTERVAL_S: Final = 1.0
 _EVENTS_PER_READ_MAX: Final = 500
 
 
-class SandboxServicer(DataPath):
-    """Implements SandboxService on a control node."""
+class Placer(Protocol):
+    """Serves creates on the leader: with `create_here`, or in another region."""
 
-    def __init__(self, api: ApiContext, quota: StoredQuota) -> None:
+    async def create(self, create_here: _Create, request: Any, left_s: float) -> bytes:
+        """Serve CreateSandbox."""
+
+    async def create_batch(self, create_here: _Create, request: Any, left_s: float) -> bytes:
+        """Serve BatchCreateSandboxes."""
+
+
+class SandboxServicer(DataPath):
+    """Implements SandboxService on a control node.
+
+    Args:
+        api: The replicated state and the leader.
+        quota: Checks the limits for images and snapshots.
+        placer: Passes creates on to other regions; None: all are served here.
+    """
+
+    def __init__(self, api: ApiContext, quota: StoredQuota, placer: Placer | None = None) -> None:
         super().__init__(api)
         self._stored_quota = quota
         self._batches = BatchHandler(api, self._waiter, quota)
+        self._create: _Create = self._create_here
+        self._create_batch: _Create = self._batches.create
+        if placer is not None:
+            self._create = partial(placer.create, self._create)
+            self._create_batch = partial(placer.create_batch, self._create_batch)
         self._listing = Listing(api.machine)
         self._events = WatchEventCache()
         self._watch_rates = WatchRates()
@@ -87,7 +111,7 @@ class SandboxServicer(DataPath):
         request.request_id = validation.check_request_id(request.request_id)
         return await self._api.forwarder.call(request, context, self._create)
 
-    async def _create(self, request: sandbox_pb2.CreateSandboxRequest, left_s: float) -> bytes:
+    async def _create_here(self, request: sandbox_pb2.CreateSandboxRequest, left_s: float) -> bytes:
         command, size = create_command(request, self._api.machine(), self._api.region())
         (checked,) = await self._stored_quota.check_creates([(command, size)])
         if isinstance(checked, PrismError):
@@ -168,10 +192,7 @@ class SandboxServicer(DataPath):
         """Create several sandboxes."""
         check_batch(request)
         return await self._api.forwarder.call(
-            request,
-            context,
-            self._batches.create,
-            resolve_batch_retry,
+            request, context, self._create_batch, resolve_batch_retry
         )
 
     async def BatchDeleteSandboxes(  # type: ignore[override]  # encoded already

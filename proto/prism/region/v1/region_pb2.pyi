@@ -35,6 +35,9 @@ class Region(_message.Message):
     SANDBOXES_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     ROOM_FIELD_NUMBER: _builtins.int
+    LEASE_END_TIME_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    PROJECTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     is_here: _builtins.bool
@@ -47,6 +50,10 @@ class Region(_message.Message):
     """Why it does not answer; empty: it does."""
     room: _builtins.int
     """For how many more sandboxes with the default limits it had room, also on nodes that it can start."""
+    tokens: _builtins.int
+    """Number of its tokens and of its projects, which work here too."""
+    projects: _builtins.int
+    """See `tokens`."""
     @_builtins.property
     def api_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The API addresses of its control nodes."""
@@ -58,6 +65,10 @@ class Region(_message.Message):
     @_builtins.property
     def round_trip(self) -> _duration_pb2.Duration:
         """How long its last answer took."""
+
+    @_builtins.property
+    def lease_end_time(self) -> _timestamp_pb2.Timestamp:
+        """When its tokens are refused here, unless it answers before. Only set if it does not answer."""
 
     def __init__(
         self,
@@ -71,10 +82,13 @@ class Region(_message.Message):
         sandboxes: _builtins.int = ...,
         problem: _builtins.str = ...,
         room: _builtins.int = ...,
+        lease_end_time: _timestamp_pb2.Timestamp | None = ...,
+        tokens: _builtins.int = ...,
+        projects: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["last_contact_time", b"last_contact_time", "round_trip", b"round_trip"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_contact_time", b"last_contact_time", "lease_end_time", b"lease_end_time", "round_trip", b"round_trip"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_addresses", b"api_addresses", "is_here", b"is_here", "last_contact_time", b"last_contact_time", "name", b"name", "nodes", b"nodes", "problem", b"problem", "room", b"room", "round_trip", b"round_trip", "sandboxes", b"sandboxes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_addresses", b"api_addresses", "is_here", b"is_here", "last_contact_time", b"last_contact_time", "lease_end_time", b"lease_end_time", "name", b"name", "nodes", b"nodes", "problem", b"problem", "projects", b"projects", "room", b"room", "round_trip", b"round_trip", "sandboxes", b"sandboxes", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -181,29 +195,41 @@ Global___RemoveRegionRequest: _TypeAlias = RemoveRegionRequest  # noqa: Y015
 
 @_typing.final
 class ExchangeRegionRequest(_message.Message):
-    """Request for ExchangeRegion."""
+    """Request for ExchangeRegion. Fields of the type bytes are encoded as in the state of control nodes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    VERSION_FIELD_NUMBER: _builtins.int
+    DIRECTORY_VERSION_FIELD_NUMBER: _builtins.int
     REGIONS_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
-    version: _builtins.bytes
-    """What the caller has got last; empty: nothing yet."""
+    SUMMARY_VERSION_FIELD_NUMBER: _builtins.int
+    WANTS_REGIONS_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    directory_version: _builtins.bytes
+    """Version of the directory that the caller has; empty: none."""
     regions: _builtins.bytes
-    """Regions that the caller has changed, encoded as in its state."""
+    """Regions that the caller has changed."""
     name: _builtins.str
     """Name for the cluster that answers, if it has none."""
+    summary_version: _builtins.bytes
+    """Version of the summary that the caller has; empty: none."""
+    wants_regions: _builtins.bool
+    """Whether the response is to have all regions."""
+    wait_ms: _builtins.int
+    """For how long the response waits for a new directory, in milliseconds; at most a minute."""
     def __init__(
         self,
         *,
-        version: _builtins.bytes = ...,
+        directory_version: _builtins.bytes = ...,
         regions: _builtins.bytes = ...,
         name: _builtins.str = ...,
+        summary_version: _builtins.bytes = ...,
+        wants_regions: _builtins.bool = ...,
+        wait_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "regions", b"regions", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "name", b"name", "regions", b"regions", "summary_version", b"summary_version", "wait_ms", b"wait_ms", "wants_regions", b"wants_regions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -215,33 +241,41 @@ class ExchangeRegionResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    VERSION_FIELD_NUMBER: _builtins.int
-    CONTENT_FIELD_NUMBER: _builtins.int
-    NODES_FIELD_NUMBER: _builtins.int
-    SANDBOXES_FIELD_NUMBER: _builtins.int
-    ROOM_FIELD_NUMBER: _builtins.int
-    version: _builtins.bytes
-    """Changes with the content."""
-    content: _builtins.bytes
-    """Regions, tokens and projects, encoded as in the state; empty if the caller has them."""
-    nodes: _builtins.int
-    """Number of nodes."""
-    sandboxes: _builtins.int
-    """Number of sandboxes."""
-    room: _builtins.int
-    """As in Region."""
+    DIRECTORY_VERSION_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    SUMMARY_VERSION_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    REGIONS_VERSION_FIELD_NUMBER: _builtins.int
+    REGIONS_FIELD_NUMBER: _builtins.int
+    WAITED_US_FIELD_NUMBER: _builtins.int
+    directory_version: _builtins.bytes
+    """Version of the directory, if it is sent."""
+    directory: _builtins.bytes
+    """The tokens and projects of the region; empty if the caller has them."""
+    summary_version: _builtins.bytes
+    """Version of the summary, if it is sent."""
+    summary: _builtins.bytes
+    """Size and room of the region, and what projects use there; empty if the caller has it."""
+    regions_version: _builtins.bytes
+    """Equal in all regions that know the same about all regions."""
+    regions: _builtins.bytes
+    """All regions, if the caller wants them."""
+    waited_us: _builtins.int
+    """For how long the response has waited, in microseconds."""
     def __init__(
         self,
         *,
-        version: _builtins.bytes = ...,
-        content: _builtins.bytes = ...,
-        nodes: _builtins.int = ...,
-        sandboxes: _builtins.int = ...,
-        room: _builtins.int = ...,
+        directory_version: _builtins.bytes = ...,
+        directory: _builtins.bytes = ...,
+        summary_version: _builtins.bytes = ...,
+        summary: _builtins.bytes = ...,
+        regions_version: _builtins.bytes = ...,
+        regions: _builtins.bytes = ...,
+        waited_us: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "nodes", b"nodes", "room", b"room", "sandboxes", b"sandboxes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "directory_version", b"directory_version", "regions", b"regions", "regions_version", b"regions_version", "summary", b"summary", "summary_version", b"summary_version", "waited_us", b"waited_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

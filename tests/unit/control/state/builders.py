@@ -168,6 +168,7 @@ def check(machine: Machine) -> None:
             sum(each.memory_bytes for each in specs),
             sum(each.disk_bytes for each in specs) + sum(each.size_bytes for each in volumes),
             sum(count for each in specs for _, count in each.devices),
+            len(volumes),
         )
     for state in SandboxState:
         in_state = {row.id for row in rows if row.state is state}

@@ -2,19 +2,28 @@
 
 from msgspec.structs import replace
 
+from prism_control.state.commands import CreateGroup, Member
 from prism_control.state.machine import Machine
-from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject, Quota
+from prism_control.state.projects import (
+    NO_QUOTA,
+    CreateProject,
+    DeleteProject,
+    ProjectAmounts,
+    Quota,
+)
 from prism_control.state.regions import (
     LeaveRegions,
+    PassOn,
     PutRegions,
     RegionAccess,
     RegionRow,
+    SetRegionUse,
     SharedProject,
 )
-from prism_control.state.results import Refused
+from prism_control.state.results import Ok, Refused
 from prism_control.state.snapshot import encode_snapshot
 from prism_control.state.tokens import PutToken, TokenRow
-from tests.unit.control.state.builders import Driver, create
+from tests.unit.control.state.builders import Driver, create, spec
 
 WEST = RegionRow("west", "cl-w", ("w1:8008",), b"west's secret", 5)
 TOKEN = TokenRow("tk-1", "ann", 2, "search", b"ann's secret")
@@ -67,3 +76,29 @@ def test_a_snapshot_has_what_is_accepted():
     copy = Machine.from_snapshot(encode_snapshot(driver.machine.snapshot_view()))
     assert copy.digest() == driver.machine.digest()
     assert copy.tokens.by_digest == driver.machine.tokens.by_digest
+
+
+def test_a_quota_holds_for_the_sum_of_all_regions():
+    driver = Driver()
+    driver.run(PutRegions((WEST,)), ACCESS, SetRegionUse("cl-w", (("search", ProjectAmounts(2)),)))
+    driver.run(ACCESS, create("s1", project="search"))
+    copy = Machine.from_snapshot(encode_snapshot(driver.machine.snapshot_view()))
+    assert copy.used_elsewhere("search") == ProjectAmounts(2)
+    refused = driver.run_one(create("s2", project="search"))
+    assert refused.message == "project 'search': 3 of 3 sandboxes in use"
+    driver.run(PutRegions((replace(WEST, is_gone=True, change_ms=6),)))
+    assert isinstance(driver.run_one(create("s2", project="search")), Ok)
+
+
+def test_the_first_decision_about_a_request_stands():
+    driver = Driver()
+    passed_on, again, late = driver.run(
+        PassOn("r1", b"f", "west"), PassOn("r1", b"f", "asia"), create("s1", "r1")
+    )
+    assert passed_on == again == late == driver.machine.answer_to("r1", "")
+    members = (Member("r1", b"f", "s1", "a"), Member("r3", b"f", "s3", "b"))
+    assert driver.run_one(CreateGroup(members, spec())) == passed_on
+    assert driver.machine.sandbox_count == 0
+    created, late = driver.run(create("s2", "r2"), PassOn("r2", b"f", "west"))
+    assert isinstance(created, Ok)
+    assert late == created

@@ -114,7 +114,7 @@ def test_volumes_count_towards_the_quota_of_their_project() -> None:
     )
     assert kind is RefusalKind.QUOTA_EXCEEDED
     assert message.endswith("of disk in use, and the volume needs 1 GiB more")
-    assert driver.machine.volume_count("p") == 1
+    assert driver.machine.used_by_project("p").volumes == 1
     driver.run(create("s2", project="p", volumes=mounts("p/b"), disk_bytes=SIZE))
     assert refusal(driver.run_one(create_volume("p/c"))) == (
         RefusalKind.QUOTA_EXCEEDED, "project 'p': 2 of 2 volumes in use",
@@ -123,7 +123,7 @@ def test_volumes_count_towards_the_quota_of_their_project() -> None:
     assert driver.machine.quota_refusal("p", waiting.spec) is not None
     restored = Machine.from_snapshot(list(encode_snapshot(driver.machine.snapshot_view())))
     assert restored.used_by_project("p") == driver.machine.used_by_project("p")
-    assert restored.volume_count("p") == 2
+    assert restored.used_by_project("p").volumes == 2
     driver.run(RemoveVolume("p/a"))
     assert isinstance(driver.run_one(create_volume("p/c")), Applied)
 

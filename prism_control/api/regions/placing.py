@@ -1,0 +1,183 @@
+"""Passes new sandboxes on to the region that suits them best (docs/adr/0119).
+
+The leader chooses, and commits its choice under the request id before it calls the other region. So
+a repeated request goes to the same region, whatever has happened in the meantime.
+"""
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_common.errors import NotFoundError, PrismError, RequestIdReusedError, WrongStateError
+from prism_common.regions import HERE, matches
+from prism_control.api.context import ApiContext, current_project
+from prism_control.api.forward import REGION
+from prism_control.api.regions.calls import RegionCalls
+from prism_control.api.regions.router import check_may_be_here
+from prism_control.api.sandboxes.requests import COMMAND_BYTES
+from prism_control.api.sandboxes.specs import parse_create
+from prism_control.regions.directory import OwnRegion
+from prism_control.regions.exchange import RegionExchange
+from prism_control.scheduler.regions import Candidate, choose, is_tied, needs_of
+from prism_control.state.projects import Placement
+from prism_control.state.regions import PassOn
+from prism_control.state.results import RefusalKind, Refused
+from prism_daemon import caller
+
+_CREATE: Final = "/prism.sandbox.v1.SandboxService/CreateSandbox"
+_BATCH: Final = "/prism.sandbox.v1.SandboxService/BatchCreateSandboxes"
+
+
+class RegionPlacer:
+    """Serves creates on the leader: here, or in another region.
+
+    Args:
+        api: The replicated state and the leader.
+        own: Describes this region.
+        exchange: Returns what is known about the others; None: this control node does not lead.
+        calls: Passes calls on.
+    """
+
+    def __init__(
+        self,
+        api: ApiContext,
+        own: OwnRegion,
+        exchange: Callable[[], RegionExchange | None],
+        calls: RegionCalls,
+    ) -> None:
+        self._api = api
+        self._own = own
+        self._exchange = exchange
+        self._calls = calls
+
+    async def create(
+        self,
+        create_here: Callable[[pb.CreateSandboxRequest, float], Awaitable[bytes]],
+        request: pb.CreateSandboxRequest,
+        left_s: float,
+    ) -> bytes:
+        """Create a sandbox, and return it encoded."""
+        if not self._api.region() or (region := (await self._decide([request]))[0]) is None:
+            return await create_here(request, left_s)
+        return await self._calls.answer_in_time(
+            self._api.machine(), region, _CREATE, request, left_s
+        )
+
+    async def create_batch(
+        self,
+        create_here: Callable[[pb.BatchCreateSandboxesRequest, float], Awaitable[bytes]],
+        request: pb.BatchCreateSandboxesRequest,
+        left_s: float,
+    ) -> bytes:
+        """Create sandboxes, and return the encoded response. A group stays together."""
+        if not self._api.region():
+            return await create_here(request, left_s)
+        items = list(request.requests)
+        if request.all_or_nothing or request.spread:
+            regions = await self._decide(items[:1], len(items)) * len(items)
+        else:
+            regions = await self._decide(items)
+        return await self._calls.spread(
+            self._api.machine(), _BATCH, request, regions, left_s,
+            lambda part: create_here(part, left_s),
+        )  # fmt: skip
+
+    async def _decide(
+        self, requests: Sequence[pb.CreateSandboxRequest], count: int = 1
+    ) -> list[str | None]:
+        """Return the region for each request, or for `count` of its kind; None: this one.
+
+        Raises:
+            NotFoundError: No region fits the pattern of the call.
+            WrongStateError: The project may not use a region that the call asks for.
+            RequestIdReusedError: The call names this region, but was passed on before.
+        """
+        machine, here, project = self._api.machine(), self._api.region(), current_project()
+        wish = caller.metadata_text(caller.metadata.get(), REGION)
+        row = machine.project(project)
+        placement = Placement.HERE if row is None else row.placement
+        must_stay = wish in (here, HERE)
+        is_free = wish or placement is not Placement.HERE or not machine.may_be_in(project, here)
+        candidates = self._candidates(wish) if is_free and not must_stay else []
+        regions: list[str | None] = []
+        choices: dict[int, PassOn] = {}
+        for position, request in enumerate(requests):
+            known = machine.answer_to(request.request_id, project)
+            regions.append(_passed_on_to(known))
+            if regions[-1] and must_stay:
+                raise RequestIdReusedError(
+                    f"the request_id {request.request_id!r} was passed on to the region "
+                    f"{regions[-1]} before: repeat the request there",
+                    field="request_id",
+                )
+            if known is None and candidates:
+                choice = self._choose(request, candidates, placement, count)
+                if choice is not None:
+                    choices[position] = choice
+            elif known is None:
+                check_may_be_here(machine, here)
+        if choices:
+            results = await self._api.submit_all(
+                [(each, COMMAND_BYTES) for each in choices.values()]
+            )
+            for position, result in zip(choices, results, strict=True):
+                if isinstance(result, PrismError):
+                    raise result
+                regions[position] = _passed_on_to(result)
+        return regions
+
+    def _candidates(self, patterns: str) -> list[Candidate]:
+        """Return the regions that fit some patterns, and that the project may use."""
+        machine, leader, project = self._api.machine(), self._exchange(), current_project()
+        wanted = [row for row in machine.regions() if matches(row.name, patterns)]
+        if not wanted:
+            text = f"no region is called {patterns}: see `prismctl region ls`"
+            raise NotFoundError(text, field="region")
+        found = []
+        for row in wanted:
+            contact = None if leader is None else leader.contacts.get(row.cluster_id)
+            if not machine.may_be_in(project, row.name):
+                continue
+            if row.name == self._api.region():
+                found.append(Candidate(row.name, 0.0, self._own.summary()[0].offers))
+            elif contact is None or contact.problem or not contact.seen_ms:
+                found.append(Candidate(row.name, math.inf, None))
+            else:
+                round_trip_s = contact.round_trip_s or math.inf
+                found.append(Candidate(row.name, round_trip_s, contact.summary.offers))
+        if not found:
+            raise WrongStateError(
+                f"project {project or 'default'!r} may use none of the regions "
+                f"{patterns or 'that exist'}: see `prismctl project info`",
+                reason="REGION_NOT_ALLOWED",
+            )
+        return found
+
+    def _choose(
+        self,
+        request: pb.CreateSandboxRequest,
+        candidates: Sequence[Candidate],
+        placement: Placement,
+        count: int,
+    ) -> PassOn | None:
+        """Return the command that passes a request on; None: it is served here."""
+        machine, here, project = self._api.machine(), self._api.region(), current_project()
+        try:
+            spec, fingerprint, _ = parse_create(request)
+        except PrismError:
+            return None  # this region reports the error
+        # A name that is taken here must not give a second sandbox elsewhere.
+        is_taken = request.name and machine.sandbox(request.name, project) is not None
+        if request.near or is_taken or is_tied(spec):
+            own = [each for each in candidates if each.name == here]
+            candidates = own or candidates
+        region = choose(candidates, placement, needs_of(spec), count)
+        return None if region == here else PassOn(request.request_id, fingerprint, region, project)
+
+
+def _passed_on_to(result: object) -> str | None:
+    if isinstance(result, Refused) and result.kind is RefusalKind.PASSED_ON:
+        return result.field
+    return None

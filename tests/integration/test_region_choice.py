@@ -1,0 +1,135 @@
+"""The cluster chooses the region of a sandbox, and counts quotas over all regions."""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from prism.project.v1 import project_pb2
+from prism.region.v1 import region_pb2
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_client import AsyncPrism, PrismError
+from prism_client.aio.connection import Connection
+from prism_client.config import load_config
+from tests.integration import harness
+from tests.integration.agent.process import AgentProcess
+from tests.integration.conftest import prismctl
+from tests.integration.test_regions import until
+
+
+@dataclass
+class Regions:
+    """us has three control nodes and room for two sandboxes; eu has room for four."""
+
+    us: harness.Cluster
+    eu: harness.Cluster
+    api: str
+
+    def connect(self, region: str = "", project: str = "") -> Connection:
+        return Connection(load_config(self.api, None, None, project, region))
+
+    def run(self, *arguments: str) -> str:
+        done = prismctl(self.api, *arguments)
+        return done.stdout + done.stderr
+
+    async def until_room(self, *rooms: int) -> None:
+        async def has_room() -> bool:
+            request = region_pb2.ListRegionsRequest()
+            found = await connection.call(lambda stubs: stubs.regions.ListRegions, request)
+            return tuple(each.room for each in found.regions) == rooms
+
+        connection = self.connect()
+        await until(has_room)
+        await connection.close()
+
+
+@pytest.fixture
+async def regions(tmp_path: Path) -> AsyncIterator[Regions]:
+    with harness.cluster(tmp_path / "us", 3) as us, harness.cluster(tmp_path / "eu", 1) as eu:
+        # A follower takes the calls, so they go through the leader too.
+        made = Regions(us, eu, us.followers()[0].api)
+        agents = [
+            AgentProcess(
+                tmp_path / f"agent-{name}", ",".join(node.api for node in cluster.nodes),
+                "--runtime=fake", f"--name={name}-1", f"--slots={slots}",
+            )
+            for name, cluster, slots in (("us", us, 2), ("eu", eu, 4))
+        ]  # fmt: skip
+        await asyncio.gather(*(agent.start() for agent in agents))
+        try:
+            assert made.run("region", "join", "eu", eu.nodes[0].api, "--here", "us") == "eu\n"
+            await made.until_room(4, 2)
+            yield made
+        finally:
+            await asyncio.gather(*(agent.clear() for agent in agents))
+
+
+async def test_a_full_region_passes_work_on_and_never_twice(regions: Regions) -> None:
+    async with AsyncPrism(regions.api, region="any") as prism:
+        many = await prism.create_many(5)
+        assert Counter([(await each.info()).node for each in many]) == {"us-1": 2, "eu-1": 3}
+        async with AsyncPrism(regions.api, region="us") as other:
+            for each in many:  # the id says where it is
+                assert (await other.connect(each.id)).name == each.name
+        await regions.until_room(1, 0)
+        request = pb.CreateSandboxRequest(request_id="once")
+        connection = regions.connect("any")
+        first = await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
+        assert first.region == "eu"
+        await prism.delete_many(many)
+    await regions.until_room(3, 2)
+    regions.us.leader().kill()
+    again = await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
+    assert again.id == first.id
+    await connection.close()
+    assert regions.run("--region", "e*", "create", "web") == "eu/web\n"
+    assert "no region is called asia-*" in regions.run("--region", "asia-*", "create")
+
+    async with AsyncPrism(regions.api, region="eu") as prism:
+
+        async def is_direct() -> bool:
+            await prism.sandboxes()
+            return prism._connection.address == regions.eu.nodes[0].api
+
+        await until(is_direct)
+        for node in regions.us.running:
+            node.kill()
+        assert len(await prism.sandboxes()) == 2
+
+
+async def test_a_project_keeps_to_its_regions_and_to_one_quota(regions: Regions) -> None:
+    regions.run("project", "create", "health", "--regions", "e*", "--sandboxes", "2")
+    connection = regions.connect("eu")
+
+    async def is_known() -> bool:
+        request = project_pb2.ListProjectsRequest()
+        found = await connection.call(lambda stubs: stubs.projects.ListProjects, request)
+        return len(found.projects) == 2
+
+    await until(is_known)
+    await connection.close()
+    assert regions.run("--project", "health", "create", "a") == "eu/a\n"
+    for refused in (("create", "us/b"), ("volume", "create", "v")):
+        assert "this is us: use --region eu" in regions.run("--project", "health", *refused)
+
+    regions.run("project", "update", "health", "--regions", "any")
+    connection = regions.connect(project="health")
+
+    async def is_counted() -> bool:
+        request = project_pb2.GetProjectRequest()
+        project = await connection.call(lambda stubs: stubs.projects.GetProject, request)
+        return bool(project.usage_elsewhere.sandboxes == 1)
+
+    await until(is_counted)
+    await connection.close()
+    async with AsyncPrism(regions.api, project="health") as prism:
+        assert (await (await prism.create()).info()).node == "us-1"
+        with pytest.raises(PrismError, match="2 of 2 sandboxes in use"):
+            await prism.create()
+    assert "2 of 2; 1 of them in other regions" in regions.run("project", "info", "health")
+    assert "Sandboxes" in regions.run("region", "info", "eu")
+    assert regions.run("region", "leave") == "us\n"
+    assert "1 of 2" in regions.run("project", "info", "health")
