@@ -84,7 +84,10 @@ def read_cluster(target: LocalTarget, usage: ProcessorUsage) -> dict[str, float]
     memory = {node.name: memory_mb(node.process.pid) for node in target.cluster.running}
     followers = memory.keys() - {leader.name}
     return {
-        "ready_sandboxes": leader.metric('prism_sandboxes{state="READY"}'),
+        **{
+            f"{state.lower()}_sandboxes": leader.metric(f'prism_sandboxes{{state="{state}"}}')
+            for state in ("PENDING", "SCHEDULED", "READY", "DELETING")
+        },
         "ready_nodes": leader.metric('prism_nodes{state="READY"}'),
         "term": leader.metric("prism_raft_term"),
         "leader_mb": memory[leader.name],

@@ -21,7 +21,10 @@ PANELS = {
     "cluster": {
         "Sandboxes per second": {"created_per_s": "created", "deleted_per_s": "deleted"},
         "Time of a create, ms": {"p50_ms": "p50", "p99_ms": "p99"},
-        "Sandboxes that are READY": {"ready_sandboxes": ""},
+        "Sandboxes": {
+            "ready_sandboxes": "READY", "pending_sandboxes": "PENDING",
+            "scheduled_sandboxes": "SCHEDULED", "deleting_sandboxes": "DELETING",
+        },
         "Memory, MB": {"leader_mb": "leader", "follower_mb": "a follower"},
         "CPU, cores": {
             "leader_cores": "leader", "follower_cores": "a follower", "agents_cores": "all agents",
@@ -55,12 +58,8 @@ def draw(results: dict[str, Any]) -> Figure:
         for name, text in lines.items():
             y = [each.get(name, float("nan")) for each in samples]
             axes.plot(x, y, "o-" if benchmark == "regions" else "-", label=text, markersize=4)
-        if benchmark == "regions":
-            axes.set_xscale("log")
-            axes.set_xticks(x, map(str, x))
-            axes.minorticks_off()
         axes.set_title(title, loc="left", fontsize="medium")
-        axes.set(xlabel=label, ylim=(0, 1.1 * axes.get_ylim()[1]))
+        axes.set(xlabel=label, xlim=(0, None), ylim=(0, 1.1 * axes.get_ylim()[1]))
         axes.grid(alpha=0.3)
         axes.spines[["top", "right"]].set_visible(False)
         if len(lines) > 1:

@@ -18,6 +18,7 @@ from tests.integration.agent.process import AgentProcess
 from tests.nemesis.fault_injector import FaultInjector
 from tests.nemesis.hosts import Host, Hosts
 from tests.nemesis.network import Machine
+from tests.regions.federation import Federation
 from tests.registry import write_settings
 
 _CONTROL_NODES: Final = 3
@@ -62,6 +63,7 @@ class ChaosCluster:
         self.apis = [host.api for host in hosts.all]
         self.prism = AsyncPrism(",".join(self.apis))
         self._workers: list[Worker] = []
+        self._federation: Federation | None = None
         self._pool = ChannelPool()
 
     async def workers(self) -> list[Worker]:
@@ -74,6 +76,16 @@ class ChaosCluster:
             self._workers.append(worker)
             await worker.agent.start()
         return self._workers
+
+    async def federation(self) -> Federation:
+        """Return three other clusters, which are regions; the first call starts them."""
+        if self._federation is None:
+            self._federation = federation = Federation(self.directory)
+            await federation.start()
+            await federation.join(federation.west)
+            await federation.join(federation.asia)
+            await federation.wait_connected()
+        return self._federation
 
     async def worker_of(self, sandbox: str) -> Worker:
         """Return the machine on which a sandbox is."""
@@ -114,11 +126,16 @@ class ChaosCluster:
                 await worker.agent.start()
         await asyncio.to_thread(self.hosts.heal)
         await asyncio.to_thread(self.hosts.wait_healthy, PREPARE_S)
+        if self._federation is not None:
+            await self._federation.heal()
+            await self._federation.wait_connected()
 
     async def close(self) -> None:
         """Remove the machines for sandboxes, with all that their agents have made."""
         await self.prism.close()
         await self._pool.close()
+        if self._federation is not None:
+            await self._federation.close()
         for worker in self._workers:
             await worker.agent.clear()
             worker.remove()

@@ -59,7 +59,8 @@ class Distance:
 
     def __init__(self, machines: Mapping[str, str]) -> None:
         devices = {address: _add_device(address, name) for address, name in machines.items()}
-        self._cut_off: list[str] = []
+        #: The regions whose packets are dropped, and those to which packets are dropped.
+        self._cut_off: tuple[list[str], list[str]] = [], []
         self._relay = subprocess.Popen(
             (sys.executable, "-m", __name__, json.dumps(devices)),
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
@@ -68,9 +69,9 @@ class Distance:
         for descriptor in devices.values():
             os.close(descriptor)
 
-    def cut_off(self, regions: Collection[str]) -> None:
-        """Drop all packets from and to these regions, and carry all others."""
-        self._cut_off = list(regions)
+    def cut_off(self, regions: Collection[str], *, still_hears: bool = False) -> None:
+        """Drop all packets from these regions, and usually those to them. Carry all others."""
+        self._cut_off = list(regions), [] if still_hears else list(regions)
         self.traffic()
 
     def traffic(self) -> Traffic:
@@ -104,7 +105,7 @@ def _relay(devices: Mapping[str, int]) -> None:
     regions = {device: NAMES[address[2]] for address, device in targets.items()}
     delays_s = {frozenset(pair): ms / 2000 for pair, ms in ROUND_TRIPS_MS.items()}
     queue: list[tuple[float, int, int, bytes]] = []
-    cut_off, seen, order = set[str](), Counter[str](), itertools.count()
+    mute, deaf, seen, order = [], [], Counter[str](), itertools.count()
     while True:
         # Unlike epoll, select can wait for less than a millisecond.
         wait_s = max(0.0, queue[0][0] - time.monotonic()) if queue else None
@@ -112,14 +113,15 @@ def _relay(devices: Mapping[str, int]) -> None:
             if source == 0:
                 if not (line := sys.stdin.readline()):
                     return
-                cut_off = set(json.loads(line))
+                mute, deaf = json.loads(line)
                 print(json.dumps([seen["carried"], seen["dropped"]]), flush=True)
                 continue
             packet = os.read(source, 65536)
             if packet[0] >> 4 != 4 or (target := targets.get(packet[16:20])) is None:
                 continue
             pair = frozenset((regions[source], regions[target]))
-            if (len(pair) == 2 and pair & cut_off) or len(queue) >= _QUEUED_MAX:
+            is_cut = len(pair) == 2 and (regions[source] in mute or regions[target] in deaf)
+            if is_cut or len(queue) >= _QUEUED_MAX:
                 seen["dropped"] += 1
                 continue
             due_s = time.monotonic() + delays_s.get(pair, 0.0)

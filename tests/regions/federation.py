@@ -17,6 +17,7 @@ from typing import Any, Final
 from unittest import mock
 
 from prism.access.v1 import access_pb2
+from prism.cluster.v1 import cluster_pb2
 from prism.region.v1 import region_pb2 as pb
 
 from prism_client import AsyncPrism, PrismError
@@ -53,6 +54,7 @@ class Region:
         self.agent = AgentProcess(
             directory / "agent", self.api, *certificates.flags(self.tls, "agent"),
             f"--name={name}-1", f"--listen={first.address}:7117", "--runtime=namespaces",
+            "--on-exit=delete",
             # `ip netns exec` would hide the cgroups.
             prefix=("nsenter", f"--net=/run/netns/{first.namespace}"),
         )  # fmt: skip
@@ -70,6 +72,7 @@ class Region:
             host.kill()
             shutil.rmtree(self.directory / host.name / "data", ignore_errors=True)
         if self.agent.log.exists():
+            await self.agent.end()
             await self.agent.clear()
 
     def leader(self) -> Host:
@@ -150,6 +153,18 @@ class Federation:
         self.distance.cut_off(())
         await self._close_clients()
         await asyncio.gather(*(region.start() for region in self.regions.values()))
+
+    async def restart(self, region: Region) -> None:
+        """Kill all control nodes of a region, and start them again."""
+        for host in region.hosts.all:
+            host.kill()
+        await region.start()
+
+    async def choose_leader(self, region: Region, host: Host) -> None:
+        """Let a control node lead its region."""
+        request = cluster_pb2.TransferLeadershipRequest(peer=host.name)
+        await self.call(region, lambda stubs: stubs.cluster.TransferLeadership, request)
+        await region.start()
 
     async def close(self) -> None:
         """End all processes, and remove the machines."""

@@ -61,10 +61,13 @@ async def join(federation: Federation) -> None:
     await federation.join(federation.asia)
     await federation.wait_connected()
     show("west and asia join east, and all reach each other", f"{time.monotonic() - started:.1f} s")
-    token = await federation.new_token(federation.west, "new")
-    clients = [federation.client(each, token=token) for each in federation.regions.values()]
-    took_s = max(await asyncio.gather(*map(wait_for_answer, clients)))
-    show("a new token works in all regions", f"{took_s:.1f} s", "2 s", is_met=took_s <= 2)
+    took_s = 0.0
+    for region in federation.regions.values():
+        token = await federation.new_token(region, f"new-of-{region.name}")
+        clients = [federation.client(each, token=token) for each in federation.regions.values()]
+        took_s = max(took_s, *await asyncio.gather(*map(wait_for_answer, clients)))
+    step = "a new token works in all regions, longest of three"
+    show(step, f"{took_s:.1f} s", "2 s", is_met=took_s <= 2)
 
 
 async def measure_idle(federation: Federation) -> None:
