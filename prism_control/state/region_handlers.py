@@ -28,6 +28,10 @@ def put(tables: Tables, command: PutRegions) -> Applied:
         tables.put_region(row)
         changed += 1
         if row.is_gone:
+            # Its projects can have tokens, secrets and snapshots in the regions that remain.
+            for project in list(tables.projects.values()):
+                if project.region == row.cluster_id:
+                    tables.put_project(replace(project, region=""))
             set_access(tables, RegionAccess(row.cluster_id))
     return Applied(changed)
 

@@ -15,7 +15,7 @@ from prism_control.regions.directory import Directory, Summary
 from prism_control.state.regions import RegionRow
 from tests.nemesis.hosts import ROOT
 
-_FIELD = '    of_next_release: tuple[str, int] = ("new", 1)\n'
+_FIELD = "    of_next_release: int = 1\n"
 
 
 def _structs_in(info: object) -> Iterator[type]:

@@ -12,9 +12,9 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_common.errors import NotFoundError, PrismError, RegionUnreachableError
 from prism_common.names import shorten
 from prism_common.rpc.channels import ChannelPool
-from prism_common.rpc.status import from_rpc_error, to_status
+from prism_common.rpc.status import RemoteError, from_rpc_error, to_status
 from prism_control.api.agent_calls import early_failure, encode, method_kind
-from prism_control.api.forward import regional_metadata
+from prism_control.api.forward import SAFE_TO_RESEND, regional_metadata
 from prism_control.state.machine import Machine
 from prism_control.state.regions import RegionRow
 from prism_rpc.call import ServerCall
@@ -33,8 +33,8 @@ _RETURN_SANDBOX: Final = frozenset(
     for method in _SANDBOXES.methods
     if method.output_type is sandbox_pb2.Sandbox.DESCRIPTOR
 )
-#: For so long, clients are told to try again if a region does not answer: another of its control
-#: nodes may answer. After that, their calls fail at once.
+#: For so long, clients are told to try again if no control node of a region answers: they may
+#: restart. After that, their calls fail at once.
 _PATIENCE_S: Final = 5.0
 _RETRY_AFTER_S: Final = 0.2
 
@@ -48,7 +48,7 @@ class RegionCalls:
 
     def __init__(self, peers: ChannelPool) -> None:
         self._peers = peers
-        #: Changes the control node that is asked after a failure.
+        #: By the id of the cluster: which of its control nodes is asked.
         self._turns: dict[str, int] = {}
         #: By the id of the cluster: monotonic time of the first failure after the last answer.
         self._silent_since_s: dict[str, float] = {}
@@ -62,10 +62,11 @@ class RegionCalls:
             RemoteError: The region has reported an error.
             RegionUnreachableError: It does not answer.
         """
+        turn = self._turns.get(row.cluster_id, 0)
         try:
-            answer: bytes = await self._open(row, path, request, timeout_s)
+            answer: bytes = await self._open(row, turn, path, request, timeout_s)
         except grpc.aio.AioRpcError as error:
-            raise self._error(error, row) from None
+            raise self._note_failure(row, turn, from_rpc_error(error)) from None
         self._silent_since_s.pop(row.cluster_id, None)
         if path in _RETURN_SANDBOX:  # two messages after each other are read as one
             return answer + sandbox_pb2.Sandbox(region=row.name).SerializeToString()
@@ -135,35 +136,44 @@ class RegionCalls:
         self, row: RegionRow, path: str, request: Any, context: ServerCall
     ) -> AsyncIterator[bytes]:
         """Yield the answers to a call. Errors are those of `answer`."""
-        call = self._open(row, path, request, context.time_remaining())
+        turn = self._turns.get(row.cluster_id, 0)
+        call = self._open(row, turn, path, request, context.time_remaining())
         try:
             if (failure := await early_failure(call)) is not None:
-                raise failure
+                raise self._note_failure(row, turn, failure)
             async for response in call:
                 self._silent_since_s.pop(row.cluster_id, None)
                 yield response
         except grpc.aio.AioRpcError as error:
-            raise self._error(error, row) from None
+            raise self._note_failure(row, turn, from_rpc_error(error)) from None
         finally:
             call.cancel()
 
-    def _open(self, row: RegionRow, path: str, request: Any, timeout_s: float | None) -> Any:
-        address = row.api[self._turns.get(row.cluster_id, 0) % len(row.api)]
-        call = getattr(self._peers.get(address), method_kind(path))(path, request_serializer=encode)
+    def _open(
+        self, row: RegionRow, turn: int, path: str, request: Any, timeout_s: float | None
+    ) -> Any:
+        channel = self._peers.get(row.api[turn % len(row.api)])
+        call = getattr(channel, method_kind(path))(path, request_serializer=encode)
         return call(request, timeout=timeout_s, metadata=regional_metadata(row.name))
 
-    def _error(self, error: grpc.aio.AioRpcError, row: RegionRow) -> PrismError:
-        remote = from_rpc_error(error)
-        # Without ErrorInfo, the connection has failed.
-        if remote.reason != "UNAVAILABLE":
+    def _note_failure(self, row: RegionRow, turn: int, error: RemoteError) -> PrismError:
+        """Ask another control node from now on if that may help. Return the client's error."""
+        is_silent = error.reason == "UNAVAILABLE"  # without ErrorInfo, the connection has failed
+        # A control node that answers may still be cut off from its leader. Many calls fail
+        # together, and only the first one changes the turn.
+        if is_silent or error.reason in SAFE_TO_RESEND:
+            self._turns[row.cluster_id] = max(turn + 1, self._turns.get(row.cluster_id, 0))
+        if not is_silent:
             self._silent_since_s.pop(row.cluster_id, None)
-            return remote
-        self._turns[row.cluster_id] = self._turns.get(row.cluster_id, 0) + 1
+            return error
+        # This connects to all at once, because each attempt can take seconds.
+        states = {self._peers.get(each).get_state(try_to_connect=True) for each in row.api}
         now_s = time.monotonic()
         is_new = now_s - self._silent_since_s.setdefault(row.cluster_id, now_s) < _PATIENCE_S
+        may_answer = is_new or states != {grpc.ChannelConnectivity.TRANSIENT_FAILURE}
         return RegionUnreachableError(
             f"the region {row.name} does not answer: see `prismctl region info {row.name}`",
-            retry_after_s=_RETRY_AFTER_S if is_new else None,
+            retry_after_s=_RETRY_AFTER_S if may_answer else None,
             metadata={"region": row.name},
         )
 

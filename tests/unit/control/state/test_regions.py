@@ -30,7 +30,7 @@ TOKEN = TokenRow("tk-1", "ann", 2, "search", b"ann's secret")
 ACCESS = RegionAccess("cl-w", (TOKEN,), (SharedProject("search", Quota(sandboxes=3), 2),), 7)
 
 
-def test_tokens_and_projects_of_a_region_work_until_it_leaves():
+def test_tokens_of_a_region_work_until_it_leaves_and_its_projects_stay():
     driver = Driver()
     driver.run(PutRegions((WEST,)), ACCESS)
     table = driver.machine.tokens
@@ -42,7 +42,7 @@ def test_tokens_and_projects_of_a_region_work_until_it_leaves():
     assert list(table.by_digest) == [b"west's secret"]
     driver.run(ACCESS, PutRegions((replace(WEST, is_gone=True, change_ms=6),)))
     assert table.by_digest == {}
-    assert not driver.machine.has_project("search")
+    assert driver.machine.project("search").region == ""
     driver.run(PutRegions((WEST,)))
     assert driver.machine.regions() == [], "the row is older than its end"
 
