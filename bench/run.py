@@ -28,7 +28,7 @@ from prism_cli.terminal.errors import exit_on_error
 PARTS = (
     Part(real, SANDBOXES),
     Part(partial(simulated, 20), (*CONTROL_PLANE, *FAULTS)),
-    # Control nodes remember the requests of other workloads for a day, which needs memory.
+    # Control nodes remember the requests of other workloads for an hour, which needs memory.
     Part(partial(simulated, 20), (FULL_CLUSTER,)),
     Part(partial(simulated, 1000), MANY_NODES),
     Part(partial(simulated, 0), ETCD),

@@ -20,7 +20,7 @@ CHUNK_BYTES_MAX: Final = 1 * MIB
 FRAME_BYTES_MAX: Final = 256 * KIB
 #: Length of an RFC 1123 label, because the name of a sandbox is also its host name.
 NAME_LENGTH_MAX: Final = 63
-#: Request ids are short because the replicated state stores each one for 24 hours.
+#: Request ids are short because the replicated state stores each one for an hour.
 REQUEST_ID_LENGTH_MAX: Final = 128
 LABELS_MAX: Final = 64
 #: Size of all environment variables together.

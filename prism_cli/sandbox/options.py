@@ -386,8 +386,8 @@ RequestId = Annotated[
     typer.Option(
         "--request-id",
         metavar="ID",
-        help="Idempotency key. If you repeat the command with the same ID within 24 h, it returns "
-        "the first result and creates nothing.",
+        help="Idempotency key. If you repeat the command with the same ID within an hour, it "
+        "returns the first result and creates nothing.",
     ),
 ]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the change is complete.")]

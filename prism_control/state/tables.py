@@ -53,10 +53,10 @@ from prism_control.state.usage import UsageTable
 from prism_control.state.volumes import VolumeRow
 
 #: Request ids are kept for this time, unless one of the following two limits is exceeded.
-REQUEST_KEPT_MS: Final = 24 * 3600 * 1000
-#: Maximum number of request ids, at about 600 bytes each. Above it, the oldest are removed early:
-#: retries arrive after seconds, and refusing all creates for a day would be worse.
-REQUESTS_MAX: Final = 1_000_000
+REQUEST_KEPT_MS: Final = 3600 * 1000
+#: Maximum number of request ids, at about 450 bytes each. Above it, the oldest are removed early:
+#: retries arrive after seconds, and refusing all creates would be worse.
+REQUESTS_MAX: Final = 500_000
 #: Maximum size of large specs in stored answers; equal specs count once. One spec can have an
 #: environment of 64 KiB.
 REQUESTS_BYTES_MAX: Final = 128 * MIB

@@ -45,7 +45,7 @@ VERBS = [
         "pull", "ls", "info", "rm", "import", "login", "logout", "logins",
         "build", "export", "push", "prune")),
     *(("node", verb) for verb in ("ls", "info", "top", "cordon", "uncordon", "drain", "rm")),
-    *(("region", verb) for verb in ("join", "ls", "rm")),
+    *(("region", verb) for verb in ("join", "ls", "info", "leave", "rm")),
     *(("group", verb) for verb in ("create", "ls", "info", "set", "rm")),
     *(("peer", verb) for verb in ("ls", "info", "add", "rm", "transfer-leader")),
     ("info",), ("backup",), ("doctor",), ("completion",), ("bench",), ("mcp",), ("console",),

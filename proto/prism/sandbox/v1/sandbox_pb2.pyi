@@ -1327,7 +1327,7 @@ class CreateSandboxRequest(_message.Message):
     NEAR_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Idempotency key of 1 to 128 printable characters, usually a UUIDv4. If a request with the same
-    key is sent again within 24 hours, it returns the result of the first one. The same key with
+    key is sent again within an hour, it returns the result of the first one. The same key with
     different contents fails with INVALID_ARGUMENT.
     """
     name: _builtins.str

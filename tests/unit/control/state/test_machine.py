@@ -78,7 +78,7 @@ def test_a_repeated_delete_returns_its_first_result(driver):
     assert driver.run_one(c.DeleteSandbox("", b"d", "s1")).kind is RefusalKind.NOT_FOUND
 
 
-def test_request_ids_are_kept_for_a_day(driver):
+def test_request_ids_are_kept_for_an_hour(driver):
     driver.run(create("s1", "r1"))
     driver.run(after_ms=tables.REQUEST_KEPT_MS - 1)
     assert driver.machine.snapshot_view().requests

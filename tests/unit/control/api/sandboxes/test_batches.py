@@ -78,6 +78,7 @@ async def test_item_with_an_unknown_first_attempt_is_not_reported_as_refused() -
     api = SimpleNamespace(
         submit_all=lambda group: serving[0].batcher.submit_all(group),
         machine=lambda: serving[0].machine,
+        region=str,
     )
     creating = BatchHandler(
         cast("ApiContext", api),
@@ -94,7 +95,7 @@ async def test_item_with_an_unknown_first_attempt_is_not_reported_as_refused() -
     call = asyncio.get_running_loop().create_task(
         forwarder.call(request, context, creating.create, resolve_retry=resolve_batch_retry)
     )
-    while not old.batcher.has_pending:  # noqa: ASYNC110
+    while not (old.batcher.has_pending or call.done()):  # noqa: ASYNC110
         await asyncio.sleep(0)
     for entry in old.batcher.take():
         old.machine.apply(old.machine.applied_index + 1, entry.data)
