@@ -179,7 +179,7 @@ class Connection:
     @property
     def address(self) -> str:
         """The address that is in use, or is tried next."""
-        return self._addresses[0]
+        return self._addresses[0] if self._link is None else self._link.address
 
     @property
     def certificate(self) -> "tls.Certificate | None":
@@ -329,10 +329,6 @@ class Connection:
                 direct = self._new_link(address)
                 with suppress(grpc.RpcError):
                     await direct.stubs.regions.ListRegions(request, timeout=_DIRECT_TIMEOUT_S)
-                    self._addresses = [
-                        address,
-                        *(each for each in self._addresses if each != address),
-                    ]
                     self._former_link, self._link = self._link, direct
                     return
                 await direct.channel.close()
@@ -429,9 +425,13 @@ class Connection:
 
         Does nothing if another call has done this already.
         """
-        if self._link is link:
-            self._link = None
+        if self._link is not link:
+            return
+        self._link = None
+        if link.address in self._addresses:
             self._addresses.append(self._addresses.pop(0))
+        else:  # a direct way to the region: another of its control nodes may work
+            self._search = None
 
     async def close(self) -> None:
         """Close the connection and cancel its calls. A later call opens a new one."""

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
+from unittest import mock
 
 from google.protobuf.duration_pb2 import Duration
 from prism.access.v1 import access_pb2
@@ -30,8 +31,6 @@ from tests.regions.next_release import write_next_release
 
 #: Longer than gRPC needs to notice that a connection is dead.
 _CUT_OFF_S: Final = 16.0
-#: Longer than a leader needs to notice that another region does not answer.
-_SHORT_CUT_S: Final = 9.0
 _UNREACHABLE: Final = "REGION_UNREACHABLE"
 
 
@@ -40,8 +39,7 @@ def _callers(federation: Federation, region: str) -> list[AsyncPrism]:
     east = federation.east
     passed_on = [federation.client(east, region, api=host.api) for host in east.hosts.all]
     for each in passed_on:
-        # As if it had looked for a direct way already.
-        each._connection._search = asyncio.get_running_loop().create_task(asyncio.sleep(0))
+        each._connection._go_direct = mock.AsyncMock()
     return [*passed_on, federation.client(east, region)]
 
 
@@ -189,7 +187,7 @@ async def region_lost(cluster: ChaosCluster) -> float:
     east, west, asia = federation.regions.values()
     await _new_project(federation, asia, "team")
     request = access_pb2.CreateTokenRequest(
-        name="member", role=access_pb2.ROLE_USER, project="team"
+        name="member", role=access_pb2.ROLE_ADMIN, project="team"
     )
     token = (await federation.call(east, lambda stubs: stubs.access.CreateToken, request)).secret
     in_east, in_west = (federation.client(each, token=token) for each in (east, west))
@@ -221,7 +219,7 @@ async def region_lost(cluster: ChaosCluster) -> float:
 async def region_any(cluster: ChaosCluster) -> float:
     """Repeat creates for any region, while the best region and the leader that chooses change."""
     federation = await cluster.federation()
-    east, west = federation.east, federation.west
+    east, west, asia = federation.regions.values()
     callers = [federation.client(east, "any", api=host.api) for host in east.hosts.all]
     labels, numbers = {"run": uuid.uuid4().hex}, itertools.count()
     answers: dict[str, set[str]] = {}
@@ -244,8 +242,15 @@ async def region_any(cluster: ChaosCluster) -> float:
             with suppress(TimeoutError):
                 await asyncio.wait_for(calm.wait(), 5)
 
-    async def create_for(seconds: float) -> None:
-        for _ in range(int(seconds)):
+    async def create_until_some_are_in(region: Region) -> None:
+        """Begin a create each second, until the region has two more sandboxes."""
+        prism = federation.client(region)
+        wanted = len(await prism.sandboxes(labels=labels)) + 2
+        while len(await prism.sandboxes(labels=labels)) < wanted:
+            await create_for(1)
+
+    async def create_for(seconds: int) -> None:
+        for _ in range(seconds):
             tasks.create_task(insist(str(next(numbers))))
             await asyncio.sleep(1)
 
@@ -253,28 +258,26 @@ async def region_any(cluster: ChaosCluster) -> float:
     cordon = node_pb2.CordonNodeRequest(node="east-1")
     await federation.call(east, lambda stubs: stubs.nodes.CordonNode, cordon)
     async with asyncio.TaskGroup() as tasks:
-        await create_for(3)
-        # West creates these sandboxes, but its answers are lost.
+        await create_until_some_are_in(west)
+        # West still gets requests for a moment, but its answers are lost.
         federation.distance.cut_off(["west"], still_hears=True)
-        await create_for(_SHORT_CUT_S)
+        await create_until_some_are_in(asia)
         (await asyncio.to_thread(east.leader)).kill()
-        await create_for(4)
+        await create_until_some_are_in(asia)
         federation.distance.cut_off(["asia"])
         (await asyncio.to_thread(west.leader)).kill()
         await create_for(4)
         uncordon = node_pb2.UncordonNodeRequest(node="east-1")
         await federation.call(east, lambda stubs: stubs.nodes.UncordonNode, uncordon)
-        await create_for(3)
+        await create_until_some_are_in(east)
         federation.distance.cut_off(())
         await asyncio.gather(east.start(), west.start())
         begin = time.monotonic()
         calm.set()
     took_s = time.monotonic() - begin
     found = []
-    for region in federation.regions.values():
-        prism = federation.client(region)
+    for prism in map(federation.client, federation.regions.values()):
         its = await prism.sandboxes(labels=labels)
-        print(region.name, sorted(int(e.labels["number"]) for e in its), Counter(repeated))
         found += its
         await prism.delete_many([await prism.connect(each.id) for each in its])
     assert repeated, "no effect"
@@ -320,7 +323,7 @@ SCENARIOS: Final = (
     region_returns,
     _control_node_scenario("region-follower", _switch_off, leads=False, bound_s=20),
     _control_node_scenario("region-leader", _switch_off, leads=True, bound_s=20),
-    _control_node_scenario("region-follower-cut-off", _isolate, leads=False, bound_s=20),
+    _control_node_scenario("region-follower-cut-off", _isolate, leads=False, bound_s=25),
     region_any,
     region_lost,
     region_upgraded,

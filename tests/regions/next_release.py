@@ -12,6 +12,7 @@ from msgspec import inspect as types
 from msgspec.structs import astuple
 
 from prism_control.regions.directory import Directory, Summary
+from prism_control.state.projects import ProjectRow
 from prism_control.state.regions import RegionRow
 from tests.nemesis.hosts import ROOT
 
@@ -32,7 +33,8 @@ def _structs_in(info: object) -> Iterator[type]:
 def write_next_release(directory: Path) -> Path:
     """Copy `prism_control`, with one more field in each struct that regions exchange."""
     shutil.copytree(ROOT / "prism_control", directory / "prism_control")
-    for struct in set(_structs_in(types.multi_type_info([Directory, Summary, RegionRow]))):
+    exchanged = types.multi_type_info([Directory, Summary, RegionRow])
+    for struct in {*_structs_in(exchanged), ProjectRow}:  # which stores what a project shares
         path = directory / Path(inspect.getfile(struct)).relative_to(ROOT)
         text = path.read_text()
         (end,) = (
