@@ -20,6 +20,7 @@ from prism.access.v1 import access_pb2
 from prism.cluster.v1 import cluster_pb2
 from prism.region.v1 import region_pb2 as pb
 
+from prism_agent.storage.file_remover import remove_tree
 from prism_client import AsyncPrism, PrismError
 from prism_client.aio.connection import Stubs
 from tests import certificates
@@ -74,6 +75,7 @@ class Region:
         if self.agent.log.exists():
             await self.agent.end()
             await self.agent.clear()
+            remove_tree(self.agent.data_dir)
 
     def leader(self) -> Host:
         """Return the control node that leads. The cluster must be healthy."""
