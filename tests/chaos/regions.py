@@ -25,9 +25,9 @@ from tests.chaos.cluster import ChaosCluster
 from tests.chaos.scenario import Scenario, scenario
 from tests.chaos.waiting import wait_until
 from tests.chaos.workload import counting
-from tests.nemesis.hosts import ROOT, Host
+from tests.nemesis.hosts import Host
+from tests.regions import next_release
 from tests.regions.federation import Federation, Region, refusal, wait_for_answer
-from tests.regions.next_release import write_next_release
 
 #: Longer than gRPC needs to notice that a connection is dead.
 _CUT_OFF_S: Final = 16.0
@@ -292,7 +292,7 @@ async def region_upgraded(cluster: ChaosCluster) -> float:
     federation = await cluster.federation()
     east, asia = federation.east, federation.asia
     (host,) = asia.hosts.all
-    host.code = write_next_release(cluster.directory / "next-release")
+    usual, host.module = host.module, next_release.__name__
     try:
         await federation.restart(asia)
         took_s = await federation.wait_connected()
@@ -312,8 +312,10 @@ async def region_upgraded(cluster: ChaosCluster) -> float:
                 await wait_until("a summary with the new sandbox", is_counted)
             await federation.revoke_token(here, name)
             await wait_for_answer(federation.client(there, token=token), "UNAUTHENTICATED")
+        for struct in ("Directory", "TokenRow", "SharedProject", "Summary", "Offer"):
+            assert f"{next_release.NOTE} {struct}" in host.log.read_text(), "no effect"
     finally:
-        host.code = ROOT
+        host.module = usual
         await federation.restart(asia)
     return took_s
 

@@ -43,7 +43,8 @@ class Host(Machine):
 
     Attributes:
         flags: Further flags for the next start. They replace those of the same name.
-        code: The folder with the package `prism_control` that the next start runs.
+        module: The program that the next start runs.
+        log: The file with its output.
     """
 
     def __init__(self, number: int, directory: Path, library: Path) -> None:
@@ -51,8 +52,8 @@ class Host(Machine):
         self.name = f"n{number}"
         self.api = f"{self.address}:8008"
         self.flags: tuple[str, ...] = ("--insecure",)
-        self.code = ROOT
-        self._directory = directory
+        self.module = "prism_control.main"
+        self.log = directory / f"{self.name}.log"
         self._disk = directory / self.name
         self._ballast = self._disk / "ballast"
         self.injector = FaultInjector(library, directory / f"{self.name}.faults")
@@ -77,18 +78,17 @@ class Host(Machine):
         """Start the node as one of these members."""
         join = ",".join(f"{member.address}:4200" for member in members)
         argv = (
-            "ip", "netns", "exec", self.namespace, sys.executable, "-m", "prism_control.main",
+            "ip", "netns", "exec", self.namespace, sys.executable, "-m", self.module,
             f"--name={self.name}", f"--data-dir={self._disk / 'data'}",
             f"--raft={self.address}:4200", f"--api={self.api}", f"--metrics={self.address}:9420",
             f"--bootstrap-expect={len(members)}", f"--join={join}", *self.flags,
         )  # fmt: skip
-        with (self._directory / f"{self.name}.log").open("ab") as log:
+        with self.log.open("ab") as log:
             self._process = subprocess.Popen(
                 argv,
                 stdout=log,
                 stderr=log,
                 stdin=subprocess.DEVNULL,
-                cwd=self.code,
                 env=os.environ
                 | {"PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'proto'}"}
                 | self.injector.environment,

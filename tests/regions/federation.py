@@ -164,6 +164,8 @@ class Federation:
 
     async def choose_leader(self, region: Region, host: Host) -> None:
         """Let a control node lead its region."""
+        if await asyncio.to_thread(region.leader) is host:
+            return
         request = cluster_pb2.TransferLeadershipRequest(peer=host.name)
         await self.call(region, lambda stubs: stubs.cluster.TransferLeadership, request)
         await region.start()

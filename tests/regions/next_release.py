@@ -1,47 +1,35 @@
-"""Makes a release after this one, whose regions tell each other more."""
+"""Runs `prismd` like a later release: each struct that it tells other regions has a new field."""
 
 from __future__ import annotations
 
-import ast
-import inspect
-import shutil
-from collections.abc import Iterator
-from pathlib import Path
+import sys
+from types import SimpleNamespace
+from typing import Final
+from unittest import mock
 
-from msgspec import inspect as types
+from msgspec import Struct
 from msgspec.structs import astuple
 
-from prism_control.regions.directory import Directory, Summary
-from prism_control.state.projects import ProjectRow
-from prism_control.state.regions import RegionRow
-from tests.nemesis.hosts import ROOT
+from prism_control.main import main
+from prism_control.regions import directory
 
-_FIELD = "    of_next_release: int = 1\n"
-
-
-def _structs_in(info: object) -> Iterator[type]:
-    """Yield all structs of which a type consists."""
-    if isinstance(info, types.StructType):
-        yield info.cls
-    if isinstance(info, types.Type | types.Field):
-        info = astuple(info)
-    if isinstance(info, tuple):
-        for part in info:
-            yield from _structs_in(part)
+#: Is written to the log, with the name of the struct.
+NOTE: Final = "sent a new field of"
 
 
-def write_next_release(directory: Path) -> Path:
-    """Copy `prism_control`, with one more field in each struct that regions exchange."""
-    shutil.copytree(ROOT / "prism_control", directory / "prism_control")
-    exchanged = types.multi_type_info([Directory, Summary, RegionRow])
-    for struct in {*_structs_in(exchanged), ProjectRow}:  # which stores what a project shares
-        path = directory / Path(inspect.getfile(struct)).relative_to(ROOT)
-        text = path.read_text()
-        (end,) = (
-            node.end_lineno
-            for node in ast.parse(text).body
-            if isinstance(node, ast.ClassDef) and node.name == struct.__name__
-        )
-        lines = text.splitlines(keepends=True)
-        path.write_text("".join((*lines[:end], _FIELD, *lines[end:])))
-    return directory
+def _with_new_fields(value: object) -> object:
+    if isinstance(value, Struct):
+        print(NOTE, type(value).__name__, file=sys.stderr)
+        return [*map(_with_new_fields, astuple(value)), {"of the next release": [1, b"2"]}]
+    if isinstance(value, tuple | list):
+        return list(map(_with_new_fields, value))
+    if isinstance(value, dict):
+        return {key: _with_new_fields(each) for key, each in value.items()}
+    return value
+
+
+if __name__ == "__main__":
+    encode = directory._encoder.encode
+    later = SimpleNamespace(encode=lambda value: encode(_with_new_fields(value)))
+    with mock.patch.object(directory, "_encoder", later):
+        main()
