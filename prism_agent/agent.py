@@ -18,7 +18,7 @@ from prism_agent.api.commits import Committer, thaw_disks
 from prism_agent.api.execs import AgentService
 from prism_agent.api.health import Health
 from prism_agent.api.image_transfers import ImageTransferService
-from prism_agent.api.images import ImageService
+from prism_agent.api.images import ImageService, Refresh
 from prism_agent.api.node import NodeService
 from prism_agent.api.resources import Resources
 from prism_agent.api.services import ControlNodeCheck, add_services
@@ -32,6 +32,7 @@ from prism_agent.capacity import (
 )
 from prism_agent.image_transfers import ClusterImages
 from prism_agent.images.host import remove_old_copies
+from prism_agent.images.pull import PullProgress
 from prism_agent.images.source import NodeImages, names_to_report
 from prism_agent.images.store import ImageStore
 from prism_agent.linux import cgroup_discovery, user_namespace, zram
@@ -56,6 +57,7 @@ from prism_agent.snapshots.source import ImagesAndSnapshots
 from prism_agent.snapshots.store import SnapshotStore
 from prism_agent.storage.directory import DataDirectory, SharedDirectory
 from prism_common.addresses import Address, parse_address
+from prism_common.image_names import SNAPSHOT
 from prism_common.rpc import tls
 from prism_daemon import tracing
 from prism_daemon.listening import require_loopback
@@ -161,7 +163,8 @@ class Agent:
         snapshots = await self._open_snapshots(data)
         machine = await prepare_machine(settings, data, self._cgroups)
         metrics = machine.create_metrics(registry)
-        images = self._image_source(node_id, NodeImages(machine.image, store), store, snapshots)
+        node_images = NodeImages(machine.image, store)
+        images, refresh = self._image_source(node_id, node_images, store, snapshots)
         reports = ReportQueue()
         sandboxes = self._create_sandboxes(data, machine, images, reports, metrics)
 
@@ -188,7 +191,7 @@ class Agent:
             server,
             AgentService(sandboxes, direct),
             NodeService(resources, health),
-            self._image_service(data, store, sandboxes),
+            self._image_service(data, store, sandboxes, refresh),
             SnapshotService(snapshots, sandboxes, images, (node_id, settings.name), self._registry),
             ImageTransferService(store, settings.name),
             VolumeService(volumes),  # type: ignore[abstract]  # it has no other calls
@@ -251,7 +254,7 @@ class Agent:
         return self._sandboxes
 
     def _image_service(
-        self, data: DataDirectory, store: ImageStore, sandboxes: SandboxManager
+        self, data: DataDirectory, store: ImageStore, sandboxes: SandboxManager, refresh: Refresh
     ) -> ImageService:
         return ImageService(
             store,
@@ -259,6 +262,7 @@ class Agent:
             self._settings.images.disk_bytes,
             (data.state.node_id, self._settings.name),
             Committer(store, sandboxes, data.path / _FROZEN),
+            refresh,
         )
 
     def _background(
@@ -285,8 +289,8 @@ class Agent:
 
     def _image_source(
         self, node_id: str, node_images: NodeImages, store: ImageStore, snapshots: SnapshotStore
-    ) -> ImagesAndSnapshots:
-        """Return what finds images and snapshots on this node, on others and in registries."""
+    ) -> tuple[ImagesAndSnapshots, Refresh]:
+        """Return what gets images and snapshots for sandboxes, and what gets them for pulls."""
         image_copies = None
         if self._settings.registry is not None:
             host, prefix = self._settings.registry
@@ -302,9 +306,18 @@ class Agent:
         cluster_images = ClusterImages(
             node_images, store, node_id, self._leader_address, image_copies
         )
-        return ImagesAndSnapshots(
+        images = ImagesAndSnapshots(
             cluster_images, snapshots, fetcher.fetch, cluster_images.pull_exact
         )
+
+        async def refresh(
+            reference: str, on_progress: Callable[[PullProgress], None], size_bytes_max: int
+        ) -> object:
+            if reference.startswith(SNAPSHOT):
+                return await images.pull(reference, on_progress)
+            return await cluster_images.refresh(reference, on_progress, size_bytes_max)
+
+        return images, refresh
 
     def _identity(
         self,

@@ -1,10 +1,11 @@
-"""Gets images from other nodes, if no registry has them: those that were imported or built."""
+"""Gets images from other nodes and regions: mostly those that were imported or built."""
 
 import asyncio
 import errno
 import hashlib
 import logging
 from collections.abc import AsyncIterable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -13,12 +14,19 @@ from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.images.commits.layout import BLOBS, layer_digests, write_layout
 from prism_agent.images.errors import ImageDiskFullError, ImageError
+from prism_agent.images.fetches import Fetches
 from prism_agent.images.image import Image, OwnedName
 from prism_agent.images.pull import PullProgress
 from prism_agent.images.source import ImageSource
 from prism_agent.images.store import ImageStore
 from prism_agent.registry.images import ImageCopies
-from prism_common.errors import NodeUnreachableError, PrismError
+from prism_common.errors import (
+    CopyInProgressError,
+    NodeUnreachableError,
+    NotLeaderError,
+    PermissionDeniedError,
+    PrismError,
+)
 from prism_common.image_names import add_owner, parse_image, split_owner, without_owner
 from prism_common.limits import MIB
 from prism_common.rpc.channels import open_channel
@@ -29,7 +37,8 @@ logger = logging.getLogger(__name__)
 #: Attempts of a transfer whose connection breaks, and the time between them.
 _ATTEMPTS: Final = 4
 _RETRY_S: Final = 1.0
-_FIND_TIMEOUT_S: Final = 10.0
+#: The leader may have to wait for a node that hangs, and then for a region that does not answer.
+_FIND_TIMEOUT_S: Final = 30.0
 #: The free disk space is checked each time that this much has arrived.
 _CHECK_BYTES: Final = 64 * MIB
 _NOT_FOUND: Final = "IMAGE_NOT_FOUND"
@@ -37,14 +46,16 @@ _NOT_FOUND: Final = "IMAGE_NOT_FOUND"
 _NOT_IN_REGISTRY: Final = frozenset(
     {_NOT_FOUND, "IMAGE_DENIED", "REGISTRY_UNREACHABLE", "REGISTRY_BUSY", "REGISTRY_CLOSED"}
 )
+#: With these answers of the leader, another region has the image, but this node may not get it.
+_REFUSED: Final = frozenset({"REGION_NOT_ALLOWED", "QUOTA_EXCEEDED"})
 
 
 class ClusterImages:
     """Provides the images of this node, of registries, and of other nodes.
 
-    An image that was imported, committed or built in the cluster comes from a node that has it: in
-    a public registry, somebody else could own the same name. For other images the registry is asked
-    first.
+    An image that was imported, committed or built in this or another region comes from a node that
+    has it: in a public registry, somebody else could own the same name. For other images the
+    registry is asked first.
 
     Args:
         images: The images of this node and of registries.
@@ -67,8 +78,7 @@ class ClusterImages:
         self._store = store
         self._node_id = node_id
         self._control = control
-        # One transfer can use the whole network. Those that wait often want the same image.
-        self._lock = asyncio.Lock()
+        self._fetches = Fetches()
 
     def find(self, reference: str) -> Image | None:
         """Return an image that is on this node, or None."""
@@ -115,7 +125,8 @@ class ClusterImages:
         if self._store.problem or not self._control():
             return await self._images.pull(reference, on_progress)
         name = OwnedName.parse(reference).reference
-        if found := await self._find_elsewhere(name, digest, on_progress, local_only=True):
+        wanted = image_pb2.FindImageRequest(image=name, digest=digest)
+        if found := await self._find_elsewhere(wanted, on_progress, local_only=True):
             return found
         if copy_tag and self._copies is not None:
             copy = await self._copies.fetch(copy_tag, name, digest, on_progress)
@@ -124,20 +135,53 @@ class ClusterImages:
         try:
             image = await self._images.pull(reference, on_progress)
         except ImageError as error:
-            if error.reason not in _NOT_IN_REGISTRY:
-                raise
-            found = await self._find_elsewhere(name, digest, on_progress, failure=error)
-            if found is None:
-                raise
-            return found
+            return await self._replace_registry(wanted, on_progress, error)
         if digest in ("", image.digest):
             return image
-        return await self._find_elsewhere(name, digest, on_progress) or image
+        return await self._find_elsewhere(wanted, on_progress) or image
+
+    async def refresh(
+        self, reference: str, on_progress: Callable[[PullProgress], None], size_bytes_max: int
+    ) -> Image:
+        """Fetch the latest image with a reference, also if this node has an older one.
+
+        Args:
+            reference: The reference, with its owner.
+            on_progress: Called when the progress changes.
+            size_bytes_max: What the quota of the project leaves for a new image; 0: no limit.
+
+        Raises:
+            InvalidArgumentError: The reference is invalid.
+            ImageError: The image cannot be used.
+        """
+        pull = partial(self._store.pull, reference, on_progress, size_bytes_max=size_bytes_max)
+        if self._store.problem:
+            return await pull()
+        name = OwnedName.parse(reference).reference
+        wanted = image_pb2.FindImageRequest(image=name, refresh=True)
+        if found := await self._find_elsewhere(wanted, on_progress, local_only=True):
+            return found
+        try:
+            return await pull()
+        except ImageError as error:
+            return await self._replace_registry(wanted, on_progress, error)
+
+    async def _replace_registry(
+        self,
+        wanted: image_pb2.FindImageRequest,
+        on_progress: Callable[[PullProgress], None],
+        failure: ImageError,
+    ) -> Image:
+        """Fetch an image from another node after its registry has failed, or raise this failure."""
+        if failure.reason in _NOT_IN_REGISTRY and (
+            found := await self._find_elsewhere(wanted, on_progress, failure=failure)
+        ):
+            return found
+        raise failure
 
     async def _find_elsewhere(
         self,
-        name: str,
-        digest: str,
+        wanted: image_pb2.FindImageRequest,
         on_progress: Callable[[PullProgress], None],
         *,
         local_only: bool = False,
@@ -146,21 +190,29 @@ class ClusterImages:
         """Fetch an image from another node; return None if that is not possible.
 
         Args:
-            name: Its reference.
-            digest: Its digest; empty: any.
+            wanted: The image.
             on_progress: Called when the progress changes.
-            local_only: Only an image that got its reference in the cluster.
+            local_only: Only an image that got its reference in a cluster.
             failure: What the registry has answered.
 
         Raises:
             ImageError: The image cannot be stored, or only a node has it that is lost.
+            PrismError: Another region has it, but the project may not have it here.
         """
-        request = image_pb2.FindImageRequest(image=name, digest=digest, local_only=local_only)
+        request = image_pb2.FindImageRequest(local_only=local_only)
+        request.MergeFrom(wanted)
         try:
             return await self.fetch(request, on_progress)
         except ImageError:
             raise
         except PrismError as error:
+            if error.reason in _REFUSED:
+                raise
+            if wanted.refresh and error.reason == PermissionDeniedError.reason:
+                # Only the former leader knows of this pull. The client repeats it.
+                raise NotLeaderError("the leader has changed", retry_after_s=_RETRY_S) from None
+            if failure is not None and (note := error.metadata.get("regions")):
+                raise type(failure)(f"{failure.message}; {note}", reason=failure.reason) from None
             if failure is not None and error.reason == "IMAGE_NODE_LOST":
                 raise type(failure)(
                     f"{error.message} ({failure.message})", reason=error.reason
@@ -169,7 +221,7 @@ class ClusterImages:
                 # Such as: there is no leader now.
                 logger.info(
                     "cannot ask other nodes for an image",
-                    extra={"image": name, "error": error.message},
+                    extra={"image": wanted.image, "error": error.message},
                 )
             return None
 
@@ -179,8 +231,8 @@ class ClusterImages:
         """Fetch an image from another node. The layers that this node has are not transferred.
 
         Args:
-            request: The image. It gets the reference `image` on this node; if another image has it
-                already, a tag with its digest.
+            request: The image. It gets the reference `image` on this node. If that belongs to
+                another image, it gets a tag with its digest, except with `refresh`.
             on_progress: Called when the progress changes.
 
         Raises:
@@ -188,75 +240,99 @@ class ClusterImages:
             PrismError: No node has it, or the connection breaks again and again.
         """
         request.node_id = self._node_id
-        async with self._lock:
-            attempt = 1
-            while True:
-                if request.digest:
-                    image = self._images.load(request.digest)
-                else:
-                    image = self._images.find(request.image)
-                if image is not None:
-                    return image
-                try:
-                    return await self._fetch(request, on_progress)
-                except grpc.aio.AioRpcError as error:
-                    failure: PrismError = from_rpc_error(error)
-                    if error.code() is not grpc.StatusCode.UNAVAILABLE:
-                        raise failure from None
-                except NodeUnreachableError as error:
-                    failure = error
-                except OSError as error:
-                    kind = ImageDiskFullError if error.errno == errno.ENOSPC else ImageError
-                    raise kind(
-                        f"image {without_owner(request.image)}: the node cannot store it: {error}"
-                    ) from None
-                if attempt == _ATTEMPTS:
-                    raise failure
-                attempt += 1
-                await asyncio.sleep(_RETRY_S)
+        attempt = partial(self._fetch_with_retries, request)
+        return await self._fetches.run(request.SerializeToString(), attempt, on_progress)
 
-    async def _fetch(
+    async def _fetch_with_retries(
         self, request: image_pb2.FindImageRequest, on_progress: Callable[[PullProgress], None]
     ) -> Image:
-        address = self._control()
-        if not address:
-            raise NodeUnreachableError("this node has no session with the control plane")
-        async with open_channel(address) as channel:
-            stub = image_pb2_grpc.ImageTransferServiceStub(channel)
-            found = await stub.FindImage(request, timeout=_FIND_TIMEOUT_S)
-            digest = f"sha256:{hashlib.sha256(found.config).hexdigest()}"
-            if request.digest not in ("", digest):
+        attempt, sender = 1, ""
+        while True:
+            if not request.refresh and (image := self._find_here(request)):
+                return image
+            try:
+                if not (address := self._control()):
+                    raise NodeUnreachableError("this node has no session with the control plane")
+                async with open_channel(address) as channel:
+                    stub = image_pb2_grpc.ImageTransferServiceStub(channel)
+                    found = await stub.FindImage(request, timeout=_FIND_TIMEOUT_S)
+                    sender = found.sender or found.origin
+                    async with self._fetches.turn(found.sender):
+                        return await self._copy(stub, request, found, on_progress)
+            except grpc.aio.AioRpcError as error:
+                failure: PrismError = from_rpc_error(error)
+                may_pass = error.code() is grpc.StatusCode.UNAVAILABLE
+            except NodeUnreachableError as error:
+                failure, may_pass = error, True
+            except OSError as error:
+                kind = ImageDiskFullError if error.errno == errno.ENOSPC else ImageError
+                raise kind(
+                    f"image {without_owner(request.image)}: the node cannot store it: {error}"
+                ) from None
+            if may_pass and attempt < _ATTEMPTS:
+                attempt += 1
+                await asyncio.sleep(_RETRY_S)
+            elif sender and failure.reason != CopyInProgressError.reason:
+                # The name belongs to that region's image, so no registry is asked for it.
                 raise ImageError(
-                    f"image {without_owner(request.image)}: another node sent the image {digest}"
+                    f"image {without_owner(request.image)}: the copy from the region {sender} has "
+                    f"failed: {failure.message}"
                 )
-            async with self._store.draft(request.image) as (draft, check_size):
-                layout = draft / "layout"
-                try:
-                    await asyncio.to_thread(write_layout, layout, found.config, found.layer_sizes)
-                    sizes = dict(zip(layer_digests(found.config), found.layer_sizes, strict=True))
-                except ValueError as error:
-                    raise ImageError(f"image {without_owner(request.image)}: {error}") from None
-                known = {each.digest for each in self._store.storage.layers().values()}
-                missing = {key: size for key, size in sizes.items() if key not in known}
-                download = _Download(sum(missing.values()), check_size, on_progress)
-                for layer in missing:
-                    responses = stub.ReadLayer(
-                        image_pb2.ReadLayerRequest(
-                            image=request.image, digest=digest, layer=layer, node_id=self._node_id
-                        )
+            else:
+                raise failure
+
+    def _find_here(self, request: image_pb2.FindImageRequest) -> Image | None:
+        if request.digest:
+            return self._images.load(request.digest)
+        return self._images.find(request.image)
+
+    async def _copy(
+        self,
+        stub: "image_pb2_grpc.ImageTransferServiceAsyncStub",
+        request: image_pb2.FindImageRequest,
+        found: image_pb2.FindImageResponse,
+        on_progress: Callable[[PullProgress], None],
+    ) -> Image:
+        """Read the layers of an image that this node does not have, and store the image."""
+        digest = f"sha256:{hashlib.sha256(found.config).hexdigest()}"
+        if request.digest not in ("", digest):
+            raise ImageError(
+                f"image {without_owner(request.image)}: another node sent the image {digest}"
+            )
+        image = self._find_here(request)
+        if image is not None and (not request.refresh or image.digest == digest):
+            return image
+        async with self._store.draft(request.image) as (draft, check_size):
+            layout = draft / "layout"
+            try:
+                await asyncio.to_thread(write_layout, layout, found.config, found.layer_sizes)
+                sizes = dict(zip(layer_digests(found.config), found.layer_sizes, strict=True))
+            except ValueError as error:
+                raise ImageError(f"image {without_owner(request.image)}: {error}") from None
+            known = {each.digest for each in self._store.storage.layers().values()}
+            missing = {key: size for key, size in sizes.items() if key not in known}
+            download = _Download(sum(missing.values()), check_size, on_progress)
+            for layer in missing:
+                responses = stub.ReadLayer(
+                    image_pb2.ReadLayerRequest(
+                        image=request.image, digest=digest, layer=layer, node_id=self._node_id
                     )
-                    path = layout / BLOBS / layer.removeprefix("sha256:")
-                    await download.write(responses, path)
-                # skopeo checks the digests of the layers.
-                reference = request.image
-                if self._images.find(reference) is not None:
-                    owner, plain = split_owner(reference)
-                    other = parse_image(plain)._replace(tag=digest.replace(":", "-"), digest="")
-                    reference = add_owner(owner, str(other))
-                # Other nodes ask the registry first for an image that comes from there.
-                (stored,) = await self._store.import_archive(
-                    layout, reference, is_local=request.local_only, is_trusted=True
                 )
+                await download.write(responses, layout / BLOBS / layer.removeprefix("sha256:"))
+            reference = request.image
+            if not request.refresh and (found.lacks_reference or self._images.find(reference)):
+                owner, plain = split_owner(reference)
+                other = parse_image(plain)._replace(tag=digest.replace(":", "-"), digest="")
+                reference = add_owner(owner, str(other))
+            # skopeo checks the digests of the layers.
+            (stored,) = await self._store.import_archive(
+                layout,
+                reference,
+                # Other nodes ask the registry first for an image that comes from there.
+                is_local=request.local_only or request.refresh or bool(found.origin),
+                origin=found.origin,
+                is_trusted=True,
+            )
         return stored.image
 
 

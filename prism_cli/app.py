@@ -62,11 +62,12 @@ _IMAGE: Final = CommandGroup(
     },
 )
 _SNAPSHOT: Final = CommandGroup(
-    "Show and remove snapshots, the saved disks of sandboxes.",
+    "Show, pull and remove snapshots, the saved disks of sandboxes.",
     {
         "Commands": {
             "ls": Entry("List the snapshots", "snapshot.commands"),
             "info": Entry("Show all about a snapshot", "snapshot.commands"),
+            "pull": Entry("Get a snapshot from another node or region", "snapshot.commands"),
             "rm": Entry("Remove snapshots", "snapshot.commands"),
         }
     },

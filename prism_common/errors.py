@@ -160,6 +160,12 @@ class RegionUnreachableError(PrismError):
     reason = "REGION_UNREACHABLE"
 
 
+class CopyInProgressError(WrongStateError):
+    """Another node gets the image or snapshot from another region. Agents ask again soon."""
+
+    reason = "COPY_IN_PROGRESS"
+
+
 class RegistryUnreachableError(PrismError):
     """The container registry does not answer, or its answers are invalid. Retry later."""
 

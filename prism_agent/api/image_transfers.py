@@ -38,14 +38,20 @@ class ImageTransferService(image_pb2_grpc.ImageTransferServiceServicer):
         image = (
             self._store.load(request.digest) if request.digest else self._store.find(request.image)
         )
-        if image is None or (request.local_only and not self._store.is_local(image, request.image)):
+        origin = None if image is None else self._store.origin(image, request.image)
+        if image is None or (request.local_only and origin is None):
             raise NotFoundError(
                 f"image {shorten(without_owner(request.image))} is not on node {self._node_name}",
                 reason="IMAGE_NOT_FOUND",
             )
         config, layers = self._read(image)
+        named = self._store.get(request.image)
         response = image_pb2.FindImageResponse(
-            config=config, layer_sizes=[each.size_bytes for each in layers]
+            config=config,
+            layer_sizes=[each.size_bytes for each in layers],
+            is_local=origin is not None,
+            origin=origin,
+            lacks_reference=named is None or named.image.digest != image.digest,
         )
         response.create_time.FromDatetime(self._store.storage.entry(image).created)
         return response

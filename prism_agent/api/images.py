@@ -3,9 +3,9 @@
 import asyncio
 import contextlib
 import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Any, Final, TypeAlias
 
 import grpc.aio
 from google.protobuf import timestamp_pb2
@@ -20,11 +20,13 @@ from prism_agent.images.rootfs import write_rootfs_layout
 from prism_agent.images.storage import ARCHITECTURE
 from prism_agent.images.store import ImageStore
 from prism_common.errors import InvalidArgumentError, NotFoundError, PrismError
-from prism_common.image_names import add_owner, parse_image, split_owner, without_owner
+from prism_common.image_names import SNAPSHOT, add_owner, parse_image, split_owner, without_owner
 from prism_common.limits import KIB, MIB
 from prism_common.names import shorten
 
 _Context = grpc.aio.ServicerContext[Any, Any]
+#: Takes a reference, a function for the progress, and what the quota leaves for an image.
+Refresh: TypeAlias = Callable[[str, Callable[[PullProgress], None], int], Awaitable[object]]
 
 #: Time between two messages about the progress of a pull.
 _PROGRESS_INTERVAL_S: Final = 0.5
@@ -45,6 +47,8 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         disk_bytes: Disk space for images; None: the default of the store.
         node: The node's id and name.
         committer: Makes images of sandboxes.
+        refresh: Gets an image or a snapshot from wherever the leader finds it; None: this node
+            only pulls from registries.
     """
 
     def __init__(
@@ -54,12 +58,14 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         disk_bytes: int | None,
         node: tuple[str, str],
         committer: Committer,
+        refresh: Refresh | None = None,
     ) -> None:
         self._store = store
         self._directory = directory
         self._disk_bytes = disk_bytes
         self._node_id, self._node_name = node
         self._committer = committer
+        self._refresh = refresh
 
     async def PullImage(  # type: ignore[override]  # uses context.write and yields nothing
         self, request: image_pb2.PullImageRequest, context: _Context
@@ -73,8 +79,12 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             progress = latest
 
         async def pull() -> PrismError | None:
+            image, size_bytes_max = request.image, request.size_bytes_max
             try:
-                await self._store.pull(request.image, record, size_bytes_max=request.size_bytes_max)
+                if request.ask_leader and self._refresh is not None:
+                    await self._refresh(image, record, size_bytes_max)
+                else:
+                    await self._store.pull(image, record, size_bytes_max=size_bytes_max)
             except PrismError as error:
                 return error
             return None
@@ -89,7 +99,11 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         if error := pulling.result():
             raise error
         response = self._progress(progress)
-        response.image.CopyFrom(self._proto(self._find(request.image)))
+        if request.image.startswith(SNAPSHOT):
+            response.image.references.append(request.image)
+            response.image.copies.add(node_id=self._node_id, node_name=self._node_name)
+        else:
+            response.image.CopyFrom(self._proto(self._find(request.image)))
         await context.write(response)
 
     def _progress(self, progress: PullProgress) -> image_pb2.PullImageResponse:

@@ -33,7 +33,8 @@ class LastUses:
 
     The file exists only after all files of the image were synced to the disk. After a crash of the
     machine, the files of other images may be empty. Its lines are the local references: those that
-    the image got in this cluster, by an import, a commit or a build.
+    the image got by an import, a commit or a build. If that happened in another region, its name
+    follows after a space.
 
     Args:
         directory: An existing directory for the files.
@@ -65,17 +66,22 @@ class LastUses:
         (self._directory / image_id).touch(mode=0o600)
         self._written[image_id] = time.time()
 
-    def add_local(self, image_id: str, name: str) -> None:
-        """Record that a synced image got a reference in this cluster, and not from a registry."""
-        if not self.is_local(image_id, name):
+    def add_local(self, image_id: str, name: str, origin: str = "") -> None:
+        """Record that a synced image got a reference in a cluster, and not from a registry."""
+        if self.origin(image_id, name) != origin:
             with (self._directory / image_id).open("a", encoding="utf-8") as file:
-                file.write(f"{name}\n")
+                file.write(f"{name} {origin}\n")
 
     def is_local(self, image_id: str, name: str) -> bool:
-        """Return whether an image got a reference in this cluster."""
+        """Return whether an image got a reference in a cluster, and not from a registry."""
+        return self.origin(image_id, name) is not None
+
+    def origin(self, image_id: str, name: str) -> str | None:
+        """Return the region in which an image got a reference; empty: this one; None: none."""
         with contextlib.suppress(FileNotFoundError):
-            return name in (self._directory / image_id).read_text(encoding="utf-8").splitlines()
-        return False
+            lines = (self._directory / image_id).read_text(encoding="utf-8").splitlines()
+            return dict(line.partition(" ")[::2] for line in lines).get(name)
+        return None
 
     def remove(self, image_id: str) -> None:
         """Forget an image."""

@@ -263,6 +263,7 @@ class ImageStore:
         reference: str = "",
         *,
         is_local: bool = True,
+        origin: str = "",
         is_trusted: bool = False,
         size_bytes_max: int = 0,
     ) -> _StoredImages:
@@ -273,6 +274,7 @@ class ImageStore:
             reference: Reference for the image, with its owner; if it is empty except for the owner:
                 the references in the archive.
             is_local: Whether the image gets the reference in this cluster, and no registry has it.
+            origin: The region in which a local image got its reference, if it is another one.
             is_trusted: Whether the archive may leave out layers that this node has. Then it must
                 not come from a user.
             size_bytes_max: What the quota of the project leaves for new images; 0: no limit.
@@ -294,7 +296,7 @@ class ImageStore:
                 entry = self._entry_of(image)
                 stored.append(self._describe(entry))
                 if is_local:
-                    await self._keep_local(entry.id, name)
+                    await self._keep_local(entry.id, name, origin)
                 else:
                     await self._cache.sync(entry.id)
         finally:
@@ -364,19 +366,24 @@ class ImageStore:
         self._group.create_task(self._tidy(stored.id))
         return self._describe(stored)
 
-    async def _keep_local(self, image_id: str, name: OwnedName) -> None:
+    async def _keep_local(self, image_id: str, name: OwnedName, origin: str = "") -> None:
         """Write an image to the disk that no registry has under a name, and remember that."""
         await self._cache.sync(image_id)
-        self._cache.uses.add_local(image_id, name.reference)
+        self._cache.uses.add_local(image_id, name.reference, origin)
         self.on_local()
 
     def is_local(self, image: Image, reference: str) -> bool:
-        """Return whether an image got a reference in this cluster, and not from a registry."""
+        """Return whether an image got a reference in a cluster, and not from a registry."""
+        return self.origin(image, reference) is not None
+
+    def origin(self, image: Image, reference: str) -> str | None:
+        """Return the region in which an image got a reference; empty: this one; None: none."""
         name, image_id = OwnedName.parse(reference), image.digest.removeprefix("sha256:")
-        return any(
-            self._cache.uses.is_local(image_id, name._replace(owner=owner).reference)
+        origins = (
+            self._cache.uses.origin(image_id, name._replace(owner=owner).reference)
             for owner in (name.owner, SHARED)
         )
+        return next((each for each in origins if each is not None), None)
 
     @contextlib.contextmanager
     def keep(self, image: Image) -> Iterator[None]:

@@ -1,9 +1,10 @@
-"""Gets snapshots from other nodes, through a control node, or from the registry."""
+"""Gets snapshots from other nodes or regions, through the leader, or from the registry."""
 
 import asyncio
 import contextlib
 import os
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -11,6 +12,7 @@ import grpc
 import grpc.aio
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
+from prism_agent.images.fetches import Fetches
 from prism_agent.images.pull import PullProgress
 from prism_agent.runtime.rootfs.disk_copy import check_space
 from prism_agent.snapshots.messages import from_proto
@@ -18,7 +20,7 @@ from prism_agent.snapshots.registry import SnapshotRegistry
 from prism_agent.snapshots.snapshot import SnapshotError, plain_name
 from prism_agent.snapshots.store import DISK, SnapshotStore, explain
 from prism_agent.storage.directory import write_all
-from prism_common.errors import NodeUnreachableError, PrismError
+from prism_common.errors import CopyInProgressError, NodeUnreachableError, PrismError
 from prism_common.rpc.channels import open_channel
 from prism_common.rpc.status import from_rpc_error, to_status
 
@@ -49,8 +51,7 @@ class SnapshotFetcher:
         self._node_id = node_id
         self._control = control
         self._registry = registry
-        # One transfer can use the whole network. Those that wait often want the same snapshot.
-        self._lock = asyncio.Lock()
+        self._fetches = Fetches()
 
     async def fetch(self, name: str, on_progress: Callable[[PullProgress], None]) -> None:
         """Get a snapshot, unless this node has it.
@@ -60,25 +61,32 @@ class SnapshotFetcher:
             PrismError: Neither a node nor the registry has it, or the connection breaks again and
                 again.
         """
-        async with self._lock:
-            for attempt in range(1, _ATTEMPTS + 1):
-                if self._store.find(name):
-                    return
-                failure: PrismError
-                try:
-                    await self._fetch(name, on_progress)
-                    return
-                except grpc.aio.AioRpcError as error:
-                    failure = from_rpc_error(error)
-                except NodeUnreachableError as error:
-                    failure = error
-                except OSError as error:
-                    failure = explain(name, error)
-                if to_status(failure).code != _UNAVAILABLE or attempt == _ATTEMPTS:
+        await self._fetches.run(name, partial(self._fetch_with_retries, name), on_progress)
+
+    async def _fetch_with_retries(
+        self, name: str, on_progress: Callable[[PullProgress], None]
+    ) -> None:
+        for attempt in range(1, _ATTEMPTS + 1):
+            if self._store.find(name):
+                return
+            failure: PrismError
+            try:
+                await self._fetch(name, on_progress)
+                return
+            except grpc.aio.AioRpcError as error:
+                failure = from_rpc_error(error)
+            except NodeUnreachableError as error:
+                failure = error
+            except OSError as error:
+                failure = explain(name, error)
+            if failure.reason == CopyInProgressError.reason:
+                raise failure
+            if to_status(failure).code != _UNAVAILABLE or attempt == _ATTEMPTS:
+                async with self._fetches.turn():
                     if self._registry and await self._registry.fetch(name, on_progress):
                         return
-                    raise failure
-                await asyncio.sleep(_RETRY_S)
+                raise failure
+            await asyncio.sleep(_RETRY_S)
 
     async def _fetch(self, name: str, on_progress: Callable[[PullProgress], None]) -> None:
         address = self._control()
@@ -98,12 +106,14 @@ class SnapshotFetcher:
             snapshot = from_proto(first.snapshot, tuple(first.host_directories))
             cleanup = contextlib.ExitStack()
             try:
-                draft = await asyncio.to_thread(cleanup.enter_context, self._store.add(snapshot))
-                check_space(draft, snapshot.data_bytes)
-                total_bytes = snapshot.data_bytes
-                async for done_bytes in _write(responses, draft / DISK, snapshot.disk_bytes):
-                    on_progress(PullProgress(done_bytes, max(total_bytes, done_bytes)))
-                await asyncio.to_thread(self._store.complete, snapshot, draft)
+                async with self._fetches.turn(first.sender):
+                    adding = self._store.add(snapshot)
+                    draft = await asyncio.to_thread(cleanup.enter_context, adding)
+                    check_space(draft, snapshot.data_bytes)
+                    total_bytes = snapshot.data_bytes
+                    async for done_bytes in _write(responses, draft / DISK, snapshot.disk_bytes):
+                        on_progress(PullProgress(done_bytes, max(total_bytes, done_bytes)))
+                    await asyncio.to_thread(self._store.complete, snapshot, draft)
             finally:
                 await asyncio.to_thread(cleanup.close)
         finally:

@@ -30,6 +30,7 @@ def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
         create_time=_timestamp(snapshot.create_time_s),
         expire_time=_timestamp(snapshot.expire_time_s),
         spec=spec,
+        origin=snapshot.origin,
     )
 
 
@@ -61,6 +62,7 @@ def from_proto(proto: snapshot_pb2.Snapshot, host_directories: tuple[str, ...]) 
         expire_time_s=expire_time_s,
         spec=proto.spec.SerializeToString(deterministic=True),
         boot_id=boot_id() if expire_time_s else "",
+        origin=proto.origin,
     )
 
 

@@ -71,6 +71,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     #: If the snapshot expires, the boot ID of this machine: its files were not synced to the disk,
     #: so they may be damaged after a reboot.
     boot_id: str = ""
+    #: The region in which it was created, if it is another one.
+    origin: str = ""
 
     @property
     def reference(self) -> str:

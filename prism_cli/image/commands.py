@@ -32,6 +32,18 @@ Shared = Annotated[
     typer.Option("--shared", help="Let all projects use the image. Needs the role operator."),
 ]
 
+PullNode = Annotated[
+    str,
+    typer.Option(
+        "--node",
+        metavar="NODE",
+        help="The node that pulls it.  [default: the best one for new sandboxes]",
+        autocompletion=complete_node,
+    ),
+]
+
+AllNodes = Annotated[bool, typer.Option("--all-nodes", help="Pull it on all nodes.")]
+
 
 @command(
     "pull",
@@ -50,25 +62,23 @@ def pull(
             help="Reference of the image, as for docker pull.",
         ),
     ],
-    node: Annotated[
-        str,
-        typer.Option(
-            "--node",
-            metavar="NODE",
-            help="The node that pulls the image.  [default: the best one for new sandboxes]",
-            autocompletion=complete_node,
-        ),
-    ] = "",
-    all_nodes: Annotated[
-        bool, typer.Option("--all-nodes", help="Pull the image on all nodes.")
-    ] = False,
+    node: PullNode = "",
+    all_nodes: AllNodes = False,
     shared: Shared = False,
 ) -> None:
     """Pull an image from its registry, so that sandboxes with this image start at once.
 
     This is optional: when you create a sandbox, its node pulls the image if necessary. New
-    sandboxes are preferably placed on nodes that have their image.
+    sandboxes are preferably placed on nodes that have their image. If the image was built in
+    another region, its latest version comes from there.
     """
+    pull_on_nodes(settings, image, node, all_nodes=all_nodes, shared=shared)
+
+
+def pull_on_nodes(
+    settings: Settings, image: str, node: str, *, all_nodes: bool, shared: bool = False
+) -> None:
+    """Pull an image or snapshot://NAME, and show the progress and the result."""
     from prism.image.v1 import image_pb2
 
     from prism_cli.failures import as_error, fail_if_any
@@ -77,6 +87,7 @@ def pull(
     from prism_client.aio.images import pull_image
     from prism_client.sync.client import Client
     from prism_client.sync.event_loop import iterate
+    from prism_common.image_names import SNAPSHOT
 
     if node and all_nodes:
         raise typer.BadParameter("cannot be combined with --node", param_hint="'--all-nodes'")
@@ -90,7 +101,7 @@ def pull(
             if response.HasField("failure"):
                 failures.append(response.failure)
     if pulled:
-        write_change(settings.format, pulled[0], pulled[0].references[0])
+        write_change(settings.format, pulled[0], pulled[0].references[0].removeprefix(SNAPSHOT))
     fail_if_any(settings, [as_error(failure) for failure in failures])
 
 

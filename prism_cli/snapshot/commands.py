@@ -7,6 +7,7 @@ import typer
 
 from prism_cli.command import command
 from prism_cli.completion import complete_snapshot
+from prism_cli.image.commands import AllNodes, PullNode, pull_on_nodes
 from prism_cli.settings import Settings
 
 if TYPE_CHECKING:
@@ -61,6 +62,28 @@ def info(
         found = run(get_snapshot(client.connection, name))
     columns = [Column(title, lambda _, text=text: text) for title, text in facts(found)]  # type: ignore[misc]
     write_one(settings.format, found, found.name, columns)
+
+
+@command(
+    "pull",
+    examples=[
+        "prismctl --region west snapshot pull ready",
+        "prismctl snapshot pull ready --all-nodes",
+    ],
+)
+def pull(
+    settings: Settings,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the snapshot.")],
+    node: PullNode = "",
+    all_nodes: AllNodes = False,
+) -> None:
+    """Get a snapshot and its image from another node or region, so that sandboxes start at once.
+
+    This is optional: when you create a sandbox, its node gets the snapshot if necessary.
+    """
+    from prism_common.image_names import SNAPSHOT
+
+    pull_on_nodes(settings, SNAPSHOT + name, node, all_nodes=all_nodes)
 
 
 @command("rm", examples=["prismctl snapshot rm ready"])

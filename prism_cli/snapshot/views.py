@@ -40,6 +40,7 @@ def facts(snapshot: pb.Snapshot) -> list[tuple[str, str]]:
     for title, texts in (
         ("Environment", [f"{key}={env[key]}" for key in sorted(env)]),
         ("Labels", [f"{key}={labels[key]}" for key in sorted(labels)]),
+        ("Created in", [f"region {snapshot.origin}"] if snapshot.origin else []),
         ("Nodes", [copy.node_name for copy in snapshot.copies]),
         ("Registry", _registry_lines(snapshot)),
     ):

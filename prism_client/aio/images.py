@@ -214,9 +214,11 @@ async def list_snapshots(
     return [snapshot for page in pages for snapshot in page.snapshots], list(pages[-1].failures)
 
 
-async def get_snapshot(connection: Connection, name: str) -> snapshot_pb2.Snapshot:
-    """Return a snapshot, with the nodes that have it."""
-    request = snapshot_pb2.GetSnapshotRequest(name=check_text("name", name))
+async def get_snapshot(
+    connection: Connection, name: str, *, here_only: bool = False
+) -> snapshot_pb2.Snapshot:
+    """Return a snapshot, with the nodes that have it. Without `here_only`, of any region."""
+    request = snapshot_pb2.GetSnapshotRequest(name=check_text("name", name), here_only=here_only)
     found: snapshot_pb2.Snapshot = await connection.call(
         lambda stubs: stubs.snapshots.GetSnapshot, request
     )

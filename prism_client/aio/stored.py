@@ -12,6 +12,7 @@ from prism_client.aio.images import (
 )
 from prism_client.aio.models import ImageInfo, SnapshotInfo
 from prism_client.aio.options import check_text
+from prism_common.image_names import SNAPSHOT
 
 
 class AsyncSnapshots:
@@ -35,6 +36,17 @@ class AsyncSnapshots:
             NotFoundError: There is no snapshot with this name.
         """
         return SnapshotInfo.from_proto(await get_snapshot(self._connection, name))
+
+    async def pull(self, name: str) -> None:
+        """Let a node fetch a snapshot from another region, so that sandboxes start from it at once.
+
+        Raises:
+            NotFoundError: No region has a snapshot with this name.
+            WrongStateError: The project's data may not be in this region.
+        """
+        request = image_pb2.PullImageRequest(image=SNAPSHOT + check_text("name", name))
+        async for _ in pull_image(self._connection, request):
+            pass
 
     async def delete(self, name: str) -> None:
         """Delete a snapshot from all nodes. Sandboxes that started from it stay.

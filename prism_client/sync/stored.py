@@ -29,6 +29,15 @@ class Snapshots:
         """
         return run(self._async.get(name))
 
+    def pull(self, name: str) -> None:
+        """Let a node fetch a snapshot from another region, so that sandboxes start from it at once.
+
+        Raises:
+            NotFoundError: No region has a snapshot with this name.
+            WrongStateError: The project's data may not be in this region.
+        """
+        run(self._async.pull(name))
+
     def delete(self, name: str) -> None:
         """Delete a snapshot from all nodes. Sandboxes that started from it stay.
 

@@ -206,6 +206,24 @@ class Forwarder:
                 await wait_for_leader(self._view, leader_deadline_s - time.monotonic())
         raise unknown or _no_leader(time.monotonic() >= deadline_s)
 
+    async def leader_channel(
+        self, context: grpc.aio.ServicerContext[Any, Any]
+    ) -> grpc.aio.Channel | None:
+        """Return the channel for a stream that the leader must serve; None if this member leads.
+
+        Raises:
+            NotLeaderError: The call was forwarded to this member, which does not lead.
+            NoLeaderError: There was no leader for some seconds.
+        """
+        await wait_for_leader(self._view, min(time_left_s(context), _LEADER_WAIT_S))
+        if self._view.leads:
+            return None
+        if caller.metadata_text(caller.metadata.get(), FORWARDED):
+            raise self._not_leader()
+        if not self._view.leader_api_address:
+            raise _no_leader(deadline_passed=False)
+        return self._pool.get(self._view.leader_api_address)
+
     async def _forward(
         self,
         request: Message,

@@ -371,6 +371,7 @@ class ControlNode:
             LoginServicer(context, self._settings.login),
             GatewayServicer(self, dispatcher, context.machine, self._settings.node_authority),
             RegionServicer(context, self._cluster_id, self._regions, self._peers),
+            self._peers,
         )
         await server.start()
 

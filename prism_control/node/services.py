@@ -6,17 +6,20 @@ from prism.cluster.v1 import cluster_pb2_grpc
 from prism.image.v1 import image_pb2_grpc
 from prism.node.v1 import node_group_pb2_grpc, node_pb2_grpc
 from prism.project.v1 import project_pb2_grpc
-from prism.region.v1 import region_pb2_grpc
+from prism.region.v1 import region_pb2_grpc, transfer_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2_grpc
 from prism.secret.v1 import secret_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2_grpc
 from prism.volume.v1 import volume_pb2_grpc
 
+from prism_common.rpc.channels import ChannelPool
 from prism_common.rpc.tls import PeerRole
 from prism_control.api.access.service import AccessServicer
 from prism_control.api.agent_gateway import GatewayServicer
 from prism_control.api.cluster import ClusterServicer, ClusterView
 from prism_control.api.context import ApiContext
+from prism_control.api.copies.regions import OtherRegions
+from prism_control.api.copies.table import CopyTable
 from prism_control.api.images.registries import RegistryServicer
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.images.transfers import ImageTransferServicer
@@ -26,6 +29,7 @@ from prism_control.api.nodes import NodeServicer
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.projects.service import ProjectServicer
 from prism_control.api.regions.service import RegionServicer
+from prism_control.api.regions.transfers import RegionTransferServicer
 from prism_control.api.sandboxes.service import SandboxServicer
 from prism_control.api.secrets import SecretServicer
 from prism_control.api.snapshots.service import SnapshotServicer
@@ -43,6 +47,7 @@ def add_services(
     login: LoginServicer,
     gateway: GatewayServicer,
     regions: RegionServicer,
+    peers: ChannelPool,
 ) -> None:
     """Add all services to the server of the API port.
 
@@ -54,18 +59,21 @@ def add_services(
         login: Logs people in with an identity provider.
         gateway: Serves the sessions of the agents.
         regions: Connects this cluster with others.
+        peers: Channels to control nodes.
     """
     quota = StoredQuota(context)
+    copies = CopyTable(context, quota, OtherRegions(context, peers))
+    images = ImageServicer(context, quota, copies)
     nodes = NodeServicer(context, gateway.add_reported)
     for register, servicer in (
         (sandbox_pb2_grpc.add_SandboxServiceServicer_to_server, SandboxServicer(context, quota)),
         (node_pb2_grpc.add_NodeServiceServicer_to_server, nodes),
-        (image_pb2_grpc.add_ImageServiceServicer_to_server, ImageServicer(context, quota)),
+        (image_pb2_grpc.add_ImageServiceServicer_to_server, images),
         (image_pb2_grpc.add_RegistryServiceServicer_to_server, RegistryServicer(context)),
         (project_pb2_grpc.add_ProjectServiceServicer_to_server, ProjectServicer(context, quota)),
         (
             snapshot_pb2_grpc.add_SnapshotServiceServicer_to_server,
-            SnapshotServicer(context, quota),
+            SnapshotServicer(context, quota, copies.regions),
         ),
         (volume_pb2_grpc.add_VolumeServiceServicer_to_server, VolumeServicer(context)),
         (
@@ -84,13 +92,18 @@ def add_services(
         region_pb2_grpc.add_RegionExchangeServiceServicer_to_server, regions, PeerRole.CONTROL
     )
     server.add(
+        transfer_pb2_grpc.add_RegionTransferServiceServicer_to_server,
+        RegionTransferServicer(context),
+        PeerRole.CONTROL,
+    )
+    server.add(
         snapshot_pb2_grpc.add_SnapshotTransferServiceServicer_to_server,
-        SnapshotTransferServicer(context),
+        SnapshotTransferServicer(context, copies),
         PeerRole.AGENT,
     )
     server.add(
         image_pb2_grpc.add_ImageTransferServiceServicer_to_server,
-        ImageTransferServicer(context),
+        ImageTransferServicer(context, copies),
         PeerRole.AGENT,
     )
     server.add(

@@ -180,11 +180,11 @@ class NodeView:
         if not (shape.runtime in self.runtimes if shape.runtime else self.runtimes):
             return False
         labels = self.labels
-        if shape.image and not (self._gets_image(shape.image) or self.has_image(shape.image)):
+        if shape.image and not (self.gets_image(shape.image) or self.has_image(shape.image)):
             return False
         return all(labels.get(key) == value for key, value in shape.node_selector)
 
-    def _gets_image(self, image: str) -> bool:
+    def gets_image(self, image: str) -> bool:
         """Whether the node can get an image or a snapshot that it does not have."""
         is_snapshot = image.startswith(SNAPSHOT)
         return self.pulls_images and (not is_snapshot or SNAPSHOTS_LABEL in self.labels)
@@ -348,7 +348,7 @@ class NodeView:
             return "does not have the shared volumes: see prism-agent --shared-volumes"
         if shape.image and not self.pulls_images and not self.has_image(shape.image):
             return f"has no image {split_owner(shape.image)[1][:200]}, and cannot pull images"
-        if shape.image and not (self._gets_image(shape.image) or self.has_image(shape.image)):
+        if shape.image and not (self.gets_image(shape.image) or self.has_image(shape.image)):
             return "cannot get snapshots: its agent does not run as root"
         if dict(shape.node_selector).get(NODE_LABEL, self.row.id) != self.row.id:
             return "is not the node that has what the sandbox needs"

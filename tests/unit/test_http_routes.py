@@ -1,5 +1,7 @@
 """Each RPC for clients is also in the REST API."""
 
+import re
+
 from prism_client.aio.connection import Stubs
 from prism_control.api.access.rules import AGENTS, PUBLIC, ROLES
 from prism_gateway.rest.routes import SERVICES, read_routes
@@ -16,7 +18,7 @@ def test_each_call_for_clients_has_a_route() -> None:
         f"/{route.rpc.containing_service.full_name}/{route.rpc.name}" for route in read_routes()
     }
     public = {path for path in PUBLIC if path.startswith("/prism.")}
-    clients = {path for path in ROLES if "RegionExchangeService" not in path}
+    clients = {path for path in ROLES if not re.search("Region(Exchange|Transfer)Service", path)}
     assert routes == (clients | public) - AGENTS
     assert SERVICES.keys() == vars(Stubs(_Channel())).keys()  # type: ignore[arg-type]
 

@@ -16,7 +16,7 @@ from prism.cluster.v1 import cluster_pb2
 from prism.image.v1 import image_pb2
 from prism.node.v1 import node_group_pb2, node_pb2
 from prism.project.v1 import project_pb2
-from prism.region.v1 import region_pb2
+from prism.region.v1 import region_pb2, transfer_pb2
 from prism.sandbox.v1 import sandbox_pb2
 from prism.secret.v1 import secret_pb2
 from prism.snapshot.v1 import snapshot_pb2
@@ -38,6 +38,7 @@ _ANSWERS: Final[dict[str, Descriptor]] = {
         sandbox_pb2,
         secret_pb2,
         snapshot_pb2,
+        transfer_pb2,
         volume_pb2,
     )
     for service in file.DESCRIPTOR.services_by_name.values()

@@ -114,6 +114,13 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "RemoveRegion": _OPERATOR,
     },
     "prism.region.v1.RegionExchangeService": {"ExchangeRegion": _OPERATOR},
+    # Only with the secret of a region, which has this role.
+    "prism.region.v1.RegionTransferService": {
+        "FindImage": _OPERATOR,
+        "ReadLayer": _OPERATOR,
+        "FindSnapshot": _OPERATOR,
+        "ReadSnapshot": _OPERATOR,
+    },
     "prism.node.v1.NodeGroupService": {
         "ListNodeGroups": _OPERATOR,
         "GetNodeGroup": _OPERATOR,

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any, Final, TypeAlias
 
@@ -17,7 +16,13 @@ from prism_common.errors import (
     PrismError,
     WrongStateError,
 )
-from prism_common.image_names import SHARED, add_owner, parse_image, split_owner
+from prism_common.image_names import (
+    SHARED,
+    add_owner,
+    parse_image,
+    snapshot_name,
+    split_owner,
+)
 from prism_common.names import HOST_IMAGE, shorten
 from prism_control.api import validation
 from prism_control.api.agent_calls import (
@@ -25,10 +30,8 @@ from prism_control.api.agent_calls import (
     call_agent,
     call_options,
     find_node,
-    for_each_node,
     only,
     open_call,
-    or_failure,
     read_first,
     ready_nodes,
     relay,
@@ -42,23 +45,21 @@ from prism_control.api.context import (
     image_owner,
     latest_machine,
 )
+from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import time_left_s
+from prism_control.api.images.pulls import Pulls
+from prism_control.api.images.references import agent_of, forget_older, show
 from prism_control.api.images.users import wait_unused
 from prism_control.api.projects.quota import Room, StoredQuota
 from prism_control.api.waiter import SandboxWaiter
-from prism_control.scheduler.views import NodeView
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow
 from prism_daemon import caller
 from prism_rpc.call import ServerCall
 
-logger = logging.getLogger(__name__)
-
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _SERVICE: Final = "/prism.image.v1.ImageService/"
-#: Nodes that pull an image at the same time, so that they do not overload its registry.
-_PULLS_MAX: Final = 16
 #: Timeout for a short call to an agent, which normally takes milliseconds.
 _AGENT_TIMEOUT_S: Final = 5.0
 #: Timeout for the removal of an image. Its files may be many.
@@ -70,9 +71,10 @@ _PARTS_AHEAD_MAX: Final = 4
 class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     """Implements ImageService on a control node."""
 
-    def __init__(self, api: ApiContext, quota: StoredQuota) -> None:
+    def __init__(self, api: ApiContext, quota: StoredQuota, copies: CopyTable) -> None:
         self._api = api
         self._quota = quota
+        self._pulls = Pulls(api, quota, copies)
 
     async def PullImage(  # type: ignore[override]  # uses context.write and yields nothing
         self, request: image_pb2.PullImageRequest, context: Context
@@ -82,67 +84,12 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             raise InvalidArgumentError(
                 "image: host is the node's own system, so every node has it", field="image"
             )
-        parse_image(request.image)
+        if not snapshot_name(request.image):
+            parse_image(request.image)
+        elif request.shared:
+            raise InvalidArgumentError("shared: projects cannot share snapshots", field="shared")
         machine, owner = await self._read(context, shared=request.shared)
-        async with self._room(machine, request.image, shared=request.shared) as room:
-            await self._pull(request, machine, owner, room, context)
-
-    async def _pull(
-        self,
-        request: image_pb2.PullImageRequest,
-        machine: Machine,
-        owner: str,
-        room: Room,
-        context: Context,
-    ) -> None:
-        agent_request = image_pb2.PullImageRequest(
-            image=add_owner(owner, request.image), size_bytes_max=room.bytes_max
-        )
-        options = call_options(stream_timeout_s(context))
-        # gRPC allows one write at a time.
-        lock = asyncio.Lock()
-
-        async def pull(node: NodeRow) -> None:
-            async for response in relay(
-                self._agent(node).PullImage(agent_request, **options), node.name
-            ):
-                if response.HasField("image"):
-                    room.added.add(response.image.digest)
-                    _show(response.image, owner)
-                async with lock:
-                    await context.write(response)
-
-        if not request.all_nodes:
-            await pull(self._choose(machine, request, owner))
-            return
-        if request.node:
-            raise InvalidArgumentError("node: must be empty with all_nodes", field="node")
-
-        async def pull_or_report(node: NodeRow) -> None:
-            failure = await or_failure(node, pull(node))
-            if isinstance(failure, image_pb2.NodeFailure):
-                async with lock:
-                    await context.write(
-                        image_pb2.PullImageResponse(
-                            node_id=node.id, node_name=node.name, failure=failure
-                        )
-                    )
-
-        await for_each_node(ready_nodes(machine), pull_or_report, _PULLS_MAX)
-
-    def _choose(self, machine: Machine, request: image_pb2.PullImageRequest, owner: str) -> NodeRow:
-        """Return the node of a request; if it names none, one that suits new sandboxes best."""
-        if request.node:
-            return find_node(machine, request.node)
-        views = (NodeView(row, machine.allocated(row.id), "") for row in machine.nodes())
-        suitable = [view for view in views if view.is_schedulable and view.pulls_images]
-        if not suitable:
-            raise WrongStateError(
-                "no node can pull images now: see the nodes with `prismctl node ls`",
-                reason="NO_SUITABLE_NODE",
-            )
-        image = add_owner(owner, request.image)
-        return max(suitable, key=lambda view: (view.has_image(image), view.score, view.row.id)).row
+        await self._pulls.serve(request, machine, owner, context)
 
     async def ListImages(
         self, request: image_pb2.ListImagesRequest, context: Context
@@ -153,11 +100,11 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         timeout_s = min(time_left_s(context), _AGENT_TIMEOUT_S)
 
         async def ask(node: NodeRow) -> Sequence[image_pb2.Image]:
-            call = self._agent(node).ListImages(
+            call = agent_of(self._api, node).ListImages(
                 image_pb2.ListImagesRequest(), **call_options(timeout_s)
             )
             images = (await call_agent(call, node.name)).images
-            return [image for image in images if _show(image, owner)]
+            return [image for image in images if show(image, owner)]
 
         machine, owner = await self._read(context)
         answers, failures = await ask_nodes(machine, request.node, ask)
@@ -174,12 +121,12 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         timeout_s = min(time_left_s(context), _AGENT_TIMEOUT_S)
 
         async def ask(node: NodeRow) -> image_pb2.Image:
-            call = self._agent(node).GetImage(
+            call = agent_of(self._api, node).GetImage(
                 image_pb2.GetImageRequest(image=add_owner(owner, request.image)),
                 **call_options(timeout_s),
             )
             image = await call_agent(call, node.name)
-            _show(image, owner)
+            show(image, owner)
             return image
 
         machine, owner = await self._read(context)
@@ -203,11 +150,11 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
 
         async def find(node: NodeRow) -> image_pb2.Image:
             request = image_pb2.GetImageRequest(image=agent_request.image)
-            call = self._agent(node).GetImage(request, **call_options(_AGENT_TIMEOUT_S))
+            call = agent_of(self._api, node).GetImage(request, **call_options(_AGENT_TIMEOUT_S))
             return await call_agent(call, node.name)
 
         async def remove(node: NodeRow) -> str:
-            call = self._agent(node).RemoveImage(agent_request, **call_options(timeout_s))
+            call = agent_of(self._api, node).RemoveImage(agent_request, **call_options(timeout_s))
             await call_agent(call, node.name)
             return node.name
 
@@ -244,7 +191,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                 )
                 response = await only(relay(call, row.name))
             images = image_pb2.ImportImageResponse.FromString(response).images
-            return [image for image in images if _show(image, owner)]
+            return [image for image in images if show(image, owner)]
 
         plain = split_owner(first.image)[1]
         async with self._room(machine, plain, shared=first.shared) as room:
@@ -274,39 +221,16 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         request.sandbox, request.image = row.id, add_owner(owner, request.image)
         async with self._room(machine, split_owner(request.image)[1]) as room:
             request.size_bytes_max = room.bytes_max
-            call = self._agent(node).CommitSandbox(
+            call = agent_of(self._api, node).CommitSandbox(
                 request, **call_options(stream_timeout_s(context))
             )
             image = await call_agent(call, node.name)
             room.added.add(image.digest)
-        _show(image, owner)
+        show(image, owner)
         # The row of the node can have changed meanwhile.
         others = [each for each in ready_nodes(machine) if each.id != node.id]
-        await self._forget_older(request.image, others)
+        await forget_older(self._api, request.image, others)
         return image
-
-    async def _forget_older(self, image: str, nodes: Sequence[NodeRow]) -> None:
-        """Remove a reference from the nodes that know an older image by it.
-
-        Otherwise new sandboxes would get one or the other, depending on their node.
-
-        Args:
-            image: The reference with its owner.
-            nodes: The nodes.
-        """
-        plain = split_owner(image)[1]
-        request = image_pb2.RemoveImageRequest(image=image, reference_only=True)
-
-        async def forget(node: NodeRow) -> None:
-            call = self._agent(node).RemoveImage(request, **call_options(_AGENT_TIMEOUT_S))
-            failure = await or_failure(node, call_agent(call, node.name))
-            if isinstance(failure, image_pb2.NodeFailure) and failure.reason != "IMAGE_NOT_FOUND":
-                logger.warning(
-                    "node %s may still have an older image %s: %s",
-                    node.name, plain, failure.message,
-                )  # fmt: skip
-
-        await for_each_node(nodes, forget, _PULLS_MAX)
 
     async def ExportImage(  # type: ignore[override]  # encoded already
         self, request: image_pb2.ExportImageRequest, context: Context
@@ -336,7 +260,9 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             target=request.target,
             project_logins_only=is_limited,
         )
-        call = self._agent(node).PushImage(agent_request, **call_options(stream_timeout_s(context)))
+        call = agent_of(self._api, node).PushImage(
+            agent_request, **call_options(stream_timeout_s(context))
+        )
         return await call_agent(call, node.name)
 
     def _room(
@@ -376,10 +302,6 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         machine = await latest_machine(self._api, context)
         check_project(machine, current_project())
         return machine, SHARED if shared else image_owner(machine)
-
-    def _agent(self, node: NodeRow) -> "image_pb2_grpc.ImageServiceAsyncStub":
-        """Return the service of a node for images."""
-        return image_pb2_grpc.ImageServiceStub(self._api.channel_to(node))
 
 
 class _Copy:
@@ -428,24 +350,6 @@ def _check_image(image: str) -> None:
     """Check that a text is a reference or a digest of an image."""
     if not image.startswith("sha256:"):
         parse_image(image)
-
-
-def _show(image: image_pb2.Image, owner: str) -> bool:
-    """Leave only the references that a project may see. Return whether there are any.
-
-    Args:
-        image: An image from an agent, whose references have their owners.
-        owner: The owner for whom to show it, besides the references that all projects share.
-    """
-    owned = map(split_owner, image.references)
-    image.shared_references.extend(sorted(name for each, name in owned if each == SHARED))
-    parts: list[image_pb2.Image | image_pb2.ImageCopy] = [image, *image.copies]
-    for part in parts:
-        owned = map(split_owner, part.references)
-        shown = sorted({name for each, name in owned if each in (owner, SHARED)})
-        del part.references[:]
-        part.references.extend(shown)
-    return bool(image.references)
 
 
 def _merge(images: Iterable[image_pb2.Image]) -> list[image_pb2.Image]:

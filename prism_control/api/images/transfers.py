@@ -1,91 +1,121 @@
-"""ImageTransferService: gives a node the images that only other nodes have."""
+"""ImageTransferService: gives a node the images that only other nodes or regions have."""
 
 import contextlib
-import hashlib
-from collections.abc import AsyncIterator, Sequence
-from typing import Any, Final, TypeAlias
+from collections.abc import AsyncIterator
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import grpc.aio
 from prism.image.v1 import image_pb2 as pb
 from prism.image.v1 import image_pb2_grpc
 
-from prism_common.errors import NotFoundError, PermissionDeniedError, PrismError, WrongStateError
+from prism_common.errors import PermissionDeniedError, PrismError
 from prism_common.image_names import (
     SHARED,
     SNAPSHOT,
     add_owner,
     parse_image,
     short_name,
+    snapshot_name,
     split_owner,
     without_owner,
 )
 from prism_common.names import shorten
 from prism_control.api import validation
-from prism_control.api.agent_calls import (
-    call_agent,
-    call_options,
-    for_each_node,
-    open_call,
-    or_failure,
-    ready_nodes,
-    relay,
-)
+from prism_control.api.agent_calls import open_call, relay
 from prism_control.api.context import ApiContext, latest_machine
-from prism_control.api.snapshots.search import WAITING, find_in_cluster_or_registry
+from prism_control.api.copies.regions import Sender
+from prism_control.api.copies.table import Copy, CopyTable
+from prism_control.api.images.search import FoundImages, digest_of, find_images, latest, not_found
+from prism_control.api.snapshots.search import find_in_cluster_or_registry
 from prism_control.api.snapshots.transfers import authenticate_node
 from prism_control.state.machine import Machine
-from prism_control.state.model import IMAGE_LABEL, NodeRow, NodeState
+from prism_control.state.model import NodeRow
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 #: Timeout for a short call to an agent, which normally takes milliseconds.
 _AGENT_TIMEOUT_S: Final = 5.0
-#: Images that nodes have found lately.
-_FOUND_MAX: Final = 10_000
-#: Nodes that are asked at the same time.
-_CALLS_MAX: Final = 64
+
+
+class _Need(NamedTuple):
+    """Why a node may read an image.
+
+    Attributes:
+        reference: The image, or the snapshot that needs it. Its owner does not come from the node.
+        needed_by: Ids of the sandboxes and pulls that wait for it.
+        request: The request for the other nodes.
+    """
+
+    machine: Machine
+    reader: NodeRow
+    reference: str
+    needed_by: list[str]
+    request: pb.FindImageRequest
+
+    @property
+    def owner(self) -> str:
+        return split_owner(self.reference)[0]
+
+    @property
+    def name(self) -> str:
+        """The short reference of the image, with the owner."""
+        return add_owner(self.owner, short_name(without_owner(self.request.image)))
+
+    def for_regions(self) -> dict[str, Any]:
+        """Return the fields that name the image in a request to another region."""
+        return {
+            "image": without_owner(self.name),
+            "snapshot": snapshot_name(without_owner(self.reference)),
+            "shared": self.owner == SHARED,
+        }
 
 
 class ImageTransferServicer(image_pb2_grpc.ImageTransferServiceServicer):
     """Implements ImageTransferService on a control node, for agents."""
 
-    def __init__(self, api: ApiContext) -> None:
+    def __init__(self, api: ApiContext, copies: CopyTable) -> None:
         self._api = api
-        #: The images that nodes have found lately, as keys: id of the node, reference and digest.
-        #: The node reads their layers, also if another image gets the reference meanwhile.
-        self._found: dict[tuple[str, str, str], None] = {}
+        self._copies = copies
+        self._found = FoundImages()
 
     async def FindImage(
         self, request: pb.FindImageRequest, context: Context
     ) -> pb.FindImageResponse:
         """Find an image for a node that needs it."""
-        machine, reader, wanted = await self._check(request, context)
-        image, _ = await self._find(machine, reader, wanted)
-        digest = f"sha256:{hashlib.sha256(image.config).hexdigest()}"
-        found = reader.id, short_name(request.image), digest
-        self._found[found] = None
-        while len(self._found) > _FOUND_MAX:
-            del self._found[next(iter(self._found))]
+        need = await self._check(request, context)
+        image = await self._find(need)
+        self._found.add(need.reader.id, short_name(request.image), image)
         return image
 
     async def ReadLayer(  # type: ignore[override]  # encoded already
         self, request: pb.ReadLayerRequest, context: Context
     ) -> AsyncIterator[bytes]:
-        """Read a layer from a node that has its image."""
+        """Read a layer from a node or a region that has its image."""
         wanted = pb.FindImageRequest(
             image=request.image, digest=request.digest, node_id=request.node_id
         )
-        machine, reader, wanted = await self._check(wanted, context)
-        _, node = await self._find(machine, reader, wanted)
+        need = await self._check(wanted, context)
+        copy = self._copies.find((need.owner, request.digest))
+        if copy is not None and copy.node_id == need.reader.id:
+            far = pb.ReadLayerRequest(
+                digest=request.digest, layer=request.layer, **need.for_regions()
+            )
+            async for response in self._copies.regions.read(copy.sender, "ReadLayer", far):
+                copy.done_bytes += len(response)
+                yield response
+            return
+        found = await find_images(self._api, need.machine, need.request)
+        found = [each for each in found if each[1].id != need.reader.id]
+        if not found:
+            raise not_found(need.machine, request.image)
+        _, node = latest(found)
         path = "/prism.image.v1.ImageTransferService/ReadLayer"
         call = open_call(self._api.channel_to(node), path, request, context)
         async for response in relay(call, node.name):
             yield response
 
-    async def _check(
-        self, request: pb.FindImageRequest, context: Context
-    ) -> tuple[Machine, NodeRow, pb.FindImageRequest]:
-        """Return the latest state, the node that asks, and the request for the other nodes.
+    async def _check(self, request: pb.FindImageRequest, context: Context) -> _Need:
+        """Return why the node that asks may read an image.
 
         Raises:
             PermissionDeniedError: No sandbox that the node is to start needs the image.
@@ -94,13 +124,12 @@ class ImageTransferServicer(image_pb2_grpc.ImageTransferServiceServicer):
         machine = await latest_machine(self._api, context)
         reader = machine.find_node(validation.check_reference(request.node_id, "node_id"))
         authenticate_node(reader, context)
-        needed = {row.spec.image for row in machine.sandboxes_on(reader.id) if row.state in WAITING}
-        wanted = short_name(request.image)
-        is_needed = any(image and short_name(image) == wanted for image in needed)
-        if is_needed and (not request.digest or (reader.id, wanted, request.digest) in self._found):
-            return machine, reader, request
+        needs, wanted = self._copies.needs(machine, reader.id), short_name(request.image)
+        is_known = not request.digest or self._found.has(reader.id, wanted, request.digest)
+        if wanted in needs and is_known:
+            return _Need(machine, reader, wanted, needs[wanted], request)
         # The images of snapshots are fetched by their digest. The image `host` has none.
-        snapshots = sorted(image for image in needed if image.startswith(SNAPSHOT))
+        snapshots = sorted(image for image in needs if image.startswith(SNAPSHOT))
         for snapshot in snapshots if request.digest else ():
             name = snapshot.removeprefix(SNAPSHOT)
             # Another sandbox may wait for a snapshot that is lost.
@@ -108,64 +137,76 @@ class ImageTransferServicer(image_pb2_grpc.ImageTransferServiceServicer):
                 found = await find_in_cluster_or_registry(
                     self._api, machine, name, _AGENT_TIMEOUT_S
                 )
-                if found.image_digest == request.digest:
-                    return machine, reader, request
-        if is_needed:
+                # Snapshots of several projects can have the same image.
+                is_same_owner = split_owner(snapshot)[0] == split_owner(wanted)[0]
+                if found.image_digest == request.digest and is_same_owner:
+                    return _Need(machine, reader, snapshot, needs[snapshot], request)
+        if wanted in needs:
             # The digest may belong to another project: only find an image of this one.
-            owner, _ = split_owner(request.image)
-            own = pb.FindImageRequest(image=add_owner(owner, request.digest))
-            return machine, reader, own
+            own = pb.FindImageRequest(image=add_owner(split_owner(wanted)[0], request.digest))
+            return _Need(machine, reader, wanted, needs[wanted], own)
         raise PermissionDeniedError(
             f"image {shorten(without_owner(request.image))}: no sandbox of node {reader.name} is "
             "to start from it"
         )
 
-    async def _find(
-        self, machine: Machine, reader: NodeRow, request: pb.FindImageRequest
-    ) -> tuple[pb.FindImageResponse, NodeRow]:
-        """Return the latest image that other nodes have, and one of these nodes.
+    async def _find(self, need: _Need) -> pb.FindImageResponse:
+        """Return the latest image that other nodes have; if they have none, that of a region.
 
         Raises:
             NotFoundError: No node has it.
-            WrongStateError: Only nodes have it that cannot be reached.
+            WrongStateError: Only nodes have it that cannot be reached, or it may not be copied.
+            CopyInProgressError: Another node gets it from another region.
         """
-        name = short_name(request.image)
-        labels = {
-            (f"{IMAGE_LABEL}{each}", "") for each in (name, add_owner(SHARED, split_owner(name)[1]))
-        }
-        reported = [row for row in machine.nodes() if not labels.isdisjoint(row.labels)]
-        asked = ready_nodes(machine)
-        if request.local_only:
-            # Each pull asks this, so only the nodes are asked that have reported an image.
-            asked = [row for row in reported if row.state is NodeState.READY]
-        found: list[tuple[int, str, pb.FindImageResponse, NodeRow]] = []
-
-        async def ask(node: NodeRow) -> None:
-            call = self._agent(node).FindImage(request, **call_options(_AGENT_TIMEOUT_S))
-            image = await or_failure(node, call_agent(call, node.name))
-            if isinstance(image, pb.FindImageResponse):
-                found.append((image.create_time.ToNanoseconds(), node.id, image, node))
-
-        await for_each_node((row for row in asked if row.id != reader.id), ask, _CALLS_MAX)
-        if found:
-            return max(found, key=lambda each: each[:2])[2:]
-        raise _not_found(
-            request.image, [row for row in reported if row.state is not NodeState.READY]
+        machine, request = need.machine, need.request
+        found = [
+            (image, node)
+            for image, node in await find_images(self._api, machine, request)
+            # For a pull, the node's own image may be the latest, and one of a registry will not do.
+            if (image.is_local if request.refresh else node.id != need.reader.id)
+        ]
+        near = latest(found)[0] if found else None
+        if near is not None and not (request.refresh and near.origin):
+            return near
+        for copy in self._copies.running():  # so that nodes that wait do not ask all regions
+            if copy.reference == need.name:
+                await self._check_complete(need, copy)
+        far = pb.FindImageRequest(
+            digest=request.digest,
+            local_only=request.local_only or request.refresh,
+            **need.for_regions(),
         )
-
-    def _agent(self, node: NodeRow) -> "image_pb2_grpc.ImageTransferServiceAsyncStub":
-        return image_pb2_grpc.ImageTransferServiceStub(self._api.channel_to(node))
-
-
-def _not_found(name: str, lost: Sequence[NodeRow]) -> PrismError:
-    """Return the error if no node that can be reached has an image."""
-    if lost:
-        nodes = ", ".join(row.name for row in lost[:3])
-        return WrongStateError(
-            f"image {shorten(name)}: it is on node {nodes}, which is {lost[0].state.name}: bring "
-            "the node back, or import the image again with `prismctl image import`",
-            reason="IMAGE_NODE_LOST",
+        # With `local_only`, the node asks the registry next, and that must not wait long.
+        search = await self._copies.regions.search(
+            machine, need.owner, "FindImage", far, is_patient=not request.local_only
         )
-    return NotFoundError(
-        f"image {shorten(name)} is on no other node", field="image", reason="IMAGE_NOT_FOUND"
-    )
+        if search.found is not None:
+            return await self._begin_copy(need, *search.found)
+        if near is None:
+            raise not_found(machine, request.image, search.note)
+        return near
+
+    async def _check_complete(self, need: _Need, copy: Copy | None) -> None:
+        """Raise a CopyInProgressError if another node gets an image, and does not have it yet."""
+        node = None if copy is None else need.machine.node(copy.node_id)
+        if copy is not None and node is not None and node.id != need.reader.id:
+            request = pb.FindImageRequest(image=need.name, digest=copy.digest)
+            if not await find_images(self._api, need.machine, request, [node]):
+                raise copy.in_progress()
+
+    async def _begin_copy(
+        self, need: _Need, image: pb.FindImageResponse, sender: Sender
+    ) -> pb.FindImageResponse:
+        """Return the image of another region. Its layers come from there unless a node has them."""
+        digest, size_bytes = digest_of(image), sum(image.layer_sizes)
+        copy = Copy(need.reader.id, need.name, digest, sender, size_bytes, need.needed_by)
+        copy.replaces = need.request.refresh
+        await self._check_complete(need, self._copies.find(copy.key))
+        # The region has said that the project has this image, so any node that has it will do.
+        request = pb.FindImageRequest(image=need.name, digest=digest)
+        if await find_images(self._api, need.machine, request):
+            await self._copies.check_quota(copy)
+        else:
+            await self._copies.begin(copy)
+            image.sender = sender.region
+        return image

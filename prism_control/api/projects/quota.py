@@ -9,7 +9,7 @@ nodes are asked again afterwards, and the call that finds too much removes what 
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Final
@@ -20,6 +20,7 @@ from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
 from prism_common.errors import PrismError
 from prism_common.image_names import SNAPSHOT, add_owner, parse_image, split_owner
+from prism_common.limits import MIB
 from prism_common.names import HOST_IMAGE
 from prism_control.api.agent_calls import ask_nodes, call_agent, call_options, or_failure
 from prism_control.api.context import ApiContext, image_owner
@@ -180,6 +181,55 @@ class StoredQuota:
             new = room.added - found.snapshots.keys()
             checked = self._start_check(machine, project, snapshots=new)
         await asyncio.shield(checked)
+
+    async def check_copy(
+        self,
+        machine: Machine,
+        project: str,
+        key: str,
+        size_bytes: int,
+        others: Mapping[str, int],
+        *,
+        is_snapshot: bool,
+        replaces: str = "",
+    ) -> None:
+        """Check that a project has room for an image or a snapshot from another region.
+
+        Args:
+            machine: The replicated state.
+            project: The project.
+            key: The digest of the image, or the name of the snapshot with its owner.
+            size_bytes: Its size.
+            others: The sizes of the others of its kind that are being copied, by their keys.
+            is_snapshot: Whether it is a snapshot.
+            replaces: The reference of the image whose place it takes; empty: none.
+
+        Raises:
+            QuotaExceededError: The quota has no room.
+        """
+        quota = _quota_of(machine, project)
+        what, count_max, bytes_max = (
+            ("snapshots", quota.snapshots, quota.snapshot_bytes)
+            if is_snapshot
+            else ("images", quota.images, quota.image_bytes)
+        )
+        if not count_max and not bytes_max:
+            return
+        found = await self.measure(machine, project, images=not is_snapshot, snapshots=is_snapshot)
+        stored = found.snapshots if is_snapshot else found.images
+        if key in stored:
+            return
+        if replaces:
+            stored.pop(found.references.get(str(parse_image(replaces)), ""), None)
+        sizes = [size for each, size in {**others, **stored}.items() if each != key]
+        if count_max and len(sizes) >= count_max:
+            raise _full(project, len(sizes), count_max, what)
+        if bytes_max and sum(sizes) + size_bytes > bytes_max:
+            text = (
+                f"{format_amount(sum(sizes))} of {format_amount(bytes_max)} of {what} in use, and "
+                f"the copy from another region needs {-(-size_bytes // MIB)} MiB"
+            )
+            raise over_quota(project, text).error()
 
     def _start_check(
         self,

@@ -1,4 +1,4 @@
-"""Finds snapshots on the nodes, and in the registry that has their copies."""
+"""Finds snapshots on the nodes, in the registry that has their copies, and in other regions."""
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
@@ -8,6 +8,7 @@ from prism.snapshot.v1 import snapshot_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2_grpc
 
 from prism_common.errors import NotFoundError, PrismError, WrongStateError
+from prism_common.image_names import SNAPSHOT, without_owner
 from prism_control.api.agent_calls import (
     Answer,
     ask_nodes,
@@ -17,8 +18,9 @@ from prism_control.api.agent_calls import (
     ready_nodes,
 )
 from prism_control.api.context import ApiContext
+from prism_control.api.copies.regions import OtherRegions, Sender
 from prism_control.state.machine import Machine
-from prism_control.state.model import REGISTRY_LABEL, NodeRow, SandboxState, plain_name
+from prism_control.state.model import IMAGE_LABEL, REGISTRY_LABEL, NodeRow, NodeState, plain_name
 
 #: Reason of an agent that does not have a snapshot.
 NOT_FOUND: Final = "SNAPSHOT_NOT_FOUND"
@@ -26,8 +28,6 @@ NOT_FOUND: Final = "SNAPSHOT_NOT_FOUND"
 _REGISTRY_NODES_MAX: Final = 3
 #: Reasons of an agent that does not answer.
 _UNREACHABLE: Final = frozenset({"NODE_UNREACHABLE", "DEADLINE_EXCEEDED"})
-#: States of sandboxes that may still need their snapshot.
-WAITING: Final = frozenset({SandboxState.PENDING, SandboxState.SCHEDULED, SandboxState.STARTING})
 
 
 def snapshots_of(api: ApiContext, node: NodeRow) -> "snapshot_pb2_grpc.SnapshotServiceAsyncStub":
@@ -101,12 +101,55 @@ async def find_in_cluster_or_registry(
     try:
         return (await find_snapshot(api, machine, name, timeout_s))[0]
     except PrismError:
-        answer = await ask_registry(
-            machine, lambda node: get_snapshot(api, node, name, timeout_s, in_registry=True)
-        )
-        if isinstance(answer, pb.Snapshot):
-            return answer
+        if (found := await find_in_registry(api, machine, name, timeout_s)) is not None:
+            return found
         raise
+
+
+async def find_in_registry(
+    api: ApiContext, machine: Machine, name: str, timeout_s: float
+) -> pb.Snapshot | None:
+    """Return a snapshot in the registry of the nodes; None if it has none, or does not answer."""
+    answer = await ask_registry(
+        machine, lambda node: get_snapshot(api, node, name, timeout_s, in_registry=True)
+    )
+    return answer if isinstance(answer, pb.Snapshot) else None
+
+
+async def find_in_regions(
+    regions: OtherRegions, machine: Machine, name: str, failure: PrismError
+) -> tuple[pb.Snapshot, Sender]:
+    """Return the latest snapshot with a name that other regions have, without owners.
+
+    Args:
+        regions: The other regions.
+        machine: The replicated state.
+        name: Name with the owner.
+        failure: Why it was not found in this region.
+
+    Raises:
+        PrismError: No region has it, or it may not be copied.
+    """
+    owner, _, plain = name.rpartition("/")
+    if not regions.to_ask(machine, owner):
+        raise failure
+    # This region's own snapshot wins, also while its node does not answer.
+    for node in nodes_with(machine, name):
+        if node.state is not NodeState.READY:
+            raise WrongStateError(
+                f"snapshot {plain}: it is on node {node.name}, which is {node.state.name}: bring "
+                f"the node back, or remove it with `prismctl node rm {node.name}`",
+                reason="SNAPSHOT_UNKNOWN",
+            )
+        if failure.reason != NOT_FOUND:
+            raise failure
+    request = pb.GetSnapshotRequest(name=plain)
+    search = await regions.search(machine, owner, "FindSnapshot", request, is_patient=True)
+    if search.found is not None:
+        return search.found
+    if search.note:
+        failure.message += f"; {search.note}"
+    raise failure
 
 
 def merge(snapshots: Iterable[pb.Snapshot]) -> list[pb.Snapshot]:
@@ -140,3 +183,28 @@ def not_found(name: str, failures: Sequence[image_pb2.NodeFailure]) -> PrismErro
         field="name",
         reason=NOT_FOUND,
     )
+
+
+def with_owner(owner: str, name: str) -> str:
+    """Return the name of a snapshot as agents know it."""
+    return f"{owner}/{name}" if owner else name
+
+
+def without_owners(snapshot: pb.Snapshot) -> pb.Snapshot:
+    """Return a snapshot as clients see it. This changes the message."""
+    snapshot.name, snapshot.parent = plain_name(snapshot.name), plain_name(snapshot.parent)
+    snapshot.image = without_owner(snapshot.image)
+    if snapshot.HasField("spec"):
+        snapshot.spec.image = without_owner(snapshot.spec.image)
+        for use in snapshot.spec.secrets:
+            use.name = plain_name(use.name)
+        if snapshot.spec.network.HasField("private"):
+            private = snapshot.spec.network.private
+            private.name = plain_name(private.name)
+    return snapshot
+
+
+def nodes_with(machine: Machine, name: str) -> list[NodeRow]:
+    """Return the nodes that have reported a snapshot, also those that are lost."""
+    label = (f"{IMAGE_LABEL}{SNAPSHOT}{name}", "")
+    return [node for node in machine.nodes() if label in node.labels]

@@ -6,7 +6,7 @@ its images, so that new sandboxes are placed where their snapshot is.
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 
 import grpc
@@ -21,7 +21,7 @@ from prism_common.errors import (
     PrismError,
     WrongStateError,
 )
-from prism_common.image_names import SNAPSHOT, fork_name, without_owner
+from prism_common.image_names import SNAPSHOT, fork_name
 from prism_common.names import generate_id, validate_name
 from prism_control.api import validation
 from prism_control.api.agent_calls import (
@@ -38,23 +38,28 @@ from prism_control.api.context import (
     image_owner,
     latest_machine,
 )
+from prism_control.api.copies.regions import OtherRegions
+from prism_control.api.copies.table import WAITING
 from prism_control.api.forward import time_left_s
 from prism_control.api.projects.quota import Room, StoredQuota
 from prism_control.api.snapshots.search import (
     NOT_FOUND,
-    WAITING,
     ask_registry,
     find_in_cluster_or_registry,
+    find_in_regions,
+    find_in_registry,
     get_snapshot,
     merge,
+    nodes_with,
     not_found,
     position,
     snapshots_of,
+    with_owner,
+    without_owners,
 )
 from prism_control.api.waiter import SandboxWaiter
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
-    IMAGE_LABEL,
     NodeRow,
     SandboxRow,
     SandboxState,
@@ -75,8 +80,9 @@ _TTL_S_MAX: Final = 86_400.0
 class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
     """Implements SnapshotService on a control node."""
 
-    def __init__(self, api: ApiContext, quota: StoredQuota) -> None:
+    def __init__(self, api: ApiContext, quota: StoredQuota, regions: OtherRegions) -> None:
         self._api = api
+        self._regions = regions
         self._quota = quota
         #: Names of the snapshots that are being created, with the request ids, once for each call.
         #: Only the leader creates snapshots, so two of them cannot get the same name at the same
@@ -110,7 +116,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             name = fork_name(find_exact_sandbox(machine, given.sandbox).name)
         if owner or given.uses:
             # An agent chooses the name if there is none, but without the owner.
-            request.name = _with_owner(owner, name or generate_id("snap"))
+            request.name = with_owner(owner, name or generate_id("snap"))
         key = request.name
         if key and request.request_id not in self._new.get(key, [request.request_id]):
             raise AlreadyExistsError(
@@ -122,7 +128,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         calls.append(request.request_id)
         try:
             async with self._quota.snapshot(machine, current_project()) as room:
-                return _without_owner(await self._save(request, room, machine, context))
+                return without_owners(await self._save(request, room, machine, context))
         finally:
             calls.pop()
             if not calls:
@@ -175,7 +181,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         Raises:
             AlreadyExistsError: A node has one, or does not say that it has removed it.
         """
-        for node in _nodes_with(machine, name):
+        for node in nodes_with(machine, name):
             if node.id == own.id:
                 continue
             try:
@@ -199,13 +205,9 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         Raises:
             AlreadyExistsError: It has one.
         """
-
-        def ask(node: NodeRow) -> Awaitable[pb.Snapshot]:
-            return get_snapshot(self._api, node, name, _AGENT_TIMEOUT_S, in_registry=True)
-
-        found = await ask_registry(machine, ask)
+        found = await find_in_registry(self._api, machine, name, _AGENT_TIMEOUT_S)
         # A repeated request gets the snapshot that it has created.
-        if isinstance(found, pb.Snapshot) and found.sandbox_id != sandbox.id:
+        if found is not None and found.sandbox_id != sandbox.id:
             raise AlreadyExistsError(
                 f"name: there is a snapshot {plain_name(name)!r} already, in the registry: choose "
                 f"another name, or remove it with `prismctl snapshot rm {plain_name(name)}`",
@@ -221,7 +223,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_REPORT_TIMEOUT_S):
                 while True:
-                    having = {node.name for node in _nodes_with(self._api.machine(), name)}
+                    having = {node.name for node in nodes_with(self._api.machine(), name)}
                     if having.issuperset(nodes) if is_there else having.isdisjoint(nodes):
                         return
                     await self._api.changed.wait_in_crowd()
@@ -239,9 +241,9 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             call = snapshots_of(self._api, node).ListSnapshots(request, **call_options(timeout_s))
             snapshots = (await call_agent(call, node.name)).snapshots
             return [
-                _without_owner(each)
+                without_owners(each)
                 for each in snapshots
-                if each.name == _with_owner(owner, plain_name(each.name))
+                if each.name == with_owner(owner, plain_name(each.name))
             ]
 
         machine, owner = await self._read(context)
@@ -258,14 +260,18 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         return pb.ListSnapshotsResponse(snapshots=page, next_page_token=token, failures=failures)
 
     async def GetSnapshot(self, request: pb.GetSnapshotRequest, context: Context) -> pb.Snapshot:
-        """Return a snapshot with the nodes that have it."""
+        """Return a snapshot with the nodes that have it, or that of another region."""
         validate_name(request.name, "name")
         machine, owner = await self._read(context)
-        name = _with_owner(owner, request.name)
+        name = with_owner(owner, request.name)
         timeout_s = min(time_left_s(context), _AGENT_TIMEOUT_S)
-        return _without_owner(
-            await find_in_cluster_or_registry(self._api, machine, name, timeout_s)
-        )
+        try:
+            found = await find_in_cluster_or_registry(self._api, machine, name, timeout_s)
+        except PrismError as error:
+            if request.here_only:
+                raise
+            found, _ = await find_in_regions(self._regions, machine, name, error)
+        return without_owners(found)
 
     async def DeleteSnapshot(
         self, request: pb.DeleteSnapshotRequest, context: Context
@@ -274,7 +280,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         validate_name(request.name, "name")
         timeout_s = min(time_left_s(context), _REMOVE_TIMEOUT_S)
         machine, owner = await self._read(context)
-        name = _with_owner(owner, request.name)
+        name = with_owner(owner, request.name)
         reference = f"{SNAPSHOT}{name}"
         counts = machine.counts
         if any(counts.get(state) for state in WAITING):
@@ -313,28 +319,3 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         machine = await latest_machine(self._api, context)
         check_project(machine, current_project())
         return machine, image_owner(machine)
-
-
-def _with_owner(owner: str, name: str) -> str:
-    """Return the name of a snapshot as agents know it."""
-    return f"{owner}/{name}" if owner else name
-
-
-def _without_owner(snapshot: pb.Snapshot) -> pb.Snapshot:
-    """Return a snapshot as clients see it. This changes the message."""
-    snapshot.name, snapshot.parent = plain_name(snapshot.name), plain_name(snapshot.parent)
-    snapshot.image = without_owner(snapshot.image)
-    if snapshot.HasField("spec"):
-        snapshot.spec.image = without_owner(snapshot.spec.image)
-        for use in snapshot.spec.secrets:
-            use.name = plain_name(use.name)
-        if snapshot.spec.network.HasField("private"):
-            private = snapshot.spec.network.private
-            private.name = plain_name(private.name)
-    return snapshot
-
-
-def _nodes_with(machine: Machine, name: str) -> list[NodeRow]:
-    """Return the nodes that have reported a snapshot, also those that are lost."""
-    label = (f"{IMAGE_LABEL}{SNAPSHOT}{name}", "")
-    return [node for node in machine.nodes() if label in node.labels]

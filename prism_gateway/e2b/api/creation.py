@@ -115,7 +115,7 @@ async def _find_template(
     if ":" not in template and "/" not in template:
         with suppress(NotFoundError, InvalidArgumentError):
             name = to_snapshot(template)
-            if (await get_snapshot(connection, name)).name == name:
+            if (await get_snapshot(connection, name, here_only=True)).name == name:
                 return "host", name
     return parse_image(to_image(template)).short, ""
 

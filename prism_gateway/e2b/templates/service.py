@@ -230,7 +230,7 @@ class Templates:
         connection, name = self._connect(request), request.path_params["name"]
         if name not in OWN_TEMPLATES:
             try:
-                await get_snapshot(connection, to_snapshot(name))
+                await get_snapshot(connection, to_snapshot(name), here_only=True)
             except (NotFoundError, InvalidArgumentError):
                 await _get_image(connection, name)
         return JSONResponse({"templateID": name, "public": False})
@@ -240,7 +240,7 @@ class Templates:
         connection, given = self._connect(request), request.path_params["name"]
         with suppress(NotFoundError, InvalidArgumentError):
             name = to_snapshot(given)
-            if (await get_snapshot(connection, name)).name == name:
+            if (await get_snapshot(connection, name, here_only=True)).name == name:
                 await delete_snapshot(connection, name)
                 return Response(status_code=204)
         if without_tag(given) == given:  # with all its tags

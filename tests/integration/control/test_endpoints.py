@@ -26,6 +26,7 @@ API_SERVICES = {
     "prism.project.v1.ProjectService",
     "prism.region.v1.RegionExchangeService",
     "prism.region.v1.RegionService",
+    "prism.region.v1.RegionTransferService",
     "prism.snapshot.v1.SnapshotService",
     "prism.snapshot.v1.SnapshotTransferService",
     "prism.volume.v1.VolumeService",

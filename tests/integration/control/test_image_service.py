@@ -22,6 +22,8 @@ from prism_common.addresses import Address
 from prism_common.rpc.channels import ChannelPool, open_channel
 from prism_common.rpc.status import RemoteError, from_rpc_error
 from prism_control.api.context import ApiContext
+from prism_control.api.copies.regions import OtherRegions
+from prism_control.api.copies.table import CopyTable
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.state.model import PULLS_IMAGES_LABEL
@@ -101,8 +103,11 @@ async def cluster(tmp_path: Path, registry: Registry) -> AsyncIterator[Cluster]:
             machine=lambda: driver.machine,
             read_barrier=barrier,
             channel_to=lambda node: pool.get(node.address, ""),
+            region=str,
         )
-        api = ImageServicer(cast("ApiContext", context), StoredQuota(cast("ApiContext", context)))
+        node = cast("ApiContext", context)
+        quota = StoredQuota(node)
+        api = ImageServicer(node, quota, CopyTable(node, quota, OtherRegions(node, pool)))
         channel = open_channel(await stack.enter_async_context(serve(add, api)))
         yield Cluster(image_pb2_grpc.ImageServiceStub(channel), stores, in_use)
         await channel.close()

@@ -254,9 +254,11 @@ class PullImageRequest(_message.Message):
     ALL_NODES_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_MAX_FIELD_NUMBER: _builtins.int
+    ASK_LEADER_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Reference of the image, as Docker reads it, such as "python:3.12-slim" or
-    "registry.example.org/team/app@sha256:…". Up to 512 characters.
+    "registry.example.org/team/app@sha256:…". Up to 512 characters. With "snapshot://NAME", the node
+    gets this snapshot and its image from another node or region.
     """
     node: _builtins.str
     """Id or name of the node that pulls the image. If empty, and `all_nodes` is false, the control
@@ -270,6 +272,8 @@ class PullImageRequest(_message.Message):
     """Control nodes set this for agents: what the quota of the project leaves for a new image, in bytes.
     0: no limit.
     """
+    ask_leader: _builtins.bool
+    """The leader sets this for agents: ask it first whether another node or region has the image."""
     def __init__(
         self,
         *,
@@ -278,10 +282,11 @@ class PullImageRequest(_message.Message):
         all_nodes: _builtins.bool = ...,
         shared: _builtins.bool = ...,
         size_bytes_max: _builtins.int = ...,
+        ask_leader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_nodes", b"all_nodes", "image", b"image", "node", b"node", "shared", b"shared", "size_bytes_max", b"size_bytes_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_nodes", b"all_nodes", "ask_leader", b"ask_leader", "image", b"image", "node", b"node", "shared", b"shared", "size_bytes_max", b"size_bytes_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -311,7 +316,7 @@ class PullImageResponse(_message.Message):
     """Bytes to download. 0 if this is not known yet."""
     @_builtins.property
     def image(self) -> Global___Image:
-        """The image, when it is complete."""
+        """The image, when it is complete. For a snapshot, it has only `references` and `copies`."""
 
     @_builtins.property
     def failure(self) -> Global___NodeFailure:
@@ -748,6 +753,9 @@ class FindImageRequest(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     LOCAL_ONLY_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
+    REFRESH_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Reference of the image."""
     digest: _builtins.str
@@ -756,6 +764,12 @@ class FindImageRequest(_message.Message):
     """Find only an image that got this reference in the cluster, by an import, a commit or a build."""
     node_id: _builtins.str
     """Id of the node that asks."""
+    refresh: _builtins.bool
+    """The node wants the latest version: ask the other regions also if this one has a copy."""
+    snapshot: _builtins.str
+    """Between regions: name of the snapshot that needs the image with `digest`."""
+    shared: _builtins.bool
+    """Between regions: find an image that all projects share, instead of one of the project."""
     def __init__(
         self,
         *,
@@ -763,10 +777,13 @@ class FindImageRequest(_message.Message):
         digest: _builtins.str = ...,
         local_only: _builtins.bool = ...,
         node_id: _builtins.str = ...,
+        refresh: _builtins.bool = ...,
+        snapshot: _builtins.str = ...,
+        shared: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "image", b"image", "local_only", b"local_only", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "image", b"image", "local_only", b"local_only", "node_id", b"node_id", "refresh", b"refresh", "shared", b"shared", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -781,8 +798,20 @@ class FindImageResponse(_message.Message):
     CONFIG_FIELD_NUMBER: _builtins.int
     LAYER_SIZES_FIELD_NUMBER: _builtins.int
     CREATE_TIME_FIELD_NUMBER: _builtins.int
+    IS_LOCAL_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    LACKS_REFERENCE_FIELD_NUMBER: _builtins.int
+    SENDER_FIELD_NUMBER: _builtins.int
     config: _builtins.bytes
     """The configuration of the image. Its SHA-256 digest is the digest of the image."""
+    is_local: _builtins.bool
+    """Whether the image got the reference by an import, a commit or a build, and not from a registry."""
+    origin: _builtins.str
+    """The region in which that happened, if it is another one."""
+    lacks_reference: _builtins.bool
+    """Whether the image was found by its digest, and does not have the reference any more."""
+    sender: _builtins.str
+    """The region from which the layers will come. Empty: this one."""
     @_builtins.property
     def layer_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Sizes of the layers as tar files, in bytes, the lowest layer first. The configuration has their
@@ -799,10 +828,14 @@ class FindImageResponse(_message.Message):
         config: _builtins.bytes = ...,
         layer_sizes: _abc.Iterable[_builtins.int] | None = ...,
         create_time: _timestamp_pb2.Timestamp | None = ...,
+        is_local: _builtins.bool = ...,
+        origin: _builtins.str = ...,
+        lacks_reference: _builtins.bool = ...,
+        sender: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "create_time", b"create_time", "layer_sizes", b"layer_sizes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "create_time", b"create_time", "is_local", b"is_local", "lacks_reference", b"lacks_reference", "layer_sizes", b"layer_sizes", "origin", b"origin", "sender", b"sender"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -818,6 +851,8 @@ class ReadLayerRequest(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     LAYER_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Reference of the image."""
     digest: _builtins.str
@@ -826,6 +861,10 @@ class ReadLayerRequest(_message.Message):
     """Digest of the layer as a tar file."""
     node_id: _builtins.str
     """Id of the node that asks."""
+    snapshot: _builtins.str
+    """Between regions: as in FindImageRequest."""
+    shared: _builtins.bool
+    """Between regions: as in FindImageRequest."""
     def __init__(
         self,
         *,
@@ -833,10 +872,12 @@ class ReadLayerRequest(_message.Message):
         digest: _builtins.str = ...,
         layer: _builtins.str = ...,
         node_id: _builtins.str = ...,
+        snapshot: _builtins.str = ...,
+        shared: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "image", b"image", "layer", b"layer", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "image", b"image", "layer", b"layer", "node_id", b"node_id", "shared", b"shared", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

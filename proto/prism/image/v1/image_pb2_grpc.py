@@ -66,7 +66,8 @@ class ImageServiceServicer(object):
     def PullImage(self, request, context):
         """Pulls an image from its registry, and streams the progress. This is optional: a node also pulls
         the image of a new sandbox by itself. If the node has the image, it only downloads what has
-        changed in the registry.
+        changed in the registry. If the cluster is a region, an image that was made in this or another
+        region comes from there instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -582,7 +583,8 @@ class RegistryService(object):
 
 class ImageTransferServiceStub(object):
     """Transfers images between nodes. Control nodes serve it to agents, and forward the calls to the agents
-    that have the images. A node can only read images that one of its sandboxes needs to start.
+    that have the images, or to another region. A node can only read images that one of its sandboxes needs
+    to start, or that it was asked to pull.
     """
 
     def __init__(self, channel):
@@ -605,13 +607,15 @@ class ImageTransferServiceStub(object):
 
 class ImageTransferServiceServicer(object):
     """Transfers images between nodes. Control nodes serve it to agents, and forward the calls to the agents
-    that have the images. A node can only read images that one of its sandboxes needs to start.
+    that have the images, or to another region. A node can only read images that one of its sandboxes needs
+    to start, or that it was asked to pull.
     """
 
     def FindImage(self, request, context):
         """Finds an image on the other nodes. Fails with NOT_FOUND and the reason IMAGE_NOT_FOUND if none has
         it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if only nodes have it that cannot be
-        reached.
+        reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
+        again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -647,7 +651,8 @@ def add_ImageTransferServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class ImageTransferService(object):
     """Transfers images between nodes. Control nodes serve it to agents, and forward the calls to the agents
-    that have the images. A node can only read images that one of its sandboxes needs to start.
+    that have the images, or to another region. A node can only read images that one of its sandboxes needs
+    to start, or that it was asked to pull.
     """
 
     @staticmethod

@@ -45,7 +45,8 @@ class ImageServiceStub:
     PullImage: _grpc.UnaryStreamMultiCallable[_image_pb2.PullImageRequest, _image_pb2.PullImageResponse]
     """Pulls an image from its registry, and streams the progress. This is optional: a node also pulls
     the image of a new sandbox by itself. If the node has the image, it only downloads what has
-    changed in the registry.
+    changed in the registry. If the cluster is a region, an image that was made in this or another
+    region comes from there instead.
     """
     ListImages: _grpc.UnaryUnaryMultiCallable[_image_pb2.ListImagesRequest, _image_pb2.ListImagesResponse]
     """Lists the images of one node or of all nodes, in order of their references."""
@@ -81,7 +82,8 @@ class ImageServiceAsyncStub(ImageServiceStub):
     PullImage: _aio.UnaryStreamMultiCallable[_image_pb2.PullImageRequest, _image_pb2.PullImageResponse]  # type: ignore[assignment]
     """Pulls an image from its registry, and streams the progress. This is optional: a node also pulls
     the image of a new sandbox by itself. If the node has the image, it only downloads what has
-    changed in the registry.
+    changed in the registry. If the cluster is a region, an image that was made in this or another
+    region comes from there instead.
     """
     ListImages: _aio.UnaryUnaryMultiCallable[_image_pb2.ListImagesRequest, _image_pb2.ListImagesResponse]  # type: ignore[assignment]
     """Lists the images of one node or of all nodes, in order of their references."""
@@ -120,7 +122,8 @@ class ImageServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_image_pb2.PullImageResponse], _abc.AsyncIterator[_image_pb2.PullImageResponse]]:
         """Pulls an image from its registry, and streams the progress. This is optional: a node also pulls
         the image of a new sandbox by itself. If the node has the image, it only downloads what has
-        changed in the registry.
+        changed in the registry. If the cluster is a region, an image that was made in this or another
+        region comes from there instead.
         """
 
     @_abc_1.abstractmethod
@@ -273,7 +276,8 @@ def add_RegistryServiceServicer_to_server(servicer: RegistryServiceServicer, ser
 
 class ImageTransferServiceStub:
     """Transfers images between nodes. Control nodes serve it to agents, and forward the calls to the agents
-    that have the images. A node can only read images that one of its sandboxes needs to start.
+    that have the images, or to another region. A node can only read images that one of its sandboxes needs
+    to start, or that it was asked to pull.
     """
 
     @_typing.overload
@@ -283,7 +287,8 @@ class ImageTransferServiceStub:
     FindImage: _grpc.UnaryUnaryMultiCallable[_image_pb2.FindImageRequest, _image_pb2.FindImageResponse]
     """Finds an image on the other nodes. Fails with NOT_FOUND and the reason IMAGE_NOT_FOUND if none has
     it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if only nodes have it that cannot be
-    reached.
+    reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
+    again.
     """
     ReadLayer: _grpc.UnaryStreamMultiCallable[_image_pb2.ReadLayerRequest, _image_pb2.ReadLayerResponse]
     """Reads a layer of an image as a tar file."""
@@ -291,21 +296,24 @@ class ImageTransferServiceStub:
 @_typing.type_check_only
 class ImageTransferServiceAsyncStub(ImageTransferServiceStub):
     """Transfers images between nodes. Control nodes serve it to agents, and forward the calls to the agents
-    that have the images. A node can only read images that one of its sandboxes needs to start.
+    that have the images, or to another region. A node can only read images that one of its sandboxes needs
+    to start, or that it was asked to pull.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     FindImage: _aio.UnaryUnaryMultiCallable[_image_pb2.FindImageRequest, _image_pb2.FindImageResponse]  # type: ignore[assignment]
     """Finds an image on the other nodes. Fails with NOT_FOUND and the reason IMAGE_NOT_FOUND if none has
     it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if only nodes have it that cannot be
-    reached.
+    reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
+    again.
     """
     ReadLayer: _aio.UnaryStreamMultiCallable[_image_pb2.ReadLayerRequest, _image_pb2.ReadLayerResponse]  # type: ignore[assignment]
     """Reads a layer of an image as a tar file."""
 
 class ImageTransferServiceServicer(metaclass=_abc_1.ABCMeta):
     """Transfers images between nodes. Control nodes serve it to agents, and forward the calls to the agents
-    that have the images. A node can only read images that one of its sandboxes needs to start.
+    that have the images, or to another region. A node can only read images that one of its sandboxes needs
+    to start, or that it was asked to pull.
     """
 
     @_abc_1.abstractmethod
@@ -316,7 +324,8 @@ class ImageTransferServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_image_pb2.FindImageResponse, _abc.Awaitable[_image_pb2.FindImageResponse]]:
         """Finds an image on the other nodes. Fails with NOT_FOUND and the reason IMAGE_NOT_FOUND if none has
         it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if only nodes have it that cannot be
-        reached.
+        reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
+        again.
         """
 
     @_abc_1.abstractmethod

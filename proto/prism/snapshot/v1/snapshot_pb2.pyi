@@ -108,6 +108,7 @@ class Snapshot(_message.Message):
     COPIES_FIELD_NUMBER: _builtins.int
     USES_FIELD_NUMBER: _builtins.int
     REGISTRY_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "snap-0f3a…". Two snapshots have the same name only if they were created at the
     same moment, or while a node could not be reached.
@@ -136,6 +137,8 @@ class Snapshot(_message.Message):
     """If above 0, the snapshot is removed when this number of sandboxes have started from it on its
     node. Only set by CreateSnapshot.
     """
+    origin: _builtins.str
+    """The region in which the snapshot was created, if it is another one."""
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """When the snapshot was created."""
@@ -152,7 +155,9 @@ class Snapshot(_message.Message):
 
     @_builtins.property
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotCopy]:
-        """The nodes that have the snapshot, in order of their names. Empty if only the registry has it."""
+        """The nodes that have the snapshot, in order of their names. Empty if only the registry or another
+        region has it.
+        """
 
     @_builtins.property
     def registry(self) -> Global___RegistryCopy:
@@ -176,10 +181,11 @@ class Snapshot(_message.Message):
         copies: _abc.Iterable[Global___SnapshotCopy] | None = ...,
         uses: _builtins.int = ...,
         registry: Global___RegistryCopy | None = ...,
+        origin: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "registry", b"registry", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "id", b"id", "image", b"image", "image_digest", b"image_digest", "name", b"name", "parent", b"parent", "registry", b"registry", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "uses", b"uses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "id", b"id", "image", b"image", "image_digest", b"image_digest", "name", b"name", "origin", b"origin", "parent", b"parent", "registry", b"registry", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "uses", b"uses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -307,19 +313,23 @@ class GetSnapshotRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     IN_REGISTRY_FIELD_NUMBER: _builtins.int
+    HERE_ONLY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the snapshot."""
     in_registry: _builtins.bool
     """Control nodes set this, to let an agent use the copy in its registry instead of its own."""
+    here_only: _builtins.bool
+    """Do not ask other regions."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         in_registry: _builtins.bool = ...,
+        here_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_registry", b"in_registry", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["here_only", b"here_only", "in_registry", b"in_registry", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -417,10 +427,13 @@ class ReadSnapshotResponse(_message.Message):
     HOST_DIRECTORIES_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    SENDER_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """Position of `data` on the disk, in bytes."""
     data: _builtins.bytes
     """A part of the disk, up to 1 MiB. What no message has is empty."""
+    sender: _builtins.str
+    """The region from which the disk comes. Empty: this one."""
     @_builtins.property
     def snapshot(self) -> Global___Snapshot:
         """The snapshot."""
@@ -436,10 +449,11 @@ class ReadSnapshotResponse(_message.Message):
         host_directories: _abc.Iterable[_builtins.str] | None = ...,
         offset: _builtins.int = ...,
         data: _builtins.bytes = ...,
+        sender: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "host_directories", b"host_directories", "offset", b"offset", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "host_directories", b"host_directories", "offset", b"offset", "sender", b"sender", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

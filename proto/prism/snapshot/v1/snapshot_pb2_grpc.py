@@ -62,7 +62,7 @@ class SnapshotServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetSnapshot(self, request, context):
-        """Gets a snapshot by its name.
+        """Gets a snapshot by its name. If this region has none, the other regions are asked.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -244,7 +244,8 @@ class SnapshotTransferServiceServicer(object):
 
     def ReadSnapshot(self, request, context):
         """Reads the disk of a snapshot, without its empty parts. A node can only read snapshots from which
-        one of its sandboxes is to start.
+        one of its sandboxes is to start, or that it was asked to pull. Fails with the reason
+        COPY_IN_PROGRESS while another node gets the snapshot from another region: ask again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,7 +49,7 @@ class SnapshotServiceStub:
     ListSnapshots: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.ListSnapshotsRequest, _snapshot_pb2.ListSnapshotsResponse]
     """Lists the snapshots of all nodes, in order of their names."""
     GetSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]
-    """Gets a snapshot by its name."""
+    """Gets a snapshot by its name. If this region has none, the other regions are asked."""
     DeleteSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]
     """Removes a snapshot from all nodes and from their registry. Fails with FAILED_PRECONDITION and the
     reason SNAPSHOT_IN_USE if a sandbox that has not started yet needs it. Sandboxes that have started
@@ -72,7 +72,7 @@ class SnapshotServiceAsyncStub(SnapshotServiceStub):
     ListSnapshots: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.ListSnapshotsRequest, _snapshot_pb2.ListSnapshotsResponse]  # type: ignore[assignment]
     """Lists the snapshots of all nodes, in order of their names."""
     GetSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
-    """Gets a snapshot by its name."""
+    """Gets a snapshot by its name. If this region has none, the other regions are asked."""
     DeleteSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]  # type: ignore[assignment]
     """Removes a snapshot from all nodes and from their registry. Fails with FAILED_PRECONDITION and the
     reason SNAPSHOT_IN_USE if a sandbox that has not started yet needs it. Sandboxes that have started
@@ -110,7 +110,7 @@ class SnapshotServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_pb2.GetSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.Snapshot, _abc.Awaitable[_snapshot_pb2.Snapshot]]:
-        """Gets a snapshot by its name."""
+        """Gets a snapshot by its name. If this region has none, the other regions are asked."""
 
     @_abc_1.abstractmethod
     def DeleteSnapshot(
@@ -134,7 +134,8 @@ class SnapshotTransferServiceStub:
     def __new__(cls, channel: _aio.Channel) -> SnapshotTransferServiceAsyncStub: ...
     ReadSnapshot: _grpc.UnaryStreamMultiCallable[_snapshot_pb2.ReadSnapshotRequest, _snapshot_pb2.ReadSnapshotResponse]
     """Reads the disk of a snapshot, without its empty parts. A node can only read snapshots from which
-    one of its sandboxes is to start.
+    one of its sandboxes is to start, or that it was asked to pull. Fails with the reason
+    COPY_IN_PROGRESS while another node gets the snapshot from another region: ask again.
     """
 
 @_typing.type_check_only
@@ -144,7 +145,8 @@ class SnapshotTransferServiceAsyncStub(SnapshotTransferServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     ReadSnapshot: _aio.UnaryStreamMultiCallable[_snapshot_pb2.ReadSnapshotRequest, _snapshot_pb2.ReadSnapshotResponse]  # type: ignore[assignment]
     """Reads the disk of a snapshot, without its empty parts. A node can only read snapshots from which
-    one of its sandboxes is to start.
+    one of its sandboxes is to start, or that it was asked to pull. Fails with the reason
+    COPY_IN_PROGRESS while another node gets the snapshot from another region: ask again.
     """
 
 class SnapshotTransferServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -157,7 +159,8 @@ class SnapshotTransferServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_snapshot_pb2.ReadSnapshotResponse], _abc.AsyncIterator[_snapshot_pb2.ReadSnapshotResponse]]:
         """Reads the disk of a snapshot, without its empty parts. A node can only read snapshots from which
-        one of its sandboxes is to start.
+        one of its sandboxes is to start, or that it was asked to pull. Fails with the reason
+        COPY_IN_PROGRESS while another node gets the snapshot from another region: ask again.
         """
 
 def add_SnapshotTransferServiceServicer_to_server(servicer: SnapshotTransferServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -103,7 +103,7 @@ async def test_new_image_takes_its_name_from_all_nodes_but_its_own(
     forgotten = []
 
     class Agent:
-        def __init__(self, node: NodeRow) -> None:
+        def __init__(self, _api: object, node: NodeRow) -> None:
             self.node = node
 
         async def CommitSandbox(self, request: Any, **_: Any) -> pb.Image:
@@ -119,9 +119,10 @@ async def test_new_image_takes_its_name_from_all_nodes_but_its_own(
     async def barrier() -> None:
         pass
 
-    api = SimpleNamespace(machine=lambda: driver.machine, read_barrier=barrier)
-    servicer = ImageServicer(cast("ApiContext", api), StoredQuota(cast("ApiContext", api)))
-    monkeypatch.setattr(servicer, "_agent", Agent)
+    api = cast("ApiContext", SimpleNamespace(machine=lambda: driver.machine, read_barrier=barrier))
+    servicer = ImageServicer(api, StoredQuota(api), cast("Any", None))
+    for module in ("service", "references"):
+        monkeypatch.setattr(f"prism_control.api.images.{module}.agent_of", Agent)
     context = SimpleNamespace(time_remaining=lambda: 10.0)
     request = pb.CommitSandboxRequest(sandbox="s1", image="team/app:1")
     made = await servicer.CommitSandbox(request, cast("Any", context))

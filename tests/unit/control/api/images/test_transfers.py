@@ -7,8 +7,9 @@ from prism.image.v1 import image_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_common.errors import NotFoundError, PermissionDeniedError
-from prism_control.api.context import ApiContext
+from prism_control.api.copies.table import CopyTable
 from prism_control.api.images import transfers
+from prism_control.api.images.search import digest_of
 from prism_control.api.images.transfers import ImageTransferServicer
 from tests.unit.control.state.builders import Driver, create, register
 
@@ -44,8 +45,13 @@ def driver(monkeypatch: pytest.MonkeyPatch) -> Driver:
     return driver
 
 
+def _servicer() -> ImageTransferServicer:
+    nothing = cast("Any", None)
+    return ImageTransferServicer(nothing, CopyTable(nothing, nothing, nothing))
+
+
 async def _check(image: str, digest: str = "") -> None:
-    servicer = ImageTransferServicer(cast("ApiContext", None))
+    servicer = _servicer()
     request = pb.FindImageRequest(image=image, digest=digest, node_id="n1")
     await servicer._check(request, cast("Any", None))
 
@@ -56,13 +62,14 @@ async def test_a_lost_snapshot_keeps_no_other_sandbox_from_its_image(driver: Dri
 
 
 async def test_a_needed_name_does_not_open_other_images_by_their_digest(driver: Driver) -> None:
-    servicer = ImageTransferServicer(cast("ApiContext", None))
-    other = f"sha256:{'3' * 64}"
+    servicer = _servicer()
+    image = pb.FindImageResponse(config=b"{}")
+    other = digest_of(image)
     request = pb.FindImageRequest(image="node:22", digest=other, node_id="n1")
     *_, wanted = await servicer._check(request, cast("Any", None))
     # Agents find a digest in this form only if the project has the image.
     assert (wanted.image, wanted.digest) == (other, "")
-    servicer._found["n1", "node:22", other] = None
+    servicer._found.add("n1", "node:22", image)
     assert (await servicer._check(request, cast("Any", None)))[-1] is request
 
 

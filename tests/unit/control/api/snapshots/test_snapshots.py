@@ -18,7 +18,8 @@ from prism_control.state.machine import Machine
 async def test_a_repeated_request_does_not_free_the_name_too_early(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    servicer = SnapshotServicer(cast("ApiContext", None), StoredQuota(cast("ApiContext", None)))
+    api = cast("ApiContext", None)
+    servicer = SnapshotServicer(api, StoredQuota(api), cast("Any", None))
     answers = [asyncio.Event(), asyncio.Event()]
     waiting = iter(answers)
 
@@ -67,7 +68,7 @@ async def test_only_a_fork_by_id_needs_no_read_barrier(
 
     monkeypatch.setattr(service, "latest_machine", machine)
     api = cast("ApiContext", SimpleNamespace(machine=lambda: local))
-    servicer = SnapshotServicer(api, StoredQuota(api))
+    servicer = SnapshotServicer(api, StoredQuota(api), cast("Any", None))
     request = pb.CreateSnapshotRequest(sandbox=sandbox, uses=uses)
     found = await servicer._machine_for(request, cast("Any", None))
     assert cast("Any", found) is (latest if needs_barrier else local)

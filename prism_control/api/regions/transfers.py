@@ -1,0 +1,167 @@
+"""RegionTransferService: sends images and snapshots to other regions (docs/adr/0120).
+
+This region decides what leaves it: each call checks who asks, and the policy of the project.
+"""
+
+from collections.abc import AsyncIterator
+from typing import Any, Final, TypeAlias
+
+import grpc.aio
+from prism.image.v1 import image_pb2
+from prism.region.v1 import transfer_pb2_grpc
+from prism.snapshot.v1 import snapshot_pb2
+
+from prism_common.errors import NotFoundError, PermissionDeniedError
+from prism_common.image_names import SHARED, add_owner, parse_image, short_name
+from prism_common.names import validate_name
+from prism_control.api.agent_calls import open_call, relay
+from prism_control.api.context import (
+    ApiContext,
+    check_project,
+    current_project,
+    image_owner,
+    latest_machine,
+)
+from prism_control.api.copies.regions import check_policy
+from prism_control.api.images.search import FoundImages, find_images, latest, not_found
+from prism_control.api.snapshots import search
+from prism_control.state.machine import Machine
+from prism_control.state.model import NODE_LABEL, NodeRow
+from prism_daemon import caller, tokens
+
+Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+
+#: Timeout for a short call to an agent, which normally takes milliseconds.
+_AGENT_TIMEOUT_S: Final = 5.0
+
+
+class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
+    """Implements RegionTransferService on a control node. It never asks a third region."""
+
+    def __init__(self, api: ApiContext) -> None:
+        self._api = api
+        self._found = FoundImages()
+
+    async def FindImage(
+        self, request: image_pb2.FindImageRequest, context: Context
+    ) -> image_pb2.FindImageResponse:
+        """Find an image of a project for another region."""
+        image, _ = await self._find_image(request, context)
+        if image.is_local and not image.origin:
+            image.origin = self._api.region()
+        return image
+
+    async def ReadLayer(  # type: ignore[override]  # encoded already
+        self, request: image_pb2.ReadLayerRequest, context: Context
+    ) -> AsyncIterator[bytes]:
+        """Read a layer from a node that has its image."""
+        wanted = image_pb2.FindImageRequest(
+            image=request.image,
+            digest=request.digest,
+            snapshot=request.snapshot,
+            shared=request.shared,
+        )
+        _, node = await self._find_image(wanted, context)
+        path = "/prism.image.v1.ImageTransferService/ReadLayer"
+        call = open_call(self._api.channel_to(node), path, request, context)
+        async for response in relay(call, node.name):
+            yield response
+
+    async def _find_image(
+        self, request: image_pb2.FindImageRequest, context: Context
+    ) -> tuple[image_pb2.FindImageResponse, NodeRow]:
+        parse_image(request.image)
+        machine, reader = await self._admit(context)
+        owner = SHARED if request.shared else image_owner(machine)
+        name = short_name(add_owner(owner, request.image))
+        wanted = image_pb2.FindImageRequest(
+            image=name, digest=request.digest, local_only=request.local_only
+        )
+        found = await find_images(self._api, machine, wanted)
+        if not request.digest:
+            # A copy can be older than its original, or the original was removed on purpose.
+            found = [each for each in found if not each[0].origin]
+        elif found and not self._found.has(reader, name, request.digest):
+            found = found if await self._owns(machine, owner, request) else []
+        if not found:
+            raise not_found(machine, name)
+        if not request.shared:
+            check_policy(machine, current_project(), reader)
+        image, node = latest(found)
+        self._found.add(reader, name, image)
+        return image, node
+
+    async def _owns(
+        self, machine: Machine, owner: str, request: image_pb2.FindImageRequest
+    ) -> bool:
+        """Return whether the image with a digest has a reference or a snapshot of an owner."""
+        own = image_pb2.FindImageRequest(image=add_owner(owner, request.digest))
+        if await find_images(self._api, machine, own):
+            return True
+        if not request.snapshot:
+            return False
+        name = search.with_owner(owner, validate_name(request.snapshot, "snapshot"))
+        snapshot, _ = await search.find_snapshot(self._api, machine, name, _AGENT_TIMEOUT_S)
+        return snapshot.image_digest == request.digest
+
+    async def FindSnapshot(
+        self, request: snapshot_pb2.GetSnapshotRequest, context: Context
+    ) -> snapshot_pb2.Snapshot:
+        """Find a snapshot of a project for another region."""
+        snapshot, _ = await self._find_snapshot(request.name, context)
+        return self._for_others(snapshot)
+
+    async def ReadSnapshot(  # type: ignore[override]  # encoded already
+        self, request: snapshot_pb2.ReadSnapshotRequest, context: Context
+    ) -> AsyncIterator[bytes | snapshot_pb2.ReadSnapshotResponse]:
+        """Read a snapshot from a node that has it."""
+        snapshot, node = await self._find_snapshot(request.name, context)
+        path = "/prism.snapshot.v1.SnapshotTransferService/ReadSnapshot"
+        wanted = snapshot_pb2.ReadSnapshotRequest(name=snapshot.name)
+        call = open_call(self._api.channel_to(node), path, wanted, context)
+        first = None
+        async for response in relay(call, node.name):
+            if first is None:
+                first = snapshot_pb2.ReadSnapshotResponse.FromString(response)
+                self._for_others(first.snapshot)
+                yield first
+            else:
+                yield response
+
+    async def _find_snapshot(
+        self, name: str, context: Context
+    ) -> tuple[snapshot_pb2.Snapshot, NodeRow]:
+        validate_name(name, "name")
+        machine, reader = await self._admit(context)
+        name = search.with_owner(image_owner(machine), name)
+        snapshot, node = await search.find_snapshot(self._api, machine, name, _AGENT_TIMEOUT_S)
+        if snapshot.origin:
+            raise NotFoundError("this region has only a copy", reason=search.NOT_FOUND)
+        check_policy(machine, current_project(), reader)
+        return snapshot, node
+
+    def _for_others(self, snapshot: snapshot_pb2.Snapshot) -> snapshot_pb2.Snapshot:
+        """Remove from a snapshot what has a meaning only in this region, and return it."""
+        snapshot.origin = self._api.region()
+        snapshot.ClearField("copies")
+        snapshot.ClearField("registry")
+        snapshot.spec.node_selector.pop(NODE_LABEL, None)
+        return search.without_owners(snapshot)
+
+    async def _admit(self, context: Context) -> tuple[Machine, str]:
+        """Return the latest state, and the name of the region that asks.
+
+        The secret is checked here, because a cluster without tokens lets everybody call.
+
+        Raises:
+            PermissionDeniedError: The caller is no region.
+            NotFoundError: There is no such project.
+        """
+        machine = await latest_machine(self._api, context)
+        authorization = caller.metadata_text(caller.metadata.get(), tokens.AUTHORIZATION)
+        digest = tokens.digest(tokens.from_metadata(authorization))
+        reader = next((row for row in machine.regions() if row.digest == digest), None)
+        if reader is None:
+            raise PermissionDeniedError("only other regions may make this call")
+        check_project(machine, current_project())
+        return machine, reader.name
