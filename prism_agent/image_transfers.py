@@ -30,7 +30,7 @@ from prism_common.errors import (
 from prism_common.image_names import add_owner, parse_image, split_owner, without_owner
 from prism_common.limits import MIB
 from prism_common.rpc.channels import open_channel
-from prism_common.rpc.status import from_rpc_error
+from prism_common.rpc.status import RemoteError, from_rpc_error, to_status
 
 logger = logging.getLogger(__name__)
 
@@ -41,6 +41,7 @@ _RETRY_S: Final = 1.0
 _FIND_TIMEOUT_S: Final = 30.0
 #: The free disk space is checked each time that this much has arrived.
 _CHECK_BYTES: Final = 64 * MIB
+_UNAVAILABLE: Final = grpc.StatusCode.UNAVAILABLE.value[0]
 _NOT_FOUND: Final = "IMAGE_NOT_FOUND"
 #: With these answers of its registry, an image can still be on another node.
 _NOT_IN_REGISTRY: Final = frozenset(
@@ -206,11 +207,8 @@ class ClusterImages:
         except ImageError:
             raise
         except PrismError as error:
-            if error.reason in _REFUSED:
+            if error.reason in _REFUSED or isinstance(error, NotLeaderError):
                 raise
-            if wanted.refresh and error.reason == PermissionDeniedError.reason:
-                # Only the former leader knows of this pull. The client repeats it.
-                raise NotLeaderError("the leader has changed", retry_after_s=_RETRY_S) from None
             if failure is not None and (note := error.metadata.get("regions")):
                 raise type(failure)(f"{failure.message}; {note}", reason=failure.reason) from None
             if failure is not None and error.reason == "IMAGE_NODE_LOST":
@@ -240,46 +238,43 @@ class ClusterImages:
             PrismError: No node has it, or the connection breaks again and again.
         """
         request.node_id = self._node_id
-        attempt = partial(self._fetch_with_retries, request)
-        return await self._fetches.run(request.SerializeToString(), attempt, on_progress)
+        #: The region that has the image, once the leader has named it.
+        region = ""
 
-    async def _fetch_with_retries(
-        self, request: image_pb2.FindImageRequest, on_progress: Callable[[PullProgress], None]
-    ) -> Image:
-        attempt, sender = 1, ""
-        while True:
-            if not request.refresh and (image := self._find_here(request)):
-                return image
+        async def attempt(report: Callable[[PullProgress], None]) -> Image:
+            nonlocal region
+            if not (address := self._control()):
+                raise NodeUnreachableError("this node has no session with the control plane")
             try:
-                if not (address := self._control()):
-                    raise NodeUnreachableError("this node has no session with the control plane")
                 async with open_channel(address) as channel:
                     stub = image_pb2_grpc.ImageTransferServiceStub(channel)
                     found = await stub.FindImage(request, timeout=_FIND_TIMEOUT_S)
-                    sender = found.sender or found.origin
+                    region = found.sender or found.origin
                     async with self._fetches.turn(found.sender):
-                        return await self._copy(stub, request, found, on_progress)
+                        return await self._copy(stub, request, found, report)
             except grpc.aio.AioRpcError as error:
-                failure: PrismError = from_rpc_error(error)
-                may_pass = error.code() is grpc.StatusCode.UNAVAILABLE
-            except NodeUnreachableError as error:
-                failure, may_pass = error, True
+                failure = from_rpc_error(error)
+                region = failure.metadata.get("region", region)
+                raise failure from None
             except OSError as error:
                 kind = ImageDiskFullError if error.errno == errno.ENOSPC else ImageError
                 raise kind(
                     f"image {without_owner(request.image)}: the node cannot store it: {error}"
                 ) from None
-            if may_pass and attempt < _ATTEMPTS:
-                attempt += 1
+
+        async def with_retries(report: Callable[[PullProgress], None]) -> Image:
+            attempts_left = _ATTEMPTS
+            while request.refresh or (image := self._find_here(request)) is None:
+                try:
+                    return await attempt(report)
+                except (RemoteError, NodeUnreachableError) as error:
+                    attempts_left -= 1
+                    if not attempts_left or to_status(error).code != _UNAVAILABLE:
+                        raise _final(error, request, region) from None
                 await asyncio.sleep(_RETRY_S)
-            elif sender and failure.reason != CopyInProgressError.reason:
-                # The name belongs to that region's image, so no registry is asked for it.
-                raise ImageError(
-                    f"image {without_owner(request.image)}: the copy from the region {sender} has "
-                    f"failed: {failure.message}"
-                )
-            else:
-                raise failure
+            return image
+
+        return await self._fetches.run(request.SerializeToString(), with_retries, on_progress)
 
     def _find_here(self, request: image_pb2.FindImageRequest) -> Image | None:
         if request.digest:
@@ -334,6 +329,26 @@ class ClusterImages:
                 is_trusted=True,
             )
         return stored.image
+
+
+def _final(error: PrismError, request: image_pb2.FindImageRequest, region: str) -> PrismError:
+    """Return the error of a transfer that is not tried again.
+
+    Args:
+        error: What the leader has answered.
+        request: The image.
+        region: The region that has it; empty: none is known. The name belongs to that region's
+            image, so the result is an ImageError, after which no registry is asked.
+    """
+    if request.refresh and error.reason == PermissionDeniedError.reason:
+        # Only the former leader knows of this pull. The client repeats it.
+        return NotLeaderError("the leader has changed", retry_after_s=_RETRY_S)
+    if not region or error.reason in (CopyInProgressError.reason, *_REFUSED):
+        return error
+    return ImageError(
+        f"image {without_owner(request.image)}: the copy from the region {region} has failed: "
+        f"{error.metadata.get('regions', error.message)}"
+    )
 
 
 class _Download:

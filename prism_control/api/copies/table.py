@@ -53,7 +53,11 @@ class Copy:
         done_bytes = min(self.done_bytes, self.total_bytes)
         return CopyInProgressError(
             f"another node gets it from the region {self.sender.region}",
-            metadata={"done_bytes": str(done_bytes), "total_bytes": str(self.total_bytes)},
+            metadata={
+                "region": self.sender.region,
+                "done_bytes": str(done_bytes),
+                "total_bytes": str(self.total_bytes),
+            },
         )
 
 
