@@ -50,7 +50,7 @@ class ImageTransferService(image_pb2_grpc.ImageTransferServiceServicer):
             config=config,
             layer_sizes=[each.size_bytes for each in layers],
             is_local=origin is not None,
-            origin=origin,
+            origin=origin or "",
             lacks_reference=named is None or named.image.digest != image.digest,
         )
         response.create_time.FromDatetime(self._store.storage.entry(image).created)
