@@ -87,7 +87,7 @@ def encode(message: Message | bytes) -> bytes:
     return message if isinstance(message, bytes) else message.SerializeToString()
 
 
-async def relay(call: Any, node_name: str) -> AsyncIterator[Any]:
+async def pass_on(call: Any, node_name: str) -> AsyncIterator[Any]:
     """Yield the responses of a call to an agent, and cancel the call when the client is gone.
 
     Raises:

@@ -22,7 +22,7 @@ from prism_common.regions import validate_patterns, validate_region_name
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.scheduler.regions import OFFERS_MAX, Offer, summarize
 from prism_control.state.machine import Machine
-from prism_control.state.projects import NO_QUOTA, ProjectAmounts
+from prism_control.state.projects import ProjectAmounts
 from prism_control.state.regions import REGION_KEY, RegionRow, SharedProject
 from prism_control.state.secrets import PutSecret, SecretRow
 from prism_control.state.tokens import TokenRow
@@ -49,7 +49,7 @@ class Summary(Struct, frozen=True, array_like=True):
 
     Attributes:
         offers: Its room. Whoever sends a sandbox there takes the room from its own copy.
-        used: What the projects with a quota use there, by their names.
+        used: What the projects use there, by their names.
     """
 
     nodes: int = 0
@@ -94,7 +94,9 @@ class OwnRegion:
         if self._directory is None or self._directory[0] != self.directory_stamp:
             machine = self._machine()
             projects = tuple(
-                SharedProject(row.name, row.quota, row.weight, row.regions, row.placement)
+                SharedProject(
+                    row.name, row.quota, row.weight, row.regions, row.placement, row.create_ms
+                )
                 for row in machine.projects()
                 if row.name and not row.region
             )
@@ -110,9 +112,7 @@ class OwnRegion:
             used = {
                 row.name: amounts
                 for row in machine.projects()
-                if row.name
-                and row.quota != NO_QUOTA
-                and (amounts := machine.used_by_project(row.name)) != ProjectAmounts()
+                if row.name and (amounts := machine.used_by_project(row.name)) != ProjectAmounts()
             }
             summary = Summary(len(machine.nodes()), machine.sandbox_count, summarize(machine), used)
             known = self._summary = now_s, state, summary, _part(summary)

@@ -92,6 +92,12 @@ def delete_project(tables: Tables, command: DeleteProject) -> Applied | Refused:
             f"{'them' if volumes > 1 else 'it'} first",
             "name",
         )
+    if command.name in tables.used_elsewhere:
+        return Refused(
+            RefusalKind.WRONG_STATE,
+            f"project {command.name!r} has sandboxes or volumes in other regions: delete them",
+            "name",
+        )
     tables.drop_project(command.name)
     # A later project of the same name may belong to other people.
     tables.tokens.remove_project(command.name)

@@ -40,6 +40,7 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
     before = tables.region_access.get(command.cluster_id)
     used = () if before is None or region.is_gone else before.used
     tables.put_region_access(replace(command, used=used))
+    _release_projects(tables, command)
     for shared in command.projects:
         known = tables.projects.get(shared.name)
         if known is None:
@@ -53,7 +54,6 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
         fresh = replace(known, **asdict(shared))
         if fresh != tables.projects.get(shared.name):
             tables.put_project(fresh)
-    _release_projects(tables, command)
     return Applied(1)
 
 
@@ -77,9 +77,10 @@ def _release_projects(tables: Tables, command: RegionAccess) -> None:
 
     One that has sandboxes or volumes here now belongs to this region.
     """
-    names = {shared.name for shared in command.projects}
+    # A later project of the same name may belong to other people.
+    existing = {(shared.name, shared.create_ms) for shared in command.projects}
     for row in list(tables.projects.values()):
-        if row.region != command.cluster_id or row.name in names:
+        if row.region != command.cluster_id or (row.name, row.create_ms) in existing:
             continue
         index = tables.project_indexes[row.name]
         if index.names or index.volume_count:

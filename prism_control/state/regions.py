@@ -41,13 +41,14 @@ class RegionRow(Struct, frozen=True, array_like=True, gc=False):
 
 
 class SharedProject(Struct, frozen=True, array_like=True, gc=False):
-    """A project that was created in another region."""
+    """A project that was created in another region; the fields are those of `ProjectRow`."""
 
     name: str
     quota: Quota
     weight: int
     regions: str = ""
     placement: Placement = Placement.HERE
+    create_ms: int = 0
 
 
 class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):

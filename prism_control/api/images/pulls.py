@@ -17,8 +17,8 @@ from prism_control.api.agent_calls import (
     find_node,
     for_each_node,
     or_failure,
+    pass_on,
     ready_nodes,
-    relay,
     stream_timeout_s,
 )
 from prism_control.api.context import ApiContext, current_project
@@ -97,7 +97,7 @@ class Pulls:
         async def pull(node: NodeRow) -> None:
             with self._copies.pulling(node.id, request.image):
                 call = agent_of(self._api, node).PullImage(request, **options)
-                async for response in relay(call, node.name):
+                async for response in pass_on(call, node.name):
                     if response.HasField("image"):
                         room.added.add(response.image.digest)
                         show(response.image, owner)

@@ -32,9 +32,9 @@ from prism_control.api.agent_calls import (
     find_node,
     only,
     open_call,
+    pass_on,
     read_first,
     ready_nodes,
-    relay,
     stream_timeout_s,
 )
 from prism_control.api.context import (
@@ -189,7 +189,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                 call = open_call(
                     self._api.channel_to(row), _SERVICE + "ImportImage", copy.read(), context
                 )
-                response = await only(relay(call, row.name))
+                response = await only(pass_on(call, row.name))
             images = image_pb2.ImportImageResponse.FromString(response).images
             return [image for image in images if show(image, owner)]
 
@@ -240,7 +240,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         agent_request = image_pb2.ExportImageRequest(image=add_owner(owner, request.image))
         channel = self._api.channel_to(node)
         call = open_call(channel, _SERVICE + "ExportImage", agent_request, context)
-        async for response in relay(call, node.name):
+        async for response in pass_on(call, node.name):
             yield response
 
     async def PushImage(

@@ -21,7 +21,7 @@ from prism_common.image_names import (
 )
 from prism_common.names import shorten
 from prism_control.api import validation
-from prism_control.api.agent_calls import open_call, relay
+from prism_control.api.agent_calls import open_call, pass_on
 from prism_control.api.context import ApiContext, latest_machine
 from prism_control.api.copies.regions import Sender
 from prism_control.api.copies.table import Copy, CopyTable
@@ -111,7 +111,7 @@ class ImageTransferServicer(image_pb2_grpc.ImageTransferServiceServicer):
         _, node = latest(found)
         path = "/prism.image.v1.ImageTransferService/ReadLayer"
         call = open_call(self._api.channel_to(node), path, request, context)
-        async for response in relay(call, node.name):
+        async for response in pass_on(call, node.name):
             yield response
 
     async def _check(self, request: pb.FindImageRequest, context: Context) -> _Need:

@@ -14,7 +14,7 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_common.errors import NotFoundError, PermissionDeniedError
 from prism_common.image_names import SHARED, add_owner, parse_image, short_name
 from prism_common.names import validate_name
-from prism_control.api.agent_calls import open_call, relay
+from prism_control.api.agent_calls import open_call, pass_on
 from prism_control.api.context import (
     ApiContext,
     check_project,
@@ -64,7 +64,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         _, node = await self._find_image(wanted, context)
         path = "/prism.image.v1.ImageTransferService/ReadLayer"
         call = open_call(self._api.channel_to(node), path, request, context)
-        async for response in relay(call, node.name):
+        async for response in pass_on(call, node.name):
             yield response
 
     async def _find_image(
@@ -120,7 +120,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         wanted = snapshot_pb2.ReadSnapshotRequest(name=snapshot.name)
         call = open_call(self._api.channel_to(node), path, wanted, context)
         first = None
-        async for response in relay(call, node.name):
+        async for response in pass_on(call, node.name):
             if first is None:
                 first = snapshot_pb2.ReadSnapshotResponse.FromString(response)
                 self._for_others(first.snapshot)

@@ -1,7 +1,7 @@
 """SandboxService: the calls that an agent must serve, for execs, logs, ports and files.
 
-Any control node serves them: it finds the sandbox's node in its copy of the state, and relays the
-call to that node's agent. They need no Raft round, unless the local copy is outdated.
+Any control node serves them: it finds the sandbox's node in its copy of the state, and passes the
+call on to that node's agent. They need no Raft round, unless the local copy is outdated.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from prism_control.api.agent_calls import (
     early_failure,
     only,
     open_call,
+    pass_on,
     read_first,
-    relay,
 )
 from prism_control.api.context import ApiContext, current_project, find_exact_sandbox
 from prism_control.api.forward import time_left_s
@@ -74,7 +74,7 @@ _HAS_PROCESSES: Final = frozenset({SandboxState.READY, SandboxState.PAUSED})
 _HAS_FILES: Final = _HAS_PROCESSES | {SandboxState.STOPPED, SandboxState.QUEUED}
 
 
-def _relayed(name: str, states: frozenset[SandboxState]) -> Any:
+def _passed_on(name: str, states: frozenset[SandboxState]) -> Any:
     """Return the implementation of a method that the agent of the sandbox serves.
 
     Only the first message of the client is decoded, because it names the sandbox. The table in
@@ -95,7 +95,7 @@ def _relayed(name: str, states: frozenset[SandboxState]) -> Any:
         row = await self._locate(named.sandbox, states, context)
         caller.identity.get().check_port(row.id, getattr(named, "port", 0))
         named.sandbox = row.id
-        async for response in relay(self._call(row, name, requests, context), row.node_name):
+        async for response in pass_on(self._call(row, name, requests, context), row.node_name):
             yield response
 
     async def answer(self: DataPath, request: Any, context: ServerCall) -> bytes:
@@ -105,26 +105,26 @@ def _relayed(name: str, states: frozenset[SandboxState]) -> Any:
 
 
 class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
-    """Implements the calls of SandboxService that are relayed to an agent."""
+    """Implements the calls of SandboxService that are passed on to an agent."""
 
-    AttachExec = _relayed("AttachExec", _ON_NODE)
-    ListExecs = _relayed("ListExecs", _ON_NODE)
-    WatchExecs = _relayed("WatchExecs", _ON_NODE)
-    GetExec = _relayed("GetExec", _ON_NODE)
-    SignalExec = _relayed("SignalExec", _RUNNING)
-    StreamLogs = _relayed("StreamLogs", _ON_NODE)
-    ForwardPort = _relayed("ForwardPort", _RUNNING)
-    ReadFile = _relayed("ReadFile", _HAS_FILES)
-    WriteFile = _relayed("WriteFile", _HAS_PROCESSES)
-    ReadArchive = _relayed("ReadArchive", _HAS_FILES)
-    WriteArchive = _relayed("WriteArchive", _HAS_PROCESSES)
-    ListFiles = _relayed("ListFiles", _HAS_FILES)
-    WatchFiles = _relayed("WatchFiles", _HAS_PROCESSES)
-    StatFile = _relayed("StatFile", _HAS_FILES)
-    MakeDirectory = _relayed("MakeDirectory", _HAS_PROCESSES)
-    MakeLink = _relayed("MakeLink", _HAS_PROCESSES)
-    MoveFile = _relayed("MoveFile", _HAS_PROCESSES)
-    RemoveFile = _relayed("RemoveFile", _HAS_PROCESSES)
+    AttachExec = _passed_on("AttachExec", _ON_NODE)
+    ListExecs = _passed_on("ListExecs", _ON_NODE)
+    WatchExecs = _passed_on("WatchExecs", _ON_NODE)
+    GetExec = _passed_on("GetExec", _ON_NODE)
+    SignalExec = _passed_on("SignalExec", _RUNNING)
+    StreamLogs = _passed_on("StreamLogs", _ON_NODE)
+    ForwardPort = _passed_on("ForwardPort", _RUNNING)
+    ReadFile = _passed_on("ReadFile", _HAS_FILES)
+    WriteFile = _passed_on("WriteFile", _HAS_PROCESSES)
+    ReadArchive = _passed_on("ReadArchive", _HAS_FILES)
+    WriteArchive = _passed_on("WriteArchive", _HAS_PROCESSES)
+    ListFiles = _passed_on("ListFiles", _HAS_FILES)
+    WatchFiles = _passed_on("WatchFiles", _HAS_PROCESSES)
+    StatFile = _passed_on("StatFile", _HAS_FILES)
+    MakeDirectory = _passed_on("MakeDirectory", _HAS_PROCESSES)
+    MakeLink = _passed_on("MakeLink", _HAS_PROCESSES)
+    MoveFile = _passed_on("MoveFile", _HAS_PROCESSES)
+    RemoveFile = _passed_on("RemoveFile", _HAS_PROCESSES)
 
     def __init__(self, api: ApiContext) -> None:
         self._api = api
@@ -152,7 +152,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         else:
             with self._waiting_execs.admit(caller.client.get(), first.ByteSize()):
                 row, call = await self._exec_early(row, requests, context)
-        async for response in relay(call, row.node_name):
+        async for response in pass_on(call, row.node_name):
             yield response
 
     async def _exec_early(

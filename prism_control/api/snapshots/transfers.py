@@ -13,7 +13,7 @@ from prism_common.image_names import SNAPSHOT, add_owner, without_owner
 from prism_common.names import shorten
 from prism_common.rpc import tls
 from prism_control.api import validation
-from prism_control.api.agent_calls import open_call, relay
+from prism_control.api.agent_calls import open_call, pass_on
 from prism_control.api.context import ApiContext, latest_machine
 from prism_control.api.copies.table import Copy, CopyTable
 from prism_control.api.snapshots.search import (
@@ -62,7 +62,7 @@ class SnapshotTransferServicer(snapshot_pb2_grpc.SnapshotTransferServiceServicer
             path = "/prism.snapshot.v1.SnapshotTransferService/ReadSnapshot"
             wanted = pb.ReadSnapshotRequest(name=name)
             call = open_call(self._api.channel_to(source), path, wanted, context)
-            responses = relay(call, source.name)
+            responses = pass_on(call, source.name)
         async for response in responses:
             yield response
 

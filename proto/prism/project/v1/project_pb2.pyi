@@ -232,8 +232,8 @@ class Project(_message.Message):
 
     @_builtins.property
     def usage_elsewhere(self) -> Global___ProjectUsage:
-        """What it uses in the other regions, as they have told last. This counts towards its quota too. Regions only
-        tell this for projects with a quota, and without images and snapshots.
+        """What it uses in the other regions, as they have told last. This counts towards its quota too. Images and
+        snapshots are left out.
         """
 
     def __init__(

@@ -102,3 +102,14 @@ def test_the_first_decision_about_a_request_stands():
     created, late = driver.run(create("s2", "r2"), PassOn("r2", b"f", "west"))
     assert isinstance(created, Ok)
     assert late == created
+
+
+def test_a_later_project_of_the_same_name_gets_nothing_of_the_first():
+    driver = Driver()
+    driver.run(PutRegions((WEST,)), ACCESS)
+    owner = driver.machine.image_owner("search")
+    driver.run(replace(ACCESS, projects=(replace(ACCESS.projects[0], create_ms=9),)))
+    assert driver.machine.image_owner("search") != owner
+    used = SetRegionUse("cl-w", (("own", ProjectAmounts(1)),))
+    *_, refused = driver.run(CreateProject("r", "own", NO_QUOTA, 1), used, DeleteProject("own"))
+    assert "has sandboxes or volumes in other regions" in refused.message

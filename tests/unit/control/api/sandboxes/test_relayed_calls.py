@@ -67,7 +67,7 @@ async def test_only_the_first_message_is_decoded(
         yield b"answer"
 
     monkeypatch.setattr(data_path, "open_call", open_call)
-    monkeypatch.setattr(data_path, "relay", relay)
+    monkeypatch.setattr(data_path, "pass_on", relay)
     assert await path_to(driver).WriteFile(requests(), context) == b"answer"
     assert sent == [pb.WriteFileRequest(sandbox="s1", path="/a"), b"not a message"]
 
