@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from prism_client.aio.models import ImageInfo as ImageInfo
     from prism_client.aio.models import Output as Output
     from prism_client.aio.models import ProcessInfo as ProcessInfo
+    from prism_client.aio.models import RegionInfo as RegionInfo
     from prism_client.aio.models import Result as Result
     from prism_client.aio.models import SandboxInfo as SandboxInfo
     from prism_client.aio.models import SecretInfo as SecretInfo
@@ -68,8 +69,8 @@ _MODULES = {
     "prism_client.aio.file_watch": "AsyncFileWatch",
     "prism_client.aio.files": "AsyncFiles",
     "prism_client.aio.models": (
-        "CommandError CommandTimeoutError FileEvent FileInfo ImageInfo Output ProcessInfo Result "
-        "SandboxInfo SecretInfo SnapshotInfo VolumeInfo"
+        "CommandError CommandTimeoutError FileEvent FileInfo ImageInfo Output ProcessInfo "
+        "RegionInfo Result SandboxInfo SecretInfo SnapshotInfo VolumeInfo"
     ),
     "prism_client.aio.options": "SandboxOptions",
     "prism_client.aio.prism": "AsyncPrism",

@@ -17,6 +17,9 @@ _TICKET: Final = re.compile(
     r"port_(sb-[0-9a-f]{20})\.([1-9][0-9]{0,4})\.([0-9]{1,12})\.(tk-[0-9a-f]{1,40})\.[\w-]{43}",
     re.ASCII,
 )
+#: Size of each half of a signature, and the characters at its end that depend on the second half.
+_HALF_BYTES: Final = 16
+_SECOND_HALF_CHARACTERS: Final = 22
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,14 +39,25 @@ class Ticket:
     token_id: str
 
     def sign(self, digest: bytes, key: bytes) -> str:
-        """Return the text of the ticket, signed with the digest of its token and a key."""
+        """Return the text of the ticket, signed with the digest of its token and a key.
+
+        The first half of the signature needs only the digest, which other regions have too.
+        """
         body = f"{PREFIX}{self.sandbox_id}.{self.port}.{self.expire_s}.{self.token_id}"
-        signature = hmac.digest(digest + key, body.encode(), "sha256")
+        signature = b"".join(
+            hmac.digest(secret, body.encode(), "sha256")[:_HALF_BYTES]
+            for secret in (digest, digest + key)
+        )
         return f"{body}.{base64.urlsafe_b64encode(signature).rstrip(b'=').decode()}"
 
     def is_signed_by(self, digest: bytes, key: bytes, text: str) -> bool:
         """Return whether the text of this ticket was signed with this digest and key."""
         return hmac.compare_digest(self.sign(digest, key).encode(), text.encode())
+
+    def is_signed_for(self, digest: bytes, text: str) -> bool:
+        """Return whether the text of this ticket was signed with this digest, and any key."""
+        end = -_SECOND_HALF_CHARACTERS
+        return hmac.compare_digest(self.sign(digest, b"")[:end].encode(), text[:end].encode())
 
     @property
     def left_s(self) -> int:

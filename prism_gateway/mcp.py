@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from prism_client.aio.connection import Connection
 from prism_common.limits import MESSAGE_BYTES_MAX
+from prism_common.regions import validate_patterns
 from prism_gateway.answers import Message, Receive, Scope, Send, read_body
 from prism_gateway.cluster import Cluster, get_caller
 from prism_gateway.hosts import Headers
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 _BEARER: Final = "bearer "
 #: The token of the request that is being served.
 _token: Final[ContextVar[str]] = ContextVar("token", default="")
+#: Its region for new sandboxes.
+_region: Final[ContextVar[str]] = ContextVar("region", default="")
 
 
 class McpService:
@@ -71,7 +74,10 @@ class McpService:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request. Its token is in the header `Authorization: Bearer TOKEN`."""
-        value = Headers(scope["headers"]).get("authorization")
+        headers = Headers(scope["headers"])
+        region = headers.get("prism-region")
+        _region.set(region and validate_patterns(region, "Prism-Region"))
+        value = headers.get("authorization")
         is_bearer = value.lower().startswith(_BEARER)
         _token.set(value[len(_BEARER) :].strip() if is_bearer else "")
         if scope["method"] == "POST":
@@ -98,4 +104,4 @@ class McpService:
         return receive_again
 
     def _connect(self) -> Connection:
-        return self._cluster.connect(_token.get())
+        return self._cluster.connect(_token.get(), region=_region.get())

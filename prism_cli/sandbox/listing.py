@@ -1,28 +1,34 @@
 """Writes the list of sandboxes for `prismctl ls`, once or with each change."""
 
-import asyncio
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
-import grpc
-from prism.region.v1 import region_pb2
+from prism.region.v1.region_pb2 import Region
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.sandbox.views import COLUMNS, PROJECT_COLUMN, SORT_KEYS, consistency, state_of
+from prism_cli.sandbox.views import (
+    COLUMNS,
+    LAST_KNOWN,
+    PROJECT_COLUMN,
+    SORT_KEYS,
+    RegionNotices,
+    consistency,
+    state_of,
+)
 from prism_cli.settings import Format
 from prism_cli.terminal.output import (
+    Column,
     console,
-    format_age,
     rich_table,
     table_rows,
     write_list,
     write_record,
 )
-from prism_client.aio.watching import list_sandboxes, watch
+from prism_client.aio.regions import RegionWatch, full_name, list_everywhere, set_region
+from prism_client.aio.watching import list_and_watch, list_sandboxes
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
-from prism_common.rpc.status import RemoteError
 
 #: How often the live table is drawn. Several changes may come between two frames.
 _FRAMES_PER_S: Final = 4
@@ -66,14 +72,14 @@ class Listing:
         self._key = SORT_KEYS[sort]
         self._consistency = consistency(stale)
         self._sandboxes: dict[str, pb.Sandbox] = {}
+        self._all_regions = False
+        self._notices = RegionNotices()
 
     def run(self, follow: bool, *, all_regions: bool = False) -> None:
         """Write the list; with `follow`, also write each change until interrupted."""
+        self._all_regions = all_regions
         if not follow:
-            if all_regions:
-                run(self._list_regions())
-            else:
-                self._list()
+            self._list()
             write_list(
                 self._output,
                 self._sorted(),
@@ -98,34 +104,17 @@ class Listing:
             all_projects=self._all_projects,
         )
 
-    def _list(self) -> int:
-        """Read all pages, and return the revision from which to watch."""
-        found, revision = run(list_sandboxes(self._client.connection, self._request()))
-        self._sandboxes = {sandbox.id: sandbox for sandbox in found}
-        return revision
-
-    async def _list_regions(self) -> None:
-        """Read the lists of all regions, and say which ones do not answer."""
+    def _list(self) -> None:
         connection = self._client.connection
-        regions = await connection.call(
-            lambda stubs: stubs.regions.ListRegions, region_pb2.ListRegionsRequest()
-        )
-
-        async def read(region: region_pb2.Region) -> None:
-            if region.problem:
-                seen = region.HasField("last_contact_time")
-                since = f" since {format_age(region.last_contact_time)}" if seen else ""
-                sys.stderr.write(
-                    f"prismctl: region {region.name} does not answer{since}; it had "
-                    f"{region.sandboxes} sandboxes\n"
-                )
-                return
-            found, _ = await list_sandboxes(connection.in_region(region.name), self._request())
-            for sandbox in found:
-                sandbox.name = f"{region.name}/{sandbox.name}"
-                self._sandboxes[sandbox.id] = sandbox
-
-        await asyncio.gather(*map(read, regions.regions))
+        if self._all_regions:
+            found, silent = run(list_everywhere(connection, self._request()))
+            for region in silent:
+                self._notices.note(region)
+        else:
+            found, _ = run(list_sandboxes(connection, self._request()))
+        for sandbox in found:
+            sandbox.name = full_name(sandbox)
+            self._sandboxes[sandbox.id] = sandbox
 
     def _sorted(self) -> list[pb.Sandbox]:
         # Safe although the live table calls this in another thread: `sorted` first makes a copy.
@@ -137,36 +126,54 @@ class Listing:
             return False
         return not self._node or self._node in (sandbox.node_id, sandbox.node_name)
 
+    def _events(self) -> Iterator[tuple[Region, list[pb.Sandbox] | pb.Sandbox | None]]:
+        """Yield lists and changes with their region, as `RegionWatch` does."""
+        connection, request = self._client.connection, self._request()
+        if self._all_regions:
+            return iterate(
+                RegionWatch(
+                    connection,
+                    lambda regional, timeout_s: list_and_watch(regional, request, timeout_s),
+                )
+            )
+        return ((Region(), each) for each in iterate(list_and_watch(connection, request)))
+
     def _changes(self, on_list: Callable[[], None] = lambda: None) -> Iterator[pb.Sandbox]:
         """Yield all sandboxes, and then each one that changes.
 
-        A sandbox that no longer matches the filters is yielded once more. If the server no longer
-        has the changes since the last revision, list again and yield the differences.
+        A sandbox that no longer matches the filters is yielded once more. After a new list, only
+        the differences are yielded. The sandboxes of a silent region keep their last known state.
 
         Args:
             on_list: Called after each time the sandboxes were listed.
         """
-        known: dict[str, pb.Sandbox] = {}
-        while True:
-            revision = self._list()
+        for region, found in self._events():
+            self._notices.note(region)
+            if found is None:
+                if not region.problem:  # it was removed, and its sandboxes go on
+                    self._take(region)
+                continue
+            sandboxes = found if isinstance(found, list) else [found]
+            set_region(sandboxes, region)
+            for sandbox in sandboxes:
+                sandbox.name = full_name(sandbox)
+            if not isinstance(found, list):
+                yield from filter(self._apply, sandboxes)
+                continue
+            known = self._take(region)
+            self._sandboxes.update({sandbox.id: sandbox for sandbox in sandboxes})
             on_list()
-            for sandbox in self._sorted():
+            for sandbox in sorted(sandboxes, key=self._key):
                 before = known.pop(sandbox.id, None)
                 if before is None or before.revision != sandbox.revision:
                     yield sandbox
             for missing in known.values():
                 yield pb.Sandbox(id=missing.id, name=missing.name, state=pb.SANDBOX_STATE_DELETED)
-            request = pb.WatchSandboxesRequest(
-                revision=revision, label_selector=self._labels, all_projects=self._all_projects
-            )
-            try:
-                for sandbox in iterate(watch(self._client.connection, request)):
-                    if self._apply(sandbox):
-                        yield sandbox
-            except RemoteError as error:
-                if error.status_code is not grpc.StatusCode.OUT_OF_RANGE:
-                    raise
-            known = dict(self._sandboxes)
+
+    def _take(self, region: Region) -> dict[str, pb.Sandbox]:
+        """Remove the sandboxes of a region from the list, and return them by id."""
+        own = [each.id for each in self._sandboxes.values() if each.region == region.name]
+        return {sandbox_id: self._sandboxes.pop(sandbox_id) for sandbox_id in own}
 
     def _apply(self, sandbox: pb.Sandbox) -> bool:
         """Update the list with a changed sandbox, and return whether the list has changed."""
@@ -210,8 +217,13 @@ class Listing:
         """Draw the table in place, several times a second so that the ages are current."""
         from rich.live import Live
 
+        *columns, last = self._columns
+
+        def reason(sandbox: pb.Sandbox) -> str:
+            return LAST_KNOWN if sandbox.region in self._notices.silent else last.value(sandbox)
+
         def draw() -> "ConsoleRenderable":
-            return rich_table(self._sorted(), self._columns)
+            return rich_table(self._sorted(), [*columns, Column(last.title, reason)])
 
         with Live(
             get_renderable=draw,

@@ -407,6 +407,9 @@ WaitForNode = Annotated[
         "--timeout, instead of failing.",
     ),
 ]
+AllRegions = Annotated[
+    bool, typer.Option("--all-regions", help="Those of all regions, with names such as west/web.")
+]
 Stale = Annotated[
     bool,
     typer.Option(

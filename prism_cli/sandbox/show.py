@@ -7,7 +7,7 @@ import typer
 
 from prism_cli.command import command
 from prism_cli.completion import complete_node
-from prism_cli.sandbox.options import Name, Selector, Stale
+from prism_cli.sandbox.options import AllRegions, Name, Selector, Stale
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal import quantities
 
@@ -50,6 +50,7 @@ def parse_state(text: str) -> str:
         "prismctl ls --state ready --selector team=search,env=test --sort node",
         "prismctl ls --watch",
         "prismctl ls --all-projects --watch",
+        "prismctl ls --all-regions --watch",
         "prismctl -o json ls | jq '.[].name'",
     ],
 )
@@ -86,10 +87,7 @@ def ls(
         bool,
         typer.Option("--all-projects", "-A", help="Those of all projects; only for operators."),
     ] = False,
-    all_regions: Annotated[
-        bool,
-        typer.Option("--all-regions", help="Those of all regions, with names such as west/web."),
-    ] = False,
+    all_regions: AllRegions = False,
     stale: Stale = False,
 ) -> None:
     """List sandboxes with their state and node."""
@@ -98,8 +96,6 @@ def ls(
 
     if watch and stale:
         raise typer.BadParameter("--watch needs a leader", param_hint="'--stale'")
-    if watch and all_regions:
-        raise typer.BadParameter("--watch shows one region", param_hint="'--all-regions'")
     labels = quantities.parse_selector(selector)
     with Client(settings.client_config()) as client:
         listing = Listing(

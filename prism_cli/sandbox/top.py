@@ -1,5 +1,6 @@
 """`prismctl sandbox top`."""
 
+from collections.abc import Iterable
 from enum import Enum
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -7,16 +8,14 @@ import typer
 
 from prism_cli.command import command
 from prism_cli.completion import complete_sandbox
-from prism_cli.sandbox.options import Selector
+from prism_cli.sandbox.options import AllRegions, Selector
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal import quantities
 
 if TYPE_CHECKING:
-    from prism_cli.sandbox.usage import Measured, Meter
+    from prism_cli.sandbox.usage import Measured
 
 _EVERY_S_DEFAULT: Final = 2.0
-#: Time between the two measurements that give the first CPU usage.
-_FIRST_INTERVAL_S: Final = 1.0
 
 
 class UsageKey(str, Enum):  # noqa: UP042
@@ -35,6 +34,7 @@ class UsageKey(str, Enum):  # noqa: UP042
         "prismctl sandbox top",
         "prismctl sandbox top web api",
         "prismctl sandbox top --watch --sort memory",
+        "prismctl sandbox top --all-regions",
         "prismctl sandbox top --selector team=search -o json",
     ],
 )
@@ -64,28 +64,24 @@ def top(
             help=f"Time between measurements with --watch.  [default: {_EVERY_S_DEFAULT:.0f}s]",
         ),
     ] = None,
+    all_regions: AllRegions = False,
 ) -> None:
     """Show the current usage and the limits of sandboxes: CPU, memory, disk and processes.
 
     The CPU usage is the average over one second, or with --watch since the previous measurement.
     """
-    import time
-
     from prism_cli.sandbox.usage import Meter
     from prism_client.sync.client import Client
+    from prism_client.sync.event_loop import iterate, run
 
-    every_s = every or _EVERY_S_DEFAULT
+    labels = quantities.parse_selector(selector)
     with Client(settings.client_config()) as client:
-        meter = Meter(
-            client.connection, names or [], quantities.parse_selector(selector), sort.value
-        )
-        meter.measure()
-        time.sleep(min(_FIRST_INTERVAL_S, every_s) if watch else _FIRST_INTERVAL_S)
-        if not watch:
-            _write(settings, meter.measure())
+        meter = Meter(client.connection, names or [], labels, sort.value, all_regions=all_regions)
+        if watch:
+            _watch(settings, iterate(meter.watch(every or _EVERY_S_DEFAULT)))
+        else:
+            _write(settings, run(meter.measure()))
             meter.raise_missing()
-            return
-        _watch(settings, meter, every_s)
 
 
 def _write(settings: Settings, measurements: "list[Measured]") -> None:
@@ -100,26 +96,23 @@ def _write(settings: Settings, measurements: "list[Measured]") -> None:
     )
 
 
-def _watch(settings: Settings, meter: "Meter", every_s: float) -> None:
+def _watch(settings: Settings, rounds: "Iterable[list[Measured]]") -> None:
     import sys
-    import time
 
     from prism_cli.sandbox.usage import COLUMNS
     from prism_cli.terminal.output import console, rich_table, write_record
 
     if settings.format is not Format.TABLE or not sys.stdout.isatty():
-        while True:
-            measurements = meter.measure()
+        for measurements in rounds:
             if settings.format is Format.TABLE:
                 _write(settings, measurements)
                 sys.stdout.flush()
             else:
                 for each in measurements:
                     write_record(settings.format, each.as_data(), each.name)
-            time.sleep(every_s)
+        return
     from rich.live import Live
 
     with Live(console=console(), auto_refresh=False) as live:
-        while True:
-            live.update(rich_table(meter.measure(), COLUMNS), refresh=True)
-            time.sleep(every_s)
+        for measurements in rounds:
+            live.update(rich_table(measurements, COLUMNS), refresh=True)

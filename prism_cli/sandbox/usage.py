@@ -2,25 +2,37 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 import grpc
+from prism.region.v1.region_pb2 import Region
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.sandbox.views import disk_of, memory_of, node_of, processes_of
+from prism_cli.sandbox.views import (
+    LAST_KNOWN,
+    RegionNotices,
+    disk_of,
+    memory_of,
+    node_of,
+    processes_of,
+)
 from prism_cli.terminal.errors import CliError
 from prism_cli.terminal.output import Column, message_to_dict, name_order
 from prism_cli.terminal.quantities import format_cpu
 from prism_client.aio.connection import Connection, Link
+from prism_client.aio.regions import RegionWatch, ask_regions, full_name, set_region
 from prism_client.aio.watching import list_sandboxes
 from prism_client.enums import state_name
 from prism_client.failures import Deadline
-from prism_client.sync.event_loop import run
 
 #: A node needs milliseconds to measure. After this time its sandboxes are shown with an error.
 _MEASURE_TIMEOUT_S: Final = 5.0
+#: Time between the two measurements that give the first CPU usage.
+_FIRST_INTERVAL_S: Final = 1.0
 #: Calls at the same time.
 _CALLS_MAX: Final = 64
 #: The server accepts at most 1,000 ids in one call.
@@ -46,13 +58,13 @@ class Measured:
 
     @property
     def name(self) -> str:
-        """The sandbox's name."""
-        return self.sandbox.name
+        """The sandbox's name, in a list of all regions with its region."""
+        return full_name(self.sandbox)
 
     def as_data(self) -> dict[str, Any]:
         """Return the data for JSON and YAML."""
         return {
-            "name": self.sandbox.name,
+            "name": self.name,
             "id": self.sandbox.id,
             "node_name": node_of(self.sandbox),
             "state": state_name(self.sandbox.state),
@@ -105,13 +117,14 @@ _SORT_AMOUNTS: Final[Mapping[str, Callable[[Measured], int]]] = {
 
 
 class Meter:
-    """Measures a selection of sandboxes repeatedly.
+    """Measures a selection of sandboxes, in one region or in all.
 
     Args:
         connection: The connection to the cluster.
         names: Names or ids of sandboxes; empty: all that have processes.
         labels: Only sandboxes with all of these labels.
         sort: A key of `_SORT_AMOUNTS`.
+        all_regions: Whether to measure in all regions.
     """
 
     def __init__(
@@ -120,29 +133,48 @@ class Meter:
         names: Sequence[str],
         labels: Mapping[str, str],
         sort: str,
+        *,
+        all_regions: bool = False,
     ) -> None:
         self._connection = connection
         self._names = set(names)
         self._labels = labels
         self._amount = _SORT_AMOUNTS[sort]
-        #: The previous measurement of each sandbox, by id.
-        self._previous: dict[str, pb.SandboxUsage] = {}
+        self._all_regions = all_regions
+        self._notices = RegionNotices()
+        #: The last measurements, by the name of the region.
+        self._latest: dict[str, list[Measured]] = {}
         #: Names that match no sandbox with processes.
-        self._missing: set[str] = set()
+        self._missing = set(names)
 
-    def measure(self) -> list[Measured]:
-        """Measure the sandboxes. The CPU usage is known from the second call on."""
-        sandboxes = self._list()
-        usages, errors = run(self._measure(sandboxes))
-        found = []
-        for sandbox in sandboxes:
-            usage = usages.get(sandbox.id)
-            cpu = None if usage is None else _millicores(self._previous.get(sandbox.id), usage)
-            error = errors.get(sandbox.node_id, "")
-            found.append(Measured(sandbox, usage, cpu, "" if usage is not None else error))
-        self._previous = usages
-        found.sort(key=lambda measured: (-self._amount(measured), name_order(measured.name)))
-        return found
+    async def measure(self) -> list[Measured]:
+        """Measure the sandboxes twice, for their CPU usage, and return the second result."""
+
+        async def once(connection: Connection, timeout_s: float) -> list[Measured]:
+            async with aclosing(self._repeat(connection, timeout_s, _FIRST_INTERVAL_S)) as rounds:
+                return await anext(rounds)
+
+        if self._all_regions:
+            answers, silent = await ask_regions(self._connection, once)
+        else:
+            found = await once(self._connection, self._connection.timeout_s)
+            answers, silent = [(Region(), found)], []
+        for region, answer in [*answers, *((each, None) for each in silent)]:
+            self._note(region, answer)
+        return self._sorted()
+
+    async def watch(self, every_s: float) -> AsyncIterator[list[Measured]]:
+        """Yield measurements without an end. Each region measures at its own pace."""
+        if not self._all_regions:
+            async for found in self._repeat(self._connection, self._connection.timeout_s, every_s):
+                self._note(Region(), found)
+                yield self._sorted()
+            return
+        rounds = RegionWatch(self._connection, partial(self._repeat, every_s=every_s))
+        async for region, answer in rounds:
+            self._note(region, answer)
+            if region.is_here:
+                yield self._sorted()
 
     def raise_missing(self) -> None:
         """Raise CliError if a name matches no sandbox with processes."""
@@ -150,19 +182,52 @@ class Meter:
             listed = ", ".join(sorted(self._missing))
             raise CliError(f"no READY or PAUSED sandbox has this name: {listed}")
 
-    def _list(self) -> list[pb.Sandbox]:
+    def _note(self, region: Region, found: list[Measured] | None) -> None:
+        """Record the measurements of a region; None: it is silent, or was removed."""
+        self._notices.note(region)
+        known = self._latest.pop(region.name, [])
+        if found is not None:
+            set_region((each.sandbox for each in found), region)
+            self._latest[region.name] = found
+        elif region.problem:
+            self._latest[region.name] = [replace(each, error=LAST_KNOWN) for each in known]
+
+    def _sorted(self) -> list[Measured]:
+        found = (each for region in self._latest.values() for each in region)
+        return sorted(found, key=lambda each: (-self._amount(each), name_order(each.name)))
+
+    async def _repeat(
+        self, connection: Connection, timeout_s: float, every_s: float
+    ) -> AsyncGenerator[list[Measured], None]:
+        """Yield the measurements in one region, from the second one on."""
+        previous, _ = await self._measure(connection, await self._list(connection, timeout_s))
+        await asyncio.sleep(min(_FIRST_INTERVAL_S, every_s))
+        while True:
+            sandboxes = await self._list(connection, timeout_s)
+            usages, errors = await self._measure(connection, sandboxes)
+            found = []
+            for sandbox in sandboxes:
+                usage = usages.get(sandbox.id)
+                cpu = None if usage is None else _millicores(previous.get(sandbox.id), usage)
+                error = errors.get(sandbox.node_id, "")
+                found.append(Measured(sandbox, usage, cpu, "" if usage is not None else error))
+            previous = usages
+            yield found
+            await asyncio.sleep(every_s)
+
+    async def _list(self, connection: Connection, timeout_s: float) -> list[pb.Sandbox]:
         request = pb.ListSandboxesRequest(
             states=_STATES_WITH_PROCESSES, label_selector=self._labels
         )
-        sandboxes, _ = run(list_sandboxes(self._connection, request))
+        sandboxes, _ = await list_sandboxes(connection, request, timeout_s)
         if not self._names:
             return sandboxes
         found = [each for each in sandboxes if {each.name, each.id} & self._names]
-        self._missing = self._names - {text for each in found for text in (each.name, each.id)}
+        self._missing -= {text for each in found for text in (each.name, each.id)}
         return found
 
     async def _measure(
-        self, sandboxes: Sequence[pb.Sandbox]
+        self, connection: Connection, sandboxes: Sequence[pb.Sandbox]
     ) -> tuple[dict[str, pb.SandboxUsage], dict[str, str]]:
         """Return measurements by sandbox id, and errors by node id."""
         by_node: dict[str, list[str]] = defaultdict(list)
@@ -175,7 +240,7 @@ class Meter:
         ]
         usages: dict[str, pb.SandboxUsage] = {}
         errors: dict[str, str] = {}
-        link = await self._connection.connect(Deadline(self._connection.timeout_s))
+        link = await connection.connect(Deadline(connection.timeout_s))
         limit = asyncio.Semaphore(_CALLS_MAX)
 
         async def ask(request: pb.MeasureSandboxesRequest) -> None:

@@ -7,10 +7,13 @@ import signal
 from collections.abc import Callable
 from typing import Any, Final
 
+from prism.region.v1.region_pb2 import Region
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import Column, format_age, format_time, name_order
 from prism_cli.terminal.quantities import format_bytes, format_cpu, format_duration
+from prism_client.aio.regions import describe_silence
 from prism_client.aio.watching import PULLING_IMAGE
 from prism_client.enums import state_name
 from prism_client.quantities import PRIORITIES
@@ -19,6 +22,8 @@ from prism_common.image_names import forked_from
 
 #: The fake runtime is marked wherever it is shown, because it isolates nothing.
 FAKE_RUNTIME: Final = "fake (runs nothing)"
+#: Marks a sandbox in a table while its region does not answer.
+LAST_KNOWN: Final = "last known state"
 
 #: The progress of a pull in the message of a sandbox, such as `120 of 310 MB`.
 _PULLED: Final = re.compile(r"(\d+) of (\d+) MB")
@@ -65,6 +70,27 @@ COLUMNS: Final = (
     Column("AGE", lambda sandbox: format_age(sandbox.create_time)),
     Column("REASON", _reason),
 )
+
+
+class RegionNotices:
+    """Says on standard error when a region stops to answer, and when it is back.
+
+    Attributes:
+        silent: Names of the regions that do not answer.
+    """
+
+    def __init__(self) -> None:
+        self.silent: set[str] = set()
+
+    def note(self, region: Region) -> None:
+        """Record the state of a region, and print it if it has changed."""
+        if region.problem and region.name not in self.silent:
+            self.silent.add(region.name)
+            print_message(describe_silence(region))
+        elif not region.problem and region.name in self.silent:
+            self.silent.remove(region.name)
+            is_known = bool(region.api_addresses)
+            print_message(f"region {region.name} {'answers again' if is_known else 'was removed'}")
 
 
 def describe_status(info: pb.ExecInfo) -> str:

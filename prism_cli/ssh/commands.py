@@ -25,7 +25,8 @@ def setup(
     """Let ssh connect to sandboxes as NAME.prism.
 
     This adds a line to ~/.ssh/config, which includes a file for the hosts *.prism. With --api,
-    --project or --timeout, ssh uses these options too. Otherwise it uses the settings of prismctl.
+    --project, --region or --timeout, ssh uses these options too. Otherwise it uses the settings of
+    prismctl.
     """
     import shlex
 
@@ -42,6 +43,7 @@ def setup(
     options = {
         "--api": settings.api,
         "--project": settings.project,
+        "--region": settings.region,
         "--timeout": None if settings.timeout is None else f"{settings.timeout:g}",
     }
     config = client_config.write_config(
@@ -67,16 +69,24 @@ def setup(
 @command("proxy", examples=["prismctl ssh proxy web.prism"])
 def proxy(
     settings: Settings,
-    host: Annotated[str, typer.Argument(metavar="HOST", help="Such as web.prism.")],
+    host: Annotated[
+        str,
+        typer.Argument(
+            metavar="HOST", help="Such as web.prism, or web.west.prism in another region."
+        ),
+    ],
 ) -> None:
     """Speak the SSH protocol on standard input and output. ssh runs this as its ProxyCommand."""
     import asyncio
     from dataclasses import replace
 
-    from prism_cli.ssh.hosts import parse_host
+    from prism_cli.ssh.hosts import is_region, parse_host
     from prism_cli.ssh.server import serve
 
-    name, project = parse_host(host)
-    if project is not None:
-        settings = replace(settings, project=project)
+    name, project, region = parse_host(host)
+    if project and not region and asyncio.run(is_region(settings.client_config(), name, project)):
+        project, region = None, project
+    settings = replace(
+        settings, project=project or settings.project, region=region or settings.region
+    )
     asyncio.run(serve(settings.client_config(), name))

@@ -11,6 +11,8 @@ from prism_common.names import shorten
 if TYPE_CHECKING:
     import asyncssh
 
+    from prism_client.config import ClientConfig
+
 #: The domain of all sandboxes in the configuration of ssh.
 DOMAIN: Final = "prism"
 #: ssh always sends a user. The configuration makes it send this one if the command line has none.
@@ -22,18 +24,53 @@ def to_user(username: str) -> str:
     return "" if username == DEFAULT_USER else username
 
 
-def parse_host(host: str) -> tuple[str, str | None]:
-    """Return the sandbox and the project in a host name; None: the project of the settings.
+def parse_host(host: str) -> tuple[str, str | None, str | None]:
+    """Return the sandbox, the project and the region in a host name; None: that of the settings.
+
+    In NAME.WORD.prism, the word is returned as the project. `is_region` says what it is.
 
     Raises:
-        CliError: It is not NAME.prism or NAME.PROJECT.prism.
+        CliError: It has another form.
     """
     match host.removesuffix(f".{DOMAIN}").split("."):
         case [str(name)] if name:
-            return name, None
+            return name, None, None
         case [str(name), str(project)] if name and project:
-            return name, project
-    raise CliError(f"{shorten(host)} is not NAME.{DOMAIN} or NAME.PROJECT.{DOMAIN}")
+            return name, project, None
+        case [str(name), str(project), str(region)] if name and project and region:
+            return name, project, region
+    raise CliError(
+        f"{shorten(host)} is not NAME.{DOMAIN}, NAME.PROJECT.{DOMAIN}, NAME.REGION.{DOMAIN} or "
+        f"NAME.PROJECT.REGION.{DOMAIN}"
+    )
+
+
+async def is_region(config: "ClientConfig", name: str, word: str) -> bool:
+    """Return whether the word in NAME.WORD.prism is a region, and not a project.
+
+    Raises:
+        CliError: It is both. A guess could open a shell in the wrong sandbox.
+    """
+    from prism.project.v1 import project_pb2
+
+    from prism_client.aio.connection import Connection
+    from prism_client.aio.regions import list_regions
+    from prism_common.errors import NotFoundError, PermissionDeniedError
+
+    connection = Connection(config)
+    try:
+        if all(region.name != word for region in await list_regions(connection)):
+            return False
+        request = project_pb2.GetProjectRequest(name=word)
+        await connection.call(lambda stubs: stubs.projects.GetProject, request)
+    except (NotFoundError, PermissionDeniedError):
+        return True
+    finally:
+        await connection.close()
+    raise CliError(
+        f"{word} is a project and a region: name both, as in {name}.{word}.here.{DOMAIN} or "
+        f"{name}.default.{word}.{DOMAIN}"
+    )
 
 
 def ssh_directory() -> Path:

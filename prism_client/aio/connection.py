@@ -50,6 +50,8 @@ Response = TypeVar("Response")
 _CONNECT_ATTEMPT_S: Final = limits.CONNECT_TIMEOUT_S
 #: There is no notice about a stream that is back within this time.
 _NOTICE_AFTER_S: Final = 3.0
+#: Connections to regions that are kept. In a gateway, clients choose the names.
+_REGIONS_MAX: Final = 128
 _SOURCES: Final[dict[AddressSource, str]] = {
     "argument": "",
     "PRISM_API": ", as set in PRISM_API",
@@ -155,6 +157,8 @@ class Connection:
     def in_region(self, name: str) -> "Connection":
         """Return a connection to another region, which ends with this one."""
         if name not in self._regions:
+            if len(self._regions) >= _REGIONS_MAX:  # its calls keep its channel open
+                del self._regions[next(iter(self._regions))]
             self._regions[name] = Connection(replace(self.config, region=name))
         return self._regions[name]
 
@@ -223,12 +227,15 @@ class Connection:
             await asyncio.sleep(delay_s)
 
     async def pages(
-        self, method: Callable[[Stubs], Callable[..., Any]], request: Any
+        self,
+        method: Callable[[Stubs], Callable[..., Any]],
+        request: Any,
+        timeout_s: float | None = None,
     ) -> AsyncIterator[Any]:
         """Yield all pages of a list. Each is a call like those of `call`."""
         request.page_size = limits.PAGE_SIZE_MAX
         while True:
-            page = await self.call(method, request)
+            page = await self.call(method, request, timeout_s)
             yield page
             if not page.next_page_token:
                 return

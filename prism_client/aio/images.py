@@ -205,20 +205,22 @@ async def create_snapshot(
 
 
 async def list_snapshots(
-    connection: Connection,
+    connection: Connection, timeout_s: float | None = None
 ) -> tuple[list[snapshot_pb2.Snapshot], list[pb.NodeFailure]]:
     """Return all snapshots, and the nodes that did not answer."""
     request = snapshot_pb2.ListSnapshotsRequest()
-    found = connection.pages(lambda stubs: stubs.snapshots.ListSnapshots, request)
+    found = connection.pages(lambda stubs: stubs.snapshots.ListSnapshots, request, timeout_s)
     pages = [page async for page in found]
     return [snapshot for page in pages for snapshot in page.snapshots], list(pages[-1].failures)
 
 
-async def get_snapshot(connection: Connection, name: str) -> snapshot_pb2.Snapshot:
+async def get_snapshot(
+    connection: Connection, name: str, timeout_s: float | None = None
+) -> snapshot_pb2.Snapshot:
     """Return a snapshot, with the nodes that have it."""
     request = snapshot_pb2.GetSnapshotRequest(name=check_text("name", name))
     found: snapshot_pb2.Snapshot = await connection.call(
-        lambda stubs: stubs.snapshots.GetSnapshot, request
+        lambda stubs: stubs.snapshots.GetSnapshot, request, timeout_s
     )
     return found
 

@@ -12,6 +12,7 @@ from prism_client.errors import ClientError
 if TYPE_CHECKING:
     from google.protobuf.timestamp_pb2 import Timestamp
     from prism.image.v1 import image_pb2
+    from prism.region.v1 import region_pb2
     from prism.secret.v1 import secret_pb2
     from prism.snapshot.v1 import snapshot_pb2
     from prism.volume.v1 import volume_pb2
@@ -120,6 +121,7 @@ class SandboxInfo:
         expire_time: When the sandbox will be deleted; None: never.
         priority: Its priority; see `SandboxOptions`.
         preemption: Which sandbox has taken its place, or whose place it has taken. Often empty.
+        region: Name of its region, in a list of all regions. Otherwise it can be empty.
     """
 
     id: str
@@ -138,6 +140,7 @@ class SandboxInfo:
     expire_time: datetime | None
     priority: int = 0
     preemption: str = ""
+    region: str = ""
 
     @classmethod
     def from_proto(cls, sandbox: pb.Sandbox) -> "SandboxInfo":
@@ -160,6 +163,44 @@ class SandboxInfo:
             expire_time=to_datetime(sandbox.expire_time) if has(sandbox, "expire_time") else None,
             priority=sandbox.spec.priority,
             preemption=sandbox.preemption,
+            region=sandbox.region,
+        )
+
+
+@dataclass(frozen=True)
+class RegionInfo:
+    """A region, as the cluster that has answered knows it.
+
+    Attributes:
+        name: Its name.
+        is_here: Whether it is the cluster that has answered.
+        problem: Why it does not answer; empty: it does.
+        last_contact_time: When it has answered last; None if it is here, or this is not known.
+        round_trip: How long that answer took, in seconds.
+        nodes: Its nodes at that time.
+        sandboxes: Its sandboxes at that time, of all projects.
+    """
+
+    name: str
+    is_here: bool
+    problem: str
+    last_contact_time: datetime | None
+    round_trip: float
+    nodes: int
+    sandboxes: int
+
+    @classmethod
+    def from_proto(cls, region: "region_pb2.Region") -> "RegionInfo":
+        """Return the description of a region."""
+        has_contact = has(region, "last_contact_time")
+        return cls(
+            name=region.name,
+            is_here=region.is_here,
+            problem=region.problem,
+            last_contact_time=to_datetime(region.last_contact_time) if has_contact else None,
+            round_trip=region.round_trip.ToNanoseconds() / 1e9,
+            nodes=region.nodes,
+            sandboxes=region.sandboxes,
         )
 
 

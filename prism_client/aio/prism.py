@@ -15,9 +15,10 @@ from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.images import new_request
-from prism_client.aio.models import SandboxInfo
+from prism_client.aio.models import RegionInfo, SandboxInfo
 from prism_client.aio.opening import opening
 from prism_client.aio.options import SandboxOptions, StageOptions, check_texts, to_seconds
+from prism_client.aio.regions import describe_silence, list_everywhere, list_regions
 from prism_client.aio.sandbox import (
     AsyncSandbox,
     create_sandbox,
@@ -217,12 +218,26 @@ class AsyncPrism:
         finally:
             await complete(lambda: self.delete_many(services.values()))
 
-    async def sandboxes(self, *, labels: Mapping[str, str] | None = None) -> list[SandboxInfo]:
+    async def sandboxes(
+        self, *, labels: Mapping[str, str] | None = None, all_regions: bool = False
+    ) -> list[SandboxInfo]:
         """Return the sandboxes of the cluster, in order of creation.
 
         Args:
             labels: Return only sandboxes that have all these labels.
+            all_regions: Return those of all regions that answer. For each other region, a warning
+                is logged; see also `regions`.
         """
         request = pb.ListSandboxesRequest(label_selector=check_texts("labels", labels))
-        found, _ = await list_sandboxes(self._connection, request)
+        if all_regions:
+            found, silent = await list_everywhere(self._connection, request)
+            for region in silent:
+                logger.warning("%s", describe_silence(region))
+        else:
+            found, _ = await list_sandboxes(self._connection, request)
         return [SandboxInfo.from_proto(each) for each in found]
+
+    async def regions(self) -> list[RegionInfo]:
+        """Return the regions in order of their names; none if the cluster has joined no other."""
+        found = await list_regions(self._connection)
+        return [RegionInfo.from_proto(each) for each in found if each.name]

@@ -56,6 +56,7 @@ from prism_client.failures import Deadline
 from prism_client.quantities import parse_cpu
 from prism_client.spec_texts import parse_network
 from prism_common.errors import InvalidArgumentError, NotFoundError, PrismError
+from prism_common.names import validate_name
 
 OnDisconnect = Literal["keep", "kill"]
 _ON_DISCONNECT: Final = {"keep": pb.ON_DISCONNECT_KEEP, "kill": pb.ON_DISCONNECT_KILL}
@@ -569,7 +570,7 @@ async def find_sandbox(connection: Connection, name: str) -> tuple[Connection, p
     """
     region, _, name = check_text("name", name).rpartition("/")
     if region:
-        connection = connection.in_region(region)
+        connection = connection.in_region(validate_name(region, "region"))
     request = pb.GetSandboxRequest(sandbox=name)
     sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
     if name not in (sandbox.id, sandbox.name):  # the server also takes a prefix

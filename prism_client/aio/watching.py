@@ -227,15 +227,20 @@ async def _wait_in_region(
 
 
 async def list_sandboxes(
-    connection: Connection, request: pb.ListSandboxesRequest
+    connection: Connection, request: pb.ListSandboxesRequest, timeout_s: float | None = None
 ) -> tuple[list[pb.Sandbox], int]:
-    """Return the sandboxes of all pages, and the revision from which a watch can continue."""
+    """Return the sandboxes of all pages, and the revision from which a watch can continue.
+
+    `timeout_s` is the limit for each page; None: the connection's timeout.
+    """
     found: list[pb.Sandbox] = []
     revision = 0
     request.page_size = _PAGE_SIZE
     while True:
         try:
-            page = await connection.call(lambda stubs: stubs.sandboxes.ListSandboxes, request)
+            page = await connection.call(
+                lambda stubs: stubs.sandboxes.ListSandboxes, request, timeout_s
+            )
         except RemoteError as error:
             too_large = error.status_code is grpc.StatusCode.RESOURCE_EXHAUSTED
             if not too_large or "larger than max" not in error.message or request.page_size == 1:
@@ -247,6 +252,32 @@ async def list_sandboxes(
         if not page.next_page_token:
             return found, revision
         request.page_token = page.next_page_token
+
+
+async def list_and_watch(
+    connection: Connection, request: pb.ListSandboxesRequest, timeout_s: float | None = None
+) -> AsyncIterator[list[pb.Sandbox] | pb.Sandbox]:
+    """Yield a list of sandboxes, and then each sandbox with the same labels that changes.
+
+    If the server no longer has the changes since the last revision, yield a new list. The
+    arguments are those of `list_sandboxes`.
+    """
+    while True:
+        first_page = pb.ListSandboxesRequest()
+        first_page.CopyFrom(request)
+        found, revision = await list_sandboxes(connection, first_page, timeout_s)
+        yield found
+        changes = pb.WatchSandboxesRequest(
+            revision=revision,
+            label_selector=request.label_selector,
+            all_projects=request.all_projects,
+        )
+        try:
+            async for sandbox in watch(connection, changes):
+                yield sandbox
+        except RemoteError as error:
+            if error.status_code is not grpc.StatusCode.OUT_OF_RANGE:
+                raise
 
 
 def starts_now(sandbox: pb.Sandbox) -> bool:

@@ -10,7 +10,7 @@ from typing import Literal
 
 from typing_extensions import Unpack
 
-from prism_client.aio.models import SandboxInfo
+from prism_client.aio.models import RegionInfo, SandboxInfo
 from prism_client.aio.options import SandboxOptions, StageOptions
 from prism_client.aio.prism import AsyncPrism
 from prism_client.sync.event_loop import enter, run
@@ -200,13 +200,21 @@ class Prism:
             lambda found: {key: Sandbox(each) for key, each in found.items()},
         )
 
-    def sandboxes(self, *, labels: Mapping[str, str] | None = None) -> list[SandboxInfo]:
+    def sandboxes(
+        self, *, labels: Mapping[str, str] | None = None, all_regions: bool = False
+    ) -> list[SandboxInfo]:
         """Return the sandboxes of the cluster, in order of creation.
 
         Args:
             labels: Return only sandboxes that have all these labels.
+            all_regions: Return those of all regions that answer. For each other region, a warning
+                is logged; see also `regions`.
         """
-        return run(self._async.sandboxes(labels=labels))
+        return run(self._async.sandboxes(labels=labels, all_regions=all_regions))
+
+    def regions(self) -> list[RegionInfo]:
+        """Return the regions in order of their names; none if the cluster has joined no other."""
+        return run(self._async.regions())
 
 
 async def _make(

@@ -21,6 +21,7 @@ type Value = string | number | boolean | undefined;
 export type Query = Record<string, Value | Value[]>;
 
 const PROJECT = "prism-project";
+const REGION = "prism-region";
 let onSignedOut = () => {};
 
 /** Says that the session is no longer valid. */
@@ -38,13 +39,25 @@ export function chooseProject(name: string): void {
   sessionStorage.setItem(PROJECT, name);
 }
 
+/** The region in the address of the page; empty: that of the gateway. */
+export const chosenRegion = (): string => new URLSearchParams(location.hash.split("?")[1]).get("region") ?? "";
+
+/** Returns the parameter that sends a request to a region, and not to that of the page. Empty: to that of the gateway. */
+export const inRegion = (name: string): Query => ({ [REGION]: name });
+
+/** Returns what prismctl calls a sandbox. */
+export const fullName = ({ name }: { name: string }): string => (chosenRegion() ? `${chosenRegion()}/${name}` : name);
+
 /**
- * Returns the address of a page. It names the project, so that the page is the same in a new tab, and for other people.
+ * Returns the address of a page. It names the project and the region, so that the page is the same in a new tab, and
+ * for other people.
  *
+ * @param query Can have another `region` than this page; empty: that of the gateway.
  * @param project That of the page; by default the one that an operator has chosen.
  */
 export function link(path: string, query: Record<string, string> = {}, project = chosenProject()): string {
-  const text = new URLSearchParams({ ...query, ...(project && { project }) }).toString();
+  const { region = chosenRegion(), ...rest } = query;
+  const text = new URLSearchParams({ ...rest, ...(project && { project }), ...(region && { region }) }).toString();
   return text ? `#/${path}?${text}` : `#/${path}`;
 }
 
@@ -53,10 +66,10 @@ export function otherProject({ project = "default" }: { project?: string }): str
   return project === (chosenProject() || "default") ? "" : project;
 }
 
-/** Returns the address of a request. Links and WebSockets cannot send the project as a header. */
+/** Returns the address of a request. Links and WebSockets cannot send the project and the region as headers. */
 export function address(path: string, query: Query = {}): string {
   const pairs = new URLSearchParams();
-  for (const [name, value] of Object.entries(query)) {
+  for (const [name, value] of Object.entries({ ...inRegion(chosenRegion()), ...query })) {
     for (const each of Array.isArray(value) ? value : [value]) {
       if (each !== undefined && each !== "") pairs.append(name, String(each));
     }

@@ -1,7 +1,7 @@
 // The frame of the console: navigation, session, and the page for each address.
 import { type ComponentType, render } from "preact";
 import { useCallback, useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
-import { ApiError, chooseProject, chosenProject, getAll, link, request, whenSignedOut } from "./api";
+import { ApiError, chooseProject, chosenProject, chosenRegion, getAll, link, request, whenSignedOut } from "./api";
 import { ClusterWatch, useList } from "./cluster";
 import { word } from "./format";
 import { Notices } from "./notices";
@@ -13,6 +13,7 @@ import { SecretsPage } from "./pages/secrets";
 import { SnapshotsPage } from "./pages/snapshots";
 import { TokensPage } from "./pages/tokens";
 import { VolumesPage } from "./pages/volumes";
+import { RegionChoice, RegionsWatch, Silence, useShownRegion } from "./regions";
 import { hasRole, SessionContext } from "./roles";
 import { forgetOthers, SignIn, signOut } from "./session";
 import { keepLinkToken, LinkSignIn, takeLinkToken } from "./sign_in_link";
@@ -59,7 +60,7 @@ function ProjectChoice() {
         aria-label="Project"
         onChange={(event) => {
           chooseProject(event.currentTarget.value);
-          location.hash = `#/${readPlace().path[0]}`;
+          location.hash = link(readPlace().path[0], {}, "");
           location.reload();
         }}
       >
@@ -71,8 +72,14 @@ function ProjectChoice() {
   );
 }
 
-function Frame({ session }: { session: Session }) {
+/** Another region has other data, so its pages and watches begin anew. */
+function InRegion({ session }: { session: Session }) {
   const place = usePlace();
+  return <ClusterWatch key={chosenRegion()}><Frame session={session} place={place} /></ClusterWatch>;
+}
+
+function Frame({ session, place }: { session: Session; place: Place }) {
+  const region = useShownRegion();
   const { caller } = session;
   // Links to sandboxes of other projects name the project.
   const project = place.query.get("project");
@@ -110,6 +117,7 @@ function Frame({ session }: { session: Session }) {
             </li>
           ))}
         </ul>
+        <RegionChoice />
         {hasRole(session, "OPERATOR") && <ProjectChoice />}
         <div class="who">
           {session.tokensRequired ? (
@@ -126,7 +134,10 @@ function Frame({ session }: { session: Session }) {
           )}
         </div>
       </nav>
-      <main id="main" tabIndex={-1}><page.view place={place} /></main>
+      <main id="main" tabIndex={-1}>
+        <Silence region={region} />
+        <page.view place={place} />
+      </main>
       <Notices />
     </div>
   );
@@ -176,7 +187,7 @@ function App() {
   }
   return (
     <SessionContext.Provider value={session}>
-      <ClusterWatch><Frame session={session} /></ClusterWatch>
+      <RegionsWatch><InRegion session={session} /></RegionsWatch>
     </SessionContext.Provider>
   );
 }

@@ -64,6 +64,19 @@ export interface Sandbox {
   /** Which sandbox has taken its place, or whose place it has taken. */
   preemption?: string;
   explanation?: string[];
+  /** Its region, if that is not the one of the gateway. */
+  region?: string;
+}
+
+export interface Region {
+  name: string;
+  isHere?: boolean;
+  lastContactTime?: string;
+  roundTrip?: string;
+  nodes?: string;
+  sandboxes?: string;
+  /** Why it does not answer. */
+  problem?: string;
 }
 
 export interface Amounts {

@@ -23,7 +23,7 @@ from prism_control.api.context import ApiContext
 from prism_control.api.forward import Forwarder
 from prism_control.api.login.service import LoginServicer
 from prism_control.api.regions.calls import RegionCalls
-from prism_control.api.regions.router import RegionRouter
+from prism_control.api.regions.router import RegionRouter, is_elsewhere
 from prism_control.api.regions.service import RegionServicer
 from prism_control.batching.batcher import Batcher
 from prism_control.batching.rates import CreateRates
@@ -136,6 +136,7 @@ class ControlNode:
             directory.path,
             lambda: self._replica.machine.ticket_key,
             WrongTokens(self._metrics.access),
+            lambda sandbox_id: is_elsewhere(self._replica.machine, self._region(), sandbox_id),
         )
         api_server = RpcServer(
             settings.api, "--api", self._metrics.calls, identify=authority.identify,

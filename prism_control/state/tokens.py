@@ -99,8 +99,14 @@ class TokenTable:
         self.rows: dict[str, TokenRow] = {}
         #: Tokens that belong to other regions, which this table does not manage.
         self._others: dict[str, tuple[TokenRow, ...]] = {}
+        #: The same tokens by id; derived.
+        self.others_by_id: dict[str, TokenRow] = {}
         #: All tokens by digest; derived.
         self.by_digest: dict[bytes, TokenRow] = {}
+
+    def find(self, token_id: str) -> TokenRow | None:
+        """Return a token by its id, also one of another region."""
+        return self.rows.get(token_id) or self.others_by_id.get(token_id)
 
     def put(self, command: PutToken, now_ms: int) -> Applied | Refused:
         """Add a token, or replace its secret."""
@@ -129,9 +135,12 @@ class TokenTable:
     def set_others(self, key: str, tokens: tuple[TokenRow, ...]) -> None:
         """Replace some tokens that belong to another region."""
         for row in self._others.pop(key, ()):
+            if self.others_by_id.get(row.id) is row:
+                del self.others_by_id[row.id]
             if self.by_digest.get(row.digest) is row:
                 del self.by_digest[row.digest]
         for row in tokens:
+            self.others_by_id.setdefault(row.id, row)
             self.by_digest.setdefault(row.digest, row)
         if tokens:
             self._others[key] = tokens

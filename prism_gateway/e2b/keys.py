@@ -16,7 +16,7 @@ ANYBODY: Final = frozenset({""})
 
 
 class Keys:
-    """Knows the tokens of the cluster by their ids and the times of their last rotation.
+    """Knows the tokens of all regions by their ids and the times of their last rotation.
 
     Args:
         cluster: Access to the cluster, with the rights of an operator.
@@ -24,8 +24,8 @@ class Keys:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        #: Projects and names of the tokens, by key.
-        self._names: dict[str, tuple[str, str]] = {}
+        #: Projects and ids of the tokens, by key. Tokens of two regions can have the same name.
+        self._tokens: dict[str, tuple[str, str]] = {}
         #: Monotonic time at which the list was requested.
         self._read_s = float("-inf")
         self._reading = asyncio.Lock()
@@ -66,11 +66,9 @@ class Keys:
         me = await get_caller(connection)
         if not me.tokens_required:
             return ""
-        # A token of an operator belongs to no project, also if the connection names one.
-        project = "" if me.role == pb.ROLE_OPERATOR else me.project
         for _ in range(2):  # the token can be younger than the list
-            for key, name in (await self._read()).items():
-                if name == (project, me.name):
+            for key, (_, token_id) in (await self._read()).items():
+                if token_id == me.token_id:
                     return key
             self._read_s = float("-inf")
         return ""
@@ -79,16 +77,16 @@ class Keys:
         async with self._reading:
             now_s = time.monotonic()
             if now_s - self._read_s > _AGE_S:
-                request = pb.ListTokensRequest(local_use_only=True)
+                request = pb.ListTokensRequest(local_use_only=True, all_regions=True)
                 answer = await self._cluster.own.call(
                     lambda stubs: stubs.access.ListTokens, request
                 )
                 now_ms = time.time() * 1000
-                self._names = {
-                    f"{token.id}-{token.create_time.ToMilliseconds()}": (token.project, token.name)
+                self._tokens = {
+                    f"{token.id}-{token.create_time.ToMilliseconds()}": (token.project, token.id)
                     for token in answer.tokens
                     if token.role >= pb.ROLE_USER
                     and not 0 < token.expire_time.ToMilliseconds() <= now_ms
                 }
                 self._read_s = now_s
-            return self._names
+            return self._tokens

@@ -19,8 +19,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
 from prism_client.aio.options import new_request_id
+from prism_client.aio.regions import RegionWatch, set_region
 from prism_client.aio.sandbox import AsyncSandbox
-from prism_client.aio.watching import list_sandboxes, watch
+from prism_client.aio.watching import list_and_watch
 from prism_common.errors import PrismError
 from prism_gateway.cluster import Cluster, public_id
 from prism_gateway.e2b.records import PAUSED_AT_TIMEOUT, end_label, read_record
@@ -96,27 +97,31 @@ class Pauser:
                         await self._changed.wait()
 
     async def _watch(self) -> None:
-        own = self._cluster.own
+        request = pb.ListSandboxesRequest(label_selector=PAUSED_AT_TIMEOUT, all_projects=True)
         while True:
             try:
-                listing = pb.ListSandboxesRequest(
-                    label_selector=PAUSED_AT_TIMEOUT, all_projects=True
-                )
-                found, revision = await list_sandboxes(own, listing)
-                self._running.clear()
-                for sandbox in found:
-                    self._note(sandbox)
-                changes = pb.WatchSandboxesRequest(
-                    revision=revision, label_selector=PAUSED_AT_TIMEOUT, all_projects=True
-                )
-                async for sandbox in watch(own, changes):
-                    self._note(sandbox)
+                # Another region may have no gateway.
+                async for region, found in RegionWatch(
+                    self._cluster.own,
+                    lambda regional, timeout_s: list_and_watch(regional, request, timeout_s),
+                ):
+                    if not isinstance(found, pb.Sandbox):
+                        self._forget(region.name)
+                    sandboxes = [found] if isinstance(found, pb.Sandbox) else found or []
+                    set_region(sandboxes, region)
+                    for sandbox in sandboxes:
+                        self._note(sandbox)
             except PrismError:
                 pass
             except Exception:
                 # It must not end the gateway, which has other work.
                 logger.exception("cannot find out when to pause sandboxes")
             await asyncio.sleep(_RETRY_S)
+
+    def _forget(self, region: str) -> None:
+        for sandbox_id, (_, sandbox) in list(self._running.items()):
+            if sandbox.region == region:
+                del self._running[sandbox_id]
 
     def _note(self, sandbox: pb.Sandbox) -> None:
         """Remember when to pause a sandbox."""

@@ -11,6 +11,7 @@ from urllib.parse import unquote_to_bytes
 from prism_client.aio.connection import Connection
 from prism_common.errors import InvalidArgumentError, UnauthenticatedError
 from prism_common.names import shorten, validate_name
+from prism_common.regions import validate_patterns
 from prism_daemon import tokens
 from prism_gateway.answers import RefusedError, Scope
 from prism_gateway.cluster import Cluster
@@ -150,7 +151,8 @@ def _find_name(key: str, headers: Headers, query: bytes) -> str:
         found |= {value.decode("latin-1") for name, value in pairs if name == key.encode()}
     if len(found) > 1:
         raise InvalidArgumentError(f"{key}: the request has several values")
-    return validate_name(found.pop(), key) if found else ""
+    validate = validate_patterns if key == _REGION else validate_name
+    return validate(found.pop(), key) if found else ""
 
 
 def read_query(query: bytes) -> list[tuple[str, bytes]]:

@@ -32,9 +32,10 @@ def settings_for(home: Path, host: str) -> dict[str, str]:
 
 
 def test_a_host_names_a_sandbox_and_its_project() -> None:
-    assert parse_host("web.prism") == ("web", None)
-    assert parse_host("web.team-a.prism") == ("web", "team-a")
-    for host in (".prism", "a.b.c.prism", "web..prism"):
+    assert parse_host("web.prism") == ("web", None, None)
+    assert parse_host("web.team-a.prism") == ("web", "team-a", None)
+    assert parse_host("web.team-a.west.prism") == ("web", "team-a", "west")
+    for host in (".prism", "a.b.c.d.prism", "web..prism"):
         with pytest.raises(CliError, match=r"is not NAME\.prism"):
             parse_host(host)
 
@@ -116,7 +117,7 @@ def test_only_the_user_can_read_the_host_key_which_stays(inline: Run, home: Path
 
 
 @needs_ssh
-@pytest.mark.parametrize("host", ["missing.prism", "a.b.c.prism"])
+@pytest.mark.parametrize("host", ["missing.prism", "a.b.c.d.prism"])
 def test_a_missing_sandbox_is_one_clear_line(cli: Run, host: str) -> None:
     result = cli("ssh", "proxy", host)
     assert (result.returncode, result.stdout) == (1, b"")

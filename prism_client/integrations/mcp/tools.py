@@ -16,8 +16,8 @@ from prism_client.aio.connection import Connection, complete
 from prism_client.aio.forwarding import PortForwarder, create_url
 from prism_client.aio.models import SandboxInfo
 from prism_client.aio.options import SandboxOptions
+from prism_client.aio.regions import describe_silence, full_name, list_everywhere
 from prism_client.aio.sandbox import create_sandbox, find_sandbox
-from prism_client.aio.watching import list_sandboxes
 from prism_client.integrations.mcp.output import PAGE_BYTES, describe, read_page, read_summary
 
 #: Returns the address at which a port of a sandbox can be reached.
@@ -112,15 +112,16 @@ class Tools:
             "start_timeout": _START_SECONDS,
         }
         _, sandbox = await create_sandbox(self._connect(), image, options)
-        return f"Created sandbox {sandbox.name} with the image {image}."
+        return f"Created sandbox {full_name(sandbox)} with the image {image}."
 
     async def list_sandboxes(self) -> str:
         """List the sandboxes that exist."""
-        found, _ = await list_sandboxes(self._connect(), pb.ListSandboxesRequest())
-        infos = [SandboxInfo.from_proto(each) for each in found[:_ENTRIES_MAX]]
-        lines = [f"{each.name}  {each.state}  {each.image}" for each in infos]
+        found, silent = await list_everywhere(self._connect(), pb.ListSandboxesRequest())
+        infos = [(full_name(each), SandboxInfo.from_proto(each)) for each in found[:_ENTRIES_MAX]]
+        lines = [f"{name}  {each.state}  {each.image}" for name, each in infos]
         if len(found) > _ENTRIES_MAX:
             lines.append(f"[{len(found) - _ENTRIES_MAX} more]")
+        lines += [f"[{describe_silence(region)}]" for region in silent]
         return "\n".join(lines) or "There are no sandboxes. Create one with create_sandbox."
 
     async def delete_sandbox(self, sandbox: SandboxName) -> str:

@@ -4,6 +4,7 @@ import { link, post } from "../api";
 import { useCluster, useNodes } from "../cluster";
 import { ago, bytes, cores, count, plural, until } from "../format";
 import { attempt, tell } from "../notices";
+import { Regions, useRegions } from "../regions";
 import { useRole } from "../roles";
 import { useClock } from "../state";
 import type { Cluster, Node, Peer } from "../types";
@@ -25,13 +26,16 @@ export function ClusterPage() {
   const { data: nodes, error: nodesError } = useNodes();
   const isOperator = useRole("OPERATOR");
   const problem = error ?? nodesError;
-  if (!cluster || !nodes) return <><Heading title="Cluster" />{problem ? <Problem error={problem} /> : <Loading />}</>;
+  if (!cluster || !nodes) {
+    return <><Heading title="Cluster" />{problem ? <Problem error={problem} /> : <Loading />}<Regions /></>;
+  }
   return (
     <>
       <Heading title="Cluster" />
       {problem && <Problem error={problem} />}
       <Health cluster={cluster} nodes={nodes} />
       <Sandboxes counts={cluster.sandboxes ?? {}} />
+      <Regions />
       <section>
         <h2>Nodes</h2>
         {nodes.length ? <Nodes nodes={nodes} /> : (
@@ -64,6 +68,9 @@ function Health({ cluster, nodes }: Overview) {
   for (const node of nodes) {
     if (node.state !== "NODE_STATE_READY") problems.push(`The node ${node.name} does not answer.`);
     else if (node.shortage) problems.push(`The node ${node.name} takes no new sandboxes: it ${node.shortage}.`);
+  }
+  for (const region of useRegions()) {
+    if (region.problem) problems.push(`The region ${region.name} does not answer.`);
   }
   const leader = cluster.peers?.find((peer) => peer.id === cluster.leaderId);
   return (

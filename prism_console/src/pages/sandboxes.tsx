@@ -1,15 +1,16 @@
 // The list of sandboxes. The server filters it, and the page stays small however many there are.
-import { useEffect, useRef, useState } from "preact/hooks";
-import { get, getAll, link, otherProject, post, type Query } from "../api";
+import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
+import { chosenRegion, fullName, get, getAll, inRegion, link, otherProject, post, type Query } from "../api";
 import { useCluster } from "../cluster";
 import { ago, count, dateTime, parsePairs, plural, shortImage, word } from "../format";
 import { ownLabels } from "../labels";
 import { SandboxActions } from "../sandbox/actions";
 import { CreateSandbox } from "../sandbox/create";
 import { SandboxPage } from "../sandbox/page";
+import { addressName, Silence, useRegions } from "../regions";
 import { useRole } from "../roles";
 import { type Place, useClock, useData } from "../state";
-import type { Node, Sandbox } from "../types";
+import type { Node, Region, Sandbox } from "../types";
 import { Dialog, Empty, Heading, Loading, Problem, State } from "../ui";
 import { useChanges } from "../watch";
 
@@ -31,6 +32,8 @@ interface Filters {
   label: string;
   /** "all" shows the sandboxes of all projects. Only operators may ask for them. */
   projects: string;
+  /** "all" shows the sandboxes of all regions. */
+  regions: string;
 }
 
 interface Rows {
@@ -47,6 +50,7 @@ const readFilters = (query: URLSearchParams): Filters => ({
   node: query.get("node") ?? "",
   label: query.get("label") ?? "",
   projects: query.get("projects") ?? "",
+  regions: query.get("regions") ?? "",
 });
 
 function labelQuery(label: string): Query {
@@ -55,7 +59,7 @@ function labelQuery(label: string): Query {
 }
 
 async function loadRows(
-  filters: Filters, token: string, signal: AbortSignal, show: (part: Rows) => void,
+  filters: Filters, region: string, token: string, signal: AbortSignal, show: (part: Rows) => void,
 ): Promise<Rows> {
   const found: Rows = { rows: [], next: token };
   for (let turn = 0; turn < REQUESTS_MAX; turn += 1) {
@@ -70,6 +74,7 @@ async function loadRows(
         allProjects: filters.projects === "all",
         states: filters.state && `SANDBOX_STATE_${filters.state}`,
         ...labelQuery(filters.label),
+        ...inRegion(region),
       },
       signal,
     );
@@ -119,21 +124,65 @@ function List({ place }: { place: Place }) {
   const mayChange = useRole("USER");
   const filters = readFilters(place.query);
   if (!useRole("OPERATOR")) filters.projects = "";
-  const key = JSON.stringify(filters);
-  const [tokens, setTokens] = useState<string[]>([]);
+  const regions = useRegions();
   const [isCreating, setCreating] = useState(place.query.has("new"));
   const [isDeleting, setDeleting] = useState(false);
+  const [byRegion, setByRegion] = useState<Record<string, Sandbox[]>>({});
+  const selected = Object.values(byRegion).flat();
+  const onSelect = (region: string, boxes: Sandbox[]) => setByRegion((old) => ({ ...old, [region]: boxes }));
+  const cluster = useCluster();
+  return (
+    <>
+      <Heading title="Sandboxes">
+        {selected.length > 0 && (
+          <button type="button" class="danger" onClick={() => setDeleting(true)}>Delete {count(selected.length)}…</button>
+        )}
+        {mayChange && <button type="button" class="primary" onClick={() => setCreating(true)}>New sandbox</button>}
+      </Heading>
+      <FilterBar filters={filters} counts={cluster.data?.sandboxes ?? {}} />
+      {filters.regions === "all" && regions.length > 0 ? regions.map((each) => (
+        <section key={each.name} aria-label={`Region ${each.name}`}>
+          <h2>{each.name}</h2>
+          <Silence region={each} />
+          <Results filters={filters} section={each} onSelect={onSelect} />
+        </section>
+      )) : <Results filters={filters} onSelect={onSelect} />}
+      {isDeleting && <DeleteSelected boxes={selected} onClose={() => setDeleting(false)} />}
+      {isCreating && mayChange && <CreateSandbox onClose={() => setCreating(false)} />}
+    </>
+  );
+}
+
+interface ResultsProps {
+  filters: Filters;
+  /** The region, if the page shows several. */
+  section?: Region;
+  onSelect: (region: string, boxes: Sandbox[]) => void;
+}
+
+/** The sandboxes of one region. Each region has its own requests and pages, so it waits for no other one. */
+function Results({ filters, section, onSelect }: ResultsProps) {
+  const mayChange = useRole("USER");
+  const region = section ? addressName(section) : chosenRegion();
+  const isSilent = Boolean(section?.problem);
+  const key = JSON.stringify(filters);
+  const [tokens, setTokens] = useState<string[]>([]);
   const [selectedIds, selectIds] = useState<string[]>([]);
   useEffect(() => setTokens([]), [key]);
   const token = tokens.at(-1) ?? "";
-  const loaded = useData<Rows>((signal, show) => loadRows(filters, token, signal, show), key + token);
+  // A browser has only six connections to the gateway. Requests for silent regions must not take them.
+  const loaded = useData<Rows | undefined>(
+    async (signal, show) => (isSilent ? undefined : loadRows(filters, region, token, signal, show)),
+    key + token + isSilent,
+  );
   const [page, setPage] = useState<Rows>();
   // The old rows stay until the new ones arrive, so that the page does not flicker while somebody types.
   useEffect(() => {
     if (loaded.data || loaded.error) setPage(loaded.data);
   }, [loaded.data, loaded.error]);
+  const hasAll = filters.projects === "all";
   const interruption = useChanges(
-    loaded.data?.isPartial ? undefined : loaded.data?.revision, { allProjects: filters.projects === "all" },
+    loaded.data?.isPartial ? undefined : loaded.data?.revision, { allProjects: hasAll, ...inRegion(region) },
     (changes) => setPage((old) => old && merge(old, changes, filters, !tokens.length)),
     loaded.reload,
   );
@@ -146,31 +195,31 @@ function List({ place }: { place: Place }) {
   // The buttons are below the list, and the next page begins at its top.
   const turn = (next: string[]) => {
     setTokens(next);
-    scrollTo(0, 0);
+    if (section) document.querySelector(`section[aria-label="Region ${section.name}"]`)?.scrollIntoView();
+    else scrollTo(0, 0);
   };
-  const hasAll = filters.projects === "all";
-  const selected = page?.rows.filter((box) => selectedIds.includes(box.id) && isSelectable(box, hasAll)) ?? [];
+  const rows = page?.rows.filter((box) => !isSilent || matches(box, filters)) ?? [];
+  const selected = isSilent ? [] : rows.filter((box) => selectedIds.includes(box.id) && isSelectable(box, hasAll));
+  useLayoutEffect(() => {
+    onSelect(region, selected);
+    return () => onSelect(region, []);
+  }, [selected.map((box) => box.id).join()]);
   const isFiltered = Object.values(filters).some(Boolean);
   const cluster = useCluster();
-  const problem = loaded.error ?? interruption ?? cluster.error;
+  const problem = loaded.error ?? interruption ?? (section ? undefined : cluster.error);
+  const isEmpty = page && !rows.length && !page.isPartial && !isSilent;
   return (
     <>
-      <Heading title="Sandboxes">
-        {selected.length > 0 && (
-          <button type="button" class="danger" onClick={() => setDeleting(true)}>Delete {count(selected.length)}…</button>
-        )}
-        {mayChange && <button type="button" class="primary" onClick={() => setCreating(true)}>New sandbox</button>}
-      </Heading>
-      <FilterBar filters={filters} counts={cluster.data?.sandboxes ?? {}} />
       {problem && <Problem error={problem} retry={loaded.reload} />}
-      {!page && !loaded.error && <Loading />}
+      {!page && !loaded.error && !isSilent && <Loading />}
       {page?.isPartial && <p class="quiet" role="status">Searching…</p>}
-      {page?.rows.length === 0 && !page.isPartial && (isFiltered || tokens.length ? (
+      {isEmpty && section && <p class="quiet">{page.next ? "There are more to search." : "No sandbox matches."}</p>}
+      {isEmpty && !section && (isFiltered || tokens.length ? (
         <Empty title="No sandbox matches">
           <p>{page.next ? "There are more to search." : <a href={link("sandboxes")}>Show all sandboxes</a>}</p>
         </Empty>
       ) : (
-        <Empty title="There are no sandboxes yet" line="prismctl create web">
+        <Empty title="There are no sandboxes yet" line={`prismctl create ${fullName({ name: "web" })}`}>
           <p>
             {mayChange
               ? "A sandbox is a small machine for code that you would not run on your own."
@@ -178,21 +227,19 @@ function List({ place }: { place: Place }) {
           </p>
         </Empty>
       ))}
-      {page && page.rows.length > 0 && (
+      {rows.length > 0 && (
         <Table
-          rows={page.rows} mayChange={mayChange} hasAll={hasAll}
+          rows={rows} mayChange={mayChange && !isSilent} hasAll={hasAll} region={region}
           selected={selected} onSelect={(boxes) => selectIds(boxes.map((each) => each.id))}
         />
       )}
-      {page && !page.isPartial && (tokens.length > 0 || page.next) && (
-        <nav class="pager" aria-label="Pages of the list">
+      {page && !page.isPartial && !isSilent && (tokens.length > 0 || page.next) && (
+        <nav class="pager" aria-label={section ? `Pages of ${section.name}` : "Pages of the list"}>
           <button type="button" disabled={!tokens.length} onClick={() => turn(tokens.slice(0, -1))}>Newer</button>
           <span class="quiet">Page {count(tokens.length + 1)}</span>
           <button type="button" disabled={!page.next} onClick={() => turn([...tokens, page.next])}>Older</button>
         </nav>
       )}
-      {isDeleting && <DeleteSelected boxes={selected} onClose={() => setDeleting(false)} />}
-      {isCreating && mayChange && <CreateSandbox onClose={() => setCreating(false)} />}
     </>
   );
 }
@@ -224,11 +271,14 @@ function FilterBar({ filters, counts }: { filters: Filters; counts: Record<strin
   const hasProjects = useData(
     (signal) => get<{ projects?: object[] }>("/v1/projects", { pageSize: 2 }, signal), "projects",
   ).data?.projects?.length === 2;
+  const hasRegions = useRegions().length > 1;
   const nodes = useData((signal) => getAll<{ nodes?: Node[] }>("/v1/nodes", "nodes", signal), "nodes");
   const [timer, setTimer] = useState(0);
   const apply = (name: keyof Filters, value: string) => {
     const pairs = Object.entries({ ...filters, [name]: value }).filter(([, each]) => each);
-    history.replaceState(null, "", link("sandboxes", Object.fromEntries(pairs)));
+    // The list of all regions must not depend on one of them.
+    const region = name === "regions" ? "" : chosenRegion();
+    history.replaceState(null, "", link("sandboxes", { ...Object.fromEntries(pairs), region }));
     dispatchEvent(new HashChangeEvent("hashchange"));
   };
   const type = (name: keyof Filters) => (event: Event) => {
@@ -238,7 +288,7 @@ function FilterBar({ filters, counts }: { filters: Filters; counts: Record<strin
     setTimer(window.setTimeout(() => apply(name, value.trim()), TYPING_MS));
   };
   // The cluster counts the sandboxes of all projects together. Only operators see whether there are several.
-  const areCounted = isOperator && (!hasProjects || filters.projects === "all");
+  const areCounted = isOperator && !filters.regions && (!hasProjects || filters.projects === "all");
   return (
     <search class="filters">
       <TextFilter label="Search by name" value={filters.name} onInput={type("name")} />
@@ -264,6 +314,15 @@ function FilterBar({ filters, counts }: { filters: Filters; counts: Record<strin
             onChange={(event) => apply("projects", event.currentTarget.checked ? "all" : "")}
           />
           All projects
+        </label>
+      )}
+      {hasRegions && (
+        <label class="check">
+          <input
+            type="checkbox" checked={filters.regions === "all"}
+            onChange={(event) => apply("regions", event.currentTarget.checked ? "all" : "")}
+          />
+          All regions
         </label>
       )}
     </search>
@@ -299,11 +358,12 @@ interface TableProps {
   rows: Sandbox[];
   mayChange: boolean;
   hasAll: boolean;
+  region: string;
   selected: Sandbox[];
   onSelect: (boxes: Sandbox[]) => void;
 }
 
-function Table({ rows, mayChange, hasAll, selected, onSelect }: TableProps) {
+function Table({ rows, mayChange, hasAll, region, selected, onSelect }: TableProps) {
   const selectable = rows.filter((box) => isSelectable(box, hasAll));
   const other = (box: Sandbox) => (hasAll ? otherProject(box) : "");
   return (
@@ -335,7 +395,7 @@ function Table({ rows, mayChange, hasAll, selected, onSelect }: TableProps) {
                     ? [...selected, box] : selected.filter((each) => each !== box))}
                 />
               )}
-              <a href={link(`sandboxes/${box.id}`, {}, other(box) || undefined)}>{box.name}</a>
+              <a href={link(`sandboxes/${box.id}`, { region }, other(box) || undefined)}>{box.name}</a>
               {other(box) && <span class="label">in {other(box)}</span>}
               <span class="labels">
                 {ownLabels(box.spec?.labels).slice(0, 3).map(([name, value]) => (
@@ -352,7 +412,7 @@ function Table({ rows, mayChange, hasAll, selected, onSelect }: TableProps) {
             <td class="wide mono">{shortImage(box.spec?.image || "host")}</td>
             <td class="wide whole">{box.nodeName || "–"}</td>
             <td class="time wide" title={dateTime(box.createTime)}>{ago(box.createTime)}</td>
-            <td class="end">{mayChange && !other(box) && <SandboxActions box={box} isShort />}</td>
+            <td class="end">{mayChange && !other(box) && <SandboxActions box={{ ...box, region }} isShort />}</td>
           </tr>
         ))}
       </tbody>

@@ -1,6 +1,6 @@
 // What people do with a sandbox: the buttons, and the dialogs that they open.
 import { useState } from "preact/hooks";
-import { link, part, post, remove } from "../api";
+import { address, chosenRegion, inRegion, link, part, post, remove, request } from "../api";
 import { attempt, tell } from "../notices";
 import { copiedLabels } from "../labels";
 import type { Sandbox, SandboxSpec } from "../types";
@@ -64,9 +64,10 @@ export function SandboxActions({ box, isShort, onChange }: {
 }
 
 /** Creates a sandbox with the spec of a snapshot. Its ports are not public, even if those of the original are. */
-export function createCopy(spec: SandboxSpec, form: FormData): Promise<Sandbox> {
+export async function createCopy(spec: SandboxSpec, form: FormData, region = chosenRegion()): Promise<Sandbox> {
   const copied = { ...spec, labels: copiedLabels(spec.labels) };
-  return post<Sandbox>("/v1/sandboxes", { name: form.get("name"), spec: copied });
+  const body = { name: form.get("name"), spec: copied };
+  return (await request("POST", address("/v1/sandboxes", inRegion(region)), body)).json();
 }
 
 function Snapshot({ box, onClose }: { box: Sandbox; onClose: () => void }) {
@@ -94,7 +95,7 @@ function Fork({ box, onClose }: { box: Sandbox; onClose: () => void }) {
         const saved = await post<{ spec: SandboxSpec }>(
           "/v1/snapshots", { sandbox: box.id, ttl: FORK_SNAPSHOT_TTL, uses: 1 },
         );
-        const copy = await createCopy(saved.spec, form);
+        const copy = await createCopy(saved.spec, form, box.region);
         if (!signal.aborted) location.hash = link(`sandboxes/${copy.id}`);
       }}
     >

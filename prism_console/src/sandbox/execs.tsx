@@ -1,6 +1,6 @@
 // The commands that run or ran in a sandbox.
 import { useState } from "preact/hooks";
-import { link, part, post } from "../api";
+import { fullName, link, part, post } from "../api";
 import { ago, dateTime } from "../format";
 import { attempt } from "../notices";
 import { useRole } from "../roles";
@@ -45,7 +45,7 @@ export function Execs({ box }: { box: Sandbox }) {
   if (!execs.length && !isOnNode && whyNotRunning(box)) return <NotRunning box={box} title="Its commands cannot be shown now" />;
   if (!execs.length) {
     return (
-      <Empty title="Nothing has run yet" line={`prismctl exec ${box.name} uname -a`}>
+      <Empty title="Nothing has run yet" line={`prismctl exec ${fullName(box)} uname -a`}>
         {mayUse && <p>Open a terminal, or run a command from your own machine.</p>}
       </Empty>
     );

@@ -1,6 +1,6 @@
 // The files of a sandbox: look at them, change small ones, and move them in and out.
 import { useState } from "preact/hooks";
-import { address, get, link, part, post, remove } from "../api";
+import { address, fullName, get, link, part, post, remove } from "../api";
 import { ago, bytes, dateTime } from "../format";
 import { attempt } from "../notices";
 import { useClock, useData, usePlace } from "../state";
@@ -121,7 +121,7 @@ function Directory({ box }: { box: Sandbox }) {
       {error && <Problem error={error} retry={error.status === 404 ? () => setDirectory("/") : reload} />}
       {!data && !error && <Loading />}
       {data?.length === 0 && (
-        <Empty title="This directory is empty" line={`prismctl cp ./file ${box.name}:${directory}/`}>
+        <Empty title="This directory is empty" line={`prismctl cp ./file ${fullName(box)}:${directory}/`}>
           <p>Drop files here, or choose Upload.</p>
         </Empty>
       )}

@@ -1,6 +1,6 @@
 // The output of all commands of a sandbox, as it is written.
 import { useEffect, useRef, useState } from "preact/hooks";
-import { part, watch } from "../api";
+import { fullName, part, watch } from "../api";
 import { retryMs, toApiError } from "../state";
 import type { Sandbox } from "../types";
 import { Empty, Problem } from "../ui";
@@ -121,7 +121,7 @@ export function Logs({ box }: { box: Sandbox }) {
       </div>
       {error !== undefined && <Problem error={error} />}
       {lines.all.length === 0 ? error === undefined && (
-        <Empty title="No program has written anything yet" line={`prismctl exec ${box.name} echo hello`} />
+        <Empty title="No program has written anything yet" line={`prismctl exec ${fullName(box)} echo hello`} />
       ) : (
         <pre ref={element} tabIndex={0} aria-label="Output">
           {shown.slice(-LINES_MAX).map((line) => (

@@ -1,7 +1,7 @@
 // One sandbox: its facts, terminal, files, output and processes.
 import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
-import { get, link, part } from "../api";
+import { chosenRegion, get, link, part } from "../api";
 import { useRole } from "../roles";
 import { type Place, useData } from "../state";
 import type { Sandbox } from "../types";
@@ -46,7 +46,12 @@ export function SandboxPage({ place }: { place: Place }) {
     });
   };
   useEffect(() => {
-    if (loaded.data) show(loaded.data);
+    if (!loaded.data) return;
+    // An id is enough to find a sandbox. The other pages and the links need its region.
+    const { region } = loaded.data;
+    if (region && region !== chosenRegion()) {
+      location.replace(link(place.path.join("/"), { ...Object.fromEntries(place.query), region }));
+    } else show(loaded.data);
   }, [loaded.data]);
   const interruption = useWatch<{ sandboxes?: Sandbox[] }>(box?.id, {
     path: "/v1/sandboxes:watch",

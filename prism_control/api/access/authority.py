@@ -83,6 +83,7 @@ class Authority:
         directory: The data directory.
         ticket_key: Returns the key with which tickets are signed; empty if there is none.
         wrong_tokens: Slows down clients that guess tokens.
+        is_elsewhere: Returns whether an id is that of a sandbox in another region.
     """
 
     def __init__(
@@ -92,7 +93,9 @@ class Authority:
         directory: Path,
         ticket_key: Callable[[], bytes],
         wrong_tokens: WrongTokens,
+        is_elsewhere: Callable[[str], bool] = lambda _: False,
     ) -> None:
+        self._is_elsewhere = is_elsewhere
         self._table = table
         self._wrong_tokens = wrong_tokens
         self._ticket_key = ticket_key
@@ -239,13 +242,12 @@ class Authority:
     def _admit(self, table: TokenTable, text: str, project: str, method: str) -> _Proof:
         """Return what a ticket proves."""
         ticket = tickets.parse(text)
-        row, key = table.rows.get(ticket.token_id) if ticket else None, self._ticket_key()
+        row = table.find(ticket.token_id) if ticket else None
         now_s = time.time()
         if (
             ticket is None
             or row is None
-            or not key
-            or not ticket.is_signed_by(row.digest, key, text)
+            or not self._is_signed(ticket, row, text)
             or ticket.expire_s <= now_s
             or 0 < row.expire_ms <= now_s * 1000
         ):
@@ -256,6 +258,13 @@ class Authority:
             raise PermissionDeniedError("a ticket only opens a port; this call needs a token")
         port = ticket.sandbox_id, ticket.port
         return _Proof(replace(_identity_of(row, project), only_port=port), row, ticket.expire_s)
+
+    def _is_signed(self, ticket: tickets.Ticket, row: TokenRow, text: str) -> bool:
+        if self._is_elsewhere(ticket.sandbox_id):
+            # It opens nothing here. The region of the sandbox has the key, and checks it again.
+            return ticket.is_signed_for(row.digest, text)
+        key = self._ticket_key()
+        return bool(key) and ticket.is_signed_by(row.digest, key, text)
 
     def _certified(self, project: str, context: ServerCall) -> Caller:
         """Return the identity of a caller without a token."""

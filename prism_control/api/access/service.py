@@ -181,9 +181,11 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         """List tokens, with the time of their last use on any control node."""
         machine = await latest_machine(self._api, context)
         me = caller.identity.get()
-        rows = [
-            row for row in machine.tokens.rows.values() if _may_manage(me, row.role, row.project)
-        ]
+        rows = list(machine.tokens.rows.values())
+        for region in machine.regions() if request.all_regions else ():
+            if (access := machine.region_access(region.cluster_id)) is not None:
+                rows += access.tokens
+        rows = [row for row in rows if _may_manage(me, row.role, row.project)]
         used_s = dict(self._authority.last_uses.times_s)
         if not request.local_use_only:
             metadata = forwarded_metadata(context.invocation_metadata())
@@ -212,13 +214,14 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         """Return the identity that makes this call."""
         me = caller.identity.get()
         table = self._api.machine().tokens
-        row = table.rows.get(me.token_id)
+        row = table.find(me.token_id)
         return pb.Caller(
             name=me.name,
             role=pb.Role.ValueType(me.role),
             project=me.project,
             tokens_required=table.required,
             expire_time=timestamp(row.expire_ms) if row is not None and row.expire_ms else None,
+            token_id=me.token_id,
         )
 
     async def CreatePortTicket(
@@ -330,7 +333,7 @@ def _create_ticket(
     if not machine.tokens.required:
         return pb.CreatePortTicketResponse(expire_time=timestamp(expire_s * 1000))
     me = caller.identity.get()
-    token = machine.tokens.rows.get(me.token_id)
+    token = machine.tokens.find(me.token_id)
     if token is None:
         raise PermissionDeniedError(
             f"a ticket is signed with a token, and {me.name} has none: run `prismctl login`, "

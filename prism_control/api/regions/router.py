@@ -103,6 +103,10 @@ class RegionRouter:
             return request, serve_here
         if is_passed_on:
             raise WrongStateError(f"an address of the region {name} leads to the region {here}")
+        if isinstance(first, pb.ForwardPortRequest) and first.start.direct:
+            # The address of an agent belongs to the network of its region. Here it may lead
+            # nowhere, or to another machine.
+            first.start.direct = False
         if not isinstance(request, Message):
             context.leave_encoded()
         if method_kind(path).endswith("_stream"):
@@ -199,6 +203,16 @@ def check_may_be_here(machine: Machine, here: str) -> None:
             f"is {here}" + (f": use --region {others[0]}" if others else ""),
             reason="REGION_NOT_ALLOWED",
         )
+
+
+def is_elsewhere(machine: Machine, here: str, sandbox_id: str) -> bool:
+    """Return whether an id is that of a sandbox in another region."""
+    tag = tag_of_sandbox(sandbox_id)
+    return (
+        tag != tag_of_region(here)
+        and any(tag_of_region(row.name) == tag for row in machine.regions())
+        and machine.sandbox_by_id(sandbox_id) is None
+    )
 
 
 async def _look_at_first(path: str, request: Any) -> tuple[Message | None, Any]:

@@ -2,19 +2,20 @@
 
 import hashlib
 import re
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, complete
-from prism_client.aio.images import get_snapshot, new_request
+from prism_client.aio.images import new_request
 from prism_client.aio.options import SandboxOptions
+from prism_client.aio.regions import list_regions
 from prism_client.aio.sandbox import AsyncSandbox, delete_sandbox, start_sandbox
-from prism_common.errors import InvalidArgumentError, NotFoundError
+from prism_common.errors import InvalidArgumentError
 from prism_common.image_names import parse_image
 from prism_common.limits import TTL_S_MAX
+from prism_common.regions import HERE, is_choice, matches, validate_patterns
 from prism_gateway.e2b.api.network import make_network
 from prism_gateway.e2b.api.shapes import TEMPLATE_DEFAULT
 from prism_gateway.e2b.fields import get_number, get_object, get_text, get_texts
@@ -24,6 +25,7 @@ from prism_gateway.e2b.records import Record, without_record
 from prism_gateway.e2b.settings import INTERPRETER_TEMPLATE, OWN_TEMPLATES, Settings
 from prism_gateway.e2b.templates.names import to_image, to_snapshot
 from prism_gateway.e2b.templates.programs import Program, find_program
+from prism_gateway.e2b.templates.snapshots import find_snapshot, has_snapshot
 from prism_gateway.e2b.users import USER, add_user
 from prism_gateway.e2b.volumes.names import find_volume
 
@@ -31,12 +33,14 @@ from prism_gateway.e2b.volumes.names import find_volume
 _NOT_OFFERED: Final = {
     "iam": "sandboxes have no identity for other services",
 }
+#: Key of the metadata that chooses the region, since E2B's SDKs have no option for it.
+_REGION: Final = "prism-region"
 #: Release 1 of E2B's packages. They send no token with `run_code`, unlike release 2.
 _FIRST_RELEASE: Final = re.compile(r"e2b-(js|python)-sdk/1\.")
 
 
 async def create(
-    connection: Connection,
+    connect: Callable[[str], Connection],
     fields: Mapping[str, Any],
     settings: Settings,
     headers: Mapping[str, str],
@@ -44,7 +48,7 @@ async def create(
     """Create a sandbox, and wait until it accepts commands.
 
     Args:
-        connection: The connection to the cluster.
+        connect: Returns the client's connection to a region.
         fields: The fields of the request.
         settings: The settings of this API.
         headers: The headers of the request. A repeated request with the same `Idempotency-Key`
@@ -57,8 +61,10 @@ async def create(
         if fields.get(name):
             raise InvalidArgumentError(f"{name}: {reason}", field=name)
     template = get_text(fields, "templateID", TEMPLATE_DEFAULT)
-    image, snapshot = await _find_template(connection, template, settings)
-    program = await find_program(connection, image)
+    region = get_texts(fields, "metadata").get(_REGION, "")
+    if region:
+        validate_patterns(region, f"metadata.{_REGION}")
+    connection, image, snapshot, program = await _find_template(connect, region, template, settings)
     options = _make_options(fields, program)
     if snapshot:
         options["snapshot"] = snapshot
@@ -93,6 +99,7 @@ async def create(
     if idempotency_key := headers.get("idempotency-key", ""):
         request.request_id = f"e2b-{hashlib.sha256(idempotency_key.encode()).hexdigest()}"
     _, sandbox = await start_sandbox(connection, request)
+    connection = connection.to(sandbox)
     try:
         await add_user(connection, sandbox.id)
         if volumes:
@@ -107,17 +114,50 @@ async def create(
 
 
 async def _find_template(
-    connection: Connection, template: str, settings: Settings
-) -> tuple[str, str]:
-    """Return the image and the snapshot of a template: one of them, or the default image."""
+    connect: Callable[[str], Connection], region: str, template: str, settings: Settings
+) -> tuple[Connection, str, str, Program]:
+    """Return the connection for a new sandbox, its image, its snapshot and its program.
+
+    A snapshot or a built template is in one region. In another region, its name would stand for an
+    image of a stranger in a registry. So the sandbox starts where its template is.
+
+    Raises:
+        InvalidArgumentError: The client has chosen other regions than that of the template.
+    """
+    is_one = bool(region) and not is_choice(region)
+    first = connect(region if is_one else HERE)
     if template in OWN_TEMPLATES:
-        return settings.image, ""
-    if ":" not in template and "/" not in template:
-        with suppress(NotFoundError, InvalidArgumentError):
-            name = to_snapshot(template)
-            if (await get_snapshot(connection, name)).name == name:
-                return "host", name
-    return parse_image(to_image(template)).short, ""
+        return connect(region), settings.image, "", await find_program(first, settings.image)
+    name = "" if ":" in template or "/" in template else to_snapshot(template)
+    if name and await has_snapshot(first, name):
+        chosen = await _keep_in(connect, region, template, region if is_one else HERE)
+        return chosen, "host", name, await find_program(first, "host")
+    image = parse_image(to_image(template)).short
+    program = await find_program(first, image)
+    if program.is_built:
+        chosen = await _keep_in(connect, region, template, region if is_one else HERE)
+        return chosen, image, "", program
+    if is_one and (built := await find_program(connect(HERE), image)).is_built:
+        return await _keep_in(connect, region, template, HERE), image, "", built
+    if name and (place := await find_snapshot(connect(""), name)):
+        chosen = await _keep_in(connect, region, template, place)
+        return chosen, "host", name, await find_program(chosen, "host")
+    return connect(region), image, "", program
+
+
+async def _keep_in(
+    connect: Callable[[str], Connection], wanted: str, template: str, place: str
+) -> Connection:
+    """Return the connection to the region of a template, if the client's choice allows it."""
+    if wanted not in ("", place):
+        regions = await list_regions(connect(""))
+        name = next(each.name for each in regions if each.is_here) if place == HERE else place
+        if not matches(name, wanted):
+            raise InvalidArgumentError(
+                f"metadata.{_REGION}: the template {template} is only in the region {name}",
+                field="metadata",
+            )
+    return connect(place)
 
 
 async def _find_volumes(connection: Connection, fields: Mapping[str, Any]) -> dict[str, str]:

@@ -12,7 +12,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.models import to_datetime
-from prism_client.aio.watching import list_sandboxes
+from prism_client.aio.regions import list_everywhere
 from prism_common.errors import InvalidArgumentError
 from prism_common.names import shorten
 from prism_gateway.e2b.api.shapes import PAUSED_STATES, template_of
@@ -70,17 +70,23 @@ def parse_query(parameters: Mapping[str, str]) -> Query:
 
 async def find(
     connection: Connection, query: Query, settings: Settings
-) -> tuple[list[pb.Sandbox], str]:
-    """Return a page of sandboxes, and the token of the next page; empty after the last one."""
+) -> tuple[list[pb.Sandbox], dict[str, str]]:
+    """Return a page of the sandboxes of all regions, and the headers of the answer.
+
+    They have the token of the next page if there is one, and the regions that do not answer.
+    """
     request = pb.ListSandboxesRequest(
         label_selector={**CREATED_BY_E2B, **metadata_labels(query.metadata)}
     )
     request.states.extend(query.states)  # type: ignore[arg-type]
-    found, _ = await list_sandboxes(connection, request)
+    found, silent = await list_everywhere(connection, request)
     matches = _filter(query, settings)
     wanted = sorted(filter(matches, found), key=_position, reverse=not query.is_ascending)
     page = wanted[: query.limit]
-    return page, _token(_position(page[-1])) if len(wanted) > len(page) else ""
+    headers = {"X-Next-Token": _token(_position(page[-1]))} if len(wanted) > len(page) else {}
+    if silent:
+        headers["Prism-Silent-Regions"] = ",".join(region.name for region in silent)
+    return page, headers
 
 
 def _filter(query: Query, settings: Settings) -> Callable[[pb.Sandbox], bool]:

@@ -2,6 +2,7 @@
 
 import time
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -13,6 +14,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.sandbox import AsyncSandbox, delete_sandbox
 from prism_common.errors import PrismError
 from prism_common.limits import TTL_S_MAX
+from prism_common.regions import HERE
 from prism_gateway.answers import RefusedError, http_status, read_body
 from prism_gateway.cluster import Cluster, get_sandbox, may_run_programs
 from prism_gateway.e2b.api import listing, measures
@@ -57,7 +59,9 @@ class SandboxApi:
         """Return an ASGI application."""
         one = "/sandboxes/{id}"
         snapshots = Snapshots(self._connect)
-        templates = Templates(self._connect, self._cluster, self._settings, self._builds)
+        # All gateways of this region must find the sandboxes of builds (docs/adr/0080).
+        connect_here = partial(self._connect, region=HERE)
+        templates = Templates(connect_here, self._cluster, self._settings, self._builds)
         return Router(
             [
                 Route("/sandboxes", self._create, methods=["POST"]),
@@ -77,13 +81,13 @@ class SandboxApi:
                 Route(f"{one}/metrics", self._measure, methods=["GET"]),
                 *snapshots.routes(),
                 *templates.routes(),
-                *Volumes(self._connect, self._settings).routes(),
+                *Volumes(connect_here, self._settings).routes(),
                 *VolumeContents(self._cluster, self._settings).routes(),
             ],
             default=_not_offered,
         )
 
-    def _connect(self, request: Request) -> Connection:
+    def _connect(self, request: Request, region: str = "") -> Connection:
         """Return the client's connection to the cluster.
 
         The key is mandatory, also if the cluster needs no tokens: a web page cannot send this
@@ -94,19 +98,20 @@ class SandboxApi:
             scheme, _, key = request.headers.get("authorization", "").partition(" ")
             if scheme.lower() != "bearer" or not key:
                 raise RefusedError(401, "the header X-API-Key is missing; set E2B_API_KEY")
-        return self._cluster.connect(key)
+        return self._cluster.connect(key, region=region)
 
     async def _create(self, request: Request) -> Response:
         connection = self._connect(request)
         fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
-        sandbox = await create(connection, fields, self._settings, request.headers)
+        connect = partial(self._connect, request)
+        sandbox = await create(connect, fields, self._settings, request.headers)
         return JSONResponse(await describe_access(connection, sandbox, self._settings), 201)
 
     async def _list(self, request: Request) -> Response:
         query = listing.parse_query(request.query_params)
-        page, token = await listing.find(self._connect(request), query, self._settings)
+        page, headers = await listing.find(self._connect(request), query, self._settings)
         body = [describe(sandbox, self._settings) for sandbox in page]
-        return JSONResponse(body, headers={"X-Next-Token": token} if token else None)
+        return JSONResponse(body, headers=headers)
 
     async def _get(self, request: Request) -> Response:
         connection = self._connect(request)

@@ -13,7 +13,7 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.watching import list_sandboxes
+from prism_client.aio.regions import list_everywhere
 from prism_common.errors import QueueFullError
 from prism_daemon.fairness import has_share
 from prism_gateway.answers import RefusedError
@@ -99,7 +99,7 @@ class UrlSearch:
                 request = pb.ListSandboxesRequest(label_selector=CREATED_BY_E2B, all_projects=True)
                 request.states.append(pb.SANDBOX_STATE_READY)
                 began_s = time.monotonic()
-                found, _ = await list_sandboxes(self._cluster.own, request)
+                found, _ = await list_everywhere(self._cluster.own, request)
                 found.sort(key=lambda each: each.create_time.ToNanoseconds(), reverse=True)
                 self._sandboxes = [(each.project, each.id, public_id(each)) for each in found]
                 self._listed_s = began_s

@@ -29,6 +29,8 @@ class Program:
 
     def __init__(self, image: TemplateImage) -> None:
         details = image.details or Details()
+        #: Whether a client has built the image as a template.
+        self.is_built = image.details is not None
         self.cpu, self.memory_mib = details.cpu, details.memory
         self.user = (image.user if image.details else "") or USER
         self._directory = image.directory or "/"

@@ -1,7 +1,6 @@
 """The handlers for templates."""
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Any, Final
 
 from prism.image.v1 import image_pb2
@@ -10,7 +9,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import delete_snapshot, get_snapshot
+from prism_client.aio.images import delete_snapshot
 from prism_client.aio.options import SandboxOptions
 from prism_common.errors import InvalidArgumentError, NotFoundError
 from prism_common.image_names import DOCKER_HUB, parse_image
@@ -31,6 +30,7 @@ from prism_gateway.e2b.templates.catalog import (
 from prism_gateway.e2b.templates.labels import Details
 from prism_gateway.e2b.templates.names import DEFAULT_TAG, to_image, to_snapshot, without_tag
 from prism_gateway.e2b.templates.recipes import check_hash, make_recipe
+from prism_gateway.e2b.templates.snapshots import find_snapshot, has_snapshot
 
 _TAGS_MAX: Final = 10
 #: E2B's own base image, which has more than its users need.
@@ -228,27 +228,30 @@ class Templates:
 
     async def _get_alias(self, request: Request) -> Response:
         connection, name = self._connect(request), request.path_params["name"]
-        if name not in OWN_TEMPLATES:
+        if name not in OWN_TEMPLATES and not await has_snapshot(connection, to_snapshot(name)):
             try:
-                await get_snapshot(connection, to_snapshot(name))
-            except (NotFoundError, InvalidArgumentError):
                 await _get_image(connection, name)
+            except NotFoundError:
+                if not await find_snapshot(connection, to_snapshot(name)):
+                    raise
         return JSONResponse({"templateID": name, "public": False})
 
     async def _delete(self, request: Request) -> Response:
         """Delete a template. Snapshots are templates, too."""
         connection, given = self._connect(request), request.path_params["name"]
-        with suppress(NotFoundError, InvalidArgumentError):
-            name = to_snapshot(given)
-            if (await get_snapshot(connection, name)).name == name:
-                await delete_snapshot(connection, name)
-                return Response(status_code=204)
+        name = to_snapshot(given)
+        if await has_snapshot(connection, name):
+            await delete_snapshot(connection, name)
+            return Response(status_code=204)
         if without_tag(given) == given:  # with all its tags
             images = [
                 to_image(given, tag.name) for tag in await self._catalog.find(connection, given)
             ]
         else:
             images = []
+        if not images and (region := await find_snapshot(connection, name)):
+            await delete_snapshot(connection.in_region(region), name)
+            return Response(status_code=204)
         for image in images or [to_image(given)]:
             await _get_image(connection, image)
             await _remove_image(connection, image)

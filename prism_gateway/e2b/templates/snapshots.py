@@ -7,12 +7,34 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.images import create_snapshot, list_snapshots
+from prism_client.aio.images import create_snapshot, get_snapshot, list_snapshots
 from prism_client.aio.options import new_request_id
+from prism_client.aio.regions import ask_regions
+from prism_common.errors import InvalidArgumentError, NotFoundError
+from prism_common.regions import HERE
 from prism_gateway.answers import read_body
 from prism_gateway.cluster import get_sandbox, split_public_id
 from prism_gateway.e2b.fields import BODY_BYTES_MAX, get_text, parse_limit, parse_object
 from prism_gateway.e2b.templates.names import to_snapshot
+
+
+async def has_snapshot(connection: Connection, name: str, timeout_s: float | None = None) -> bool:
+    """Return whether the region of a connection has a snapshot with exactly this name."""
+    try:
+        return (await get_snapshot(connection, name, timeout_s)).name == name
+    except (NotFoundError, InvalidArgumentError):
+        return False
+
+
+async def find_snapshot(connection: Connection, name: str) -> str:
+    """Return another region that answers and has a snapshot; empty if there is none."""
+
+    async def look(regional: Connection, timeout_s: float) -> bool:
+        is_other = regional.config.region not in ("", HERE)
+        return is_other and await has_snapshot(regional, name, timeout_s)
+
+    answers, _ = await ask_regions(connection, look)
+    return next((region.name for region, is_there in answers if is_there), "")
 
 
 class Snapshots:
@@ -47,13 +69,16 @@ class Snapshots:
         if sandbox_id:
             sandbox_id = split_public_id(sandbox_id)[1]
         name, after = to_snapshot(parameters.get("name", "")), parameters.get("nextToken", "")
-        snapshots, _ = await list_snapshots(connection)
+        answers, _ = await ask_regions(connection, list_snapshots)
         found = sorted(
-            each.name
-            for each in snapshots
-            if (not sandbox_id or each.sandbox_id == sandbox_id)
-            and (not name or each.name == name)
-            and each.name > after
+            {
+                each.name
+                for _, (snapshots, _) in answers
+                for each in snapshots
+                if (not sandbox_id or each.sandbox_id == sandbox_id)
+                and (not name or each.name == name)
+                and each.name > after
+            }
         )
         page = found[:limit]
         token = {"X-Next-Token": page[-1]} if len(found) > limit else None

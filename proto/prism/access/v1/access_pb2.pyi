@@ -188,16 +188,20 @@ class ListTokensRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LOCAL_USE_ONLY_FIELD_NUMBER: _builtins.int
+    ALL_REGIONS_FIELD_NUMBER: _builtins.int
     local_use_only: _builtins.bool
     """Only ask this control node when the tokens were last used, and not the others."""
+    all_regions: _builtins.bool
+    """Also list the tokens that other regions have created, and that work here."""
     def __init__(
         self,
         *,
         local_use_only: _builtins.bool = ...,
+        all_regions: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_use_only", b"local_use_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_regions", b"all_regions", "local_use_only", b"local_use_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -322,6 +326,7 @@ class Caller(_message.Message):
     PROJECT_FIELD_NUMBER: _builtins.int
     TOKENS_REQUIRED_FIELD_NUMBER: _builtins.int
     EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    TOKEN_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the token. Other identities have a name in parentheses, such as "(certificate)"."""
     role: Global___Role.ValueType
@@ -330,6 +335,8 @@ class Caller(_message.Message):
     """The project to which the call applies. Empty means the default project."""
     tokens_required: _builtins.bool
     """Whether the cluster has had a token, so that each call needs one."""
+    token_id: _builtins.str
+    """Id of the token. Empty if the call is made without one."""
     @_builtins.property
     def expire_time(self) -> _timestamp_pb2.Timestamp:
         """When the token expires. Not set if it does not."""
@@ -342,10 +349,11 @@ class Caller(_message.Message):
         project: _builtins.str = ...,
         tokens_required: _builtins.bool = ...,
         expire_time: _timestamp_pb2.Timestamp | None = ...,
+        token_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "name", b"name", "project", b"project", "role", b"role", "tokens_required", b"tokens_required"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "name", b"name", "project", b"project", "role", b"role", "token_id", b"token_id", "tokens_required", b"tokens_required"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,14 +32,14 @@ class Setup:
         self.sandboxes = [pb.Sandbox(id="sb-1"), pb.Sandbox(id="sb-2", project="evals")]
         self.lists = 0
 
-        async def list_sandboxes(*_: Any) -> tuple[list[pb.Sandbox], None]:
+        async def list_everywhere(*_: Any) -> tuple[list[pb.Sandbox], None]:
             self.lists += 1
             return list(self.sandboxes), None
 
         async def by_project() -> dict[str, list[str]]:
             return KEYS
 
-        monkeypatch.setattr(signed_urls, "list_sandboxes", list_sandboxes)
+        monkeypatch.setattr(signed_urls, "list_everywhere", list_sandboxes)
         monkeypatch.setattr(signed_urls, "_LIST_S", 0.01)
         settings = SimpleNamespace(access=access, keys=SimpleNamespace(by_project=by_project))
         cluster = SimpleNamespace(own=None)

@@ -1,0 +1,221 @@
+"""Asks all regions at the same time, so that one that does not answer holds up no other one.
+
+A cluster that has joined no other one counts as one region, whose name is empty.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import aclosing, suppress
+from datetime import timezone
+from typing import Any, Final, Generic, TypeVar, cast
+
+from prism.region.v1.region_pb2 import ListRegionsRequest, Region
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_client.aio.connection import Connection
+from prism_client.aio.watching import list_sandboxes
+from prism_common.errors import PrismError
+from prism_common.regions import HERE
+
+Item = TypeVar("Item")
+
+#: Limit for each call to another region. The control nodes notice within some seconds that a region
+#: is silent. After that, nobody waits for it.
+_PATIENCE_S: Final = 3.0
+#: How often a watch asks which regions exist, and which of them answer.
+_CHECK_S: Final = 2.0
+#: Items that wait for the reader of a watch. If there are more, the regions wait.
+_QUEUE_MAX: Final = 100
+
+
+async def list_regions(connection: Connection) -> list[Region]:
+    """Return the regions, as the cluster at the addresses of the connection sees them."""
+    answer = await _at_home(connection).call(
+        lambda stubs: stubs.regions.ListRegions, ListRegionsRequest()
+    )
+    return list(answer.regions) or [Region(is_here=True)]
+
+
+def _at_home(connection: Connection) -> Connection:
+    return connection.in_region(HERE) if connection.config.region else connection
+
+
+def _reach(connection: Connection, region: Region) -> tuple[Connection, float]:
+    """Return the connection to a region, and the limit for each call."""
+    if region.is_here:
+        return _at_home(connection), connection.timeout_s
+    return connection.in_region(region.name), min(_PATIENCE_S, connection.timeout_s)
+
+
+def _note_failure(region: Region, error: PrismError) -> None:
+    """Record that another region has failed. Raise the error if it is that of the own cluster."""
+    if region.is_here:
+        raise error
+    is_late = error.reason in ("DEADLINE_EXCEEDED", "REGION_UNREACHABLE")
+    region.problem = "no answer in time" if is_late else error.message
+
+
+def describe_silence(region: Region) -> str:
+    """Return a sentence about a region that does not answer: since when, and its last state."""
+    if not region.HasField("last_contact_time"):
+        return f"region {region.name} does not answer, and its last state is not known"
+    since = region.last_contact_time.ToDatetime(timezone.utc).astimezone()
+    return (
+        f"region {region.name} has not answered since {since:%Y-%m-%d %H:%M:%S}; then it had "
+        f"{_count(region.sandboxes, 'sandbox', 'sandboxes')} on "
+        f"{_count(region.nodes, 'node', 'nodes')}"
+    )
+
+
+def _count(number: int, one: str, many: str) -> str:
+    return f"{number:,} {one if number == 1 else many}"
+
+
+def full_name(sandbox: pb.Sandbox) -> str:
+    """Return the name of a sandbox with its region, such as west/web, if that is known."""
+    return f"{sandbox.region}/{sandbox.name}" if sandbox.region else sandbox.name
+
+
+def set_region(sandboxes: Iterable[pb.Sandbox], region: Region) -> None:
+    """Give sandboxes the name of their region, which lists and watches do not contain."""
+    for sandbox in sandboxes:
+        sandbox.region = region.name
+
+
+async def ask_regions(
+    connection: Connection, ask: Callable[[Connection, float], Awaitable[Item]]
+) -> tuple[list[tuple[Region, Item]], list[Region]]:
+    """Ask each region once.
+
+    Args:
+        connection: The connection to the cluster.
+        ask: Takes the connection to a region, and the limit for each of its calls in seconds.
+
+    Returns:
+        The regions that have answered, with their answers, and the other regions.
+
+    Raises:
+        PrismError: The cluster at the addresses of the connection has failed.
+    """
+    answers: dict[str, Item] = {}
+
+    async def ask_one(region: Region) -> None:
+        try:
+            answers[region.name] = await ask(*_reach(connection, region))
+        except PrismError as error:
+            _note_failure(region, error)
+
+    regions = await list_regions(connection)
+    await asyncio.gather(*(ask_one(each) for each in regions if not each.problem))
+    return (
+        [(each, answers[each.name]) for each in regions if each.name in answers],
+        [each for each in regions if each.name not in answers],
+    )
+
+
+async def list_everywhere(
+    connection: Connection, request: pb.ListSandboxesRequest
+) -> tuple[list[pb.Sandbox], list[Region]]:
+    """Return the sandboxes of all regions in order of creation, and the regions that are silent."""
+
+    async def read(regional: Connection, timeout_s: float) -> list[pb.Sandbox]:
+        own = pb.ListSandboxesRequest()
+        own.CopyFrom(request)  # it gets the tokens of the pages
+        return (await list_sandboxes(regional, own, timeout_s))[0]
+
+    answers, silent = await ask_regions(connection, read)
+    found: list[pb.Sandbox] = []
+    for region, sandboxes in answers:
+        set_region(sandboxes, region)
+        found += sandboxes
+    if len(answers) > 1:
+        found.sort(key=lambda sandbox: sandbox.create_time.ToNanoseconds())
+    return found, silent
+
+
+class RegionWatch(Generic[Item]):
+    """Reads a stream from each region, also from those that join or come back later.
+
+    Iterating yields each item with its region. The item is None if the region has stopped to
+    answer, and then it has a `problem`, or if it was removed. A new stream begins when it is back.
+    If the cluster at the addresses of the connection fails, the iteration raises its error.
+
+    Args:
+        connection: The connection to the cluster.
+        source: Takes the connection to a region, and the limit for single calls in seconds. Returns
+            an asynchronous generator that does not end.
+    """
+
+    def __init__(
+        self, connection: Connection, source: Callable[[Connection, float], AsyncIterator[Item]]
+    ) -> None:
+        self._connection = connection
+        self._source = source
+        #: By name, as the last check has shown them.
+        self._regions: dict[str, Region] = {}
+        self._readers: dict[str, asyncio.Task[None]] = {}
+        #: Regions of which the last thing yielded was that they do not answer.
+        self._silent: set[str] = set()
+        self._queue: asyncio.Queue[tuple[Region, Item | None] | Exception] = asyncio.Queue(
+            _QUEUE_MAX
+        )
+
+    async def __aiter__(self) -> AsyncIterator[tuple[Region, Item | None]]:
+        regions = await list_regions(self._connection)
+        # A generator must not yield inside a TaskGroup.
+        checker = asyncio.get_running_loop().create_task(self._check(regions))
+        try:
+            while True:
+                event = await self._queue.get()
+                if isinstance(event, Exception):
+                    raise event
+                yield event
+        finally:
+            tasks = [checker, *self._readers.values()]
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    async def _check(self, regions: list[Region]) -> None:
+        while True:
+            before, self._regions = self._regions, {each.name: each for each in regions}
+            for name in before.keys() - self._regions.keys():
+                self._stop(name)
+                self._silent.discard(name)
+                await self._queue.put((Region(name=name), None))
+            for region in regions:
+                reader = self._readers.get(region.name)
+                if not region.problem and (reader is None or reader.done()):
+                    loop = asyncio.get_running_loop()
+                    self._readers[region.name] = loop.create_task(self._read(region))
+            for region in regions:
+                if region.problem:
+                    self._stop(region.name)
+                    await self._tell_silent(region)
+            await asyncio.sleep(_CHECK_S)
+            with suppress(PrismError):  # if it lasts, the stream of the own cluster fails too
+                regions = await list_regions(self._connection)
+
+    def _stop(self, name: str) -> None:
+        if (reader := self._readers.pop(name, None)) is not None:
+            reader.cancel()
+
+    async def _tell_silent(self, region: Region) -> None:
+        if region.name not in self._silent:
+            self._silent.add(region.name)
+            await self._queue.put((region, None))
+
+    async def _read(self, region: Region) -> None:
+        try:
+            try:
+                source = self._source(*_reach(self._connection, region))
+                async with aclosing(cast("Any", source)) as items:
+                    async for item in items:
+                        self._silent.discard(region.name)
+                        await self._queue.put((region, item))
+            except PrismError as error:
+                latest = self._regions.get(region.name, region)
+                _note_failure(latest, error)
+                await self._tell_silent(latest)
+        except Exception as error:  # noqa: BLE001  (the iteration raises it)
+            await self._queue.put(error)

@@ -1,0 +1,108 @@
+// The regions: which there are, which of them answer, and the one that the pages show.
+import { type ComponentChildren, createContext } from "preact";
+import { useCallback, useContext } from "preact/hooks";
+import { chosenRegion, get, inRegion, link } from "./api";
+import { ago, count, dateTime, plural } from "./format";
+import { readPlace, useClock, useData, useInterval } from "./state";
+import type { Region } from "./types";
+
+const RELOAD_MS = 2000;
+
+const RegionsContext = createContext<Region[]>([]);
+
+/** Asks the gateway's own region about all regions, for the pages inside it. */
+export function RegionsWatch({ children }: { children: ComponentChildren }) {
+  const { data, reload } = useData(
+    (signal) => get<{ regions?: Region[] }>("/v1/regions", inRegion("here"), signal), "regions",
+  );
+  const regions = data?.regions ?? [];
+  // Most clusters are no region, and their pages need not ask.
+  useInterval(useCallback(() => regions.length > 0 && reload(), [data]), RELOAD_MS);
+  return <RegionsContext.Provider value={regions}>{children}</RegionsContext.Provider>;
+}
+
+/** Returns all regions; none if the cluster has joined no other one. */
+export const useRegions = (): Region[] => useContext(RegionsContext);
+
+/** Returns the name of a region in addresses. The gateway's own one needs none. */
+export const addressName = (region: Region): string => (region.isHere ? "" : region.name);
+
+/** Returns the region that the page shows. */
+export const useShownRegion = (): Region | undefined =>
+  useRegions().find((each) => (chosenRegion() ? each.name === chosenRegion() : each.isHere));
+
+/** Lets people choose the region of all pages. */
+export function RegionChoice() {
+  const regions = useRegions();
+  const shown = useShownRegion();
+  if (regions.length < 2 && !chosenRegion()) return null;
+  return (
+    <label class="project">
+      <span>Region</span>
+      <select
+        aria-label="Region" value={shown ? addressName(shown) : chosenRegion()}
+        onChange={(event) => (location.hash = link(readPlace().path[0], { region: event.currentTarget.value }))}
+      >
+        {!shown && <option>{chosenRegion()}</option>}
+        {regions.map((each) => <option key={each.name} value={addressName(each)}>{each.name}</option>)}
+      </select>
+    </label>
+  );
+}
+
+/** Says since when a region does not answer, and what it had then. Shows nothing while it answers. */
+export function Silence({ region }: { region?: Region }) {
+  useClock();
+  if (!region?.problem) return null;
+  const { name, lastContactTime: time } = region;
+  return (
+    <div class="problem" role="status">
+      <p title={region.problem}>
+        {time
+          ? `The region ${name} has not answered since ${dateTime(time)} (${ago(time)}). Then it had `
+            + `${plural(region.sandboxes, "sandbox")} on ${plural(region.nodes, "node")}.`
+          : `The region ${name} does not answer, and its last state is not known.`}
+      </p>
+      <p class="quiet">What this page shows of it is its last known state.</p>
+    </div>
+  );
+}
+
+function describe({ isHere, problem, lastContactTime, roundTrip }: Region): [string, string] {
+  if (isHere) return ["good", "Here"];
+  if (problem) return ["bad", lastContactTime ? `Last heard ${ago(lastContactTime)}` : "Does not answer"];
+  return roundTrip ? ["good", `Answers in ${count(Math.ceil(parseFloat(roundTrip) * 1000))} ms`] : ["busy", "Connecting"];
+}
+
+/** The table of the regions. Shows nothing if the cluster is no region. */
+export function Regions() {
+  useClock();
+  const regions = useRegions();
+  if (!regions.length) return null;
+  return (
+    <section>
+      <h2>Regions</h2>
+      <table>
+        <thead><tr><th>Name</th><th>State</th><th>Nodes</th><th>Sandboxes</th></tr></thead>
+        <tbody>
+          {regions.map((each) => {
+            const [tone, text] = describe(each);
+            const region = addressName(each);
+            return (
+              <tr key={each.name}>
+                <td><a href={link("", { region })}>{each.name}</a></td>
+                <td><span class={`state ${tone}`} title={each.problem}>{text}</span></td>
+                <td>{count(each.nodes)}</td>
+                <td>
+                  <a href={link("sandboxes", { region })} aria-label={`Sandboxes in ${each.name}`}>
+                    {count(each.sandboxes)}
+                  </a>
+                </td>
+              </tr>
+            );
+          })}
+        </tbody>
+      </table>
+    </section>
+  );
+}
