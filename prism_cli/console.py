@@ -6,11 +6,12 @@ import webbrowser
 from html import escape
 from pathlib import Path
 from typing import Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, urlencode, urlsplit
 
 from prism_cli.command import command
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.local import has_desktop
+from prism_common.regions import HERE, is_choice
 
 #: Time for the gateway to answer.
 _TIMEOUT_S: Final = 5.0
@@ -34,7 +35,7 @@ def console(settings: Settings) -> None:
 
     config = settings.client_config()
     check_gateway(config.gateway)
-    link = make_link(config.gateway, config.token, config.project)
+    link = make_link(config.gateway, config.token, config.project, config.region)
     if settings.format in (Format.TABLE, Format.NAME):
         write_lines([link])
     else:
@@ -43,15 +44,17 @@ def console(settings: Settings) -> None:
         webbrowser.open(_write_redirect(link).as_uri())
 
 
-def make_link(gateway: str, token: str, project: str = "") -> str:
-    """Return the URL of the console, which then shows a project.
+def make_link(gateway: str, token: str, project: str = "", region: str = "") -> str:
+    """Return the URL of the console, which then shows a project in a region.
 
     Browsers do not send the part after the `#`, so the token is in no log.
     """
     page = _page_of(gateway)
+    shown = {"project": project, "region": "" if is_choice(region) or region == HERE else region}
+    query = urlencode({key: value for key, value in shown.items() if value})
     if not token:
-        return f"{page}#/?project={quote(project)}" if project else page
-    return f"{page}#token={quote(token)}" + (f"&project={quote(project)}" if project else "")
+        return f"{page}#/?{query}" if query else page
+    return f"{page}#token={quote(token)}" + (query and f"&{query}")
 
 
 def check_gateway(gateway: str) -> None:

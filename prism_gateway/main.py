@@ -135,7 +135,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     if not _DOMAIN.fullmatch(domain):
         raise InvalidArgumentError(f"--domain: {domain} is not a domain, such as example.org")
     # Each client works in the project of its token, not in that of whoever starts the gateway.
-    cluster = load_config(flags["api"], project="")
+    cluster = load_config(flags["api"], project="", region="")
     if any(each.startswith(SOCKET_PREFIX) for each in cluster.addresses):
         raise InvalidArgumentError(
             "--api: use HOST:PORT; through a socket, each client would be an operator"

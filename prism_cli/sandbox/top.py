@@ -11,6 +11,7 @@ from prism_cli.completion import complete_sandbox
 from prism_cli.sandbox.options import AllRegions, Selector
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal import quantities
+from prism_common.regions import tag_of_sandbox
 
 if TYPE_CHECKING:
     from prism_cli.sandbox.usage import Measured
@@ -75,6 +76,8 @@ def top(
     from prism_client.sync.event_loop import iterate, run
 
     labels = quantities.parse_selector(selector)
+    # An id is enough to name a sandbox of any region.
+    all_regions = all_regions or bool(names and all(map(tag_of_sandbox, names)))
     with Client(settings.client_config()) as client:
         meter = Meter(client.connection, names or [], labels, sort.value, all_regions=all_regions)
         if watch:

@@ -24,6 +24,8 @@ Item = TypeVar("Item")
 _PATIENCE_S: Final = 3.0
 #: How often a watch asks which regions exist, and which of them answer.
 _CHECK_S: Final = 2.0
+#: The same in a cluster that is no region. Most never become one.
+_CHECK_ALONE_S: Final = 30.0
 #: Items that wait for the reader of a watch. If there are more, the regions wait.
 _QUEUE_MAX: Final = 100
 
@@ -192,7 +194,7 @@ class RegionWatch(Generic[Item]):
                 if region.problem:
                     self._stop(region.name)
                     await self._tell_silent(region)
-            await asyncio.sleep(_CHECK_S)
+            await asyncio.sleep(_CHECK_ALONE_S if "" in self._regions else _CHECK_S)
             with suppress(PrismError):  # if it lasts, the stream of the own cluster fails too
                 regions = await list_regions(self._connection)
 

@@ -63,7 +63,7 @@ export function Silence({ region }: { region?: Region }) {
             + `${plural(region.sandboxes, "sandbox")} on ${plural(region.nodes, "node")}.`
           : `The region ${name} does not answer, and its last state is not known.`}
       </p>
-      <p class="quiet">What this page shows of it is its last known state.</p>
+      <p class="quiet">This page goes on when the region is back. Until then, it shows the last known state.</p>
     </div>
   );
 }

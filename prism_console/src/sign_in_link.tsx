@@ -20,7 +20,7 @@ export function takeLinkToken(): string {
   const given = new URLSearchParams(location.hash.slice(1));
   const token = location.hash.startsWith("#token=") && given.get("token");
   if (!token) return sessionStorage.getItem(KEPT) ?? "";
-  history.replaceState(null, "", location.pathname + link("", {}, given.get("project") ?? ""));
+  history.replaceState(null, "", location.pathname + link("", { region: given.get("region") ?? "" }, given.get("project") ?? ""));
   return token;
 }
 

@@ -6,7 +6,6 @@ import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.sandbox import usage
 from prism_cli.sandbox.logs import Timestamper
 from prism_cli.sandbox.views import facts
 from prism_common import errors
@@ -20,7 +19,7 @@ MIB = 2**20
 @pytest.fixture(autouse=True)
 def no_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     """Do not wait between two measurements: the fake has its own clock."""
-    monkeypatch.setattr(usage, "_FIRST_INTERVAL_S", 0.0)
+    monkeypatch.setattr("prism_cli.sandbox.usage._FIRST_INTERVAL_S", 0.0)
 
 
 LIMITS = pb.Limits(
