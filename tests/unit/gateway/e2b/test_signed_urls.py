@@ -39,7 +39,7 @@ class Setup:
         async def by_project() -> dict[str, list[str]]:
             return KEYS
 
-        monkeypatch.setattr(signed_urls, "list_everywhere", list_sandboxes)
+        monkeypatch.setattr(signed_urls, "list_everywhere", list_everywhere)
         monkeypatch.setattr(signed_urls, "_LIST_S", 0.01)
         settings = SimpleNamespace(access=access, keys=SimpleNamespace(by_project=by_project))
         cluster = SimpleNamespace(own=None)
