@@ -25,7 +25,7 @@ _PATIENCE_S: Final = 3.0
 #: How often a watch asks which regions exist, and which of them answer.
 _CHECK_S: Final = 2.0
 #: The same in a cluster that is no region. Most never become one.
-_CHECK_ALONE_S: Final = 30.0
+_CHECK_ALONE_S: Final = 5.0
 #: Items that wait for the reader of a watch. If there are more, the regions wait.
 _QUEUE_MAX: Final = 100
 

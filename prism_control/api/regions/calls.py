@@ -11,6 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.errors import NotFoundError, PrismError, RegionUnreachableError
 from prism_common.names import shorten
+from prism_common.rpc.call_end import CallEnd
 from prism_common.rpc.channels import ChannelPool
 from prism_common.rpc.status import from_rpc_error, to_status
 from prism_control.api.agent_calls import early_failure, encode, method_kind
@@ -62,10 +63,12 @@ class RegionCalls:
             RemoteError: The region has reported an error.
             RegionUnreachableError: It does not answer.
         """
+        call = self._open(row, path, request, timeout_s)
+        end = CallEnd(call)
         try:
-            answer: bytes = await self._open(row, path, request, timeout_s)
+            answer: bytes = await call
         except grpc.aio.AioRpcError as error:
-            raise self._error(error, row) from None
+            raise self._error(await end.error() or error, row) from None
         self._silent_since_s.pop(row.cluster_id, None)
         if path in _RETURN_SANDBOX:  # two messages after each other are read as one
             return answer + sandbox_pb2.Sandbox(region=row.name).SerializeToString()
@@ -136,6 +139,7 @@ class RegionCalls:
     ) -> AsyncIterator[bytes]:
         """Yield the answers to a call. Errors are those of `answer`."""
         call = self._open(row, path, request, context.time_remaining())
+        end = CallEnd(call)
         try:
             if (failure := await early_failure(call)) is not None:
                 raise failure
@@ -143,7 +147,7 @@ class RegionCalls:
                 self._silent_since_s.pop(row.cluster_id, None)
                 yield response
         except grpc.aio.AioRpcError as error:
-            raise self._error(error, row) from None
+            raise self._error(await end.error() or error, row) from None
         finally:
             call.cancel()
 

@@ -1,6 +1,7 @@
 """One gateway in the region east serves the sandboxes of the region west, which has the node."""
 
 import asyncio
+import re
 import signal
 import subprocess
 import sys
@@ -105,11 +106,13 @@ def test_tickets_of_all_tokens_open_ports_and_both_regions_check_them(regions: R
         ]
         harness.wait_for("the server", lambda: get(text) == 200)  # noqa: B023
     metrics = regions.gateway.request("GET", "/metrics").body.decode()
-    assert 'way="direct"} 1' not in metrics
+    assert 'way="control"' in metrics
+    assert not re.search(r'way="direct"} [1-9]', metrics)
     ticket = tickets.parse(text)
     assert ticket is not None
     # Each region has the digest. Only west has the key.
-    assert get(ticket.sign(tokens.digest(token), b"another key")) == 401
+    # It refuses while east still sends, which must not look like a broken connection.
+    assert {get(ticket.sign(tokens.digest(token), b"another key")) for _ in range(30)} == {401}
     assert get(ticket.sign(tokens.digest(regions.east_token), b"")) == 401
 
 
@@ -128,20 +131,22 @@ def test_e2b_follows_a_sandbox_that_the_cluster_has_placed_elsewhere(regions: Re
     sandbox = create(metadata={"prism-region": "any"}, autoPause=True)
     path = f"/sandboxes/{sandbox.id}"
     assert sandbox.run("echo kept | tee a.txt") == (0, "kept\n")
-    assert [each["sandboxID"] for each in call("GET", "/v2/sandboxes")] == [sandbox.id]
+    # On a busy machine, west can be too slow for one question to all regions.
+    [listed] = harness.wait_for("the list", lambda: call("GET", "/v2/sandboxes"))
+    assert listed["sandboxID"] == sandbox.id
     snapshot = call("POST", f"{path}/snapshots", {})["snapshotID"]
-    assert create(templateID=snapshot).run("cat a.txt") == (0, "kept\n")
+    copy = create(templateID=snapshot, metadata={"prism-region": "west"})
+    assert copy.run("cat a.txt") == (0, "kept\n")
     elsewhere = {"templateID": snapshot, "metadata": {"prism-region": "east"}}
-    assert (
-        "only in the region west"
-        in regions.ask("POST", "/e2b/sandboxes", elsewhere).json["message"]
+    harness.wait_for(
+        "the refusal",
+        lambda: b"only in the region west" in regions.ask("POST", "/e2b/sandboxes", elsewhere).body,
     )
-    call("DELETE", f"/templates/{snapshot}")
     # West has no gateway that could pause it.
     call("POST", f"{path}/timeout", {"timeout": 0})
     harness.wait_for("the pause", lambda: call("GET", path)["state"] == "paused")
-    for each in call("GET", "/v2/sandboxes"):
-        call("DELETE", f"/sandboxes/{each['sandboxID']}")
+    for each in (sandbox, copy):
+        call("DELETE", f"/sandboxes/{each.id}")
 
 
 def test_ssh_does_not_guess_between_a_project_and_a_region(regions: Regions) -> None:
