@@ -106,7 +106,7 @@ class VolumeContents:
         if scheme.lower() != "bearer" or not token:
             raise RefusedError(401, "the token of the volume is missing; connect to it again")
         volume_id = request.path_params["id"]
-        connection = self._cluster.in_project(project_of(volume_id))
+        connection = self._cluster.in_project(project_of(volume_id)).in_one_region()
         refused = RefusedError(401, "the token of the volume is not valid; connect to it again")
         try:
             volume = await find_volume(connection, volume_id)

@@ -1,0 +1,228 @@
+"""One gateway in the region east serves the sandboxes of the region west, which has the node."""
+
+import asyncio
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+import pytest_asyncio
+from playwright.sync_api import Page, sync_playwright
+from prism.access.v1 import access_pb2, access_pb2_grpc
+
+from prism_cli.ssh.hosts import is_region
+from prism_cli.terminal.errors import CliError
+from prism_client import Prism
+from prism_client.config import load_config
+from prism_daemon import tickets, tokens
+from tests.integration import harness
+from tests.integration.agent.conftest import why_no_sandboxes
+from tests.integration.agent.process import AgentProcess
+from tests.integration.gateway.client import Answer, E2BSandbox, GatewayClient
+from tests.integration.gateway.conftest import run_gateway
+from tests.integration.gateway.console.conftest import CHROMIUM, WAIT_MS, click, see
+
+MAIN = "from prism_gateway.main import main; main()"
+
+
+@dataclass
+class Regions:
+    """The two regions. Each has created one token, and both tokens are called root."""
+
+    east: harness.ControlNode
+    west: harness.ControlNode
+    gateway: GatewayClient
+    east_token: str
+    west_token: str
+
+    def ask(self, method: str, path: str, body: Any = None, token: str = "", **more: str) -> Answer:
+        headers = {"Authorization": f"Bearer {token or self.east_token}", **more}
+        return self.gateway.request(method, path, body, headers)
+
+    def call(self, method: str, path: str, body: Any = None, token: str = "", **more: str) -> Any:
+        answer = self.ask(method, path, body, token, **more)
+        assert answer.status < 300, answer.body
+        return answer.body and answer.json
+
+    def command(self, *arguments: str) -> dict[str, Any]:
+        """Return the arguments of `subprocess` for prismctl."""
+        environment = {**harness.environment(), "PRISM_TOKEN": self.east_token}
+        argv = [sys.executable, "-m", "prism_cli", f"--api={self.east.api}", *arguments]
+        return {"args": argv, "env": environment, "text": True}
+
+
+def first_token(node: harness.ControlNode) -> str:
+    request = access_pb2.CreateTokenRequest(name="root", role=access_pb2.ROLE_OPERATOR)
+    stub = access_pb2_grpc.AccessServiceStub(node.channel)
+    return stub.CreateToken(request, timeout=harness.WAIT_S).secret
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def regions(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Regions]:
+    if reason := why_no_sandboxes():
+        pytest.skip(reason)
+    root = tmp_path_factory.mktemp("regions")
+    with harness.cluster(root / "east", 1) as one, harness.cluster(root / "west", 1) as other:
+        east, west = one.nodes[0], other.nodes[0]
+        agent = AgentProcess(root / "agent", west.api, "--runtime=namespaces", "--on-exit=delete")
+        await agent.spawn()
+        secrets = first_token(east), first_token(west)
+        program = f"import os; os.environ['PRISM_TOKEN'] = {secrets[0]!r}; {MAIN}"
+        try:
+            with run_gateway(east.api, program=program) as gateway:
+                made = Regions(east, west, gateway, *secrets)
+                join = {"name": "west", "apiAddresses": [west.api], "token": secrets[1]}
+                made.call("POST", "/v1/regions", {**join, "here": "east"})
+                harness.wait_for(
+                    "the token in west",
+                    lambda: made.ask("GET", "/v1/nodes?prism-region=west").json.get("nodes"),
+                )
+                made.call(
+                    "POST", "/v1/sandboxes", {"name": "west/web", "waitUntil": "WAIT_UNTIL_READY"}
+                )
+                yield made
+        finally:
+            await agent.end()
+
+
+def test_tickets_of_all_tokens_open_ports_and_both_regions_check_them(regions: Regions) -> None:
+    with Prism(regions.east.api, token=regions.east_token) as prism:
+        sandbox = prism.connect("west/web")
+        sandbox.start("python3 -m http.server 80").disconnect()
+
+    def get(ticket: str) -> int:
+        return regions.gateway.request("GET", f"/ports/{sandbox.id}/80/~{ticket}/").status
+
+    for token, name in ((regions.east_token, "west%2Fweb"), (regions.west_token, sandbox.id)):
+        text = regions.call("POST", f"/v1/sandboxes/{name}/ports/80:createTicket", {}, token)[
+            "ticket"
+        ]
+        harness.wait_for("the server", lambda: get(text) == 200)  # noqa: B023
+    metrics = regions.gateway.request("GET", "/metrics").body.decode()
+    assert 'way="control"' in metrics
+    assert not re.search(r'way="direct"} [1-9]', metrics)
+    ticket = tickets.parse(text)
+    assert ticket is not None
+    # Each region has the digest. Only west has the key.
+    # It refuses while east still sends, which must not look like a broken connection.
+    assert {get(ticket.sign(tokens.digest(token), b"another key")) for _ in range(30)} == {401}
+    assert get(ticket.sign(tokens.digest(regions.east_token), b"")) == 401
+
+
+def test_e2b_follows_a_sandbox_that_the_cluster_has_placed_elsewhere(regions: Regions) -> None:
+    def call(method: str, path: str, body: Any = None) -> Any:
+        return regions.call(method, f"/e2b{path}", body, regions.west_token)
+
+    def create(**fields: Any) -> E2BSandbox:
+        made = call("POST", "/v2/sandboxes", fields)
+        return E2BSandbox(regions.gateway, made["sandboxID"], made["envdAccessToken"])
+
+    def has_room() -> bool:
+        return int(regions.call("GET", "/v1/regions")["regions"][1].get("nodes", 0)) > 0
+
+    harness.wait_for("the summary of west", has_room)
+    sandbox = create(metadata={"prism-region": "any"}, autoPause=True)
+    path = f"/sandboxes/{sandbox.id}"
+    assert sandbox.run("echo kept | tee a.txt") == (0, "kept\n")
+    # On a busy machine, west can be too slow for one question to all regions.
+    [listed] = harness.wait_for("the list", lambda: call("GET", "/v2/sandboxes"))
+    assert listed["sandboxID"] == sandbox.id
+    snapshot = call("POST", f"{path}/snapshots", {})["snapshotID"]
+    copy = create(templateID=snapshot, metadata={"prism-region": "west"})
+    assert copy.run("cat a.txt") == (0, "kept\n")
+    elsewhere = {"templateID": snapshot, "metadata": {"prism-region": "east"}}
+    harness.wait_for(
+        "the refusal",
+        lambda: b"only in the region west" in regions.ask("POST", "/e2b/sandboxes", elsewhere).body,
+    )
+    # West has no gateway that could pause it.
+    call("POST", f"{path}/timeout", {"timeout": 0})
+    harness.wait_for("the pause", lambda: call("GET", path)["state"] == "paused")
+    for each in (sandbox, copy):
+        call("DELETE", f"/sandboxes/{each.id}")
+
+
+def test_ssh_does_not_guess_between_a_project_and_a_region(regions: Regions) -> None:
+    config = load_config(regions.east.api, token=regions.east_token)
+    regions.call("POST", "/v1/projects", {"name": "east"})
+    assert asyncio.run(is_region(config, "web", "west"))
+    assert not asyncio.run(is_region(config, "web", "team"))
+    with pytest.raises(CliError, match="east is a project and a region"):
+        asyncio.run(is_region(config, "web", "east"))
+
+
+@contextmanager
+def console(regions: Regions) -> Iterator[Page]:
+    hosts = "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
+    flags = ["--no-sandbox", "--disable-background-networking", f"--host-resolver-rules={hosts}"]
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=flags)
+        page = browser.new_page(base_url=f"http://{regions.gateway.address}")
+        page.set_default_timeout(WAIT_MS)
+        page.goto("/#/sandboxes?regions=all")
+        page.get_by_label("Token").fill(regions.east_token)
+        page.keyboard.press("Enter")
+        yield page
+        browser.close()
+
+
+@contextmanager
+def watching(regions: Regions, output: Path, *arguments: str) -> Iterator[None]:
+    with output.open("w") as file:
+        process = subprocess.Popen(
+            **regions.command(*arguments, "--all-regions", "--watch"), stdout=file, stderr=file
+        )
+    try:
+        yield
+    finally:
+        process.terminate()
+        process.wait()
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium")
+def test_lists_go_on_while_a_region_hangs_and_say_so(regions: Regions, tmp_path: Path) -> None:
+    listed, measured = tmp_path / "ls", tmp_path / "top"
+
+    def wait_for_text(path: Path, text: str) -> None:
+        harness.wait_for(text, lambda: text in path.read_text())
+
+    with (
+        watching(regions, listed, "ls"),
+        watching(regions, measured, "sandbox", "top", "--every=0.2s"),
+        console(regions) as page,
+        Prism(regions.east.api, token=regions.east_token) as prism,
+    ):
+        click(page, "web", "link")
+        click(page, "Terminal", "link")
+        see(page, "web:")
+        assert urlsplit(page.url).fragment.endswith("/terminal?region=west")
+        page.goto("/#/sandboxes?regions=all")
+        page.get_by_label("Select web").wait_for()
+        wait_for_text(listed, "west/web")
+        wait_for_text(measured, "west/web")
+        regions.west.signal(signal.SIGSTOP)
+        try:
+            regions.call("POST", "/v1/sandboxes", {"name": "api", "waitForNode": True})
+            wait_for_text(listed, "east/api")
+            found = prism.sandboxes(all_regions=True)
+            assert [(each.region, each.name) for each in found] == [("east", "api")]
+            wait_for_text(listed, "region west has not answered since")
+            wait_for_text(measured, "last known state")
+            assert [bool(each.problem) for each in prism.regions()] == [False, True]
+            assert regions.ask("GET", "/e2b/sandboxes").headers["prism-silent-regions"] == "west"
+            page.get_by_text("The region west has not answered since").wait_for()
+            for name in ("api", "web"):
+                page.get_by_role("link", name=name, exact=True).wait_for()
+        finally:
+            regions.west.signal(signal.SIGCONT)
+        regions.call("POST", "/v1/sandboxes", {"name": "west/later"})
+        wait_for_text(listed, "west/later")
+        assert "region west answers again" in listed.read_text()
+        page.get_by_role("link", name="later", exact=True).wait_for()
