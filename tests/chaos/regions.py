@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
-from unittest import mock
 
 from google.protobuf.duration_pb2 import Duration
 from prism.access.v1 import access_pb2
@@ -37,9 +36,7 @@ _UNREACHABLE: Final = "REGION_UNREACHABLE"
 def _callers(federation: Federation, region: str) -> list[AsyncPrism]:
     """Return a client for each control node of east, which passes its calls on, and a usual one."""
     east = federation.east
-    passed_on = [federation.client(east, region, api=host.api) for host in east.hosts.all]
-    for each in passed_on:
-        each._connection._go_direct = mock.AsyncMock()
+    passed_on = [federation.client(east, region, direct=False, api=h.api) for h in east.hosts.all]
     return [*passed_on, federation.client(east, region)]
 
 

@@ -40,7 +40,7 @@ VERBS = [
     *(("volume", verb) for verb in ("create", "ls", "info", "rm")),
     ("ssh", "setup"),
     *(("secret", verb) for verb in ("create", "ls", "rm")),
-    *(("snapshot", verb) for verb in ("ls", "info", "rm")),
+    *(("snapshot", verb) for verb in ("ls", "info", "pull", "rm")),
     *(("image", verb) for verb in (
         "pull", "ls", "info", "rm", "import", "login", "logout", "logins",
         "build", "export", "push", "prune")),

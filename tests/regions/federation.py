@@ -181,17 +181,23 @@ class Federation:
 
     # ── Clients ──────────────────────────────────────────────────────────────────────────────
 
-    def client(self, at: Region, region: str = "", **options: Any) -> AsyncPrism:
+    def client(
+        self, at: Region, region: str = "", *, direct: bool = True, **options: Any
+    ) -> AsyncPrism:
         """Return the SDK of a user in a region. `heal` and `close` close it.
 
         Args:
             at: The region whose control nodes it calls.
             region: The region that it asks for.
+            direct: Whether it looks for a direct way to that region, as usual.
             options: Other arguments of `AsyncPrism`.
         """
         with mock.patch.dict(os.environ, at.environment()):
-            self._clients.append(AsyncPrism(**{"token": self.token, "region": region} | options))
-        return self._clients[-1]
+            prism = AsyncPrism(**{"token": self.token, "region": region} | options)
+        if not direct:
+            prism._connection._go_direct = mock.create_autospec(prism._connection._go_direct)
+        self._clients.append(prism)
+        return prism
 
     async def call(self, at: Region, method: Callable[[Stubs], Any], request: Any) -> Any:
         """Call a region as its own operator, who has a certificate instead of a token."""

@@ -15,13 +15,14 @@ import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_client.aio.connection import Stubs
-from prism_client.failures import Deadline
+from prism_client import AsyncPrism
 from tests.chaos.waiting import wait_until
 from tests.integration import harness
 from tests.integration.test_examples import promised_output
@@ -82,42 +83,51 @@ async def measure_idle(federation: Federation) -> None:
 
 async def measure_distance(federation: Federation, far: Region) -> None:
     """Compare a forwarded call and a key in a terminal with the round trip of a packet."""
-    prism = federation.client(federation.east, far.name)
+    direct = federation.client(federation.east, far.name)
+    forwarded = federation.client(federation.east, far.name, direct=False)
 
     async def round_trip() -> None:
-        try:  # the kernel answers at once that nothing listens
+        with suppress(ConnectionRefusedError):  # the kernel answers at once that nothing listens
             await asyncio.open_connection(far.far_apis[0].partition(":")[0], 9)
-        except ConnectionRefusedError:
-            return
 
-    async with (
-        prism.create() as sandbox,
-        await sandbox.start(["cat"], terminal=(24, 80)) as terminal,
-    ):
-        output, request = aiter(terminal), sandbox_pb2.GetSandboxRequest(sandbox=sandbox.id)
-        # Without the SDK, which could choose another way.
-        stubs: list[Stubs] = [
-            (await federation.client(at)._connection.connect(Deadline(10))).stubs
-            for at in (federation.east, far)
-        ]
+    async def get_sandbox(prism: AsyncPrism) -> None:
+        request = sandbox_pb2.GetSandboxRequest(sandbox=sandbox.id)
+        await prism._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+
+    async def open_terminal(prism: AsyncPrism) -> Callable[[], Awaitable[None]]:
+        same = await prism.connect(sandbox.id)
+        terminal = await stack.enter_async_context(same.start(["cat"], terminal=(24, 80)))
+        stack.push_async_callback(terminal.kill)
+        output = aiter(terminal)
 
         async def press_key() -> None:
             await terminal.write("x")
             await anext(output)
 
-        bare_ms, forwarded_ms, local_ms, key_ms = await medians_ms(
+        return press_key
+
+    async def is_direct() -> bool:
+        return direct._connection.address in far.far_apis
+
+    async with direct.create() as sandbox, AsyncExitStack() as stack:
+        await wait_until("a direct way", is_direct)
+        bare_ms, local_ms, call_ms, key_ms, forwarded_key_ms = await medians_ms(
             round_trip,
-            lambda: stubs[0].sandboxes.GetSandbox(request, timeout=10),
-            lambda: stubs[1].sandboxes.GetSandbox(request, timeout=10),
-            press_key,
+            partial(get_sandbox, federation.client(far)),
+            partial(get_sandbox, forwarded),
+            await open_terminal(direct),
+            await open_terminal(forwarded),
         )
-        await terminal.kill()
+
+    def beside(took_ms: float) -> str:
+        return f"{took_ms:.1f} ms: round trip {took_ms - bare_ms:+.1f} ms"
+
     show(f"east to {far.name}: round trip of a packet", f"{bare_ms:.1f} ms")
     show(f"  a call within {far.name}", f"{local_ms:.1f} ms")
-    added_ms = forwarded_ms - bare_ms
-    result, goal = f"{forwarded_ms:.1f} ms: round trip {added_ms:+.1f} ms", f"+{ADDED_MS_MAX} ms"
-    show("  the same call, forwarded by east", result, goal, is_met=added_ms <= ADDED_MS_MAX)
-    show("  echo of a key in a terminal", f"{key_ms:.1f} ms: round trip {key_ms - bare_ms:+.1f} ms")
+    goal, is_met = f"+{ADDED_MS_MAX} ms", call_ms - bare_ms <= ADDED_MS_MAX
+    show("  the same call, forwarded by east", beside(call_ms), goal, is_met=is_met)
+    show("  echo of a key in a terminal, direct", beside(key_ms))
+    show("  echo of a key in a terminal, forwarded by east", beside(forwarded_key_ms))
 
 
 async def best_of_eight(federation: Federation, *, cut: bool) -> None:

@@ -11,6 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.errors import NotFoundError, PrismError, RegionUnreachableError
 from prism_common.names import shorten
+from prism_common.rpc.call_end import CallEnd
 from prism_common.rpc.channels import ChannelPool
 from prism_common.rpc.status import RemoteError, from_rpc_error, to_status
 from prism_control.api.agent_calls import early_failure, encode, method_kind
@@ -63,10 +64,13 @@ class RegionCalls:
             RegionUnreachableError: It does not answer.
         """
         turn = self._turns.get(row.cluster_id, 0)
+        call = self._open(row, turn, path, request, timeout_s)
+        end = CallEnd(call)
         try:
-            answer: bytes = await self._open(row, turn, path, request, timeout_s)
+            answer: bytes = await call
         except grpc.aio.AioRpcError as error:
-            raise self._note_failure(row, turn, from_rpc_error(error)) from None
+            remote = from_rpc_error(await end.error() or error)
+            raise self._note_failure(row, turn, remote) from None
         self._silent_since_s.pop(row.cluster_id, None)
         if path in _RETURN_SANDBOX:  # two messages after each other are read as one
             return answer + sandbox_pb2.Sandbox(region=row.name).SerializeToString()
@@ -138,6 +142,7 @@ class RegionCalls:
         """Yield the answers to a call. Errors are those of `answer`."""
         turn = self._turns.get(row.cluster_id, 0)
         call = self._open(row, turn, path, request, context.time_remaining())
+        end = CallEnd(call)
         try:
             if (failure := await early_failure(call)) is not None:
                 raise self._note_failure(row, turn, failure)
@@ -145,7 +150,8 @@ class RegionCalls:
                 self._silent_since_s.pop(row.cluster_id, None)
                 yield response
         except grpc.aio.AioRpcError as error:
-            raise self._note_failure(row, turn, from_rpc_error(error)) from None
+            remote = from_rpc_error(await end.error() or error)
+            raise self._note_failure(row, turn, remote) from None
         finally:
             call.cancel()
 

@@ -294,6 +294,8 @@ async def test_regions_trust_each_other_by_their_authorities(
         created = call("create", "west/web", "--no-wait")
         assert created.returncode == 0, created.stderr
         assert "west/web" in call("ls", "--all-regions").stdout
+        # The other region answers that it has none. Otherwise the message would go on.
+        assert call("snapshot", "info", "none").stderr.endswith("see `prismctl snapshot ls`\n")
         # The other one also calls this one.
         listed = _prismctl(
             second.nodes[0].api, made["west"], "ls", "--region", "east", "-o", "name"

@@ -45,8 +45,10 @@ class Channels:
 
 
 @pytest.fixture(autouse=True)
-def no_patience(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_PATIENCE_S", 0.0)
+    unknown = SimpleNamespace(error=lambda: asyncio.sleep(0))
+    monkeypatch.setattr(module, "CallEnd", lambda _: unknown)
 
 
 async def test_calls_that_fail_together_go_on_to_a_control_node_that_works():

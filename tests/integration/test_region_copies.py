@@ -1,0 +1,222 @@
+"""Images and snapshots of one region in another: east has one node, and west has two."""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import grpc
+import pytest
+import pytest_asyncio
+from prism.image.v1 import image_pb2
+from prism.node.v1 import node_pb2
+from prism.project.v1 import project_pb2, project_pb2_grpc
+from prism.region.v1 import region_pb2, region_pb2_grpc, transfer_pb2_grpc
+
+from prism_agent.images import skopeo
+from prism_client import AsyncPrism, NotFoundError, PrismError
+from prism_client.aio.images import commit_sandbox, pull_image
+from prism_daemon.caller import Role
+from tests.image_builder import busybox_image
+from tests.integration import harness
+from tests.integration.agent.conftest import running, why_no_sandboxes
+from tests.integration.agent.process import AgentProcess
+from tests.integration.control.tokens import bearer, create, failure
+from tests.registry import Registry
+
+pytestmark = [
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.skipif(
+        os.geteuid() != 0 or bool(why_no_sandboxes() or skopeo.problem()),
+        reason="needs sandboxes with disks, and skopeo",
+    ),
+]
+WEST_NODES = ("w1", "w2")
+#: No registry has it: nothing listens on port 9.
+APP = "127.0.0.1:9/team/app:1"
+
+
+@dataclass(frozen=True)
+class Regions:
+    """Two regions with the projects red and blue.
+
+    Attributes:
+        west: A control node of west that does not lead.
+        token: An operator's token of east.
+        base, taken: Two names of an image in the registry.
+    """
+
+    east: harness.ControlNode
+    west: harness.ControlNode
+    token: str
+    base: str
+    taken: str
+
+    def client(self, region: str, project: str) -> AsyncPrism:
+        node = self.east if region == "east" else self.west
+        return AsyncPrism(node.api, token=self.token, project=project, timeout=60)
+
+    def sent(self, method: str) -> int:
+        """Return how many layers or snapshots east has sent to west."""
+        lines = self.east.get("/metrics")[1].splitlines()
+        wanted = ("grpc_server_handled_total", "RegionTransferService", f'"{method}"')
+        return sum(int(float(it.split()[-1])) for it in lines if all(x in it for x in wanted))
+
+    def is_reported(self, image: str) -> bool:
+        """Return whether the control node of east has learned that its node has an image."""
+        request = node_pb2.GetNodeRequest(node="e1")
+        return image in str(self.east.nodes.GetNode(request, metadata=bearer(self.token, "red")))
+
+    def project(self, name: str) -> project_pb2.Project:
+        """Return a project as west knows it."""
+        stub = project_pb2_grpc.ProjectServiceStub(self.west.channel)
+        request = project_pb2.GetProjectRequest(name=name)
+        return stub.GetProject(request, timeout=harness.WAIT_S, metadata=bearer(self.token))
+
+    def update(self, project: str, **fields: Any) -> None:
+        """Change a project in east."""
+        request = project_pb2.UpdateProjectRequest(name=project, **fields)
+        stub = project_pb2_grpc.ProjectServiceStub(self.east.channel)
+        stub.UpdateProject(request, timeout=harness.WAIT_S, metadata=bearer(self.token))
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def regions(
+    registry: Registry, tmp_path_factory: pytest.TempPathFactory
+) -> AsyncIterator[Regions]:
+    directory = tmp_path_factory.mktemp("regions")
+    base = registry.push(busybox_image(directory / "layout"), "regions/base:1")
+    taken = registry.push(directory / "layout", "regions/app:1")
+    async with AsyncExitStack() as stack:
+        east = stack.enter_context(harness.cluster(directory / "east", 1)).nodes[0]
+        west = stack.enter_context(harness.cluster(directory / "west", 2))
+        flags = ("--runtime=namespaces", "--on-exit=delete")
+        for name in ("e1", *WEST_NODES):
+            api = west.leader().api if name in WEST_NODES else east.api
+            agent = AgentProcess(
+                directory / name, api, f"--name={name}", f"--label=n={name}", *flags
+            )
+            await stack.enter_async_context(running(agent))
+        token = create(east, "root", Role.OPERATOR)
+        options: dict[str, Any] = {"timeout": harness.WAIT_S, "metadata": bearer(token)}
+        for name in ("red", "blue"):
+            request = project_pb2.CreateProjectRequest(name=name)
+            project_pb2_grpc.ProjectServiceStub(east.channel).CreateProject(request, **options)
+        join = region_pb2.JoinRegionRequest(
+            name="west",
+            api_addresses=[node.api for node in west.nodes],
+            token=create(west.leader(), "root", Role.OPERATOR),
+            here="east",
+        )
+        region_pb2_grpc.RegionServiceStub(east.channel).JoinRegion(join, **options)
+        follower = west.followers()[0]
+        harness.wait_for("west knows the projects", lambda: not failure(follower, token, "blue"))
+        yield Regions(east, follower, token, base, taken)
+
+
+async def build(prism: AsyncPrism, base: str, image: str, text: str) -> str:
+    """Make an image with a file, and return its digest."""
+    async with prism.create(base) as sandbox:
+        await sandbox.files.write("/version", text)
+        return (await commit_sandbox(prism._connection, sandbox.id, image)).digest
+
+
+async def versions(prism: AsyncPrism, image: str = "host", **options: Any) -> set[str]:
+    """Start sandboxes on all nodes of west at once, and return what their file says."""
+
+    async def read(node: str) -> str:
+        async with prism.create(image, node_selector={"n": node}, **options) as sandbox:
+            return await sandbox.files.read("/version")
+
+    return set(await asyncio.gather(*map(read, WEST_NODES * 2)))
+
+
+async def pull(prism: AsyncPrism, image: str) -> str:
+    """Pull an image on one node, and return its digest."""
+    request = image_pb2.PullImageRequest(image=image, node=WEST_NODES[0])
+    return [each async for each in pull_image(prism._connection, request)][-1].image.digest
+
+
+async def test_an_image_is_copied_once_and_only_for_its_project(regions: Regions) -> None:
+    async with regions.client("east", "red") as east, regions.client("west", "red") as west:
+        first = await build(east, regions.base, regions.taken, "one")
+        # Somebody else's image in the registry has the same name.
+        harness.wait_for("east knows of it", partial(regions.is_reported, regions.taken))
+        assert await versions(west, regions.taken) == {"one"}
+        assert regions.sent("ReadLayer") == 2
+
+        async with regions.client("west", "blue") as blue:
+            assert await pull(blue, regions.taken) != first
+        # Even an operator cannot pretend to be a region.
+        by_digest = image_pb2.FindImageRequest(image=regions.taken, digest=first)
+        stub = transfer_pb2_grpc.RegionTransferServiceStub(regions.east.channel)
+        with pytest.raises(grpc.RpcError, match="only other regions"):
+            stub.FindImage(by_digest, metadata=bearer(regions.token, "red"))
+
+        # The copy stays until a pull gets the new version, for all nodes.
+        second = await build(east, regions.base, regions.taken, "two")
+        assert await pull(west, regions.taken) == second
+        assert await versions(west, regions.taken) == {"two"}
+        assert regions.sent("ReadLayer") == 3
+
+
+async def test_a_snapshot_comes_with_its_image_and_its_settings(regions: Regions) -> None:
+    async with regions.client("east", "red") as east, regions.client("west", "red") as west:
+        await build(east, regions.base, APP, "image")
+        async with east.create(APP, env={"A": "1"}) as web:
+            await web.files.write("/version", "saved")
+            await web.snapshot("first")
+            await web.snapshot("second")
+        # Only the snapshots know this image now.
+        await build(east, regions.base, APP, "later")
+        assert await versions(west, snapshot="first") == {"saved"}
+        assert regions.sent("ReadSnapshot") == 1
+        async with west.create(snapshot="first") as copy:
+            assert (await copy.run("echo $A")).stdout == "1\n"
+        assert await versions(west, APP) == {"later"}
+        async with regions.client("west", "blue") as blue:
+            with pytest.raises(NotFoundError):
+                await blue.snapshots.pull("first")
+
+        # A copy does not bring back a snapshot that was removed. It counts for the quota.
+        await east.snapshots.delete("first")
+        with pytest.raises(NotFoundError):
+            await east.snapshots.get("first")
+        regions.update("red", quota=project_pb2.Quota(snapshots=1))
+        harness.wait_for("west knows the quota", lambda: regions.project("red").quota.snapshots)
+        with pytest.raises(PrismError, match="1 of 1 snapshots in use"):
+            await west.snapshots.pull("second")
+        await west.snapshots.delete("first")
+        await west.snapshots.pull("second")
+        assert [each.name for each in await west.snapshots.list()] == ["second"]
+
+
+async def test_the_sending_region_checks_the_policy(regions: Regions) -> None:
+    """Each region has its own settings for the default project, so west knows of no rule."""
+    async with regions.client("east", "default") as east, regions.client("west", "default") as west:
+        await build(east, regions.base, APP, "secret")
+        async with east.create(APP) as web:
+            await web.snapshot("records")
+        regions.update("default", regions="east,eu-*")
+        before = regions.sent("ReadLayer"), regions.sent("ReadSnapshot")
+        for attempt in (
+            lambda: west.create(APP),
+            lambda: west.images.pull(APP),
+            lambda: west.create(snapshot="records"),
+            lambda: west.snapshots.pull("records"),
+        ):
+            with pytest.raises(PrismError, match=r"must stay in .*eu-\*, so .* not copied to west"):
+                await attempt()
+        assert (regions.sent("ReadLayer"), regions.sent("ReadSnapshot")) == before
+
+
+async def test_without_the_other_region_registries_work(regions: Regions) -> None:
+    """This is the last test, because east does not come back."""
+    regions.east.kill()
+    async with regions.client("west", "blue") as west:
+        await west.images.pull(regions.base)
+        with pytest.raises(PrismError, match="the region east does not answer, and may have it"):
+            await west.create(APP)
