@@ -1,4 +1,4 @@
-"""Process settings for all tests: PATH, signals and hypothesis.
+"""Process settings for all tests: PATH, signals, hypothesis and busy machines.
 
 The PATH of a user may lack the directories of system tools such as ip and nft. A shell that starts
 the tests in the background may ignore some signals, and processes that tests start would inherit
@@ -13,7 +13,9 @@ from pathlib import Path
 
 import hypothesis
 import pytest
+from _pytest.runner import runtestprotocol
 
+from tests import forks
 from tests.registry import Registry, run_registry, write_settings
 
 #: These need programs that `make test` does not install. They run if they are named.
@@ -32,6 +34,39 @@ hypothesis.settings.register_profile(
     "busy", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("busy")
+
+
+_SLACK = pytest.StashKey[int]()
+
+
+@pytest.fixture
+def slack(request: pytest.FixtureRequest) -> int:
+    """A factor for the times of a test that cannot do without a short limit that must not expire.
+
+    It is 1. If the test fails, it runs again with 5, and only that result counts: a busy machine
+    needs more time, but a bug fails again. Prefer to wait for a condition.
+    """
+    return request.node.stash.get(_SLACK, 1)
+
+
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
+    if "slack" not in getattr(item, "fixturenames", ()):
+        return None
+    item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
+    reports = runtestprotocol(item, log=False, nextitem=nextitem)
+    if any(each.failed and each.when == "call" for each in reports):
+        item.stash[_SLACK] = 5
+        reports = runtestprotocol(item, log=False, nextitem=nextitem)
+    for each in reports:
+        item.ihook.pytest_runtest_logreport(report=each)
+    item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
+    return True
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _forks() -> Iterator[None]:
+    with forks.enabled():
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -381,13 +381,13 @@ def test_logs_begin_with_the_last_lines_once(cli: Run, fake: FakePrism) -> None:
     assert cli("logs", "web", "--tail", "-1").returncode == 2
 
 
-def test_logs_are_complete_if_the_reader_pauses(spawn: Spawn, fake: FakePrism) -> None:
+def test_logs_are_complete_if_the_reader_pauses(spawn: Spawn, fake: FakePrism, slack: int) -> None:
     fake.logs = [piece(1, bytes(2**16))] * 500
-    process = spawn("--timeout", "2s", "sandbox", "logs", "web")
+    process = spawn("--timeout", f"{slack}s", "sandbox", "logs", "web")
     assert process.stdout is not None
     assert process.stdout.read(1) == b"\0"
     with pytest.raises(subprocess.TimeoutExpired):
-        process.wait(2.5)
+        process.wait(1.5 * slack)
     assert len(process.stdout.read()) == 500 * 2**16 - 1
     assert process.wait(20) == 0
 

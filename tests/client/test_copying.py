@@ -75,7 +75,7 @@ def test_copy_waits_for_an_agent_that_restarts(
 
 
 def test_a_download_does_not_stall_while_the_caller_writes(
-    fake: FakePrism, config: ClientConfig
+    fake: FakePrism, config: ClientConfig, slack: int
 ) -> None:
     fake.inside("/workspace/big").write_bytes(bytes(12_000_000))
     received = 0
@@ -83,16 +83,16 @@ def test_a_download_does_not_stall_while_the_caller_writes(
     def write(data: bytes) -> None:
         nonlocal received
         if not received:
-            time.sleep(1.5)  # longer than the timeout
+            time.sleep(0.75 * slack)  # longer than the timeout
         received += len(data)
 
-    copier = new_copier(dataclasses.replace(config, timeout_s=1.0))
+    copier = new_copier(dataclasses.replace(config, timeout_s=0.5 * slack))
     copier.download_archive("web", "/workspace/big", write)
     assert received > 12_000_000
 
 
 def test_an_upload_does_not_stall_while_the_source_waits(
-    fake: FakePrism, config: ClientConfig
+    fake: FakePrism, config: ClientConfig, slack: int
 ) -> None:
     (fake.inside("/workspace") / "source").write_bytes(DATA)
     archive: list[bytes] = []
@@ -101,13 +101,13 @@ def test_an_upload_does_not_stall_while_the_source_waits(
     reading, writing = os.pipe()
 
     def feed() -> None:
-        time.sleep(1.5)  # longer than the timeout
+        time.sleep(0.75 * slack)  # longer than the timeout
         with open(writing, "wb") as pipe:
             pipe.write(b"".join(archive))
 
     thread = threading.Thread(target=feed)
     thread.start()
-    copier = new_copier(dataclasses.replace(config, timeout_s=1.0))
+    copier = new_copier(dataclasses.replace(config, timeout_s=0.5 * slack))
     assert copier.upload_archive(reading, "web", "/workspace/to").files == 1
     thread.join()
     os.close(reading)

@@ -2,7 +2,6 @@
 
 import asyncio
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
@@ -47,7 +46,4 @@ async def prism(cluster: harness.Cluster, node: AgentProcess) -> AsyncIterator[A
 
 
 def prismctl(api: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "prism_cli", f"--api={api}", *arguments],
-        env=harness.environment(), capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+    return harness.run_prismctl(f"--api={api}", *arguments)

@@ -26,6 +26,7 @@ from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 
 from prism_common.rpc import tls
 from prism_common.rpc.status import from_rpc_error
+from tests import forks
 from tests.ports import free_port
 
 ROOT: Final = Path(__file__).parents[2]
@@ -59,10 +60,14 @@ def environment(code: Path = ROOT) -> dict[str, str]:
 
 def run_prismd(*flags: str, timeout_s: float = WAIT_S) -> subprocess.CompletedProcess[str]:
     """Run a `prismd` that ends by itself, such as one with an invalid flag."""
-    return subprocess.run(
-        [sys.executable, "-m", "prism_control.main", *flags],
-        env=environment(), capture_output=True, text=True, timeout=timeout_s, check=False,
-    )  # fmt: skip
+    return forks.run("prismd", ["-m", "prism_control.main", *flags], environment(), "", timeout_s)
+
+
+def run_prismctl(
+    *arguments: str, text: str = "", **variables: str
+) -> subprocess.CompletedProcess[str]:
+    """Run `prismctl` with a text as its input, and with further environment variables."""
+    return forks.run("prismctl", ["-m", "prism_cli", *arguments], environment() | variables, text)
 
 
 def open_blocking_channel(address: str, options: Sequence[tuple[str, Any]]) -> grpc.Channel:
@@ -89,7 +94,7 @@ class ControlNode:
         self.data = directory / "data"
         self.log_file = directory / "log"
         self.raft, self.api, self.metrics = (f"127.0.0.1:{free_port()}" for _ in range(3))
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: forks.Process | None = None
         self._channel: grpc.Channel | None = None
         directory.mkdir(parents=True, exist_ok=True)
 
@@ -107,13 +112,15 @@ class ControlNode:
         """Start the process with its own flags and these, without waiting until it is ready."""
         assert self.process is None, f"{self.name} runs"
         self._close_channel()  # it may not know yet that the last process has ended
+        arguments = ["-m", "prism_control.main", *self.address_flags, *self.flags, *flags]
         with self.log_file.open("ab") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "prism_control.main", *self.address_flags, *self.flags,
-                 *flags],
-                env=environment(self.code), cwd=self.code,
-                stdout=log, stderr=log, stdin=subprocess.DEVNULL,
-            )  # fmt: skip
+            if self.code == ROOT:
+                self.process = forks.start("prismd", arguments, environment(), log, cwd=ROOT)
+            else:
+                self.process = subprocess.Popen(
+                    [sys.executable, *arguments], env=environment(self.code), cwd=self.code,
+                    stdout=log, stderr=log, stdin=subprocess.DEVNULL,
+                )  # fmt: skip
         return self
 
     def signal(self, number: signal.Signals) -> None:
@@ -161,7 +168,7 @@ class ControlNode:
     def get(self, path: str) -> tuple[int, str]:
         """Return status and body of a GET on the metrics port; (0, error) without an answer."""
         try:
-            with urllib.request.urlopen(f"http://{self.metrics}{path}", timeout=5) as answer:
+            with urllib.request.urlopen(f"http://{self.metrics}{path}", timeout=WAIT_S) as answer:
                 return answer.status, answer.read().decode()
         except urllib.error.HTTPError as error:
             with error:
@@ -227,7 +234,7 @@ class ControlNode:
     def cluster(self) -> cluster_pb2.Cluster:
         """Call GetCluster."""
         stub = cluster_pb2_grpc.ClusterServiceStub(self.channel)
-        return stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=5)
+        return stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=WAIT_S)
 
     def create(
         self,

@@ -96,7 +96,7 @@ async def test_prismctl_shows_the_output_and_builds_one_stage(
 
 
 async def test_failed_build_names_the_line_and_leaves_no_sandbox(
-    prism: AsyncPrism, directory: Path
+    prism: AsyncPrism, directory: Path, slack: int
 ) -> None:
     failing = {
         "RUN exit 3": "line 2: RUN: the command ended with status 3$",
@@ -116,8 +116,8 @@ async def test_failed_build_names_the_line_and_leaves_no_sandbox(
     with pytest.raises(BuildError, match="line 1: FROM: host is the system of each node"):
         await prism.build(directory, "failed:1")
     (directory / "Dockerfile").write_text("FROM busybox:1\nRUN echo why; sleep 60\n")
-    with pytest.raises(BuildError, match="line 2: RUN: the command took longer than 1 s") as failed:
-        await prism.build(directory, "failed:1", run_timeout=1)
+    with pytest.raises(BuildError, match="line 2: RUN: the command took longer than") as failed:
+        await prism.build(directory, "failed:1", run_timeout=slack)
     assert failed.value.output == "why\n"
     assert {each.state for each in await prism.sandboxes()} <= {"DELETING"}
 
@@ -214,7 +214,7 @@ async def test_caches_keep_their_files_for_later_builds(
 
 
 async def test_build_survives_a_restart_of_the_agent_and_a_lost_one_leaves_nothing(
-    prism: AsyncPrism, cluster: harness.Cluster, node: AgentProcess, directory: Path
+    prism: AsyncPrism, cluster: harness.Cluster, node: AgentProcess, directory: Path, slack: int
 ) -> None:
     (directory / "Dockerfile").write_text(
         "FROM busybox:1\nRUN echo begun; until [ -e /go ]; do sleep 0.05; done; echo ended\n"
@@ -241,8 +241,8 @@ async def test_build_survives_a_restart_of_the_agent_and_a_lost_one_leaves_nothi
     assert "\nbegun\nended\n" in "".join(output)
 
     begun.clear()
-    building = asyncio.get_running_loop().create_task(build_it(1))
-    await begun.wait()
+    building = asyncio.get_running_loop().create_task(build_it(slack))
+    await asyncio.wait_for(begun.wait(), 20)
     await node.kill()
     with pytest.raises(BuildError, match="line 2: RUN: "):
         await building

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -17,12 +17,6 @@ from tests.integration.agent.process import MAIN, AgentProcess
 
 #: An agent that kills commands soon after their client has left.
 _SHORT_GRACE = f"from prism_common import limits; limits.DISCONNECT_GRACE_S = 0.5; {MAIN}"
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[harness.Cluster]:
-    with harness.cluster(tmp_path, 1) as made:
-        yield made
 
 
 @pytest.fixture

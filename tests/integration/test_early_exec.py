@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -12,20 +12,14 @@ from prism_common.rpc.channels import open_channel
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess, Result
 
-#: An agent that sends its reports a second later than usual.
+#: An agent that sends its reports only after the test.
 _SLOW_REPORTS = """
 from prism_agent.sandboxes.reports import ReportQueue
 due_of = ReportQueue._due_of
-ReportQueue._due_of = lambda self, *args: due_of(self, *args) + 1
+ReportQueue._due_of = lambda self, *args: due_of(self, *args) + 3600
 from prism_agent.main import main
 main()
 """
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[harness.Cluster]:
-    with harness.cluster(tmp_path, 1) as made:
-        yield made
 
 
 @pytest.fixture
@@ -61,27 +55,14 @@ async def test_exec_and_files_work_before_the_control_plane_knows_that_the_sandb
         sandbox = await stub.CreateSandbox(request, timeout=harness.WAIT_S)
         assert await run(stub, sandbox.id, "early", wait_ready=True) == b"early\n"
         found = await stub.GetSandbox(sandbox_pb2.GetSandboxRequest(sandbox=sandbox.id))
-        assert found.state != sandbox_pb2.SANDBOX_STATE_READY, (
-            "the report came too early to test anything"
-        )
+        assert found.state != sandbox_pb2.SANDBOX_STATE_READY
         assert await run(stub, sandbox.id, "plain", wait_ready=False) == b"plain\n"
         file = sandbox_pb2.ReadFileRequest(sandbox=sandbox.id, path="/etc/hostname")
         parts = [each.data async for each in stub.ReadFile(file) if each.data]
         assert b"".join(parts) == f"{sandbox.name}\n".encode()
 
-
-async def test_call_for_a_file_waits_for_the_start_of_the_sandbox(
-    cluster: harness.Cluster, agent: AgentProcess
-) -> None:
-    async with open_channel(cluster.nodes[0].api) as channel:
-        stub: sandbox_pb2_grpc.SandboxServiceAsyncStub = sandbox_pb2_grpc.SandboxServiceStub(
-            channel
-        )
-        request = sandbox_pb2.CreateSandboxRequest(
-            request_id="first", wait_until=sandbox_pb2.WAIT_UNTIL_READY
-        )
-        await stub.CreateSandbox(request, timeout=harness.WAIT_S)  # now the agent has registered
-        request = sandbox_pb2.CreateSandboxRequest(request_id="one")
+        # A call for a file waits for the start, too.
+        request = sandbox_pb2.CreateSandboxRequest(request_id="two")
         sandbox = await stub.CreateSandbox(request, timeout=harness.WAIT_S)
         path = sandbox_pb2.StatFileRequest(sandbox=sandbox.id, path="/etc/hostname")
         assert (await stub.StatFile(path, timeout=harness.WAIT_S)).size_bytes > 0

@@ -6,11 +6,9 @@ import os
 import subprocess
 import sys
 import textwrap
-from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-import pytest_asyncio
 
 from prism_agent.images import skopeo
 from tests.image_builder import debian_image
@@ -21,27 +19,6 @@ from tests.integration.agent.process import AgentProcess
 EXAMPLES = sorted(
     path for path in (harness.ROOT / "docs/examples").glob("*.py") if path.name != "model.py"
 )
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[harness.Cluster]:
-    with harness.cluster(tmp_path_factory.mktemp("cluster"), 1) as made:
-        yield made
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def agent(
-    cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[AgentProcess]:
-    process = AgentProcess(
-        tmp_path_factory.mktemp("agent"),
-        cluster.nodes[0].api,
-        "--runtime=namespaces",
-        "--on-exit=delete",
-    )
-    await process.start()
-    yield process
-    await process.end()
 
 
 def promised_output(example: Path) -> str:
@@ -68,7 +45,7 @@ def import_python(api: str, directory: Path) -> None:
 @pytest.mark.asyncio(loop_scope="module")
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
 async def test_example_prints_what_it_says(
-    cluster: harness.Cluster, agent: AgentProcess, path: Path, tmp_path: Path
+    cluster: harness.Cluster, node: AgentProcess, path: Path, tmp_path: Path
 ) -> None:
     if needs_image(path):
         if os.geteuid() != 0 or skopeo.problem():

@@ -71,7 +71,7 @@ class Pod:
         url = f"http://127.0.0.1:{self.ports[_METRICS]}/readyz"
 
         def is_ready() -> bool:
-            with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=5):
+            with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=30):
                 return True
             return False
 

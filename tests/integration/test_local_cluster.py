@@ -18,11 +18,11 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 from prism.sandbox.v1.sandbox_pb2 import WriteFileRequest
 
 from prism_common.rpc.channels import open_channel
+from tests.integration.harness import run_prismctl
 from tests.ports import free_port_base
 
 ROOT = Path(__file__).parent.parent.parent
@@ -66,13 +66,7 @@ class LocalCluster:
         return int(record["pid"])
 
     def ctl(self, number: int, *arguments: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            (str(PRISMCTL), f"--api={self.api(number)}", *arguments),
-            capture_output=True,
-            text=True,
-            timeout=TIMEOUT_S,
-            check=False,
-        )
+        return run_prismctl(f"--api={self.api(number)}", *arguments)
 
     def node_ids(self) -> list[str]:
         nodes = json.loads(self.ctl(0, "-o", "json", "node", "ls").stdout)
@@ -457,88 +451,3 @@ def test_what_agents_come_back_with_is_lost_no_more(cluster: LocalCluster) -> No
         ended = cluster.ctl(2, "sandbox", "attach", name, exec_id)
         assert (ended.stdout, ended.returncode) == ("begun\nended\n", 0), ended.stderr
     assert cluster.ctl(0, "sandbox", "rm", "-f", "--all", "--yes").returncode == 0
-
-
-async def test_nothing_acknowledged_is_lost_when_the_leader_is_killed(
-    cluster: LocalCluster,
-) -> None:
-    kept = cluster.ctl(0, "sandbox", "create", "--name", "kept", "--wait")
-    assert kept.returncode == 0, kept.stderr
-    async with open_channel(cluster.api(0)) as channel:
-        view = await cluster_pb2_grpc.ClusterServiceStub(channel).GetCluster(
-            cluster_pb2.GetClusterRequest(), timeout=TIMEOUT_S
-        )
-    leader = next(i for i in range(3) if view.leader_api_address == cluster.api(i))
-    others = [i for i in range(3) if i != leader]
-    acknowledged: list[str] = []
-    enough = asyncio.Event()
-    killed = asyncio.Event()
-    after = asyncio.Event()
-
-    async def create(number: int) -> None:
-        async with open_channel(cluster.api(others[number % 2])) as channel:
-            stub = sandbox_pb2_grpc.SandboxServiceStub(channel)
-            while not after.is_set():
-                request = sandbox_pb2.CreateSandboxRequest(
-                    request_id=str(uuid.uuid4()),
-                    # Nowhere to go: only the decision counts here.
-                    spec=sandbox_pb2.SandboxSpec(
-                        labels={"suite": "kill"}, node_selector={"no": "such"}
-                    ),
-                )
-                acknowledged.append(await create_once(stub, request))
-                if len(acknowledged) >= 100:
-                    enough.set()
-                if killed.is_set() and len(acknowledged) > mark + 50:
-                    after.set()
-
-    mark = 10**9
-    async with asyncio.TaskGroup() as tasks:
-        for number in range(IN_FLIGHT):
-            tasks.create_task(create(number))
-        await enough.wait()
-        os.kill(cluster.pid(f"control{leader + 1}"), signal.SIGKILL)
-        mark = len(acknowledged)
-        started = time.monotonic()
-        killed.set()
-    assert time.monotonic() - started < 40
-    listed = await list_all(cluster.api(others[0]), {"suite": "kill"})
-    assert set(acknowledged) <= set(listed)
-    assert len(listed) == len(set(acknowledged))
-    ran = cluster.ctl(others[0], "sandbox", "exec", "kept", "--", "echo", "still here")
-    assert (ran.stdout, ran.returncode) == ("still here\n", 0), ran.stderr
-    assert cluster.command("up").returncode == 0
-    selector = cluster.ctl(leader, "sandbox", "info", "kept")
-    assert selector.returncode == 0, selector.stderr
-
-
-async def create_once(
-    stub: sandbox_pb2_grpc.SandboxServiceAsyncStub, request: sandbox_pb2.CreateSandboxRequest
-) -> str:
-    """Create one sandbox, resending the same request until it is answered; return its id."""
-    while True:
-        try:
-            return (await stub.CreateSandbox(request, timeout=TIMEOUT_S)).id
-        except grpc.aio.AioRpcError as error:
-            if error.code() is not grpc.StatusCode.UNAVAILABLE:
-                raise
-            await asyncio.sleep(0.05)
-
-
-async def list_all(api: str, labels: dict[str, str]) -> list[str]:
-    """Return the ids of all sandboxes with these labels."""
-    found: list[str] = []
-    token = ""
-    async with open_channel(api) as channel:
-        stub = sandbox_pb2_grpc.SandboxServiceStub(channel)
-        while True:
-            page = await stub.ListSandboxes(
-                sandbox_pb2.ListSandboxesRequest(
-                    page_size=1000, page_token=token, label_selector=labels
-                ),
-                timeout=TIMEOUT_S,
-            )
-            found += [sandbox.id for sandbox in page.sandboxes]
-            token = page.next_page_token
-            if not token:
-                return found

@@ -4,11 +4,10 @@ import asyncio
 import re
 import sys
 import urllib.request
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-import pytest_asyncio
 from mcp import Client
 from mcp.client.stdio import StdioServerParameters, stdio_client
 from mcp_types import ImageContent, TextContent
@@ -17,27 +16,6 @@ from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
 
 PNG = b"\x89PNG\r\n\x1a\n"
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[harness.Cluster]:
-    with harness.cluster(tmp_path_factory.mktemp("cluster"), 1) as made:
-        yield made
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def agent(
-    cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[AgentProcess]:
-    process = AgentProcess(
-        tmp_path_factory.mktemp("agent"),
-        cluster.nodes[0].api,
-        "--runtime=namespaces",
-        "--on-exit=delete",
-    )
-    await process.start()
-    yield process
-    await process.end()
 
 
 class Model:
@@ -70,7 +48,7 @@ async def connect(cluster: harness.Cluster) -> AsyncIterator[Client]:
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_model_works_in_a_sandbox(cluster: harness.Cluster, agent: AgentProcess) -> None:
+async def test_model_works_in_a_sandbox(cluster: harness.Cluster, node: AgentProcess) -> None:
     async with connect(cluster) as client:
         await work(client)
 
@@ -132,7 +110,7 @@ async def work(client: Client) -> None:
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_long_files_are_read_in_pages(cluster: harness.Cluster, agent: AgentProcess) -> None:
+async def test_long_files_are_read_in_pages(cluster: harness.Cluster, node: AgentProcess) -> None:
     async with connect(cluster) as client:
         await read_long_file(client)
 

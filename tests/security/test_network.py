@@ -72,7 +72,7 @@ import socket, struct, sys
 def question(labels, kind):
     name = b"".join(bytes([len(each)]) + each for each in labels) + b"\\0"
     return struct.pack(">6H", 7, 0x100, 1, 0, 0, 0) + name + struct.pack(">2H", kind, 1)
-def ask(data, wait_s=3):
+def ask(data, wait_s=20):
     one = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     one.settimeout(wait_s)
     one.sendto(data, ("127.0.0.53", 53))

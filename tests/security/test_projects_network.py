@@ -66,7 +66,7 @@ for target in targets:
             except OSError:
                 continue
             waiting[one.fileno()] = one, target, device
-ends = time.monotonic() + 3
+ends = time.monotonic() + 2 * int(sys.argv[3])
 poll = select.poll()
 for number in waiting:
     poll.register(number, select.POLLIN)
@@ -146,14 +146,14 @@ async def serve(agent: AgentProcess, sandbox: str) -> None:
     assert await connection.receive() == b"only blue"
 
 
-async def scan(agent: AgentProcess, sandbox: str) -> str:
+async def scan(agent: AgentProcess, sandbox: str, slack: int) -> str:
     """Return where a sandbox has reached the server of blue."""
     addresses = [
         "127.0.0.1", "127.0.0.53", "169.254.1.1", "10.9.0.1", PUBLIC, HOST, OTHER_HOST,
         *(f"198.{network}.0.{host}" for network in (18, 19) for host in range(5)),
     ]  # fmt: skip
     result = await agent.run(
-        sandbox, ["python3", "-c", SCAN, ",".join(addresses), f"{HOST},{OTHER_HOST}"]
+        sandbox, ["python3", "-c", SCAN, ",".join(addresses), f"{HOST},{OTHER_HOST}", str(slack)]
     )
     assert result.code == 0, result.stderr
     return result.stdout.decode()
@@ -164,6 +164,7 @@ async def test_no_packet_reaches_a_sandbox_of_another_project(
     internet_agent: InternetAgent,
     internet: FakeInternet,
     tmp_path: Path,
+    slack: int,
 ) -> None:
     async with second_node(internet, tmp_path / "second") as other:
         for name, network in (
@@ -172,9 +173,9 @@ async def test_no_packet_reaches_a_sandbox_of_another_project(
         ):  # fmt: skip
             await start_sandbox(control_plane, name, member(network, name))
         await asyncio.gather(serve(internet_agent, "sb-db"), serve(other, "sb-far"))
-        assert await scan(internet_agent, "sb-red") == ""
+        assert await scan(internet_agent, "sb-red", slack) == ""
         # The same program finds the server from the network of blue.
-        assert f"reached 198.19.0.1 {PORT}" in await scan(internet_agent, "sb-web")
+        assert f"reached 198.19.0.1 {PORT}" in await scan(internet_agent, "sb-web", slack)
         program = TRY.partition("try:")[0] + "".join(
             f"try:\n    {body}\nexcept (OSError, AssertionError): pass\n"
             f"else:\n    print({name!r})\n"

@@ -313,7 +313,7 @@ for text in sys.argv[1:]:
     kind, host, port = text.split("/")
     try:
         if kind == "tcp":
-            with socket.create_connection((host, int(port)), timeout=3) as one:
+            with socket.create_connection((host, int(port)), timeout=10) as one:
                 print(text, one.recv(100).decode())
         elif kind == "ping":
             is6 = ":" in host

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import signal
+import subprocess
 import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
@@ -26,6 +27,7 @@ from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_agent.supervisor.processes import find_supervisors
 from prism_common.rpc.channels import open_channel
+from tests import forks
 
 ROOT = Path(__file__).parents[3]
 #: Descriptors that an agent may open during a test, to prepare the next sandboxes: for launchers,
@@ -92,7 +94,7 @@ class AgentProcess:
         self.program = MAIN
         self._control = control
         self.flags = flags
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: forks.Process | None = None
         self._channel: grpc.aio.Channel | None = None
         self.address = ""
         self.log = data_dir.with_suffix(".log")
@@ -108,21 +110,18 @@ class AgentProcess:
         # Swap space would belong to the whole machine.
         zram = {"PRISM_ZRAM": "false"}
         environment = {**os.environ, **zram, "PYTHONPATH": f"{ROOT}:{ROOT / 'proto'}"}
+        arguments = [
+            "-c", self.program, f"--data-dir={self.data_dir}", "--name=test-node",
+            "--listen=127.0.0.1:0", "--metrics=127.0.0.1:0",
+            *([f"--control={self._control}"] if self._control else []), *self.flags,
+        ]  # fmt: skip
         with self.log.open("ab") as log:
             self._log_offset = log.tell()
-            self._process = await asyncio.create_subprocess_exec(
-                *self._prefix,
-                "-c",
-                self.program,
-                f"--data-dir={self.data_dir}",
-                "--name=test-node",
-                "--listen=127.0.0.1:0",
-                "--metrics=127.0.0.1:0",
-                *([f"--control={self._control}"] if self._control else []),
-                *self.flags,
-                stderr=log,
-                env=environment,
-            )
+            if self._prefix == (sys.executable,):
+                self._process = forks.start("prism-agent", arguments, environment, log)
+            else:
+                command = [*self._prefix, *arguments]
+                self._process = subprocess.Popen(command, stderr=log, env=environment)  # noqa: ASYNC220
 
     async def serving(self) -> None:
         """Wait until an agent that `spawn` has started serves."""
@@ -134,12 +133,12 @@ class AgentProcess:
     async def _read_address(self, offset: int) -> str:
         async with asyncio.timeout(60):
             while True:
+                was_alive = self.alive
                 text = self.log.read_bytes()[offset:].decode()
                 found = re.search(r"serving .*listen=(\S+)", text)
                 if found:
                     return found[1]
-                assert self._process is not None
-                if self._process.returncode is not None:
+                if not was_alive:
                     raise AssertionError(f"the agent did not start: {text}")
                 await asyncio.sleep(0.01)
 
@@ -190,12 +189,14 @@ class AgentProcess:
     @property
     def alive(self) -> bool:
         """Whether the process runs."""
-        return self._process is not None and self._process.returncode is None
+        return self._process is not None and self._process.poll() is None
 
     async def wait(self) -> int:
         """Wait until the agent ends by itself; return its exit status."""
         assert self._process is not None
-        return await self._process.wait()
+        while (status := self._process.poll()) is None:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        return status
 
     async def end(self, number: int = signal.SIGTERM) -> int:
         """Send a signal if the agent runs; wait for its end and return its exit status."""
@@ -203,16 +204,15 @@ class AgentProcess:
             await self._channel.close()
             self._channel = None
         assert self._process is not None
-        if self._process.returncode is None:
-            self._process.send_signal(number)
+        self._process.send_signal(number)
         async with asyncio.timeout(60):
-            return await self._process.wait()
+            return await self.wait()
 
     async def kill(self) -> None:
         """Kill the agent but keep the channel open, so that running calls fail as for a client."""
         assert self._process is not None
         self._process.kill()
-        await self._process.wait()
+        await self.wait()
 
     async def clear(self) -> None:
         """Kill the agent if it runs, and remove all that it has left on the host."""

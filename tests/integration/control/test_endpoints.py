@@ -44,7 +44,7 @@ def _services(address: str) -> set[str]:
     with grpc.insecure_channel(address, options=(("grpc.enable_http_proxy", 0),)) as channel:
         stub: Any = reflection_pb2_grpc.ServerReflectionStub(channel)
         request = reflection_pb2.ServerReflectionRequest(list_services="")
-        (answer,) = stub.ServerReflectionInfo(iter([request]), timeout=5)
+        (answer,) = stub.ServerReflectionInfo(iter([request]), timeout=30)
         return {service.name for service in answer.list_services_response.service}
 
 
@@ -58,7 +58,7 @@ def test_health_service_reports_serving_for_each_service(three: Cluster) -> None
     for node in three.nodes:
         stub: Any = health_pb2_grpc.HealthStub(node.channel)
         for name in ("", *API_SERVICES):
-            answer = stub.Check(health_pb2.HealthCheckRequest(service=name), timeout=5)
+            answer = stub.Check(health_pb2.HealthCheckRequest(service=name), timeout=30)
             assert answer.status == health_pb2.HealthCheckResponse.SERVING
 
 
@@ -84,7 +84,7 @@ def test_metrics_are_valid(three: Cluster) -> None:
 
 def test_watch_continues_from_the_revision_of_a_list(three: Cluster) -> None:
     for node in three.nodes:
-        listed = node.sandboxes.ListSandboxes(sandbox_pb2.ListSandboxesRequest(), timeout=5)
+        listed = node.sandboxes.ListSandboxes(sandbox_pb2.ListSandboxesRequest(), timeout=30)
         watch = node.sandboxes.WatchSandboxes(
             sandbox_pb2.WatchSandboxesRequest(revision=listed.revision), timeout=15
         )
@@ -109,7 +109,7 @@ def test_watch_continues_from_the_revision_of_a_list(three: Cluster) -> None:
 def test_watch_reports_a_burst_in_few_responses(three: Cluster) -> None:
     node = three.nodes[0]
     node.create("first")  # else the list of an empty cluster has revision 0, which means the latest
-    listed = node.sandboxes.ListSandboxes(sandbox_pb2.ListSandboxesRequest(), timeout=5)
+    listed = node.sandboxes.ListSandboxes(sandbox_pb2.ListSandboxesRequest(), timeout=30)
     requests = [sandbox_pb2.CreateSandboxRequest() for _ in range(200)]
     answer = node.sandboxes.BatchCreateSandboxes(
         sandbox_pb2.BatchCreateSandboxesRequest(requests=requests), timeout=15

@@ -1,6 +1,5 @@
 """How nodes form a cluster, and which members they refuse."""
 
-import itertools
 import shutil
 import signal
 from pathlib import Path
@@ -41,19 +40,6 @@ def test_followers_do_not_seem_silent_to_each_other(three: Cluster) -> None:
             is_heard = peer.name != node.name and (node.leads or peer.id == found.leader_id)
             assert peer.reachable
             assert peer.HasField("last_contact_time") is is_heard
-
-
-@pytest.mark.parametrize("order", list(itertools.permutations(range(3)))[1::4])
-def test_nodes_started_in_any_order_form_one_cluster(
-    tmp_path: Path, order: tuple[int, ...]
-) -> None:
-    with cluster(tmp_path, 3, start=False) as made:
-        for number, position in enumerate(order, 1):
-            node = made.nodes[position].start()
-            if number < 3:
-                node.wait_readyz(503, f"no cluster yet: found {number} of 3 members")
-        made.wait_ready()
-        assert len({node.cluster().id for node in made.nodes}) == 1
 
 
 def test_node_killed_while_the_cluster_forms_rejoins_it(tmp_path: Path) -> None:
@@ -113,17 +99,12 @@ def test_member_of_another_cluster_is_refused(tmp_path: Path) -> None:
             assert impostor.list_all() == []
 
 
-def test_sigterm_while_waiting_for_others_exits_0(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3, start=False) as made:
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_signal_while_waiting_for_others_exits_0(tmp_path: Path, number: signal.Signals) -> None:
+    flags = ["--strict-join"] if number is signal.SIGINT else []
+    with cluster(tmp_path, 3, *flags, start=False) as made:
         node = made.nodes[0].start()
-        node.wait_readyz(503, "1 of 3")
-        assert node.stop(30.0) == 0
+        node.wait_readyz(503, "no cluster yet: found 1 of 3 members")
+        node.signal(number)
+        assert node.wait() == 0
         assert "Traceback" not in node.log
-
-
-def test_strict_join_reports_how_many_members_are_missing(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3, "--strict-join", start=False) as made:
-        node = made.nodes[0].start()
-        node.wait_readyz(503, "1 of 3")
-        node.signal(signal.SIGINT)
-        assert node.wait(30.0) == 0

@@ -7,6 +7,7 @@ import stat
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from prism_daemon import tokens
 from prism_daemon.caller import Role
 from tests.identity_provider import IdentityProvider, identity_provider, write_login_config
 from tests.integration.control.tokens import bearer, create
-from tests.integration.harness import ControlNode, cluster, environment
+from tests.integration.harness import ControlNode, cluster, run_prismctl
 
 Ctl = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -34,15 +35,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ControlNod
 @pytest.fixture
 def ctl(node: ControlNode) -> Ctl:
     """Run prismctl with arguments, standard input and environment."""
-
-    def run(*arguments: str, text: str = "", **env: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [sys.executable, "-m", "prism_cli", *arguments],
-            env=environment() | {"PRISM_API": node.api} | env,
-            input=text, capture_output=True, text=True, timeout=60, check=False,
-        )  # fmt: skip
-
-    return run
+    return partial(run_prismctl, PRISM_API=node.api)
 
 
 def test_first_token_closes_the_cluster_and_login_opens_it(
@@ -118,15 +111,9 @@ def test_people_log_in_with_the_identity_provider(
             project_pb2.CreateProjectRequest(name="ml"), timeout=20, metadata=bearer(operator)
         )
 
-        def ctl(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
-            browser = f"{sys.executable} -c 'from urllib import request; import sys; "
-            browser += "request.urlopen(sys.argv[1])' %s"
-            return subprocess.run(
-                [sys.executable, "-m", "prism_cli", *arguments],
-                env=environment() | {"PRISM_API": node.api, "BROWSER": browser} | variables,
-                capture_output=True, text=True, timeout=60, check=False,
-            )  # fmt: skip
-
+        browser = f"{sys.executable} -c 'from urllib import request; import sys; "
+        browser += "request.urlopen(sys.argv[1])' %s"
+        ctl = partial(run_prismctl, PRISM_API=node.api, BROWSER=browser)
         done = ctl("login", "--with", "browser")
         assert "Logged in as alice@example.org, user of project ml." in done.stderr, done.stderr
         assert ctl("whoami", "-o", "name").stdout == "alice@example.org\n"

@@ -18,7 +18,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_client import Prism
 from prism_common.rpc.status import RemoteError, from_rpc_error
 from prism_daemon.caller import PROJECT
-from tests.integration.harness import Cluster, ControlNode, environment
+from tests.integration.harness import Cluster, ControlNode, environment, run_prismctl
 
 SERVICE = sandbox_pb2.DESCRIPTOR.services_by_name["SandboxService"]
 #: Methods that name no sandbox. Each has a test of its own below.
@@ -152,11 +152,7 @@ def test_lists_watches_and_request_ids_are_separate(
 
 def prismctl(node: ControlNode, line: str, **env: str) -> tuple[int, str]:
     """Run a line of arguments; return the exit status and the output."""
-    done = subprocess.run(
-        [sys.executable, "-m", "prism_cli", *line.split()],
-        env=environment() | {"PRISM_API": node.api} | env,
-        capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+    done = run_prismctl(*line.split(), PRISM_API=node.api, **env)
     return done.returncode, done.stdout + done.stderr
 
 

@@ -57,7 +57,7 @@ def with_agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             wait_for(
                 "both agents",
                 lambda: len(
-                    made.nodes[0].nodes.ListNodes(node_pb2.ListNodesRequest(), timeout=5).nodes
+                    made.nodes[0].nodes.ListNodes(node_pb2.ListNodesRequest(), timeout=30).nodes
                 ) == 2,
             )  # fmt: skip
             yield made

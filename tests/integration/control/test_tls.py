@@ -1,10 +1,8 @@
 """A whole cluster by mutual TLS: members, an agent, and prismctl."""
 
 import json
-import os
 import shutil
 import subprocess
-import sys
 import threading
 import time
 from functools import partial
@@ -32,13 +30,9 @@ def _prismctl(
     api: str, made: Path, *arguments: str, name: str = "client", **variables: str
 ) -> subprocess.CompletedProcess[str]:
     given = certificates.files(made, name)
-    environment = harness.environment() | {
-        "PRISM_API": api, "PRISM_TLS_CERT": given.certificate, "PRISM_TLS_KEY": given.key,
-        "PRISM_TLS_CA": given.authorities, **variables,
-    }  # fmt: skip
-    return subprocess.run(
-        [sys.executable, "-m", "prism_cli", *arguments],
-        env=environment, capture_output=True, text=True, timeout=harness.WAIT_S, check=False,
+    return harness.run_prismctl(
+        *arguments, PRISM_API=api, PRISM_TLS_CERT=given.certificate, PRISM_TLS_KEY=given.key,
+        PRISM_TLS_CA=given.authorities, **variables,
     )  # fmt: skip
 
 
@@ -212,13 +206,7 @@ def test_cli_reads_its_certificate_from_the_context_file(tmp_path: Path) -> None
             f'api = "{node.api}"\ntls-cert = "{given.certificate}"\ntls-key = "{given.key}"\n'
             f'tls-ca = "{given.authorities}"\n'
         )
-        environment = harness.environment() | {"XDG_CONFIG_HOME": str(tmp_path)}
-        for name in [name for name in os.environ if name.startswith("PRISM_")]:
-            environment.pop(name, None)
-        info = subprocess.run(
-            [sys.executable, "-m", "prism_cli", "info"],
-            env=environment, capture_output=True, text=True, timeout=harness.WAIT_S, check=False,
-        )  # fmt: skip
+        info = harness.run_prismctl("info", XDG_CONFIG_HOME=str(tmp_path))
         assert info.returncode == 0, info.stderr
         assert "Leader:" in info.stdout
         _check_guest(cluster.nodes[0].api, made)

@@ -207,12 +207,14 @@ def test_secrets_are_neither_logged_nor_stored(node: ControlNode, operator: str)
             assert operator.encode() not in path.read_bytes(), path
 
 
-def test_restarted_node_refuses_calls_without_a_token_from_the_start(tmp_path: Path) -> None:
+def test_restarted_node_refuses_calls_without_a_token_from_the_start(
+    tmp_path: Path, slack: int
+) -> None:
     with cluster(tmp_path, 3) as three:
-        _check_revocation(three)
+        _check_revocation(three, slack)
 
 
-def _check_revocation(three: Cluster) -> None:
+def _check_revocation(three: Cluster, slack: int) -> None:
     first = three.nodes[0]
     operator = create(first, "first", Role.OPERATOR)
     user = create(first, "user", Role.USER, operator)
@@ -231,11 +233,11 @@ def _check_revocation(three: Cluster) -> None:
     revoked_s = time.monotonic()
     for node in three.nodes:
         wait_for(f"{node.name} refuses it", lambda node=node: failure(node, user) != "")
-    assert time.monotonic() - revoked_s < 1.0
+    assert time.monotonic() - revoked_s < slack
     # Without contact to the others, a node can no longer check a token, also after a restart.
     for node in others:
         node.kill()
-    wait_for("it notices", lambda: failure(lonely, operator) == "NO_LEADER", timeout_s=5)
+    wait_for("it notices", lambda: failure(lonely, operator) == "NO_LEADER")
     lonely.kill()
     lonely.start()
     wait_for("it listens", lambda: (lonely.data / "api.sock").exists() and lonely.get("/readyz")[0])

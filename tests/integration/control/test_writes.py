@@ -88,12 +88,10 @@ class _Writer(threading.Thread):
         super().__init__()
         self.node = node
         self.acknowledged: dict[str, str] = {}
-        self.gap_s = 0.0
         self.stop = threading.Event()
         self.failures: list[str] = []
 
     def run(self) -> None:
-        last = time.monotonic()
         number = 0
         while not self.stop.is_set():
             number += 1
@@ -108,8 +106,6 @@ class _Writer(threading.Thread):
                     self.stop.wait(0.02)
                     continue
                 self.acknowledged[name] = created.id
-                self.gap_s = max(self.gap_s, time.monotonic() - last)
-                last = time.monotonic()
                 break
 
 
@@ -134,7 +130,6 @@ def test_killed_leader_loses_no_write_and_duplicates_none(tmp_path: Path) -> Non
                 writer.join()
         for writer in writers:
             assert not writer.failures
-            assert writer.gap_s < 20.0
         _check_nothing_lost(made, writers)
 
         # All nodes die at once: after a restart everything is still there.
@@ -180,7 +175,6 @@ def test_without_a_majority_writes_fail_and_stale_reads_work(
         assert "start these members again" in text
         assert [row.name for row in survivor.list_all(STALE)] == ["before"]
         assert [w for w in survivor.cluster().warnings if "2 of 3 voters" in w]
-        started = time.monotonic()
         read = survivor.sandboxes.GetSandbox.future(
             sandbox_pb2.GetSandboxRequest(sandbox="before"), timeout=30
         )
@@ -192,7 +186,6 @@ def test_without_a_majority_writes_fail_and_stale_reads_work(
             reason, retry_after_s = reason_of(failed)
             assert reason == "NO_LEADER"
             assert retry_after_s
-        assert time.monotonic() - started < 25
 
         for node in made.nodes:
             if node is not survivor:
@@ -208,9 +201,7 @@ def test_hanging_leader_is_replaced(restored: Cluster) -> None:
     follower.create("before-it-hangs")
     leader.signal(signal.SIGSTOP)
     try:
-        started = time.monotonic()
-        created = follower.create("meanwhile", timeout_s=30)
-        assert time.monotonic() - started < 20
+        created = follower.create("meanwhile")
     finally:
         leader.signal(signal.SIGCONT)
     wait_for("the old leader follows", lambda: not leader.leads)

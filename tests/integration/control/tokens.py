@@ -18,7 +18,7 @@ from prism_common.rpc.status import RemoteError, from_rpc_error
 from prism_daemon import tokens
 from tests.integration.harness import ControlNode
 
-TIMEOUT_S = 10
+TIMEOUT_S = 30
 
 
 @dataclass(frozen=True)

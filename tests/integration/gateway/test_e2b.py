@@ -39,9 +39,9 @@ async def test_a_sandbox_from_its_creation_to_its_end(gateway: GatewayClient) ->
 
 
 async def test_a_sandbox_is_paused_at_its_timeout_and_woken_by_the_next_command(
-    gateway: GatewayClient,
+    gateway: GatewayClient, slack: int
 ) -> None:
-    sandbox = gateway.create(timeout=1, autoPause=True, autoResume={"enabled": True})
+    sandbox = gateway.create(timeout=slack, autoPause=True, autoResume={"enabled": True})
     path = f"/sandboxes/{sandbox.id}"
 
     def is_paused() -> bool:

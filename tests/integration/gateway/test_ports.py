@@ -157,7 +157,7 @@ async def test_a_signed_url_opens_one_port_in_a_browser(setup: Setup) -> None:
     assert setup.get(f"/?prism-ticket={ticket}", OTHER_PORT).status == 403
 
 
-async def test_a_changed_or_expired_signature_opens_nothing(setup: Setup) -> None:
+async def test_a_changed_or_expired_signature_opens_nothing(setup: Setup, slack: int) -> None:
     ticket = await setup.ticket()
     prefix, port, expire, rest = ticket.split(".", 3)
     assert int(port) == PORT
@@ -173,7 +173,7 @@ async def test_a_changed_or_expired_signature_opens_nothing(setup: Setup) -> Non
             assert setup.get(f"/?prism-ticket={text}", port_number).status in (401, 403)
     # The ticket allows no other call.
     assert setup.gateway.request("GET", "/e2b/sandboxes", None, {"X-API-Key": ticket}).status == 401
-    short = await setup.ticket(ttl=1)
+    short = await setup.ticket(ttl=slack)
     assert setup.get(f"/?prism-ticket={short}").status == 200
     # Open connections end within a second after the ticket.
     end_s = int(short.split(".")[2]) + 1

@@ -51,6 +51,8 @@ async def agent(
                 yield process
         await wait_until(lambda: not processes())
         return
-    process = AgentProcess(data_dir, control_plane.address, "--on-exit=delete")
+    process = AgentProcess(
+        data_dir, control_plane.address, "--runtime=namespaces", "--on-exit=delete"
+    )
     async with running(process):
         yield process

@@ -76,8 +76,8 @@ async def test_client_certificate_allows_client_calls(made: Path, address: str) 
     tls.set_identity(PeerRole.CLIENT, certificates.files(made, "client"))
     async with channels.open_channel(address) as channel:
         stub = cluster_pb2_grpc.ClusterServiceStub(channel)
-        assert (await stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=5)).id
-        responses = [each async for each in stub.Backup(cluster_pb2.BackupRequest(), timeout=5)]
+        assert (await stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=30)).id
+        responses = [each async for each in stub.Backup(cluster_pb2.BackupRequest(), timeout=30)]
         assert [each.data for each in responses] == [b"x"]
 
 
@@ -89,7 +89,7 @@ async def test_only_a_control_node_can_say_for_whom_it_calls(made: Path, address
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
             metadata = ((caller.ORIGIN, "ipv4:10.0.0.1:5"),)
             answer = await stub.GetCluster(
-                cluster_pb2.GetClusterRequest(), timeout=5, metadata=metadata
+                cluster_pb2.GetClusterRequest(), timeout=30, metadata=metadata
             )
             clients.append(answer.id)
     assert clients[0].startswith("ipv4:127.0.0.1:")
@@ -111,7 +111,7 @@ async def test_agent_certificate_does_not_allow_client_calls(made: Path, address
         assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
         # Health checks are allowed with every certificate.
         health = health_pb2_grpc.HealthStub(channel)
-        assert await health.Check(health_pb2.HealthCheckRequest(), timeout=5)
+        assert await health.Check(health_pb2.HealthCheckRequest(), timeout=30)
 
 
 async def test_caller_without_a_certificate_of_this_ca_is_refused(
@@ -154,9 +154,9 @@ async def test_channel_to_a_node_refuses_the_agent_of_another_node(
     pool = channels.ChannelPool(PeerRole.AGENT)
     request = health_pb2.HealthCheckRequest()
     for node in ("", "worker"):
-        await health_pb2_grpc.HealthStub(pool.get(address, node)).Check(request, timeout=5)
+        await health_pb2_grpc.HealthStub(pool.get(address, node)).Check(request, timeout=30)
     with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await health_pb2_grpc.HealthStub(pool.get(address, "other")).Check(request, timeout=5)
+        await health_pb2_grpc.HealthStub(pool.get(address, "other")).Check(request, timeout=30)
     assert "other.agent.prism is not in peer certificate" in (refused.value.details() or "")
     await pool.close()
     await server.stop(0)
@@ -180,7 +180,7 @@ async def test_new_connections_use_the_current_files(
 
     async def check(channel: grpc.aio.Channel) -> None:
         request = health_pb2.HealthCheckRequest()
-        await health_pb2_grpc.HealthStub(channel).Check(request, timeout=5)
+        await health_pb2_grpc.HealthStub(channel).Check(request, timeout=30)
 
     await check(first)
     # A key without its certificate is not used.

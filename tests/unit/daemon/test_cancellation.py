@@ -28,5 +28,5 @@ async def test_task_is_cancelled_only_if_it_checks(checks: bool) -> None:
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     task.cancel()
-    await asyncio.wait({task}, timeout=5)
+    await asyncio.wait({task}, timeout=30)
     assert task.cancelled() is checks

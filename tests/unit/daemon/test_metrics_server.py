@@ -25,7 +25,7 @@ def server() -> Iterator[MetricsServer]:
 
 
 def _get(server: MetricsServer, path: str, method: str = "GET") -> tuple[int, str]:
-    connection = http.client.HTTPConnection("127.0.0.1", server.address.port, timeout=5)
+    connection = http.client.HTTPConnection("127.0.0.1", server.address.port, timeout=30)
     try:
         connection.request(method, path)
         answer = connection.getresponse()

@@ -34,9 +34,9 @@ async def _answer(scope: Any, receive: Any, send: Any) -> None:
     ],
 )
 async def test_the_headers_must_arrive_in_time(
-    sent: bytes, received: bytes, monkeypatch: pytest.MonkeyPatch
+    sent: bytes, received: bytes, monkeypatch: pytest.MonkeyPatch, slack: int
 ) -> None:
-    monkeypatch.setattr(protocol, "HEAD_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(protocol, "HEAD_TIMEOUT_S", 0.2 * slack)
     answer = await _exchange(sent)
     assert answer.startswith(received) if received else answer == b""
 

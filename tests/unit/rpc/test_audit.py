@@ -85,7 +85,7 @@ class Server:
 
     async def lines(self, count: int) -> list[Line]:
         """Return the lines when there are enough: a line follows the answer to its call."""
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(30):
             while len(texts := self.path.read_text().splitlines()) < count:  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
         return [json.loads(text) for text in texts]
@@ -110,7 +110,7 @@ async def test_create_is_recorded_with_its_caller_and_without_contents(server: S
         (caller.REQUEST_ID, "req-1"),
         (caller.FORWARDED_FOR, "192.0.2.7"),
     )
-    await server.stub.CreateSandbox(request, timeout=5, metadata=metadata)
+    await server.stub.CreateSandbox(request, timeout=30, metadata=metadata)
     (line,) = await server.lines(1)
     assert line.pop("time")
     assert line.pop("duration_s") >= 0
@@ -128,14 +128,14 @@ async def test_create_is_recorded_with_its_caller_and_without_contents(server: S
 
 
 async def test_batch_names_what_has_changed(server: Server) -> None:
-    await server.stub.BatchDeleteSandboxes(pb.BatchDeleteSandboxesRequest(), timeout=5)
+    await server.stub.BatchDeleteSandboxes(pb.BatchDeleteSandboxesRequest(), timeout=30)
     (line,) = await server.lines(1)
     assert line["target"] == {"sandboxes": ["sb-1"], "failed": 1}
 
 
 async def test_failed_change_is_recorded_with_its_reason_only(server: Server) -> None:
     with pytest.raises(grpc.aio.AioRpcError):
-        await server.stub.RemoveFile(pb.RemoveFileRequest(sandbox="web", path="/a"), timeout=5)
+        await server.stub.RemoveFile(pb.RemoveFileRequest(sandbox="web", path="/a"), timeout=30)
     (line,) = await server.lines(1)
     assert (line["result"], line["reason"]) == ("NOT_FOUND", "NOT_FOUND")
     assert line["target"] == {"sandbox": "web", "path": "/a"}
@@ -143,7 +143,7 @@ async def test_failed_change_is_recorded_with_its_reason_only(server: Server) ->
 
 
 async def test_exec_is_recorded_when_it_starts_and_when_it_ends(server: Server) -> None:
-    call = server.stub.Exec(timeout=5)
+    call = server.stub.Exec(timeout=30)
     start = pb.ExecStart(sandbox="web", argv=[SECRET], env={"A": SECRET}, stdin=True)
     await call.write(pb.ExecRequest(start=start))
     await call.read()
@@ -164,9 +164,9 @@ async def test_reads_are_recorded_only_on_request_or_if_refused(
     server: Server, tmp_path: Path
 ) -> None:
     request = pb.GetSandboxRequest(sandbox="web")
-    await server.stub.GetSandbox(request, timeout=5)
+    await server.stub.GetSandbox(request, timeout=30)
     with pytest.raises(grpc.aio.AioRpcError):
-        await server.stub.GetSandbox(request, timeout=5, metadata=((caller.PROJECT, "locked"),))
+        await server.stub.GetSandbox(request, timeout=30, metadata=((caller.PROJECT, "locked"),))
     (line,) = await server.lines(1)
     assert (line["result"], line["caller"]) == ("PERMISSION_DENIED", "ci")
     assert line["target"] == {"sandbox": "web"}
@@ -174,7 +174,7 @@ async def test_reads_are_recorded_only_on_request_or_if_refused(
     other = Server(tmp_path / "reads")
     other.reads = True
     await other.start()
-    await other.stub.GetSandbox(request, timeout=5)
+    await other.stub.GetSandbox(request, timeout=30)
     (line,) = await other.lines(1)
     assert line["method"].endswith("/GetSandbox")
     await other.channel.close()

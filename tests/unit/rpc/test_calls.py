@@ -263,9 +263,9 @@ async def test_unknown_method_is_unimplemented(bench: Bench) -> None:
     assert error.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-async def test_deadline_cancels_the_handler(bench: Bench) -> None:
+async def test_deadline_cancels_the_handler(bench: Bench, slack: int) -> None:
     await bench.call("echo")(b"", timeout=20)  # connects, so that the next call arrives in time
-    error = await bench.failure(bench.call("wait")(b"", timeout=0.5))
+    error = await bench.failure(bench.call("wait")(b"", timeout=0.5 * slack))
     assert error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
     async with asyncio.timeout(20):
         assert await bench.service.ended == "cancelled"

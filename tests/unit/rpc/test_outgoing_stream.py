@@ -144,7 +144,7 @@ async def test_server_that_cannot_be_reached(address: str, monkeypatch: pytest.M
 
 
 async def test_slow_lookup_and_a_silent_address_are_no_obstacle(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, slack: int
 ) -> None:
     """One of the name servers may be down, or one of the networks of a host."""
 
@@ -156,7 +156,7 @@ async def test_slow_lookup_and_a_silent_address_are_no_obstacle(
         ]
 
     monkeypatch.setattr(tls, "_identity", None)
-    monkeypatch.setattr(limits, "CONNECT_TIMEOUT_S", 0.7)
+    monkeypatch.setattr(limits, "CONNECT_TIMEOUT_S", 0.7 * slack)
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))

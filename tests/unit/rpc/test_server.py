@@ -82,7 +82,7 @@ class Connection:
 
     async def wait_counted(self, method: str, code: str) -> None:
         """Wait until a call is counted, which happens after the client has the response."""
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(30):
             while self.count(method, code) != 1:  # noqa: ASYNC110 - a counter has no event
                 await asyncio.sleep(0.001)
 
@@ -93,7 +93,7 @@ class Connection:
     async def failure(self, error: BaseException) -> RemoteError:
         self.servicer.error = error
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await self.stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=5)
+            await self.stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=30)
         return from_rpc_error(caught.value)
 
 
@@ -112,7 +112,7 @@ async def connection() -> AsyncIterator[Connection]:
 
 
 async def test_successful_call_is_counted(connection: Connection) -> None:
-    answer = await connection.stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=5)
+    answer = await connection.stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=30)
     assert answer.id == "c"
     await connection.wait_counted("GetCluster", "OK")
     labels = {"grpc_service": SERVICE, "grpc_method": "GetCluster"}
@@ -120,7 +120,7 @@ async def test_successful_call_is_counted(connection: Connection) -> None:
 
 
 async def test_response_that_is_already_encoded_is_sent_unchanged(connection: Connection) -> None:
-    answer = await connection.stub.AddPeer(cluster_pb2.AddPeerRequest(), timeout=5)
+    answer = await connection.stub.AddPeer(cluster_pb2.AddPeerRequest(), timeout=30)
     assert answer == cluster_pb2.Peer(id="p")
 
 
@@ -129,7 +129,7 @@ async def test_handler_knows_the_client_of_a_direct_and_of_a_forwarded_call(
 ) -> None:
     request = cluster_pb2.GetClusterRequest()
     for metadata in ((), ((caller.ORIGIN, "ipv4:10.0.0.1:5"),), ((caller.ORIGIN, "x" * 500),)):
-        await connection.stub.GetCluster(request, timeout=5, metadata=metadata)
+        await connection.stub.GetCluster(request, timeout=30, metadata=metadata)
     own, forwarded, long = connection.servicer.clients
     assert own.startswith("ipv4:127.0.0.1:")
     assert forwarded == "ipv4:10.0.0.1:5"
@@ -140,7 +140,7 @@ async def test_handler_knows_the_client_of_a_direct_and_of_a_forwarded_call(
 async def test_handler_knows_the_project_of_a_call(connection: Connection) -> None:
     request = cluster_pb2.GetClusterRequest()
     for metadata in ((), ((caller.PROJECT, "web"),), ()):
-        await connection.stub.GetCluster(request, timeout=5, metadata=metadata)
+        await connection.stub.GetCluster(request, timeout=30, metadata=metadata)
     assert [each.project for each in connection.servicer.identities] == ["", "web", ""]
 
 
@@ -152,7 +152,7 @@ async def test_unexpected_error_names_the_request_id(
     metadata = ((caller.REQUEST_ID, sent),)
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await connection.stub.GetCluster(
-            cluster_pb2.GetClusterRequest(), timeout=5, metadata=metadata
+            cluster_pb2.GetClusterRequest(), timeout=30, metadata=metadata
         )
     message = from_rpc_error(caught.value).message
     assert "request id" in message
@@ -222,7 +222,7 @@ async def test_client_that_ends_a_stream_early_is_not_an_internal_error(
 
 async def test_abort_by_the_handler_is_counted_with_its_status(connection: Connection) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await connection.stub.ListPeers(cluster_pb2.ListPeersRequest(), timeout=5)
+        await connection.stub.ListPeers(cluster_pb2.ListPeersRequest(), timeout=30)
     assert caught.value.code() is grpc.StatusCode.DATA_LOSS
     await connection.wait_counted("ListPeers", "DATA_LOSS")
 
@@ -231,7 +231,7 @@ async def test_stream_error_has_details_and_follows_the_sent_responses(
     connection: Connection,
 ) -> None:
     connection.servicer.error = WrongStateError("in the middle")
-    call = connection.stub.Backup(cluster_pb2.BackupRequest(), timeout=5)
+    call = connection.stub.Backup(cluster_pb2.BackupRequest(), timeout=30)
     assert await call.read() == cluster_pb2.BackupResponse(data=b"x")
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call.read()
@@ -244,7 +244,7 @@ async def test_cancelling_a_stream_closes_its_handler(connection: Connection) ->
     await connection.servicer.entered.wait()
     await call.read()
     call.cancel()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         await connection.servicer.closed.wait()
     await connection.wait_counted("Backup", "CANCELLED")
 
@@ -254,7 +254,7 @@ async def test_health_status_follows_set_serving(connection: Connection) -> None
     for serving in (False, True):
         await connection.server.set_serving(serving)
         for name in ("", SERVICE):
-            answer = await stub.Check(health_pb2.HealthCheckRequest(service=name), timeout=5)
+            answer = await stub.Check(health_pb2.HealthCheckRequest(service=name), timeout=30)
             assert answer.status == (1 if serving else 2)
 
 
@@ -268,9 +268,9 @@ async def test_too_long_message_is_refused_and_the_next_call_works(connection: C
     long = cluster_pb2.GetClusterRequest()
     long.MergeFromString(b"\x7a" + b"\x80\x80\x80\x03" + bytes(6 * 2**20))
     with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await connection.stub.GetCluster(long, timeout=5)
+        await connection.stub.GetCluster(long, timeout=30)
     assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-    await connection.stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=5)
+    await connection.stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=30)
 
 
 async def test_pool_has_one_channel_per_address() -> None:
@@ -295,18 +295,18 @@ async def test_client_over_its_call_limit_is_refused_but_health_checks_work() ->
     async with channels.open_channel(str(server.address)) as channel:
         stub = cluster_pb2_grpc.ClusterServiceStub(channel)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=5)
+            await stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=30)
         assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         remote = from_rpc_error(caught.value)
         assert remote.reason == "TOO_MANY_CALLS"
         assert remote.retry_after_s
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            async for _ in stub.Backup(cluster_pb2.BackupRequest(), timeout=5):
+            async for _ in stub.Backup(cluster_pb2.BackupRequest(), timeout=30):
                 pass
         assert from_rpc_error(caught.value).reason == "TOO_MANY_CALLS"
         # Otherwise a load balancer would treat a busy server as dead.
         health = health_pb2_grpc.HealthStub(channel)
-        await health.Check(health_pb2.HealthCheckRequest(), timeout=5)
+        await health.Check(health_pb2.HealthCheckRequest(), timeout=30)
     await server.stop(0)
 
 

@@ -213,10 +213,10 @@ async def test_exec_survives_a_kill_of_the_agent(
     assert (result.stdout, result.code) == (b"before\nafter\n", 3)
 
 
-async def test_killed_sandbox_is_reported_and_can_be_started_again(
+async def test_killed_sandbox_is_reported_and_starts_again_with_its_files(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
-    call = agent.start_exec(sandbox, ["sh", "-c", "echo up; sleep 1000"])
+    call = agent.start_exec(sandbox, ["sh", "-c", "echo again > f; echo up; sleep 1000"])
     so_far = await call.read_until(b"up\n")
     pids = cgroup_pids(agent, sandbox)
     if not pids:
@@ -237,8 +237,8 @@ async def test_killed_sandbox_is_reported_and_can_be_started_again(
     assert [each.data async for each in logs] == [b"up\n"]
     assert mount_points_below(agent.data_dir / "sandboxes" / sandbox) == []
     control_plane.set_desired(sandbox, RUN, start_count=2)
-    await control_plane.wait_for(sandbox, READY)
-    assert (await agent.run(sandbox, ["echo", "again"])).stdout == b"again\n"
+    assert (await control_plane.wait_for(sandbox, READY)).reason == ""
+    assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"again\n"
     logs = agent.stub.StreamLogs(sandbox_pb2.StreamLogsRequest(sandbox=sandbox))
     assert [each.data async for each in logs] == [b"up\n", b"again\n"]
 

@@ -86,7 +86,7 @@ async def test_signal_exec_reaches_the_programs_signal_handler(
 async def test_exit_is_reported_while_a_background_child_holds_stdout(
     agent: AgentProcess, sandbox: str
 ) -> None:
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         result = await agent.run(sandbox, ["sh", "-c", "sleep 1000 & echo done; exit 3"])
     assert (result.stdout, result.code) == (b"done\n", 3)
 

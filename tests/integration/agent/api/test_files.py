@@ -304,14 +304,14 @@ async def test_file_calls_end_when_the_sandbox_is_deleted(
 
 
 async def test_file_calls_reset_the_idle_timeout(
-    agent: AgentProcess, control_plane: FakeControlPlane
+    agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:
     await control_plane.wait_for_registrations(1)
     spec = sandbox_pb2.SandboxSpec()
-    spec.idle_timeout.FromMilliseconds(1500)
+    spec.idle_timeout.FromMilliseconds(1000 * slack)
     control_plane.assign("sb-idle", spec=spec)
-    await control_plane.wait_for("sb-idle", agent_pb2.OBSERVED_STATE_READY)
-    end_s = time.monotonic() + 2.5
+    await control_plane.wait_for("sb-idle", agent_pb2.OBSERVED_STATE_READY, timeout_s=5 * slack)
+    end_s = time.monotonic() + 1.5 * slack
     while time.monotonic() < end_s:
         await describe(agent, "sb-idle", "/workspace")
     report = await control_plane.wait_for("sb-idle", DELETED)

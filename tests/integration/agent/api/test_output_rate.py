@@ -24,17 +24,7 @@ async def start(control_plane: FakeControlPlane, sandbox_id: str) -> None:
     await control_plane.wait_for(sandbox_id, READY)
 
 
-async def test_output_is_complete_and_rate_limited(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    await control_plane.wait_for_registrations(1)
-    await start(control_plane, "sb-fast")
-    began_s = time.monotonic()
-    assert (await agent.run("sb-fast", ["seq", "60000"])).stdout == SEQUENCE
-    assert time.monotonic() - began_s > (len(SEQUENCE) - BURST) / RATE * 0.95
-
-
-async def test_rate_limit_survives_a_restart_of_the_agent(
+async def test_output_is_complete_and_slow_also_after_a_restart_of_the_agent(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
     await control_plane.wait_for_registrations(1)

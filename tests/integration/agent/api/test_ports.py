@@ -175,11 +175,11 @@ async def test_cancelled_call_resets_the_connection_and_eof_closes_it(
 
 
 async def test_open_connection_prevents_the_idle_timeout_and_ends_with_the_sandbox(
-    control_plane: FakeControlPlane, agent: AgentProcess
+    control_plane: FakeControlPlane, agent: AgentProcess, slack: int
 ) -> None:
     sandbox = "sb-idle"
     spec = sandbox_pb2.SandboxSpec()
-    spec.idle_timeout.FromMilliseconds(2000)
+    spec.idle_timeout.FromMilliseconds(1000 * slack)
     control_plane.assign(sandbox, spec=spec)
     await control_plane.wait_for(sandbox, READY)
     program = (
@@ -192,7 +192,7 @@ async def test_open_connection_prevents_the_idle_timeout_and_ends_with_the_sandb
     assert (await agent.run(sandbox, ["python3", "-c", program, "127.0.0.1", "8000"])).code == 0
     call = await PortConnection(agent.stub, sandbox, 8000).connect()
     with pytest.raises(AssertionError):
-        await control_plane.wait_for(sandbox, DELETED, 3.0)
+        await control_plane.wait_for(sandbox, DELETED, 1.5 * slack)
     descriptors = psutil.Process(agent.pid).num_fds()
     control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED)
     failure = from_rpc_error(await call.failure())

@@ -166,7 +166,7 @@ async def test_restarted_agent_keeps_networks_and_removes_unknown_ones(
     flood = agent.start_exec(
         sandbox,
         ["python3", "-c", "import socket,time\n"
-         f"while True:\n socket.create_connection(('{NAMED}', 80), timeout=5).recv(99)\n"
+         f"while True:\n socket.create_connection(('{NAMED}', 80), timeout=30).recv(99)\n"
          " print('ok', flush=True); time.sleep(0.05)"],
         detach=False,
     )  # fmt: skip
@@ -204,7 +204,7 @@ async def test_open_flow_continues_after_its_dns_answer_has_expired(
     talk = agent.start_exec(
         sandbox,
         ["python3", "-c", "import socket, time\n"
-         "one = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); one.settimeout(5)\n"
+         "one = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); one.settimeout(30)\n"
          "one.connect(('good.example.org', 80))\n"
          "while True:\n one.send(b'x'); one.recv(99); print('ok', flush=True); time.sleep(0.05)"],
         detach=False,

@@ -85,7 +85,7 @@ async def fail_to_start(control_plane: FakeControlPlane) -> list[str]:
 async def test_full_disk_refuses_starts_but_ends_no_sandbox(
     needs_sandboxes: None, control_plane: FakeControlPlane, small_disk: Path
 ) -> None:
-    agent = AgentProcess(small_disk / "data", control_plane.address)
+    agent = AgentProcess(small_disk / "data", control_plane.address, "--runtime=namespaces")
     # The log stays outside the disk that the test fills.
     agent.log = small_disk.with_suffix(".log")
     try:
@@ -119,7 +119,7 @@ async def test_full_disk_refuses_starts_but_ends_no_sandbox(
 async def test_synced_files_survive_a_full_disk_of_the_node(
     needs_sandboxes: None, control_plane: FakeControlPlane, small_disk: Path
 ) -> None:
-    agent = AgentProcess(small_disk / "data", control_plane.address)
+    agent = AgentProcess(small_disk / "data", control_plane.address, "--runtime=namespaces")
     agent.log = small_disk.with_suffix(".log")
     try:
         await agent.start()
@@ -144,7 +144,11 @@ async def test_synced_files_survive_a_full_disk_of_the_node(
 
 
 async def test_sandbox_that_floods_the_disk_is_stopped_and_others_can_write(
-    needs_cgroups: None, runtime: str, control_plane: FakeControlPlane, nearly_full_disk: Path
+    needs_cgroups: None,
+    runtime: str,
+    control_plane: FakeControlPlane,
+    nearly_full_disk: Path,
+    slack: int,
 ) -> None:
     flag = f"--runtime={runtime}"
     agent = AgentProcess(nearly_full_disk / "data", control_plane.address, flag)
@@ -175,7 +179,7 @@ async def test_sandbox_that_floods_the_disk_is_stopped_and_others_can_write(
             assert (await agent.run("quiet", ["sh", "-c", write])).code == 0
             using.cancel()
         assert report.reason == "NODE_DISK_PRESSURE"
-        assert max(delays_s) < 2
+        assert max(delays_s) < 2 * slack
         assert control_plane.reports["quiet"].state == READY
         control_plane.set_desired("flood", agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
         await control_plane.wait_for("flood", READY)

@@ -81,7 +81,7 @@ def swapped_mib() -> int:
 
 @pytest.mark.parametrize("memory_bytes", [512 * MIB])
 async def test_idle_sandbox_makes_room_loses_nothing_and_answers_at_once(
-    small_agent: AgentProcess, control_plane: FakeControlPlane
+    small_agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:
     control_plane.assign("idle")
     await control_plane.wait_for("idle", READY)
@@ -92,7 +92,7 @@ async def test_idle_sandbox_makes_room_loses_nothing_and_answers_at_once(
     assert await (await Hog.begin(small_agent, control_plane, "other", 300)).fill() == ""
     began_s = time.monotonic()
     assert (await small_agent.run("idle", ["true"])).code == 0
-    assert time.monotonic() - began_s < 0.5
+    assert time.monotonic() - began_s < 0.5 * slack
     # The other one waits too now.
     await wait_until(lambda: swapped_mib() > 550)
     await waiting.send(stdin=b"\n")

@@ -154,7 +154,7 @@ async def test_agent_recovers_from_a_crash_at_each_journal_write(
     monkeypatch: pytest.MonkeyPatch,
     when: str,
 ) -> None:
-    agent = AgentProcess(tmp_path / "data", control_plane.address)
+    agent = AgentProcess(tmp_path / "data", control_plane.address, "--runtime=namespaces")
     agent.program = PROGRAM
     control_plane.heartbeat_s = 0.05
     crashing_agent = CrashingAgent(agent, control_plane, monkeypatch, when)

@@ -135,7 +135,7 @@ async def test_one_sandbox_is_stopped_if_that_is_enough_and_keeps_its_files(
 
 @pytest.mark.parametrize("memory_bytes", [2 * GIB])
 async def test_agent_answers_while_twenty_sandboxes_want_1_gib_each_of_a_node_with_2_gib(
-    small_agent: AgentProcess, control_plane: FakeControlPlane
+    small_agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:
     hogs = {
         name: await Hog.begin(small_agent, control_plane, name, 1024, priority)
@@ -160,7 +160,7 @@ async def test_agent_answers_while_twenty_sandboxes_want_1_gib_each_of_a_node_wi
     assert ends.pop("important") == ""
     # The node keeps 512 MiB for itself, so there is no room for a second one.
     assert [name for name, end in ends.items() if "its node ran out of memory" not in end] == []
-    assert max(delays_s) < 2
+    assert max(delays_s) < 2 * slack
 
 
 async def test_paused_sandbox_can_be_stopped_for_its_memory(

@@ -139,11 +139,11 @@ async def test_death_while_the_agent_is_down_is_reported(
 
 
 async def test_sandbox_that_expired_while_the_agent_was_down_is_deleted(
-    agent: AgentProcess, control_plane: FakeControlPlane
+    agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:
     await control_plane.wait_for_registrations(1)
-    expire_time = control_plane.assign("sb-ttl", ttl_s=4.0).expire_time
-    await control_plane.wait_for("sb-ttl", READY)
+    expire_time = control_plane.assign("sb-ttl", ttl_s=2 * slack).expire_time
+    await control_plane.wait_for("sb-ttl", READY, timeout_s=2 * slack)
     await agent.end(signal.SIGKILL)
     await wait_until(lambda: time.time_ns() > expire_time.ToNanoseconds())
     await agent.start()
@@ -201,11 +201,11 @@ async def test_agent_follows_a_redirect_to_the_leader(
 
 
 async def test_lease_ends_a_sandbox_while_the_agent_is_down(
-    agent: AgentProcess, control_plane: FakeControlPlane
+    agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:
     """The supervisor inside a sandbox ends it when the lease expires, without the agent."""
     await control_plane.wait_for_registrations(1)
-    control_plane.lease_s = 2.0
+    control_plane.lease_s = 2.0 * slack
     await kill_and_restart(agent, control_plane)
     moves = sandbox_pb2.SandboxSpec(on_node_loss=sandbox_pb2.ON_NODE_LOSS_RESCHEDULE)
     control_plane.assign("sb-move", spec=moves)
@@ -218,7 +218,7 @@ async def test_lease_ends_a_sandbox_while_the_agent_is_down(
     began_s = time.monotonic()
     await agent.end(signal.SIGKILL)
     await wait_until(lambda: not agent.supervised("sb-move"))
-    assert time.monotonic() - began_s < control_plane.lease_s + limits.LEASE_GRACE_S + 8.0
+    assert time.monotonic() - began_s < control_plane.lease_s + limits.LEASE_GRACE_S + 8 * slack
     assert agent.supervised("sb-stay")
     await agent.start()
     await control_plane.wait_for_registrations(3)

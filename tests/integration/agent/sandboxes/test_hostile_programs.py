@@ -111,7 +111,7 @@ async def test_exec_that_ran_out_of_memory_leaves_no_processes(
 
 
 async def test_time_limit_ends_processes_that_left_the_session(
-    agent: AgentProcess, control_plane: FakeControlPlane
+    agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:
     sandbox = await begin(control_plane)
     await agent.run(sandbox, ["setsid", "-f", "sleep", "1000"], detach=True)
@@ -121,7 +121,7 @@ async def test_time_limit_ends_processes_that_left_the_session(
         setsid -f bash -mc 'sleep 1002 & setsid -f sleep 1003'
         sleep 1004
     """
-    limited = await agent.run(sandbox, ["sh", "-c", script], timeout_s=2)
+    limited = await agent.run(sandbox, ["sh", "-c", script], timeout_s=2 * slack)
     assert limited.exit.reason == "TIMEOUT"
     # The command that was started before, on its own.
     await until_processes_are(agent, sandbox, 1)

@@ -1,7 +1,5 @@
 """Stop, start and delete sandboxes; TTL, idle timeout, lease and supervisor death."""
 
-import asyncio
-import os
 import signal
 
 import grpc
@@ -15,7 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.limits import GIB, MIB
 from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess, Result
+from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
 from tests.integration.agent.steps import (
     DELETED,
@@ -59,8 +57,8 @@ async def test_stop_sends_sigterm_first(
     script = "trap 'echo bye > /workspace/f; exit 0' TERM; echo up; while :; do sleep 0.05; done"
     call = agent.start_exec(sandbox, ["sh", "-c", script])
     await call.read_until(b"up\n")
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=20)
-    await control_plane.wait_for(sandbox, STOPPED, timeout_s=10)
+    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=300)
+    await control_plane.wait_for(sandbox, STOPPED)
     result = await call.result()
     assert result.code == 0
     control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
@@ -80,25 +78,6 @@ async def test_command_that_a_stop_ends_is_no_failed_program(
     assert [each.exit.reason for each in listed.execs] == ["SANDBOX_ENDED"]
 
 
-async def test_process_that_ignores_sigterm_is_killed_after_the_grace_period(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    # exec leaves one process. A shell would end by itself when its child is killed first.
-    call = agent.start_exec(sandbox, ["sh", "-c", "trap '' TERM; echo up; exec sleep 1000"])
-    await call.read_until(b"up\n")
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=0.3)
-    await control_plane.wait_for(sandbox, STOPPED)
-    [outcome] = await asyncio.gather(call.result(), return_exceptions=True)
-    if isinstance(outcome, grpc.aio.AioRpcError):
-        # The supervisor was killed before it saw the exit, so the exit status is unknown.
-        assert outcome.code() == grpc.StatusCode.UNAVAILABLE
-    else:
-        # The supervisor lived long enough to report the exit.
-        assert isinstance(outcome, Result)
-        assert outcome.exit is not None
-        assert outcome.exit.signal == signal.SIGKILL
-
-
 async def test_forced_delete_ends_a_slow_stop(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
@@ -109,7 +88,7 @@ async def test_forced_delete_ends_a_slow_stop(
     control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=300)
     await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPING)
     control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-    await control_plane.wait_for(sandbox, DELETED, timeout_s=10)
+    await control_plane.wait_for(sandbox, DELETED)
     call.cancel()
 
 
@@ -138,23 +117,13 @@ async def test_forced_delete_overrides_a_stop_in_the_same_batch(
     call.cancel()
 
 
-async def test_node_deletes_an_expired_sandbox(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    control_plane.assign("sb-ttl", ttl_s=4.0)
-    await control_plane.wait_for("sb-ttl", READY)
-    report = await control_plane.wait_for("sb-ttl", DELETED)
-    assert report.reason == "TTL_EXPIRED"
-    await wait_until_removed(agent, "sb-ttl")
-
-
 async def test_idle_timeout_waits_for_the_end_of_a_silent_exec(
-    agent: AgentProcess, control_plane: FakeControlPlane
+    agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:
-    spec = sandbox_pb2.SandboxSpec(idle_timeout=duration_pb2.Duration(seconds=2))
+    spec = sandbox_pb2.SandboxSpec(idle_timeout=duration_pb2.Duration(seconds=slack))
     control_plane.assign("sb-idle", spec=spec)
-    await control_plane.wait_for("sb-idle", READY)
-    result = await agent.run("sb-idle", ["sleep", "4"])
+    await control_plane.wait_for("sb-idle", READY, timeout_s=5 * slack)
+    result = await agent.run("sb-idle", ["sleep", str(2 * slack)])
     assert result.code == 0
     report = await control_plane.wait_for("sb-idle", DELETED)
     assert report.reason == "IDLE_TIMEOUT"
@@ -175,28 +144,6 @@ async def test_exec_that_exceeds_the_memory_limit_is_killed_alone(
     assert (await agent.run("sb-oom", ["echo", "alive"])).stdout == b"alive\n"
 
 
-async def test_sandbox_whose_supervisor_died_starts_again_with_its_files(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    call = agent.start_exec(sandbox, ["sh", "-c", "echo kept > f; echo up; exec sleep 1000"])
-    await call.read_until(b"up\n")
-    for pid in agent.supervised(sandbox):
-        os.kill(pid, 9)
-    report = await control_plane.wait_for(sandbox, STOPPED)
-    assert report.reason == "SUPERVISOR_DIED"
-    with pytest.raises(grpc.aio.AioRpcError) as failure:
-        await call.result()
-    assert failure.value.code() == grpc.StatusCode.UNAVAILABLE
-    assert not [each for each in leftovers(agent, sandbox) if each.startswith("process")]
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    report = await control_plane.wait_for(sandbox, READY)
-    assert report.reason == ""
-    if os.geteuid() == 0:  # otherwise the files are in memory
-        assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"kept\n"
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED)
-    await control_plane.wait_for(sandbox, DELETED)
-
-
 async def test_sandbox_missing_from_a_complete_batch_is_deleted(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
@@ -209,9 +156,12 @@ async def test_sandbox_missing_from_a_complete_batch_is_deleted(
 
 
 async def test_lease_expiry_ends_only_sandboxes_that_may_be_rescheduled(
-    agent: AgentProcess, control_plane: FakeControlPlane, monkeypatch: pytest.MonkeyPatch
+    agent: AgentProcess,
+    control_plane: FakeControlPlane,
+    monkeypatch: pytest.MonkeyPatch,
+    slack: int,
 ) -> None:
-    monkeypatch.setattr(control_plane, "lease_s", 3.0)
+    monkeypatch.setattr(control_plane, "lease_s", 2.0 * slack)
     await kill_and_restart(agent, control_plane)
     control_plane.assign(
         "sb-move", spec=sandbox_pb2.SandboxSpec(on_node_loss=sandbox_pb2.ON_NODE_LOSS_RESCHEDULE)

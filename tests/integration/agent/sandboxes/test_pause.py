@@ -54,9 +54,9 @@ async def test_processes_use_no_cpu_while_paused_and_continue_after_resume(
 
 
 async def test_pause_does_not_use_up_time_limits(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
+    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str, slack: int
 ) -> None:
-    limit_s = 3.0
+    limit_s = 1.5 * slack
     call = agent.start_exec(
         sandbox, ["sh", "-c", "echo up; sleep 0.2; echo end"], timeout_s=limit_s
     )
@@ -123,7 +123,7 @@ async def test_paused_sandbox_gets_its_grace_period_when_stopped(
     script = "trap 'echo bye > bye; exit 0' TERM; echo up; while :; do sleep 0.01; done"
     await agent.start_exec(sandbox, ["sh", "-c", script]).read_until(b"up\n")
     await pause(control_plane, sandbox)
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=5.0)
+    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=300)
     await control_plane.wait_for(sandbox, STOPPED)
     control_plane.set_desired(sandbox, RESUME, start_count=2)
     await control_plane.wait_for(sandbox, READY)
@@ -159,16 +159,16 @@ async def test_resume_requested_while_the_agent_was_down(
 
 
 async def test_pause_stops_the_idle_timeout_but_not_the_ttl(
-    agent: AgentProcess, control_plane: FakeControlPlane
+    agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:
     await control_plane.wait_for_registrations(1)
     spec = sandbox_pb2.SandboxSpec()
-    spec.idle_timeout.FromMilliseconds(3000)
+    spec.idle_timeout.FromMilliseconds(1000 * slack)
     control_plane.assign("sb-idle", spec=spec)
-    await control_plane.wait_for("sb-idle", READY)
+    await control_plane.wait_for("sb-idle", READY, timeout_s=5 * slack)
     await pause(control_plane, "sb-idle")
-    control_plane.assign("sb-ttl", ttl_s=5.0)
-    await control_plane.wait_for("sb-ttl", READY)
+    control_plane.assign("sb-ttl", ttl_s=2 * slack)
+    await control_plane.wait_for("sb-ttl", READY, timeout_s=5 * slack)
     await pause(control_plane, "sb-ttl")
     report = await control_plane.wait_for("sb-ttl", DELETED)
     assert report.reason == "TTL_EXPIRED"
@@ -193,10 +193,13 @@ async def test_death_of_a_paused_sandbox_is_reported(
 
 
 async def test_lease_of_a_paused_sandbox_is_renewed(
-    agent: AgentProcess, control_plane: FakeControlPlane, monkeypatch: pytest.MonkeyPatch
+    agent: AgentProcess,
+    control_plane: FakeControlPlane,
+    monkeypatch: pytest.MonkeyPatch,
+    slack: int,
 ) -> None:
     await control_plane.wait_for_registrations(1)
-    monkeypatch.setattr(control_plane, "lease_s", 2.0)
+    monkeypatch.setattr(control_plane, "lease_s", 1.5 * slack)
     await kill_and_restart(agent, control_plane)
     control_plane.assign(
         "sb-move", spec=sandbox_pb2.SandboxSpec(on_node_loss=sandbox_pb2.ON_NODE_LOSS_RESCHEDULE)

@@ -73,7 +73,7 @@ async def test_start_does_not_wait_for_a_slow_reader(
     await _stop_with_files(agent, control_plane, sandbox)
     slow = await _read_slowly(agent, sandbox)
     control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control_plane.wait_for(sandbox, READY, timeout_s=5)
+    await control_plane.wait_for(sandbox, READY)
     assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"kept\n"
     with pytest.raises(grpc.aio.AioRpcError, match="was started during the call"):
         await _read_rest(slow)
@@ -85,6 +85,6 @@ async def test_delete_does_not_wait_for_a_slow_reader(
     await _stop_with_files(agent, control_plane, sandbox)
     slow = await _read_slowly(agent, sandbox)
     control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED)
-    await control_plane.wait_for(sandbox, DELETED, timeout_s=5)
+    await control_plane.wait_for(sandbox, DELETED)
     assert not leftovers(agent, sandbox)
     slow.cancel()

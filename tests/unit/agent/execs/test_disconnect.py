@@ -25,14 +25,14 @@ KEEP = sandbox_pb2.ExecStart(argv=["sleep"], on_disconnect=sandbox_pb2.ON_DISCON
 
 
 @pytest.fixture
-async def make_execs(tmp_path: Path) -> AsyncIterator[Callable[[], ExecManager]]:
+async def make_execs(tmp_path: Path, slack: int) -> AsyncIterator[Callable[[], ExecManager]]:
     """Return a function that makes the execs of the sandbox, as each agent process does."""
     made: list[ExecManager] = []
 
     def make() -> ExecManager:
         execs = ExecManager(
             tmp_path, sandbox_pb2.SandboxSpec(), lambda: 0, lambda: None,
-            AgentMetrics(CollectorRegistry()), disconnect_grace_s=GRACE_S,
+            AgentMetrics(CollectorRegistry()), disconnect_grace_s=GRACE_S * slack**2,
         )  # fmt: skip
         made.append(execs)
         return execs
@@ -47,9 +47,9 @@ async def test_only_an_exec_without_a_client_is_killed(
 ) -> None:
     execs = make_execs()
     await execs.connect(RunningSandbox(None, supervisor.path), None)
-    followed, left = await execs.start(KILL), await execs.start(KILL)
+    execs.set_reader_offset(await execs.start(KILL), "client", 0)
     await execs.start(KEEP)
-    execs.set_reader_offset(followed, "client", 0)
+    left = await execs.start(KILL)
     execs.set_reader_offset(left, "client", 0)
     execs.remove_reader(left, "client")
     await supervisor.until_signaled()
@@ -120,7 +120,7 @@ async def test_time_without_a_client_begins_again_after_a_restart_of_the_agent(
 
 
 async def test_exec_is_killed_after_a_reconnect_if_its_time_ended_without_a_connection(
-    supervisor: Supervisor, make_execs: Callable[[], ExecManager]
+    supervisor: Supervisor, make_execs: Callable[[], ExecManager], slack: int
 ) -> None:
     running = RunningSandbox(None, supervisor.path)
     execs = make_execs()
@@ -129,7 +129,7 @@ async def test_exec_is_killed_after_a_reconnect_if_its_time_ended_without_a_conn
     supervisor.drop()
     await execs.link.disconnected.wait()
     # The time of the exec began earlier, so it has ended after this.
-    await asyncio.sleep(GRACE_S)
+    await asyncio.sleep(GRACE_S * slack**2)
     assert started.kill_timer is None
     supervisor.unreported = 1
     async with asyncio.TaskGroup() as group:

@@ -176,7 +176,7 @@ async def test_connect_fails_at_once_if_the_supervisor_disconnects_before_report
 ) -> None:
     supervisor.unreported, supervisor.closes_after_hello = 2, True
     with pytest.raises(SandboxGoneError):
-        async with asyncio.timeout(2):
+        async with asyncio.timeout(30):
             await execs.connect(RunningSandbox(None, supervisor.path), None)
     assert execs.link.disconnected.is_set()
 

@@ -105,7 +105,7 @@ def test_frozen_processes_stop_and_continue_after_thaw(group: CgroupsV2) -> None
         assert used is not None
         assert (group.usage("sb").cpu_ns or 0) > used
         group.kill("sb")
-        assert child.wait(5) == -signal.SIGKILL
+        assert child.wait(30) == -signal.SIGKILL
 
 
 @pytest.mark.parametrize("frozen", [False, True])
@@ -119,7 +119,7 @@ def test_kill_ends_forking_and_frozen_processes(group: CgroupsV2, frozen: bool) 
             group.freeze("sb")
         group.kill("sb")
         assert group.pids("sb") == set()
-        assert child.wait(5) == -signal.SIGKILL
+        assert child.wait(30) == -signal.SIGKILL
     group.remove("sb")
     assert group.names() == set()
 
@@ -138,7 +138,7 @@ def test_lower_memory_limit_kills_only_the_largest_process(tree: Path) -> None:
             assert large.stdout is not None
             assert large.stdout.readline() == b"\n"
             groups.set_limits("sb", CgroupLimits(16 << 20, 50, 1000))
-            assert large.wait(5) == -signal.SIGKILL
+            assert large.wait(30) == -signal.SIGKILL
             assert groups.pids("sb") == {small.pid}
             usage = groups.usage("sb")
             assert (usage.oom_kills, usage.memory_limit_bytes) == (1, 16 << 20)

@@ -174,9 +174,9 @@ def test_file_server_that_hangs_keeps_no_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Sandboxes without shared volumes need the threads of the agent."""
-    monkeypatch.setattr(shared_volumes, "_ANSWER_TIMEOUT_S", 0.1)
     node = Node(tmp_path, "one")
     node.open(1)
+    monkeypatch.setattr(shared_volumes, "_ANSWER_TIMEOUT_S", 0.1)
     identity = tmp_path / "prism-shared-volumes"
     content = identity.read_bytes()
     identity.unlink()
@@ -193,4 +193,5 @@ def test_file_server_that_hangs_keeps_no_thread(
         time.sleep(0.01)
     identity.unlink()
     identity.write_bytes(content)
+    monkeypatch.undo()
     node.open(1)

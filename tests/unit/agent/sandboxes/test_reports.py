@@ -64,7 +64,7 @@ async def test_the_next_reports_are_sent_together(slow: None) -> None:
     queue.put(report("a", READY))
     await next_batch(queue)
     queue.put(report("b", READY))
-    asyncio.get_running_loop().call_later(0.1, queue.put, report("c", READY))
+    asyncio.get_running_loop().call_soon(queue.put, report("c", READY))
     assert await next_batch(queue) == (2, {"b": READY, "c": READY})
     assert now_s() - began_s >= 0.3
 
@@ -135,9 +135,9 @@ async def test_a_long_transient_state_is_reported(monkeypatch: pytest.MonkeyPatc
 
 
 async def test_a_new_transient_state_is_not_sent_with_others(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, slack: int
 ) -> None:
-    monkeypatch.setattr(limits, "REPORT_TRANSIENT_S", 2.0)
+    monkeypatch.setattr(limits, "REPORT_TRANSIENT_S", 0.5 * slack)
     queue = ReportQueue()
     queue.put(report("a", STARTING))
     queue.put(report("b", STARTING))

@@ -301,9 +301,11 @@ async def test_invalid_frame_aborts_the_connection(supervisor: SharedSupervisor)
 
 
 async def test_abort_by_the_agent_is_noticed_while_the_program_does_not_read(
-    supervisor: SharedSupervisor,
+    supervisor: SharedSupervisor, slack: int
 ) -> None:
-    ring = await listen(supervisor, PRINT_ENDS.replace("try:", "try:\n        time.sleep(1.5)"))
+    ring = await listen(
+        supervisor, PRINT_ENDS.replace("try:", f"try:\n        time.sleep({1.5 * slack})")
+    )
     async with asyncio.timeout(20):
         async with Port(supervisor, 1) as port:
             await port.connect(8000)

@@ -388,10 +388,11 @@ async def test_supervisor_kills_the_sandbox_when_its_lease_ends(supervised: Supe
     assert await asyncio.to_thread(supervised.process.wait, 20) is not None
 
 
-async def test_lease_can_be_extended_and_removed(supervised: Supervised) -> None:
-    for left_ns in (1_000_000_000, 60_000_000_000, 1_000_000_000, 0):
+async def test_lease_can_be_extended_and_removed(supervised: Supervised, slack: int) -> None:
+    short_ns = 500_000_000 * slack
+    for left_ns in (short_ns, 60_000_000_000, short_ns, 0):
         supervised.client.send(Message(Request.LEASE, 0, left_ns))
-    await asyncio.sleep(1.2)
+    await asyncio.sleep(0.7 * slack)
     header, output = await supervised.run(1, ["echo", "alive"])
     assert (header.exit_code, output) == (0, b"alive\n")
 

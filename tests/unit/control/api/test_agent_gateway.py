@@ -66,7 +66,7 @@ async def gateway(control: Control) -> AsyncIterator[tuple[View, agent_pb2_grpc.
 
 
 async def _refused(stub: Any, request: agent_pb2.SessionRequest) -> PrismError:
-    call = stub.Session(timeout=5)
+    call = stub.Session(timeout=30)
     await call.write(request)
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call.read()
@@ -214,7 +214,7 @@ async def test_certificate_of_a_node_registers_only_that_node(
             # An agent cannot set this label itself.
             message.labels[CERTIFIED_LABEL] = ""
             async with channels.open_channel(address) as channel:
-                call = agent_pb2_grpc.AgentGatewayStub(channel).Session(timeout=5)
+                call = agent_pb2_grpc.AgentGatewayStub(channel).Session(timeout=30)
                 await call.write(agent_pb2.SessionRequest(register=message))
                 return await call.read()
 

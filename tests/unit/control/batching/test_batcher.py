@@ -302,7 +302,7 @@ async def test_waiting_requests_leave_without_another_request() -> None:
     """The batcher's timer wakes the driver when the requests are due."""
     bench = Bench(BatchingSettings())
     tasks = [bench.submit(create(f"s{n}")) for n in range(200)]
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         while not all(task.done() for task in tasks):
             bench.commit(bench.batcher.take())
             seen = bench.wakes

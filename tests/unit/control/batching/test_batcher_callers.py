@@ -68,7 +68,7 @@ async def test_every_waiting_caller_gets_an_error(clock: Clock, how: str) -> Non
     else:
         bench.batcher.fail_all(NotLeaderError("not here"))
         expected = NotLeaderError
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         results = await asyncio.gather(*tasks, return_exceptions=True)
         assert {type(result) for result in results} == {expected}
         assert {type(result) for result in await group} == {expected}

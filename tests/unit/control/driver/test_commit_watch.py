@@ -75,7 +75,7 @@ class Leader:
 
 async def until_idle(leader: Leader) -> None:
     """Wait until no check is scheduled any more."""
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         while leader.watch.is_active:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
 
@@ -98,7 +98,7 @@ async def test_entry_committed_in_time_is_sent_to_one_follower(leader: Leader) -
 async def test_entry_not_committed_in_time_is_sent_to_all_followers(leader: Leader) -> None:
     index = leader.core.log.last_index + 1
     assert leader.propose() == {2: [index]}
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         while not leader.wakeups:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
     assert leader.take_appends() == {3: [index]}
@@ -129,7 +129,7 @@ async def test_announcement_gives_all_followers_the_entries_and_the_commit_index
     for count in (1, 2):
         leader.watch.announce()
         leader.watch.announce()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(30):
             while leader.wakeups < count:  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
         if count == 1:

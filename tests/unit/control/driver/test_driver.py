@@ -441,10 +441,10 @@ class _HangingDisk:
 
 
 async def test_leader_with_a_hanging_disk_stops_serving(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slack: int
 ) -> None:
     """Its core cannot notice that the others elected a new leader, because it gets no ticks."""
-    monkeypatch.setattr("prism_control.driver.clock._STALL_S", 0.3)
+    monkeypatch.setattr("prism_control.driver.clock._STALL_S", 0.3 * slack)
     monkeypatch.setattr("prism_control.driver.clock._STALL_CHECK_S", 0.01)
     node = Node(tmp_path / "n1", voters=3)
     disk = node.driver._disk = _HangingDisk()

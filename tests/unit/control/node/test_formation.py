@@ -188,10 +188,12 @@ async def test_strict_join_fails_with_a_reason(
         await nodes[0].formation.form_cluster(strict=True)
 
 
-async def test_different_bootstrap_expect_values_are_reported(nodes: list[Node]) -> None:
+async def test_different_bootstrap_expect_values_are_reported(
+    nodes: list[Node], slack: int
+) -> None:
     nodes[1].formation._expected = 5
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.3):
+        async with asyncio.timeout(0.3 * slack):
             await nodes[0].formation.form_cluster(strict=False)
     assert "it is 3 here, but not on n2" in nodes[0].formation.waiting_for
 

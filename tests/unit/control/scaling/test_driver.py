@@ -78,30 +78,30 @@ async def test_a_replaced_leader_does_not_stop_the_machines_of_the_new_one() -> 
 
 
 async def test_a_new_leader_does_not_ask_all_the_time_for_machines_that_run(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, slack: int
 ) -> None:
     monkeypatch.setattr(driver, "_PLAN_S", 0.001)
     providers = FakeProviders(NAME)
     leader = Leadership(providers)
     leader.state.run(register(name=NAME))
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.2):
+        async with asyncio.timeout(0.2 * slack):
             await leader.groups._keep("cpu")
     assert providers.lists == 1
 
 
 async def test_many_groups_do_not_keep_a_control_node_busy_with_their_providers(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, slack: int
 ) -> None:
     monkeypatch.setattr(driver, "_PLAN_S", 0.001)
     monkeypatch.setattr(driver, "_LIST_S", 0.001)
     providers = FakeProviders(NAME)
-    providers.list_s = 0.02
+    providers.list_s = 0.02 * slack
     leader = Leadership(providers)
     leader.state.run(register(name=NAME))
     others = (replace(GROUP, name=f"other{k}") for k in range(49))
     leader.state.run(*(PutNodeGroup(each, is_new=True) for each in others))
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.5):
+        async with asyncio.timeout(0.5 * slack):
             await leader.groups._keep("cpu")
     assert providers.lists == 1

@@ -51,9 +51,9 @@ async def test_failures_say_why(tmp_path: Path) -> None:
 
 
 async def test_a_program_that_hangs_ends_with_all_that_it_has_started(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slack: int
 ) -> None:
-    monkeypatch.setattr(provider, "_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(provider, "_TIMEOUT_S", 0.5 * slack)
     providers = write_provider(tmp_path, f"sleep 60 & echo $! >{tmp_path}/pid; wait")
     start_s = time.monotonic()
     with pytest.raises(ProviderError, match="`list` did not end within"):

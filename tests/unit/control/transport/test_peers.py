@@ -329,6 +329,6 @@ async def test_link_can_be_cancelled_while_its_stream_fails() -> None:
     task = asyncio.get_running_loop().create_task(link.run())
     await entered.wait()
     task.cancel()
-    done, _ = await asyncio.wait({task}, timeout=5)
+    done, _ = await asyncio.wait({task}, timeout=30)
     assert done
     assert task.cancelled()
