@@ -115,6 +115,11 @@ if [ "$kind" = dev ]; then
   need openssh-sftp-server test -x /usr/lib/openssh/sftp-server
   # A file system on which files share blocks.
   need xfsprogs test -x /usr/sbin/mkfs.xfs
+  # A second kernel, for the tests of cgroup v2 on a machine that uses version 1.
+  if [ ! -e /sys/fs/cgroup/cgroup.controllers ] && [ "$(uname -m)" = x86_64 ]; then
+    need user-mode-linux command -v linux.uml
+    need kmod test -x /sbin/modprobe
+  fi
   # Ubuntu has browsers only as snaps, so the tests of the web console are skipped there.
   grep -q ubuntu /etc/os-release ||
     need chromium-headless-shell sh -c 'command -v chromium-headless-shell || command -v chromium'

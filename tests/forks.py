@@ -5,7 +5,7 @@ own arguments, environment, directory and streams, and ends like any Python prog
 child of the test, and `ps` shows the command line of its server.
 
 Only pytest uses forks: benchmarks and the other users of the harness get ordinary processes. So do
-the tests of `make up`, of the runbooks and of the command line, which thus check the imports.
+the tests of `make up`, of the runbooks and of signals to prismctl, which thus check the imports.
 """
 
 import contextlib
@@ -20,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
@@ -157,13 +158,13 @@ def run(
     program: str,
     arguments: Sequence[str],
     env: Mapping[str, str],
-    text: str = "",
+    data: bytes = b"",
     timeout_s: float = 60,
-) -> subprocess.CompletedProcess[str]:
-    """Like `start`, but wait for the end. `text` is the standard input."""
+) -> subprocess.CompletedProcess[bytes]:
+    """Like `start`, but wait for the end. `data` is the standard input."""
     with contextlib.ExitStack() as stack:
         given, *files = (stack.enter_context(tempfile.TemporaryFile()) for _ in range(3))
-        os.pwrite(given.fileno(), text.encode(), 0)
+        os.pwrite(given.fileno(), data, 0)
         process = start(program, arguments, env, files[0], files[1], given)
         try:
             process.wait(timeout_s)
@@ -172,7 +173,7 @@ def run(
             status = process.wait()
         for file in files:
             file.seek(0)
-        output, errors = (file.read().decode() for file in files)
+        output, errors = (file.read() for file in files)
     return subprocess.CompletedProcess(arguments, status, output, errors)
 
 
@@ -202,6 +203,8 @@ def _serve() -> list[str]:
     os.environ.clear()
     os.environ.update(of_imports | env)
     os.chdir(cwd)
+    if env.get("PYTHONWARNINGS") == "error":
+        warnings.simplefilter("error")
     return list(arguments)
 
 

@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from prism_cli.app import app
+from tests import forks
 from tests.cli.fake_prism import FakePrism
 
 ROOT = Path(__file__).parents[2]
@@ -76,14 +77,14 @@ def cli_without_server(environment: dict[str, str]) -> Run:
     def run(
         *args: str, stdin: bytes = b"", env: dict[str, str] | None = None
     ) -> subprocess.CompletedProcess[bytes]:
-        result = subprocess.run(
-            [sys.executable, "-m", "prism_cli", *args],
-            env=environment | (env or {}),
-            input=stdin,
-            capture_output=True,
-            timeout=60,
-            check=False,
-        )
+        arguments, variables = ["-m", "prism_cli", *args], environment | (env or {})
+        if stdin or "PYTHONIOENCODING" in variables:  # a fork has no pipes, and its own encoding
+            result = subprocess.run(
+                [sys.executable, *arguments],
+                env=variables, input=stdin, capture_output=True, timeout=60, check=False,
+            )  # fmt: skip
+        else:
+            result = forks.run("prismctl", arguments, variables)
         assert b"Traceback" not in result.stderr, result.stderr.decode()
         return result
 

@@ -358,13 +358,13 @@ def test_a_signal_stops_a_copy_without_a_partial_file(
 
 
 def test_a_stalled_transfer_fails_after_the_timeout(
-    cli: Run, fake: FakePrism, workspace: Path, local_dir: Path
+    cli: Run, fake: FakePrism, workspace: Path, local_dir: Path, slack: int
 ) -> None:
     (local_dir / "big").write_bytes(bytes(CUT))
     fake.write_gate = threading.Event()
-    result = cli("sandbox", "cp", str(local_dir / "big"), "web:big", "--timeout", "1s")
+    result = cli("sandbox", "cp", str(local_dir / "big"), "web:big", "--timeout", f"{slack}s")
     assert result.returncode == 1
-    assert b"no data was transferred for 1 s; wait longer with --timeout" in result.stderr
+    assert f"transferred for {slack} s; wait longer with --timeout" in result.stderr.decode()
     fake.write_gate.set()
     with fake.changed:
         assert fake.changed.wait_for(lambda: fake.cancelled_writes, 20)

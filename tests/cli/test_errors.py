@@ -165,13 +165,7 @@ def test_exceeded_quota_says_what_to_do(inline: Run, fake: FakePrism) -> None:
 
 def test_not_found_names_the_list_command_for_the_kind_of_object(inline: Run) -> None:
     assert line_of(inline("node", "cordon", "x")).endswith("see what exists: prismctl node ls")
-    assert line_of(inline("sandbox", "stop", "x")).endswith("see what exists: prismctl ls")
-
-
-def test_not_found_names_the_object_and_the_list_command(inline: Run) -> None:
-    line = line_of(inline("sandbox", "info", "web"))
-    assert "'web'" in line
-    assert "prismctl ls" in line
+    assert line_of(inline("sandbox", "stop", "x")).endswith("'x'; see what exists: prismctl ls")
 
 
 def test_verbose_shows_the_details(inline: Run, fake: FakePrism) -> None:
@@ -198,11 +192,11 @@ def test_unavailable_is_retried_with_the_same_request_id(cli: Run, fake: FakePri
     assert len(fake.requests("CreateSandbox")) == 4
 
 
-def test_retries_stop_at_the_timeout(cli: Run, fake: FakePrism) -> None:
+def test_retries_stop_at_the_timeout(cli: Run, fake: FakePrism, slack: int) -> None:
     fake.fail("GetSandbox", *[errors.NoLeaderError("no leader", retry_after_s=0.3)] * 50)
-    line = line_of(cli("--timeout", "4", "sandbox", "info", "web"))
+    line = line_of(cli("--timeout", str(1.5 * slack), "sandbox", "info", "web"))
     assert line.startswith("no leader")
-    assert 2 <= len(fake.requests("GetSandbox")) <= 15
+    assert 2 <= len(fake.requests("GetSandbox")) <= 6 * slack
 
 
 def test_a_final_error_is_not_retried(inline: Run, fake: FakePrism) -> None:
@@ -267,7 +261,7 @@ def test_the_address_comes_from_the_option_then_the_environment_then_the_file(
     cli_without_server: Run, fake: FakePrism, context_file: Path
 ) -> None:
     fake.put("web", pb.SANDBOX_STATE_READY)
-    listing = ["--timeout", "5s", "sandbox", "ls", "-o", "name"]
+    listing = ["sandbox", "ls", "-o", "name"]
     context_file.write_text(f'api = ["{fake.address}"]\n')
     assert cli_without_server(*listing).stdout == b"web\n"
     assert "as set in PRISM_API" in line_of(
@@ -419,7 +413,7 @@ def test_a_server_with_another_protocol_is_reported(cli_without_server: Run) -> 
             """Say nothing."""
 
     with HTTPServer(("127.0.0.1", 0), Quiet) as server:
-        thread = Thread(target=server.serve_forever)
+        thread = Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         result = cli_without_server(
             "--api", f"127.0.0.1:{server.server_port}", "--timeout", "5", "info"

@@ -98,9 +98,9 @@ def test_a_start_is_retried_with_the_same_request_id(cli: Run, fake: FakePrism) 
     assert first.request_id == second.request_id
 
 
-def test_a_connection_that_stays_broken_is_an_error(cli: Run, fake: FakePrism) -> None:
+def test_a_connection_that_stays_broken_is_an_error(cli: Run, fake: FakePrism, slack: int) -> None:
     fake.breaks.extend([(1, None)] + [(0, None)] * 50)
-    result = cli("--timeout", "6s", "sandbox", "exec", "web", "--", "count")
+    result = cli("--timeout", f"{6 * slack}s", "sandbox", "exec", "web", "--", "count")
     assert (result.returncode, result.stdout) == (125, b"1\n")
     assert result.stderr.count(b"; trying again for up to ") == 1
     assert b"how it ended is not known" in result.stderr
@@ -344,12 +344,12 @@ def test_run_sends_the_command_before_the_sandbox_is_ready(cli: Run, fake: FakeP
     assert not fake.requests("WatchSandboxes")
 
 
-def test_run_reports_the_state_of_a_slow_sandbox(cli: Run, fake: FakePrism) -> None:
+def test_run_reports_the_state_of_a_slow_sandbox(cli: Run, fake: FakePrism, slack: int) -> None:
     fake.state_at_create, fake.is_slow = pb.SANDBOX_STATE_SCHEDULED, True
     fake.states_after_create = [pb.SANDBOX_STATE_STARTING]
-    result = cli("--timeout", "2", "sandbox", "run", "--", "exit", "0")
+    result = cli("--timeout", str(slack), "sandbox", "run", "--", "exit", "0")
     assert result.returncode == 125
-    assert b"is still STARTING after 2 s (node agent-1) and not READY" in result.stderr
+    assert f"STARTING after {slack} s (node agent-1) and not READY" in result.stderr.decode()
     assert set(fake.sandboxes) == {"sb-web"}
 
 

@@ -171,9 +171,10 @@ def test_host_image_has_no_command(inline: Run, fake: FakePrism) -> None:
 def test_create_shows_the_pull_and_waits_as_long_as_it_progresses(
     fake: FakePrism,
     start_terminal: StartTerminal,  # noqa: F811
+    slack: int,
 ) -> None:
     fake.states_after_create = []
-    session = start_terminal("--timeout", "3", "sandbox", "create", "py", "--image", "python")
+    session = start_terminal("--timeout", str(slack), "create", "py", "--image", "python")
     fake.wait_for_call("WatchSandboxes")
     done = 0
     while len(fake.requests("WatchSandboxes")) < 3:  # each one ends after the time limit

@@ -125,7 +125,7 @@ def test_cordon_drain_and_uncordon(inline: Run, fake: FakePrism) -> None:
 
 
 def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_empty(
-    inline: Run, fake: FakePrism
+    inline: Run, fake: FakePrism, slack: int
 ) -> None:
     fake.put("web", pb.SANDBOX_STATE_READY)
     fake.put("gone", pb.SANDBOX_STATE_LOST)
@@ -136,7 +136,7 @@ def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_e
     node.sandboxes = 0
     assert inline("node", "drain", "agent-1", "--wait").stdout == b"agent-1\n"
     node.sandboxes = 2
-    late = inline("--timeout", "2", "node", "drain", "agent-1", "--wait")
+    late = inline("--timeout", str(slack), "node", "drain", "agent-1", "--wait")
     assert (late.returncode, b"agent-1 still has 2 sandboxes" in late.stderr) == (1, True)
     node.drain_time.GetCurrentTime()
     assert b"READY,DRAINING" in inline("node", "ls").stdout

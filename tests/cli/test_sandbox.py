@@ -81,15 +81,15 @@ def test_create_without_wait_returns_at_once(cli: Run, fake: FakePrism) -> None:
     assert not fake.requests("WatchSandboxes")
 
 
-def test_create_that_stays_pending_says_why(cli: Run, fake: FakePrism) -> None:
+def test_create_that_stays_pending_says_why(cli: Run, fake: FakePrism, slack: int) -> None:
     fake.states_after_create = []
     fake.placement = [
         pb.PlacementRefusal(node_name="agent-1", reason="needs 4096 MiB, 512 MiB free")
     ]
-    result = cli("--timeout", "4", "sandbox", "create", "web", "--memory", "4Gi")
+    result = cli("--timeout", str(2 * slack), "sandbox", "create", "web", "--memory", "4Gi")
     assert result.returncode == 1
     line = result.stderr.decode()
-    assert "sandbox web is still PENDING after 4 s" in line
+    assert f"sandbox web is still PENDING after {2 * slack} s" in line
     assert "agent-1: needs 4096 MiB, 512 MiB free" in line
     assert "prismctl sandbox info web" in line
 
@@ -392,11 +392,11 @@ def test_logs_are_complete_if_the_reader_pauses(spawn: Spawn, fake: FakePrism, s
     assert process.wait(20) == 0
 
 
-def test_logs_fail_if_the_server_sends_nothing(cli: Run, fake: FakePrism) -> None:
+def test_logs_fail_if_the_server_sends_nothing(cli: Run, fake: FakePrism, slack: int) -> None:
     fake.logs, fake.logs_end = [piece(1, b"a\n")], False
-    result = cli("--timeout", "2s", "sandbox", "logs", "web")
+    result = cli("--timeout", f"{slack}s", "sandbox", "logs", "web")
     assert (result.returncode, result.stdout) == (1, b"a\n")
-    assert b"sent nothing for 2 s; wait longer with --timeout" in result.stderr
+    assert f"sent nothing for {slack} s; wait longer with --timeout" in result.stderr.decode()
 
 
 def test_explain_says_what_a_sandbox_waits_for(inline: Run, fake: FakePrism) -> None:

@@ -38,7 +38,7 @@ def url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """A server on this machine, whose address counts as a public one."""
     monkeypatch.setattr(module.egress, "is_public", lambda each: str(each) == "127.0.0.1")
     with HTTPServer(("127.0.0.1", 0), Server) as server:
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         yield f"http://localhost:{server.server_port}"
         server.shutdown()

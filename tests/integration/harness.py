@@ -60,14 +60,21 @@ def environment(code: Path = ROOT) -> dict[str, str]:
 
 def run_prismd(*flags: str, timeout_s: float = WAIT_S) -> subprocess.CompletedProcess[str]:
     """Run a `prismd` that ends by itself, such as one with an invalid flag."""
-    return forks.run("prismd", ["-m", "prism_control.main", *flags], environment(), "", timeout_s)
+    arguments = ["-m", "prism_control.main", *flags]
+    return _decoded(forks.run("prismd", arguments, environment(), timeout_s=timeout_s))
 
 
 def run_prismctl(
     *arguments: str, text: str = "", **variables: str
 ) -> subprocess.CompletedProcess[str]:
     """Run `prismctl` with a text as its input, and with further environment variables."""
-    return forks.run("prismctl", ["-m", "prism_cli", *arguments], environment() | variables, text)
+    command = ["-m", "prism_cli", *arguments]
+    return _decoded(forks.run("prismctl", command, environment() | variables, text.encode()))
+
+
+def _decoded(done: subprocess.CompletedProcess[bytes]) -> subprocess.CompletedProcess[str]:
+    output, errors = done.stdout.decode(), done.stderr.decode()
+    return subprocess.CompletedProcess(done.args, done.returncode, output, errors)
 
 
 def open_blocking_channel(address: str, options: Sequence[tuple[str, Any]]) -> grpc.Channel:

@@ -128,8 +128,7 @@ async def test_execs_have_only_the_rights_of_their_user_and_standard_descriptors
 async def test_gvisor_kernel_is_unprivileged_on_the_host(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
-    control_plane.assign("sb-other")
-    await control_plane.wait_for("sb-other", agent_pb2.OBSERVED_STATE_READY)
+    await control_plane.create("sb-other")
     owners: dict[str, set[int]] = {}
     own = os.readlink("/proc/self/ns/net")
     for name in (sandbox, "sb-other"):
@@ -159,8 +158,7 @@ async def test_memory_bomb_ends_only_its_own_sandbox(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
     limits = sandbox_pb2.Limits(memory_bytes=96 * MIB)
-    control_plane.assign("sb-bomb", spec=sandbox_pb2.SandboxSpec(limits=limits))
-    await control_plane.wait_for("sb-bomb", agent_pb2.OBSERVED_STATE_READY)
+    await control_plane.create("sb-bomb", spec=sandbox_pb2.SandboxSpec(limits=limits))
     with pytest.raises(grpc.aio.AioRpcError, match="the sandbox used up its memory"):
         await agent.python("sb-bomb", "x = bytearray(500 << 20)")
     report = await control_plane.wait_for("sb-bomb", agent_pb2.OBSERVED_STATE_STOPPED)
@@ -171,10 +169,8 @@ async def test_memory_bomb_ends_only_its_own_sandbox(
 async def test_fork_bomb_is_limited_and_ends_with_its_sandbox(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    await control_plane.wait_for_registrations(1)
     limits = sandbox_pb2.Limits(processes_max=24)
-    control_plane.assign("sb-fork", spec=sandbox_pb2.SandboxSpec(limits=limits))
-    await control_plane.wait_for("sb-fork", agent_pb2.OBSERVED_STATE_READY)
+    await control_plane.create("sb-fork", spec=sandbox_pb2.SandboxSpec(limits=limits))
     argv = ["bash", "-c", ":(){ :|:& };: ; sleep 0.5"]
     try:
         bomb = await agent.run("sb-fork", argv, timeout_s=60)
@@ -184,5 +180,4 @@ async def test_fork_bomb_is_limited_and_ends_with_its_sandbox(
         assert report.reason in ("OUT_OF_MEMORY", "SUPERVISOR_DIED")
         return
     assert b"Resource temporarily unavailable" in bomb.stderr
-    control_plane.set_desired("sb-fork", agent_pb2.DESIRED_STATE_STOPPED, grace_s=0)
-    await control_plane.wait_for("sb-fork", agent_pb2.OBSERVED_STATE_STOPPED)
+    await control_plane.halt("sb-fork", grace_s=0)

@@ -62,10 +62,8 @@ def agent(gvisor_agent: AgentProcess) -> AgentProcess:
 @pytest.fixture
 async def sandbox(agent: AgentProcess, control_plane: FakeControlPlane) -> str:
     """A sandbox with little memory and a small disk, and with a running exec."""
-    await control_plane.wait_for_registrations(1)
     limits = sandbox_pb2.Limits(memory_bytes=_MEMORY, disk_bytes=_DISK)
-    control_plane.assign("sb-1", spec=sandbox_pb2.SandboxSpec(limits=limits))
-    await control_plane.wait_for("sb-1", agent_pb2.OBSERVED_STATE_READY)
+    await control_plane.create("sb-1", spec=sandbox_pb2.SandboxSpec(limits=limits))
     call = agent.start_exec("sb-1", ["sh", "-c", "echo up; exec sleep 1000"])
     await call.read_until(b"up\n")
     return "sb-1"
@@ -144,11 +142,9 @@ async def test_file_server_can_fill_only_bounded_memory_and_its_own_disk(
         _write(ring, 1024 * MIB)
     assert _on_disk(agent.data_dir) - before < _DISK + MIB
     # The agent still starts sandboxes, and can delete the full one.
-    control_plane.assign("sb-other")
-    await control_plane.wait_for("sb-other", agent_pb2.OBSERVED_STATE_READY)
+    await control_plane.create("sb-other")
     assert (await agent.run("sb-other", ["echo", "on"])).stdout == b"on\n"
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_DELETED)
+    await control_plane.delete(sandbox, grace_s=0)
     assert not any(sandbox in str(path) for path in mount_points_below(agent.data_dir))
     assert not (agent.data_dir / "sandboxes" / sandbox / "execs").exists()
 
@@ -172,16 +168,14 @@ async def test_output_fits_into_the_bounded_memory_and_never_blocks(
     # A restarted agent finds it again, and a stopped sandbox keeps it.
     await kill_and_restart(agent, control_plane)
     assert len((await agent.run(sandbox, argv)).stdout) == 3_000_004
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=0)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPED)
+    await control_plane.halt(sandbox, grace_s=0)
     assert any(each.suffix == ".ring" for each in memory.iterdir())
 
 
 async def test_directories_too_deep_to_remove_do_not_harm_the_agent(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=0)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPED)
+    await control_plane.halt(sandbox, grace_s=0)
     shared = agent.data_dir / "sandboxes" / sandbox / "execs" / "memory" / "shared"
     directory = os.open(shared, os.O_PATH)
     for _ in range(1100):
@@ -199,10 +193,8 @@ async def test_directories_too_deep_to_remove_do_not_harm_the_agent(
         return report.state == agent_pb2.OBSERVED_STATE_READY or "recursion" in report.message
 
     await control_plane.wait(has_ended)
-    control_plane.assign("sb-other")
-    await control_plane.wait_for("sb-other", agent_pb2.OBSERVED_STATE_READY)
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_DELETED)
+    await control_plane.create("sb-other")
+    await control_plane.delete(sandbox, grace_s=0)
     # Its memory is free again.
     assert not any(sandbox in str(path) for path in mount_points_below(agent.data_dir))
     assert not (agent.data_dir / "sandboxes" / sandbox / "execs").exists()

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.images import skopeo
@@ -16,7 +15,7 @@ from tests.image_builder import busybox_image, directory, file, layer, link, mem
 from tests.integration.agent.conftest import running, why_no_sandboxes
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import DELETED, FAILED, READY, kill_and_restart
+from tests.integration.agent.steps import FAILED, READY, kill_and_restart
 from tests.registry import Registry
 
 _WHY_NOT = why_no_sandboxes() or skopeo.problem() or ("" if os.geteuid() == 0 else "needs root")
@@ -52,8 +51,7 @@ async def test_devices_and_overlay_attributes_of_an_image_have_no_effect(
                 each.info.pax_headers |= {f"{key}.metacopy": ""}
     layout = busybox_image(tmp_path / "layout", layers=[layer([*devices, *evil])])
     image = registry.push(layout, "hostile/devices:1")
-    control_plane.assign("sb-1", spec=sandbox_pb2.SandboxSpec(image=image))
-    await control_plane.wait_for("sb-1", READY)
+    await control_plane.create("sb-1", spec=sandbox_pb2.SandboxSpec(image=image))
     for name in ("disk", "memory", "null"):
         opened = await agent.run("sb-1", ["dd", f"if=/{name}", "bs=1", "count=1"])
         assert (opened.code, opened.stdout) == (1, b"")
@@ -128,14 +126,12 @@ async def test_links_in_place_of_the_files_of_a_device_do_not_lead_to_the_host(
     )
     flags = ("--runtime=namespaces", "--on-exit=delete", f"--cdi-spec-dir={tmp_path}/cdi")
     async with running(AgentProcess(tmp_path / "agent", control_plane.address, *flags)) as agent:
-        control_plane.assign("sb-1", spec=spec)
-        await control_plane.wait_for("sb-1", READY)
+        await control_plane.create("sb-1", spec=spec)
         shown = await agent.run("sb-1", ["cat", "/files/linked", "/new/deep/file", "/links/new"])
         assert shown.stdout == b"of the host" * 3
         assert (await agent.run("sb-1", ["readlink", "/links/made"])).stdout == b"x\n"
         assert (await agent.run("sb-1", ["sh", "-c", "test -c /dev/full9"])).code == 0
-        control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-        await control_plane.wait_for("sb-1", DELETED)
+        await control_plane.delete("sb-1", grace_s=0)
         for number, place in enumerate(("/magic/x", "/missing/x")):
             shutil.rmtree(tmp_path / "cdi")
             describe_device(tmp_path / "cdi", library, place)

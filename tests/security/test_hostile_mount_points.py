@@ -27,7 +27,7 @@ from tests.integration.agent.shared_fixtures import (
     control_plane,
     delete_sandboxes,
 )
-from tests.integration.agent.steps import FAILED, READY, STOPPED
+from tests.integration.agent.steps import FAILED, READY
 from tests.registry import Registry
 
 __all__ = ["control_plane", "delete_sandboxes", "runtime"]
@@ -152,10 +152,8 @@ async def test_sandbox_starts_again_after_links_replaced_its_mount_points(
     agent: AgentProcess, control_plane: FakeControlPlane, target: str
 ) -> None:
     """Only code that has taken over the kernel of a gVisor sandbox can do this."""
-    control_plane.assign("sb-1")
-    await control_plane.wait_for("sb-1", READY)
-    control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for("sb-1", STOPPED)
+    await control_plane.create("sb-1")
+    await control_plane.halt("sb-1")
     for name in _MOUNT_POINTS:
         _replace_on_disk(agent.data_dir / "sandboxes/sb-1" / DISK, name, target)
     control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_RUNNING, start_count=2)

@@ -12,7 +12,6 @@ from pathlib import Path
 import grpc.aio
 import psutil
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -34,7 +33,7 @@ from tests.integration.agent.internet import (
     start_sandbox,
 )
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import READY, STOPPED, kill_and_restart, wait_until
+from tests.integration.agent.steps import kill_and_restart, wait_until
 from tests.integration.agent.unprivileged import (
     SUBORDINATE_ID,
     UID,
@@ -77,10 +76,8 @@ def image(registry: Registry, tmp_path: Path) -> str:
 async def _start(
     agent: AgentProcess, control_plane: FakeControlPlane, image: str = "", **limits: int
 ) -> None:
-    await control_plane.wait_for_registrations(1)
     spec = sandbox_pb2.SandboxSpec(image=image, limits=sandbox_pb2.Limits(**limits))
-    control_plane.assign("sb-1", spec=spec)
-    await control_plane.wait_for("sb-1", READY)
+    await control_plane.create("sb-1", spec=spec)
 
 
 async def _shell(agent: AgentProcess, script: str, **fields: str) -> str:
@@ -115,8 +112,7 @@ async def test_sandbox_becomes_an_image(
     assert await _shell(agent, change) == ""
     request = image_pb2.CommitSandboxRequest(sandbox="sb-1", image="made:1")
     await agent.images.CommitSandbox(request, timeout=60)
-    control_plane.assign("sb-2", spec=sandbox_pb2.SandboxSpec(image="made:1"))
-    await control_plane.wait_for("sb-2", READY)
+    await control_plane.create("sb-2", spec=sandbox_pb2.SandboxSpec(image="made:1"))
     result = await agent.run("sb-2", ["sh", "-c", "ls /data; stat -c '%u %g %a' /data/* /data"])
     assert result.stdout == b"new\n1000 50 644\n0 0 4700\n"
 
@@ -131,10 +127,8 @@ async def test_files_and_processes_survive_the_agent(
     request = sandbox_pb2.GetExecRequest(sandbox="sb-1", exec_id=started.exec_id)
     assert (await agent.stub.GetExec(request)).running
     assert await _shell(agent, "cat /etc/new; ls /data") == "kept"
-    control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for("sb-1", STOPPED)
-    control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control_plane.wait_for("sb-1", READY)
+    await control_plane.halt("sb-1")
+    await control_plane.start_again("sb-1")
     assert await _shell(agent, "cat /etc/new; ls /data") == "kept"
 
 
@@ -201,11 +195,9 @@ async def test_stopped_sandbox_can_be_copied(
     request = snapshot_pb2.CreateSnapshotRequest(sandbox="sb-1", name="ready")
     with pytest.raises(grpc.aio.AioRpcError, match="is running: stop it first"):
         await agent.snapshots.CreateSnapshot(request)
-    control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for("sb-1", STOPPED)
+    await control_plane.halt("sb-1")
     saved = await agent.snapshots.CreateSnapshot(request)
-    control_plane.assign("sb-2", spec=saved.spec)
-    await control_plane.wait_for("sb-2", READY)
+    await control_plane.create("sb-2", spec=saved.spec)
     shown = await agent.run("sb-2", ["sh", "-c", "cat /etc/new; stat -c %U /etc/new; ls /data"])
     assert shown.stdout == b"kept\napp\n"
     await agent.snapshots.DeleteSnapshot(snapshot_pb2.DeleteSnapshotRequest(name="ready"))

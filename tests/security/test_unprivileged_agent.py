@@ -79,10 +79,8 @@ os.kill(-1, 9)
 async def test_number_of_processes_is_limited_without_cgroups(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    await control_plane.wait_for_registrations(1)
     spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(processes_max=40))
-    control_plane.assign("sb-1", spec=spec)
-    await control_plane.wait_for("sb-1", READY)
+    await control_plane.create("sb-1", spec=spec)
     result = await agent.python("sb-1", _FORKS)
     count, _, why = result.stdout.decode().strip().partition(" ")
     assert why == "Resource temporarily unavailable"
@@ -109,8 +107,7 @@ async def test_sandboxes_of_one_user_cannot_signal_each_other(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
     """All sandboxes have the same users on the host. Only their namespaces separate them."""
-    control_plane.assign("sb-other")
-    await control_plane.wait_for("sb-other", READY)
+    await control_plane.create("sb-other")
     call = agent.start_exec("sb-other", ["sh", "-c", "echo up; exec sleep 60"])
     await call.read_until(b"up\n")
     owners = {
@@ -195,8 +192,7 @@ async def _limits_and_pauses(agent: AgentProcess, control_plane: FakeControlPlan
     (check,) = [each for each in health.checks if each.name == "cgroup"]
     assert check.status == node_pb2.HEALTH_STATUS_OK, check.message
     limits = sandbox_pb2.Limits(memory_bytes=256 * MIB)
-    control_plane.assign("sb-1", spec=sandbox_pb2.SandboxSpec(limits=limits))
-    await control_plane.wait_for("sb-1", READY)
+    await control_plane.create("sb-1", spec=sandbox_pb2.SandboxSpec(limits=limits))
     result = await agent.python("sb-1", _ALLOCATE)
     assert result.exit is not None
     assert (result.stdout, result.exit.reason) == (b"", "OUT_OF_MEMORY")
@@ -243,9 +239,7 @@ async def test_agent_works_with_the_default_limit_of_open_files(
         agent = rootless_agent(directory, control_plane.address, "--on-exit=delete", prefix=allowed)
         await agent.start()
         try:
-            await control_plane.wait_for_registrations(1)
-            control_plane.assign("sb-1")
-            await control_plane.wait_for("sb-1", READY)
+            await control_plane.create("sb-1")
             # The agent cannot give sandboxes more than it has.
             assert (await agent.run("sb-1", ["sh", "-c", "ulimit -Hn"])).stdout == b"4096\n"
         finally:

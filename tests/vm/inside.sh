@@ -40,13 +40,15 @@ done
 
 # Sandboxes need file systems with idmapped mounts: ext4 for what the tests write, a copy of /usr, and
 # an empty directory for the list of packages, since no test installs any here.
-truncate -s 16G /run/disk
-mkfs.ext4 -q /run/disk
 mkdir /data
-mount -o loop /run/disk /data
-mkdir /data/packages
-mount --bind /data/packages /var/lib/dpkg
-mount -r -t erofs "$(ls /dev/ubda /dev/vda 2>/dev/null)" /usr
+if [ ! -e /mnt/none ]; then
+  truncate -s 16G /run/disk
+  mkfs.ext4 -q /run/disk
+  mount -o loop /run/disk /data
+  mkdir /data/packages
+  mount --bind /data/packages /var/lib/dpkg
+  mount -r -t erofs "$(ls /dev/ubda /dev/vda 2>/dev/null)" /usr
+fi
 sysctl -q -w net.ipv4.ip_forward=1
 ulimit -Hn 524288 # as systemd does
 

@@ -11,14 +11,14 @@
 #   TIMEOUT_S  seconds for the whole run (3600).
 #   MEMORY     memory of the kernel (4G, or 6G if emulated), kept in a file in TMPDIR or /dev/shm.
 #   SYSTEM     a file that keeps the copy of /usr for the next run, which then starts a minute earlier.
+#              `none` makes no copy: then the tests start within seconds, but cannot run sandboxes.
 set -eu
 cd "$(dirname "$0")/../.."
 kernel=${KERNEL:-uml}
 
 case $kernel in
-  uml) needed="linux.uml:user-mode-linux modprobe:kmod mkfs.erofs:erofs-utils" ;;
-  emulated) needed="qemu-system-x86_64:qemu-system-x86 modprobe:kmod cpio:cpio \
-    mkfs.erofs:erofs-utils" ;;
+  uml) needed="linux.uml:user-mode-linux modprobe:kmod" ;;
+  emulated) needed="qemu-system-x86_64:qemu-system-x86 modprobe:kmod cpio:cpio" ;;
   *)
     echo "vm: KERNEL must be uml or emulated, not $kernel" >&2
     exit 2
@@ -37,6 +37,7 @@ elif [ $# -eq 0 ]; then
   set -- -k gvisor tests/integration/agent/api/test_every_runtime.py tests/security/test_gvisor.py
 fi
 
+[ "${SYSTEM:-}" = none ] || needed="$needed mkfs.erofs:erofs-utils"
 packages=""
 for each in $needed; do
   PATH="$PATH:/sbin:/usr/sbin" command -v "${each%:*}" >/dev/null || packages="$packages ${each#*:}"
@@ -64,7 +65,10 @@ done >"$scratch/arguments"
 # The files of the image `host` must be on a file system with idmapped mounts. Linux 6.1 has none for
 # the files of another machine, so /usr is a copy, without large directories that no test needs.
 system=${SYSTEM:-$scratch/system}
-if [ ! -e "$system" ]; then
+if [ "$system" = none ]; then
+  system=$scratch/none
+  truncate -s 1M "$system"
+elif [ ! -e "$system" ]; then
   mkfs.erofs --quiet "$system.new" /usr --exclude-regex="^share/(doc|locale|man)$" \
     --exclude-regex="^(lib|local)/(cuda[^/]*|debug|google-cloud-sdk|jvm|llvm[^/]*)$"
   mv "$system.new" "$system"

@@ -23,7 +23,6 @@ from tests.integration.agent.internet import (
     why_no_network_namespaces,
 )
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import READY
 
 
 def why_no_sandboxes() -> str:
@@ -178,7 +177,5 @@ async def internet_agent(
 @pytest.fixture
 async def sandbox(control_plane: FakeControlPlane, agent: AgentProcess) -> str:
     """A READY sandbox with the default limits."""
-    await control_plane.wait_for_registrations(1)
-    control_plane.assign("sb-1")
-    await control_plane.wait_for("sb-1", READY)
+    await control_plane.create("sb-1")
     return "sb-1"

@@ -221,3 +221,23 @@ class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
     async def wait_for_registrations(self, count: int) -> None:
         """Wait until agents have registered `count` times since the start."""
         await self.wait(lambda: len(self.registrations) >= count)
+
+    async def create(self, sandbox_id: str, **fields: Any) -> None:
+        """Assign a sandbox, and wait until it is READY. `fields` are those of `assign`."""
+        self.assign(sandbox_id, **fields)
+        await self.wait_for(sandbox_id, agent_pb2.OBSERVED_STATE_READY)
+
+    async def halt(self, sandbox_id: str, grace_s: float = 1.0) -> None:
+        """Stop a sandbox, and wait until it is STOPPED."""
+        self.set_desired(sandbox_id, agent_pb2.DESIRED_STATE_STOPPED, grace_s)
+        await self.wait_for(sandbox_id, agent_pb2.OBSERVED_STATE_STOPPED)
+
+    async def start_again(self, sandbox_id: str, start_count: int = 2) -> None:
+        """Start a stopped sandbox, and wait until it is READY."""
+        self.set_desired(sandbox_id, agent_pb2.DESIRED_STATE_RUNNING, start_count=start_count)
+        await self.wait_for(sandbox_id, agent_pb2.OBSERVED_STATE_READY)
+
+    async def delete(self, sandbox_id: str, grace_s: float = 1.0) -> None:
+        """Delete a sandbox, and wait until it is DELETED."""
+        self.set_desired(sandbox_id, agent_pb2.DESIRED_STATE_DELETED, grace_s)
+        await self.wait_for(sandbox_id, agent_pb2.OBSERVED_STATE_DELETED)

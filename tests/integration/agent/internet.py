@@ -16,7 +16,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.linux.network_namespace import open_socket
@@ -296,9 +295,7 @@ def rule(cidr: str, *ports: int, protocol: "pb.TransportProtocol.ValueType" = TC
 
 async def start_sandbox(control_plane: FakeControlPlane, name: str, spec: pb.SandboxSpec) -> str:
     """Start a sandbox, wait until it is READY, and return its id."""
-    await control_plane.wait_for_registrations(1)
-    control_plane.assign(name, spec=spec)
-    await control_plane.wait_for(name, agent_pb2.OBSERVED_STATE_READY)
+    await control_plane.create(name, spec=spec)
     return name
 
 
@@ -328,7 +325,7 @@ for text in sys.argv[1:]:
         else:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
             one = socket.socket(family, socket.SOCK_DGRAM)
-            one.settimeout(3)
+            one.settimeout(10)
             one.connect((host, int(port)))
             one.send(b"x")
             print(text, one.recv(100).decode())

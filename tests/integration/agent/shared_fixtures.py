@@ -15,7 +15,7 @@ from prism.agent.v1 import agent_pb2
 from tests.integration.agent.conftest import running, why_no_sandboxes
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import DELETED, READY
+from tests.integration.agent.steps import DELETED
 
 SHARED_LOOP = pytest.mark.asyncio(loop_scope="module")
 _numbers = itertools.count(1)
@@ -60,8 +60,7 @@ async def agent_of_each_runtime(
 async def sandbox(control_plane: FakeControlPlane, agent: AgentProcess) -> str:
     """A new READY sandbox with the default limits."""
     sandbox = f"sb-{next(_numbers)}"
-    control_plane.assign(sandbox)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.create(sandbox)
     return sandbox
 
 

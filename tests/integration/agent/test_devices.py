@@ -8,13 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from tests.integration.agent.conftest import running, why_no_sandboxes
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import DELETED, FAILED, READY, STOPPED, kill_and_restart
+from tests.integration.agent.steps import FAILED, READY, kill_and_restart
 from tests.integration.agent.unprivileged import home, rootless_agent, why_no_rootless_agent
 
 _WHY_NOT = why_no_sandboxes() or ("" if os.geteuid() == 0 else "needs root")
@@ -68,8 +67,7 @@ async def agent(control_plane: FakeControlPlane, tmp_path: Path) -> AsyncIterato
 
 
 async def start(control_plane: FakeControlPlane, name: str, count: int = 1) -> None:
-    control_plane.assign(name, spec=sandbox_pb2.SandboxSpec(devices={KIND: count}))
-    await control_plane.wait_for(name, READY)
+    await control_plane.create(name, spec=sandbox_pb2.SandboxSpec(devices={KIND: count}))
 
 
 async def run(agent: AgentProcess, sandbox: str, command: str, user: str = "") -> str:
@@ -94,8 +92,7 @@ async def test_a_sandbox_gets_all_that_its_device_needs(
     assert "Read-only" in await run(agent, "a", "echo 1 > /opt/test/data/file")
     assert await run(agent, "a", "readlink /opt/a/b") == "data"
     assert "/opt/test/libz" in await run(agent, "a", "ldconfig -p")
-    control_plane.assign("plain")
-    await control_plane.wait_for("plain", READY)
+    await control_plane.create("plain")
     assert "No such file" in await run(agent, "plain", "ls /dev/test")
 
 
@@ -103,8 +100,7 @@ async def test_no_two_sandboxes_have_the_same_device(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
     await start(control_plane, "a")
-    control_plane.set_desired("a", agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for("a", STOPPED)
+    await control_plane.halt("a")
     await kill_and_restart(agent, control_plane)
     await start(control_plane, "b")
     assert await run(agent, "b", "ls /dev/test") == "full0"  # which "a" had
@@ -115,10 +111,8 @@ async def test_no_two_sandboxes_have_the_same_device(
     assert control_plane.reports["c"].message == f"the sandbox needs 1 {KIND}, but 0 are free"
     await kill_and_restart(agent, control_plane)
     assert await run(agent, "b", "ls /dev/test; echo $TEST_DEVICES") == "full0\nvoid"
-    control_plane.set_desired("b", agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-    await control_plane.wait_for("b", DELETED)
-    control_plane.set_desired("a", agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control_plane.wait_for("a", READY)
+    await control_plane.delete("b", grace_s=0)
+    await control_plane.start_again("a")
     assert await run(agent, "a", "ls /dev/test") == "full0"
 
 

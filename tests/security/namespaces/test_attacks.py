@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import psutil
 import pytest
-from prism.agent.v1 import agent_pb2
 
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
@@ -93,8 +92,7 @@ async def test_each_sandbox_has_its_own_user_on_the_host(
 ) -> None:
     if os.geteuid() != 0:
         pytest.skip("needs root: otherwise all sandboxes have the agent's user")
-    control_plane.assign("sb-other-1")
-    await control_plane.wait_for("sb-other-1", agent_pb2.OBSERVED_STATE_READY)
+    await control_plane.create("sb-other-1")
     uids = {
         name: {uid for pid in agent.supervised(name) for uid in psutil.Process(pid).uids()}
         for name in (sandbox, "sb-other-1")
@@ -125,8 +123,7 @@ async def test_double_forked_daemon_dies_with_its_sandbox(
 
     # The exec ends before the daemon has become `sleep`.
     await wait_until(lambda: survivors() == 1)
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=0)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPED)
+    await control_plane.halt(sandbox, grace_s=0)
     assert survivors() == 0
 
 

@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.limits import MIB
@@ -13,7 +12,6 @@ from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.file_calls import names, remove, write
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import READY, STOPPED
 from tests.security.namespaces.conftest import needs_root
 
 pytestmark = [SHARED_LOOP, needs_root]
@@ -24,8 +22,7 @@ _SIZE: Final = 16 * MIB
 async def start_small(control_plane: FakeControlPlane, name: str) -> str:
     """Start a sandbox with a small disk."""
     limits = sandbox_pb2.Limits(disk_bytes=_SIZE)
-    control_plane.assign(name, spec=sandbox_pb2.SandboxSpec(limits=limits))
-    await control_plane.wait_for(name, READY)
+    await control_plane.create(name, spec=sandbox_pb2.SandboxSpec(limits=limits))
     return name
 
 
@@ -52,10 +49,8 @@ async def test_full_disk_harms_only_its_sandbox(
     assert disk.st_blocks * 512 <= _SIZE + MIB
     await write(agent, sandbox, "/workspace/f", bytes(MIB))
     # Its owner can still look at it, start it again, and make room.
-    control_plane.set_desired(small, agent_pb2.DESIRED_STATE_STOPPED, grace_s=0)
-    await control_plane.wait_for(small, STOPPED)
-    control_plane.set_desired(small, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control_plane.wait_for(small, READY)
+    await control_plane.halt(small, grace_s=0)
+    await control_plane.start_again(small)
     assert (await agent.run(small, ["echo", "lives"])).stdout == b"lives\n"
     await remove(agent, small, "/workspace/full", recursive=True)
     await write(agent, small, "/workspace/f", bytes(MIB))

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-from prism.agent.v1 import agent_pb2
 
 from prism_agent.supervisor.processes import find_supervisors
 from tests.integration.agent.control_plane import FakeControlPlane
@@ -169,8 +168,7 @@ async def test_file_lease_does_not_block_file_calls(agent: AgentProcess, sandbox
 async def test_sandboxes_do_not_see_each_others_files_and_ipc(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
-    control_plane.assign("sb-other-1")
-    await control_plane.wait_for("sb-other-1", agent_pb2.OBSERVED_STATE_READY)
+    await control_plane.create("sb-other-1")
     await write(agent, "sb-other-1", "/workspace/secret", b"s")
     await agent.python("sb-other-1", "open('/tmp/secret', 'w'); open('/dev/shm/secret', 'w')")
     find = ["find", "/workspace", "/tmp", "/dev/shm", "/run", "/var/tmp", "-type", "f"]

@@ -3,12 +3,9 @@
 from pathlib import Path
 from typing import Final
 
-from prism.agent.v1 import agent_pb2
-
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import READY, STOPPED
 
 pytestmark = SHARED_LOOP
 #: The launcher has fewer descriptors open.
@@ -30,8 +27,6 @@ async def test_links_to_descriptors_of_the_launcher_lead_nowhere(
         replace = f"rm -rf /etc.old; mv /etc /etc.old; ln -s /proc/self/fd/{number} /etc"
         result = await agent.run(sandbox, ["sh", "-c", replace], user="0")
         assert result.code == 0, result.stderr
-        control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-        await control_plane.wait_for(sandbox, STOPPED)
-        control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=count)
-        await control_plane.wait_for(sandbox, READY)
+        await control_plane.halt(sandbox)
+        await control_plane.start_again(sandbox, start_count=count)
     assert written_files(agent) == before

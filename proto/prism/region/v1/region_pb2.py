@@ -4,50 +4,54 @@
 # source: prism/region/v1/region.proto
 # Protobuf Python Version: 6.31.1
 """Generated protocol buffer code."""
+
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
+
 # @@protoc_insertion_point(imports)
 
 _sym_db = _symbol_database.Default()
 
 
-from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
-from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
-from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
-from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
-
-
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/region/v1/region.proto\x12\x0fprism.region.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xe5\x01\n\x06Region\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rapi_addresses\x18\x02 \x03(\t\x12\x0f\n\x07is_here\x18\x03 \x01(\x08\x12\x35\n\x11last_contact_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\nround_trip\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05nodes\x18\x06 \x01(\x03\x12\x11\n\tsandboxes\x18\x07 \x01(\x03\x12\x0f\n\x07problem\x18\x08 \x01(\t\x12\x0c\n\x04room\x18\t \x01(\x03\"\x14\n\x12ListRegionsRequest\"?\n\x13ListRegionsResponse\x12(\n\x07regions\x18\x01 \x03(\x0b\x32\x17.prism.region.v1.Region\"U\n\x11JoinRegionRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rapi_addresses\x18\x02 \x03(\t\x12\r\n\x05token\x18\x03 \x01(\t\x12\x0c\n\x04here\x18\x04 \x01(\t\"#\n\x13RemoveRegionRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"G\n\x15\x45xchangeRegionRequest\x12\x0f\n\x07version\x18\x01 \x01(\x0c\x12\x0f\n\x07regions\x18\x02 \x01(\x0c\x12\x0c\n\x04name\x18\x03 \x01(\t\"j\n\x16\x45xchangeRegionResponse\x12\x0f\n\x07version\x18\x01 \x01(\x0c\x12\x0f\n\x07\x63ontent\x18\x02 \x01(\x0c\x12\r\n\x05nodes\x18\x03 \x01(\x03\x12\x11\n\tsandboxes\x18\x04 \x01(\x03\x12\x0c\n\x04room\x18\x05 \x01(\x03\x32\xcb\x02\n\rRegionService\x12m\n\x0bListRegions\x12#.prism.region.v1.ListRegionsRequest\x1a$.prism.region.v1.ListRegionsResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/regions\x12\x61\n\nJoinRegion\x12\".prism.region.v1.JoinRegionRequest\x1a\x17.prism.region.v1.Region\"\x16\x82\xd3\xe4\x93\x02\x10\"\x0b/v1/regions:\x01*\x12h\n\x0cRemoveRegion\x12$.prism.region.v1.RemoveRegionRequest\x1a\x16.google.protobuf.Empty\"\x1a\x82\xd3\xe4\x93\x02\x14*\x12/v1/regions/{name}2z\n\x15RegionExchangeService\x12\x61\n\x0e\x45xchangeRegion\x12&.prism.region.v1.ExchangeRegionRequest\x1a\'.prism.region.v1.ExchangeRegionResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
+    b'\n\x1cprism/region/v1/region.proto\x12\x0fprism.region.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto"\xe5\x01\n\x06Region\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rapi_addresses\x18\x02 \x03(\t\x12\x0f\n\x07is_here\x18\x03 \x01(\x08\x12\x35\n\x11last_contact_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\nround_trip\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05nodes\x18\x06 \x01(\x03\x12\x11\n\tsandboxes\x18\x07 \x01(\x03\x12\x0f\n\x07problem\x18\x08 \x01(\t\x12\x0c\n\x04room\x18\t \x01(\x03"\x14\n\x12ListRegionsRequest"?\n\x13ListRegionsResponse\x12(\n\x07regions\x18\x01 \x03(\x0b\x32\x17.prism.region.v1.Region"U\n\x11JoinRegionRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rapi_addresses\x18\x02 \x03(\t\x12\r\n\x05token\x18\x03 \x01(\t\x12\x0c\n\x04here\x18\x04 \x01(\t"#\n\x13RemoveRegionRequest\x12\x0c\n\x04name\x18\x01 \x01(\t"G\n\x15\x45xchangeRegionRequest\x12\x0f\n\x07version\x18\x01 \x01(\x0c\x12\x0f\n\x07regions\x18\x02 \x01(\x0c\x12\x0c\n\x04name\x18\x03 \x01(\t"j\n\x16\x45xchangeRegionResponse\x12\x0f\n\x07version\x18\x01 \x01(\x0c\x12\x0f\n\x07\x63ontent\x18\x02 \x01(\x0c\x12\r\n\x05nodes\x18\x03 \x01(\x03\x12\x11\n\tsandboxes\x18\x04 \x01(\x03\x12\x0c\n\x04room\x18\x05 \x01(\x03\x32\xcb\x02\n\rRegionService\x12m\n\x0bListRegions\x12#.prism.region.v1.ListRegionsRequest\x1a$.prism.region.v1.ListRegionsResponse"\x13\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/regions\x12\x61\n\nJoinRegion\x12".prism.region.v1.JoinRegionRequest\x1a\x17.prism.region.v1.Region"\x16\x82\xd3\xe4\x93\x02\x10"\x0b/v1/regions:\x01*\x12h\n\x0cRemoveRegion\x12$.prism.region.v1.RemoveRegionRequest\x1a\x16.google.protobuf.Empty"\x1a\x82\xd3\xe4\x93\x02\x14*\x12/v1/regions/{name}2z\n\x15RegionExchangeService\x12\x61\n\x0e\x45xchangeRegion\x12&.prism.region.v1.ExchangeRegionRequest\x1a\'.prism.region.v1.ExchangeRegionResponseb\x06proto3'
+)
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.region.v1.region_pb2', _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "prism.region.v1.region_pb2", _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
-  _globals['_REGIONSERVICE'].methods_by_name['ListRegions']._loaded_options = None
-  _globals['_REGIONSERVICE'].methods_by_name['ListRegions']._serialized_options = b'\202\323\344\223\002\r\022\013/v1/regions'
-  _globals['_REGIONSERVICE'].methods_by_name['JoinRegion']._loaded_options = None
-  _globals['_REGIONSERVICE'].methods_by_name['JoinRegion']._serialized_options = b'\202\323\344\223\002\020\"\013/v1/regions:\001*'
-  _globals['_REGIONSERVICE'].methods_by_name['RemoveRegion']._loaded_options = None
-  _globals['_REGIONSERVICE'].methods_by_name['RemoveRegion']._serialized_options = b'\202\323\344\223\002\024*\022/v1/regions/{name}'
-  _globals['_REGION']._serialized_start=174
-  _globals['_REGION']._serialized_end=403
-  _globals['_LISTREGIONSREQUEST']._serialized_start=405
-  _globals['_LISTREGIONSREQUEST']._serialized_end=425
-  _globals['_LISTREGIONSRESPONSE']._serialized_start=427
-  _globals['_LISTREGIONSRESPONSE']._serialized_end=490
-  _globals['_JOINREGIONREQUEST']._serialized_start=492
-  _globals['_JOINREGIONREQUEST']._serialized_end=577
-  _globals['_REMOVEREGIONREQUEST']._serialized_start=579
-  _globals['_REMOVEREGIONREQUEST']._serialized_end=614
-  _globals['_EXCHANGEREGIONREQUEST']._serialized_start=616
-  _globals['_EXCHANGEREGIONREQUEST']._serialized_end=687
-  _globals['_EXCHANGEREGIONRESPONSE']._serialized_start=689
-  _globals['_EXCHANGEREGIONRESPONSE']._serialized_end=795
-  _globals['_REGIONSERVICE']._serialized_start=798
-  _globals['_REGIONSERVICE']._serialized_end=1129
-  _globals['_REGIONEXCHANGESERVICE']._serialized_start=1131
-  _globals['_REGIONEXCHANGESERVICE']._serialized_end=1253
+    DESCRIPTOR._loaded_options = None
+    _globals["_REGIONSERVICE"].methods_by_name["ListRegions"]._loaded_options = None
+    _globals["_REGIONSERVICE"].methods_by_name[
+        "ListRegions"
+    ]._serialized_options = b"\202\323\344\223\002\r\022\013/v1/regions"
+    _globals["_REGIONSERVICE"].methods_by_name["JoinRegion"]._loaded_options = None
+    _globals["_REGIONSERVICE"].methods_by_name[
+        "JoinRegion"
+    ]._serialized_options = b'\202\323\344\223\002\020"\013/v1/regions:\001*'
+    _globals["_REGIONSERVICE"].methods_by_name["RemoveRegion"]._loaded_options = None
+    _globals["_REGIONSERVICE"].methods_by_name[
+        "RemoveRegion"
+    ]._serialized_options = b"\202\323\344\223\002\024*\022/v1/regions/{name}"
+    _globals["_REGION"]._serialized_start = 174
+    _globals["_REGION"]._serialized_end = 403
+    _globals["_LISTREGIONSREQUEST"]._serialized_start = 405
+    _globals["_LISTREGIONSREQUEST"]._serialized_end = 425
+    _globals["_LISTREGIONSRESPONSE"]._serialized_start = 427
+    _globals["_LISTREGIONSRESPONSE"]._serialized_end = 490
+    _globals["_JOINREGIONREQUEST"]._serialized_start = 492
+    _globals["_JOINREGIONREQUEST"]._serialized_end = 577
+    _globals["_REMOVEREGIONREQUEST"]._serialized_start = 579
+    _globals["_REMOVEREGIONREQUEST"]._serialized_end = 614
+    _globals["_EXCHANGEREGIONREQUEST"]._serialized_start = 616
+    _globals["_EXCHANGEREGIONREQUEST"]._serialized_end = 687
+    _globals["_EXCHANGEREGIONRESPONSE"]._serialized_start = 689
+    _globals["_EXCHANGEREGIONRESPONSE"]._serialized_end = 795
+    _globals["_REGIONSERVICE"]._serialized_start = 798
+    _globals["_REGIONSERVICE"]._serialized_end = 1129
+    _globals["_REGIONEXCHANGESERVICE"]._serialized_start = 1131
+    _globals["_REGIONEXCHANGESERVICE"]._serialized_end = 1253
 # @@protoc_insertion_point(module_scope)

@@ -11,7 +11,6 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.archive.entry import END, Entry, Kind, encode, padding
@@ -219,10 +218,8 @@ async def test_cancelled_archive_leaves_no_incomplete_file(
 async def test_archive_that_fills_the_disk_fails_and_leaves_no_incomplete_file(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    await control_plane.wait_for_registrations(1)
     spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(disk_bytes=32 << 20))
-    control_plane.assign("sb-small", spec=spec)
-    await control_plane.wait_for("sb-small", agent_pb2.OBSERVED_STATE_READY)
+    await control_plane.create("sb-small", spec=spec)
     size = 40 << 20
     pieces = [bytes(1 << 20)] * 40
     data = [encode(Entry(b"big", Kind.FILE, size=size)), *pieces, padding(size), END]

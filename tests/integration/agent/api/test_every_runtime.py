@@ -21,7 +21,6 @@ from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
 from tests.integration.agent.steps import (
-    DELETED,
     PAUSED,
     READY,
     STOPPED,
@@ -134,10 +133,8 @@ async def test_root_adds_users_and_changes_system_files_for_good(
     result = await agent.run(sandbox, ["sh", "-c", script], user="root")
     assert b"/usr/l -> f\nann\n" in result.stdout
     assert b"cannot touch '/usr/g': Permission denied" in result.stdout
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, STOPPED)
-    control_plane.set_desired(sandbox, RUN, start_count=2)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.halt(sandbox)
+    await control_plane.start_again(sandbox)
     result = await agent.run(sandbox, ["stat", "-c", "%U %n", "/usr/f", "/tmp/f"])
     assert result.stdout == b"ann /usr/f\nroot /tmp/f\n"
 
@@ -152,10 +149,8 @@ async def test_unread_stdin_does_not_block_the_exec(agent: AgentProcess, sandbox
 
 
 async def test_disk_space_is_limited(agent: AgentProcess, control_plane: FakeControlPlane) -> None:
-    await control_plane.wait_for_registrations(1)
     limits = sandbox_pb2.Limits(disk_bytes=16 * MIB)
-    control_plane.assign("sb-full", spec=sandbox_pb2.SandboxSpec(limits=limits))
-    await control_plane.wait_for("sb-full", READY)
+    await control_plane.create("sb-full", spec=sandbox_pb2.SandboxSpec(limits=limits))
     for directory in ("/workspace", "/tmp"):
         fill = ["dd", "if=/dev/zero", f"of={directory}/f", "bs=1M", "count=512"]
         result = await agent.run("sb-full", fill)
@@ -167,10 +162,8 @@ async def test_disk_space_is_limited(agent: AgentProcess, control_plane: FakeCon
 async def test_number_of_processes_is_limited(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    await control_plane.wait_for_registrations(1)
     limits = sandbox_pb2.Limits(processes_max=16)
-    control_plane.assign("sb-few", spec=sandbox_pb2.SandboxSpec(limits=limits))
-    await control_plane.wait_for("sb-few", READY)
+    await control_plane.create("sb-few", spec=sandbox_pb2.SandboxSpec(limits=limits))
     program = (
         "import os, time\n"
         "made = 0\n"
@@ -247,11 +240,9 @@ async def test_stop_ends_all_processes(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
     await agent.run(sandbox, ["sh", "-c", "trap '' TERM; sleep 1000"], detach=True)
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=0.2)
-    await control_plane.wait_for(sandbox, STOPPED)
+    await control_plane.halt(sandbox, grace_s=0.2)
     assert agent.supervised(sandbox) == cgroup_pids(agent, sandbox) == []
-    control_plane.set_desired(sandbox, RUN, start_count=2)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.start_again(sandbox)
     left = await agent.run(sandbox, ["sh", "-c", "cat /proc/[0-9]*/comm | grep -c sleep"])
     assert left.stdout == b"0\n"
 
@@ -292,8 +283,7 @@ async def test_delete_removes_everything(
     if agent_dies_first:
         await agent.end(signal.SIGKILL)
         await agent.start()
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED, grace_s=0.0)
-    await control_plane.wait_for(sandbox, DELETED)
+    await control_plane.delete(sandbox, grace_s=0.0)
     # Only the journal record and its directory stay until the control plane acknowledges.
     assert set(leftovers(agent, sandbox)) <= {"directory"}
     await wait_until_removed(agent, sandbox)

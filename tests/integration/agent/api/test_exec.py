@@ -9,7 +9,6 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.rpc.status import from_rpc_error
@@ -303,8 +302,7 @@ async def test_exec_with_wait_ready_waits_for_its_sandbox(
 async def test_exec_with_wait_ready_waits_for_the_next_generation(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPED)
+    await control_plane.halt(sandbox)
     early = agent.start_exec(sandbox, ["echo", "here"], stdin=True, wait_ready=True)
     await early.send(stdin_eof={})
     with pytest.raises(grpc.aio.AioRpcError) as refused:

@@ -245,10 +245,8 @@ async def test_errors_name_the_path_and_the_reason(agent: AgentProcess, sandbox:
 async def test_write_to_a_full_disk_fails_and_leaves_no_file(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    await control_plane.wait_for_registrations(1)
     spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(disk_bytes=8 << 20))
-    control_plane.assign("sb-small", spec=spec)
-    await control_plane.wait_for("sb-small", agent_pb2.OBSERVED_STATE_READY)
+    await control_plane.create("sb-small", spec=spec)
     call = write(agent, "sb-small", "/workspace/f", (bytes(1 << 20) for _ in range(20)))
     code, message = await failure(call)
     assert (code, "no space" in message) == (FULL, True), message
@@ -265,10 +263,8 @@ async def test_listing_of_too_many_entries_is_refused(agent: AgentProcess, sandb
 async def test_large_file_needs_constant_memory(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    await control_plane.wait_for_registrations(1)
     wanted = sandbox_pb2.Limits(memory_bytes=512 << 20, disk_bytes=256 << 20)
-    control_plane.assign("sb-big", spec=sandbox_pb2.SandboxSpec(limits=wanted))
-    await control_plane.wait_for("sb-big", agent_pb2.OBSERVED_STATE_READY)
+    await control_plane.create("sb-big", spec=sandbox_pb2.SandboxSpec(limits=wanted))
     process = psutil.Process(agent.pid)
     before = process.memory_info().rss
     piece = os.urandom(1 << 20)
@@ -288,8 +284,7 @@ async def test_file_calls_end_when_the_sandbox_is_deleted(
     await write(agent, sandbox, "/workspace/f", (bytes(1 << 20) for _ in range(30)))
     call = agent.stub.ReadFile(sandbox_pb2.ReadFileRequest(sandbox=sandbox, path="/workspace/f"))
     await call.read()
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED, grace_s=0.0)
-    await control_plane.wait_for(sandbox, DELETED)
+    await control_plane.delete(sandbox, grace_s=0.0)
     opened = []
     for entry in os.scandir(f"/proc/{agent.pid}/fd"):
         with contextlib.suppress(FileNotFoundError):  # closed meanwhile

@@ -10,7 +10,6 @@ from prism_common.limits import MIB
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
-from tests.integration.agent.steps import READY
 
 pytestmark = SHARED_LOOP
 agent = agent_of_each_runtime
@@ -39,8 +38,7 @@ async def test_programs_see_the_memory_and_the_load_of_their_sandbox(
     needs_cgroups: None, agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
     limits = sandbox_pb2.Limits(memory_bytes=256 * MIB)
-    control_plane.assign("sb-small", spec=sandbox_pb2.SandboxSpec(limits=limits))
-    await control_plane.wait_for("sb-small", READY)
+    await control_plane.create("sb-small", spec=sandbox_pb2.SandboxSpec(limits=limits))
     # Both ask the kernel (sysinfo), and do not read /proc.
     program = (
         "import os; page = os.sysconf('SC_PAGE_SIZE'); total = page * os.sysconf('SC_PHYS_PAGES');"

@@ -7,7 +7,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import READY, kill_and_restart
+from tests.integration.agent.steps import kill_and_restart
 
 pytestmark = SHARED_LOOP
 
@@ -20,8 +20,7 @@ SEQUENCE = b"".join(b"%d\n" % number for number in range(1, 60_001))
 
 async def start(control_plane: FakeControlPlane, sandbox_id: str) -> None:
     limits = sandbox_pb2.Limits(output_bytes_per_second=RATE)
-    control_plane.assign(sandbox_id, spec=sandbox_pb2.SandboxSpec(limits=limits))
-    await control_plane.wait_for(sandbox_id, READY)
+    await control_plane.create(sandbox_id, spec=sandbox_pb2.SandboxSpec(limits=limits))
 
 
 async def test_output_is_complete_and_slow_also_after_a_restart_of_the_agent(

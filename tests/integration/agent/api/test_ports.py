@@ -20,7 +20,7 @@ from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.port_connection import ECHO_SERVER, PortConnection, listen
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
-from tests.integration.agent.steps import DELETED, READY, cgroup_pids, wait_until
+from tests.integration.agent.steps import DELETED, cgroup_pids, wait_until
 
 pytestmark = SHARED_LOOP
 agent = agent_of_each_runtime
@@ -121,8 +121,7 @@ async def test_failed_connections_report_the_reason(
         await call._call.write(bad)
         assert (await call.failure()).code() is grpc.StatusCode.INVALID_ARGUMENT
     server.cancel()
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPED)
+    await control_plane.halt(sandbox)
     assert await _refused(PortConnection(agent.stub, sandbox, 8000)) == (wrong, "WRONG_STATE")
 
 
@@ -180,8 +179,7 @@ async def test_open_connection_prevents_the_idle_timeout_and_ends_with_the_sandb
     sandbox = "sb-idle"
     spec = sandbox_pb2.SandboxSpec()
     spec.idle_timeout.FromMilliseconds(1000 * slack)
-    control_plane.assign(sandbox, spec=spec)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.create(sandbox, spec=spec)
     program = (
         "import os, sys, socket\n"
         "l = socket.create_server((sys.argv[1], int(sys.argv[2])))\n"

@@ -31,7 +31,7 @@ from tests.integration.agent.internet import (
     start_sandbox,
 )
 from tests.integration.agent.port_connection import ECHO_SERVER, PortConnection, listen
-from tests.integration.agent.steps import DELETED, READY, wait_until
+from tests.integration.agent.steps import READY, wait_until
 
 
 @pytest.fixture
@@ -144,15 +144,12 @@ async def test_stop_and_delete_remove_everything(
     other = await start_sandbox(control_plane, "sb-2", egress(rule(NAMED, 80)))
     assert len(internet.relays()) == 2
     await probe(agent, sandbox, "tcp/good.example.org/80")
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPED)
+    await control_plane.halt(sandbox)
     assert len(internet.relays()) == 1
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.start_again(sandbox)
     assert await probe(agent, sandbox, f"tcp/{NAMED}/80") == {f"tcp/{NAMED}/80": HOST}
     for each in (sandbox, other):
-        control_plane.set_desired(each, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-        await control_plane.wait_for(each, DELETED)
+        await control_plane.delete(each, grace_s=0)
     assert internet.relays() == []
     assert [each for each in mount_points_below(agent.data_dir) if each.name == "network"] == []
 

@@ -1,7 +1,6 @@
 """Network policies of a gVisor sandbox, on a node that also has the runtime `namespaces`."""
 
 import pytest
-from prism.agent.v1 import agent_pb2
 
 from tests.integration.agent.conftest import why_no_gvisor
 from tests.integration.agent.control_plane import FakeControlPlane
@@ -20,7 +19,7 @@ from tests.integration.agent.internet import (
     start_sandbox,
 )
 from tests.integration.agent.port_connection import ECHO_SERVER, PortConnection, listen
-from tests.integration.agent.steps import DELETED, wait_until
+from tests.integration.agent.steps import wait_until
 
 
 @pytest.fixture
@@ -57,6 +56,5 @@ async def test_gvisor_sandbox_reaches_only_allowed_addresses_and_serves_its_port
     await call.send_eof()
     assert await call.receive() == b"hello|5"
 
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-    await control_plane.wait_for(sandbox, DELETED)
+    await control_plane.delete(sandbox, grace_s=0)
     await wait_until(lambda: not internet.relays())

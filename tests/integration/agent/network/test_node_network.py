@@ -11,7 +11,6 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Final
 
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.linux.network_namespace import open_socket
@@ -31,7 +30,7 @@ from tests.integration.agent.internet import (
     run_command,
     start_sandbox,
 )
-from tests.integration.agent.steps import DELETED, wait_until
+from tests.integration.agent.steps import wait_until
 
 _CONTAINER, _CONTAINER_GATEWAY = "172.17.0.2", "172.17.0.1"
 #: The rules of a careful administrator and of Docker: everything that is not allowed is dropped.
@@ -216,10 +215,7 @@ async def test_networks_of_sandboxes_leave_the_node_and_its_connections_alone(
                     assert list(found.values()) == [HOST, HOST, HOST6, "answer"]
                 assert _state(internet) == before
                 for number in range(2):
-                    control_plane.set_desired(
-                        f"sb-{number}", agent_pb2.DESIRED_STATE_DELETED, grace_s=0
-                    )
-                    await control_plane.wait_for(f"sb-{number}", DELETED)
+                    await control_plane.delete(f"sb-{number}", grace_s=0)
                 await process.kill()
                 await process.start()
                 await control_plane.wait_for_registrations(2)

@@ -10,14 +10,13 @@ from pathlib import Path
 import grpc
 import grpc.aio
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_common.limits import GIB, MIB
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import DELETED, FAILED, READY, STOPPED
+from tests.integration.agent.steps import FAILED, READY, STOPPED
 
 
 @pytest.fixture
@@ -92,8 +91,7 @@ async def test_full_disk_refuses_starts_but_ends_no_sandbox(
         await agent.start()
         await control_plane.wait_for_registrations(1)
         for name in ("sb-run", "sb-stop"):
-            control_plane.assign(name)
-            await control_plane.wait_for(name, READY)
+            await control_plane.create(name)
         call = agent.start_exec("sb-run", ["sh", "-c", "echo up; read x; exit 7"], stdin=True)
         await call.read_until(b"up\n")
         fill(small_disk / "ballast")
@@ -102,14 +100,12 @@ async def test_full_disk_refuses_starts_but_ends_no_sandbox(
         late = await fail_to_start(control_plane)
         with pytest.raises(grpc.aio.AioRpcError, match="the node has no disk space left"):
             await agent.run("sb-run", ["true"])
-        control_plane.set_desired("sb-stop", agent_pb2.DESIRED_STATE_STOPPED, grace_s=0)
-        await control_plane.wait_for("sb-stop", STOPPED)
+        await control_plane.halt("sb-stop", grace_s=0)
         assert control_plane.reports["sb-run"].state == READY
         (small_disk / "ballast").unlink()
         assert (await agent.run("sb-run", ["echo", "on"])).stdout == b"on\n"
         for name in ("sb-run", "sb-stop", *late):
-            control_plane.set_desired(name, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-            await control_plane.wait_for(name, DELETED)
+            await control_plane.delete(name, grace_s=0)
         assert await agent.end() == 0
     finally:
         await agent.clear()
@@ -123,9 +119,7 @@ async def test_synced_files_survive_a_full_disk_of_the_node(
     agent.log = small_disk.with_suffix(".log")
     try:
         await agent.start()
-        await control_plane.wait_for_registrations(1)
-        control_plane.assign("sb-1")
-        await control_plane.wait_for("sb-1", READY)
+        await control_plane.create("sb-1")
         assert (await agent.run("sb-1", ["sh", "-c", "echo kept > k; sync k"])).code == 0
         write = "echo up; read x; head -c 800000 /dev/zero > big; sync big"
         call = agent.start_exec("sb-1", ["sh", "-c", write], stdin=True)
@@ -133,11 +127,9 @@ async def test_synced_files_survive_a_full_disk_of_the_node(
         fill(small_disk / "ballast")
         await call.send(stdin=b"go\n")
         assert b"error syncing" in (await call.result()).stderr
-        control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_STOPPED, grace_s=0)
-        await control_plane.wait_for("sb-1", STOPPED)
+        await control_plane.halt("sb-1", grace_s=0)
         (small_disk / "ballast").unlink()
-        control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-        await control_plane.wait_for("sb-1", READY)
+        await control_plane.start_again("sb-1")
         assert (await agent.run("sb-1", ["cat", "k"])).stdout == b"kept\n"
     finally:
         await agent.clear()
@@ -167,8 +159,7 @@ async def test_sandbox_that_floods_the_disk_is_stopped_and_others_can_write(
         # Its memory also limits what it can write before the disk has it.
         spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(memory_bytes=256 * MIB))
         for name in ("flood", "quiet"):
-            control_plane.assign(name, spec=spec)
-            await control_plane.wait_for(name, READY)
+            await control_plane.create(name, spec=spec)
         assert (await agent.run("flood", ["sh", "-c", "echo kept > k; sync k"])).code == 0
         async with asyncio.TaskGroup() as group:
             using = group.create_task(use_agent())
@@ -181,8 +172,7 @@ async def test_sandbox_that_floods_the_disk_is_stopped_and_others_can_write(
         assert report.reason == "NODE_DISK_PRESSURE"
         assert max(delays_s) < 2 * slack
         assert control_plane.reports["quiet"].state == READY
-        control_plane.set_desired("flood", agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-        await control_plane.wait_for("flood", READY)
+        await control_plane.start_again("flood")
         assert (await agent.run("flood", ["sh", "-c", "cat k; rm big"])).stdout == b"kept\n"
     finally:
         await agent.clear()

@@ -20,7 +20,7 @@ from tests.integration.agent.recovery.test_memory_pressure import (
     memory_bytes,
     small_machine,
 )
-from tests.integration.agent.steps import READY, wait_until
+from tests.integration.agent.steps import wait_until
 
 __all__ = ["memory_bytes", "small_machine"]
 
@@ -83,8 +83,7 @@ def swapped_mib() -> int:
 async def test_idle_sandbox_makes_room_loses_nothing_and_answers_at_once(
     small_agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:
-    control_plane.assign("idle")
-    await control_plane.wait_for("idle", READY)
+    await control_plane.create("idle")
     waiting = small_agent.start_exec("idle", ["python3", "-c", _PROGRAM], stdin=True)
     await waiting.read_until(b"full")
     await wait_until(lambda: swapped_mib() > 250)
@@ -107,8 +106,7 @@ async def test_program_that_reaches_its_memory_limit_does_not_go_on_in_swap_spac
     small_agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
     limits = sandbox_pb2.Limits(memory_bytes=64 * MIB)
-    control_plane.assign("small", spec=sandbox_pb2.SandboxSpec(limits=limits))
-    await control_plane.wait_for("small", READY)
+    await control_plane.create("small", spec=sandbox_pb2.SandboxSpec(limits=limits))
     result = await small_agent.python("small", "held = b'x' * (100 << 20)")
     assert result.exit is not None
     assert result.exit.reason == "OUT_OF_MEMORY"

@@ -10,7 +10,6 @@ from typing import Final
 
 import grpc.aio
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux.cgroup_mounts import read_mounts
@@ -18,7 +17,7 @@ from prism_common.limits import GIB, MIB
 from tests.integration.agent.conftest import running
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import READY, STOPPED, pause
+from tests.integration.agent.steps import STOPPED, pause
 
 #: Takes memory in steps of 8 MiB, and holds it.
 _PROGRAM: Final = """
@@ -97,8 +96,9 @@ class Hog:
         reserved_mib: int = 32,
     ) -> "Hog":
         limits = sandbox_pb2.Limits(memory_bytes=2 * GIB, reserved_memory_bytes=reserved_mib * MIB)
-        control_plane.assign(name, spec=sandbox_pb2.SandboxSpec(limits=limits, priority=priority))
-        await control_plane.wait_for(name, READY)
+        await control_plane.create(
+            name, spec=sandbox_pb2.SandboxSpec(limits=limits, priority=priority)
+        )
         assert (await agent.run(name, ["sh", "-c", "echo kept > file"])).code == 0
         return cls(agent, name, size_mib)
 
@@ -126,10 +126,8 @@ async def test_one_sandbox_is_stopped_if_that_is_enough_and_keeps_its_files(
     report = await control_plane.wait_for("large", STOPPED)
     assert report.reason == "NODE_MEMORY_PRESSURE"
     assert [name for name in sizes if control_plane.reports[name].reason] == ["large"]
-    control_plane.set_desired("new", agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for("new", STOPPED)
-    control_plane.set_desired("large", agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control_plane.wait_for("large", READY)
+    await control_plane.halt("new")
+    await control_plane.start_again("large")
     assert (await small_agent.run("large", ["cat", "file"])).stdout == b"kept\n"
 
 
@@ -141,8 +139,7 @@ async def test_agent_answers_while_twenty_sandboxes_want_1_gib_each_of_a_node_wi
         name: await Hog.begin(small_agent, control_plane, name, 1024, priority)
         for name, priority in [("important", 1), *((f"other-{i}", 0) for i in range(19))]
     }
-    control_plane.assign("quiet")
-    await control_plane.wait_for("quiet", READY)
+    await control_plane.create("quiet")
     delays_s = []
 
     async def use_agent() -> None:
@@ -179,15 +176,14 @@ async def test_command_of_an_image_runs_again_after_its_sandbox_was_stopped(
     small_agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
     command = sandbox_pb2.MainProcess(args=["python3", "-c", _PROGRAM, "400"])
-    control_plane.assign("web", spec=sandbox_pb2.SandboxSpec(main_process=command, priority=-1))
-    await control_plane.wait_for("web", READY)
+    await control_plane.create(
+        "web", spec=sandbox_pb2.SandboxSpec(main_process=command, priority=-1)
+    )
     await small_agent.attach("web", "main").read_until(b"full")
     other = await Hog.begin(small_agent, control_plane, "other", 480)
     assert await other.fill() == ""
     report = await control_plane.wait_for("web", STOPPED)
     assert report.reason == "NODE_MEMORY_PRESSURE"
-    control_plane.set_desired("other", agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for("other", STOPPED)
-    control_plane.set_desired("web", agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control_plane.wait_for("web", READY)
+    await control_plane.halt("other")
+    await control_plane.start_again("web")
     await small_agent.attach("web", "main").read_until(b"full")

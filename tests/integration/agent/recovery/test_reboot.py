@@ -41,11 +41,9 @@ async def test_sandboxes_keep_their_files_over_a_reboot(
     stays = sandbox_pb2.SandboxSpec()
     restarts = sandbox_pb2.SandboxSpec(on_node_loss=sandbox_pb2.ON_NODE_LOSS_RESCHEDULE)
     for name in names:
-        control_plane.assign(name, spec=restarts if name == "sb-always" else stays)
-        await control_plane.wait_for(name, READY)
+        await control_plane.create(name, spec=restarts if name == "sb-always" else stays)
         await agent.run(name, ["sh", "-c", f"echo {name} > /root/kept; sync"])
-    control_plane.set_desired("sb-stopped", agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for("sb-stopped", STOPPED)
+    await control_plane.halt("sb-stopped")
     await reboot(agent, control_plane)
     registered = {each.sandbox_id: each for each in control_plane.registrations[-1].sandboxes}
     ran, stopped = registered["sb-ran"], registered["sb-stopped"]
@@ -53,8 +51,7 @@ async def test_sandboxes_keep_their_files_over_a_reboot(
     assert (stopped.state, stopped.reason) == (STOPPED, "")
     await control_plane.wait_for("sb-always", READY)
     for name in ("sb-ran", "sb-stopped"):
-        control_plane.set_desired(name, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-        await control_plane.wait_for(name, READY)
+        await control_plane.start_again(name)
     for name in names:
         assert (await agent.run(name, ["cat", "/root/kept"])).stdout.decode() == f"{name}\n"
 
@@ -63,8 +60,7 @@ async def test_sandbox_whose_start_fails_keeps_its_files(
     needs_sandboxes: None, agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
     await agent.run(sandbox, ["sh", "-c", "echo kept > /root/f"])
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, STOPPED)
+    await control_plane.halt(sandbox)
     disk = agent.data_dir / "sandboxes" / sandbox / "disk"
     disk.rename(disk.with_name("moved"))
     disk.write_bytes(bytes(MIB))
@@ -73,6 +69,5 @@ async def test_sandbox_whose_start_fails_keeps_its_files(
     report = control_plane.reports[sandbox]
     assert (report.state, "disk is damaged" in report.message) == (STOPPED, True)
     disk.with_name("moved").rename(disk)
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=3)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.start_again(sandbox, start_count=3)
     assert (await agent.run(sandbox, ["cat", "/root/f"])).stdout == b"kept\n"

@@ -9,7 +9,6 @@ from pathlib import Path
 import grpc
 import grpc.aio
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -230,8 +229,7 @@ async def test_corrupt_journal_record_costs_only_its_sandbox_and_is_reported(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
     for name in ("sb-corrupt", "sb-last"):
-        control_plane.assign(name)
-        await control_plane.wait_for(name, READY)
+        await control_plane.create(name)
     await agent.kill()
     assert "sb-corrupt" in agent.records()  # this moves all records into one file
     path = agent.data_dir / "journal"
@@ -266,19 +264,15 @@ async def test_files_survive_the_restart_of_an_agent_with_private_mounts(
     await agent.start()
     await control_plane.wait_for_registrations(1)
     for name in ("sb-1", "sb-2"):
-        control_plane.assign(name)
-        await control_plane.wait_for(name, READY)
+        await control_plane.create(name)
         await agent.run(name, ["sh", "-c", "echo kept > f"])
-    control_plane.set_desired("sb-2", agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for("sb-2", STOPPED)
+    await control_plane.halt("sb-2")
     await kill_and_restart(agent, control_plane)
     registered = {each.sandbox_id: each.state for each in control_plane.registrations[-1].sandboxes}
     assert registered == {"sb-1": READY, "sb-2": STOPPED}
-    control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for("sb-1", STOPPED)
+    await control_plane.halt("sb-1")
     for name in ("sb-1", "sb-2"):
-        control_plane.set_desired(name, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-        await control_plane.wait_for(name, READY)
+        await control_plane.start_again(name)
         assert (await agent.run(name, ["cat", "f"])).stdout == b"kept\n"
     assert await agent.end() == 0
     assert "not outlive" not in agent.log.read_text()

@@ -10,7 +10,6 @@ from prism.snapshot.v1 import snapshot_pb2 as pb
 
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import MAIN, AgentProcess
-from tests.integration.agent.steps import READY
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="without root, sandboxes have no disks")
 
@@ -35,8 +34,7 @@ async def test_next_agent_lets_the_sandbox_write_again(
     agent.program = _KILLED
     await agent.start()
     try:
-        control_plane.assign("sb-1")
-        await control_plane.wait_for("sb-1", READY)
+        await control_plane.create("sb-1")
         with pytest.raises(grpc.aio.AioRpcError):
             await agent.snapshots.CreateSnapshot(pb.CreateSnapshotRequest(sandbox="sb-1", name="x"))
         await agent.wait()

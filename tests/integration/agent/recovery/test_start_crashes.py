@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.purge import purge
@@ -16,7 +15,6 @@ from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.recovery.random_kills import left_of
 from tests.integration.agent.steps import (
-    DELETED,
     READY,
     mounted_disks,
     wait_until,
@@ -117,8 +115,7 @@ async def test_start_is_repeated_after_a_kill_at_each_step(
             assert len(agent.supervised(sandbox)) == 1
             result = await agent.run(sandbox, ["sh", "-c", "echo x >> runs; cat runs"])
             assert result.stdout == b"x\n"
-            control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-            await control_plane.wait_for(sandbox, DELETED)
+            await control_plane.delete(sandbox, grace_s=0)
             control_plane.assignments.clear()
             await wait_until_removed(agent, sandbox)
         assert 12 <= number < _MARKS_MAX - 1

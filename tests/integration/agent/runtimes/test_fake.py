@@ -20,8 +20,7 @@ async def test_fake_runtime_refuses_execs(
     runtime = control_plane.registrations[0].runtimes[0]
     assert (runtime.name, runtime.ready) == ("fake", True)
     assert "runs nothing" in runtime.message
-    control_plane.assign("sb-1")
-    await control_plane.wait_for("sb-1", READY)
+    await control_plane.create("sb-1")
     with pytest.raises(grpc.aio.AioRpcError) as failure:
         await fake_agent.run("sb-1", ["true"])
     assert failure.value.code() == grpc.StatusCode.FAILED_PRECONDITION
@@ -61,9 +60,7 @@ async def test_batch_of_an_older_term_is_refused(
     fake_agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
     control_plane.term = 5
-    await control_plane.wait_for_registrations(1)
-    control_plane.assign("sb-1")
-    await control_plane.wait_for("sb-1", READY)
+    await control_plane.create("sb-1")
     stale = agent_pb2.Assignment(
         sandbox_id="sb-1", generation=9, desired=agent_pb2.DESIRED_STATE_DELETED
     )
@@ -76,9 +73,7 @@ async def test_batch_of_an_older_term_is_refused(
 async def test_assignments_of_another_cluster_are_ignored(
     fake_agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    await control_plane.wait_for_registrations(1)
-    control_plane.assign("sb-1")
-    await control_plane.wait_for("sb-1", READY)
+    await control_plane.create("sb-1")
     await control_plane.stop()
     port = int(control_plane.address.rpartition(":")[2])
     other = FakeControlPlane()

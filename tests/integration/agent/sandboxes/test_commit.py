@@ -6,7 +6,6 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.image.v1 import image_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -16,7 +15,6 @@ from tests.image_builder import busybox_image, directory, file, layer
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
-from tests.integration.agent.steps import READY, STOPPED
 from tests.registry import Registry
 
 agent = agent_of_each_runtime
@@ -41,8 +39,7 @@ ls /srv /var /opt/data; env; pwd; id -u
 
 
 async def start(control: FakeControlPlane, name: str, image: str, **spec: Any) -> None:
-    control.assign(name, spec=sandbox_pb2.SandboxSpec(image=image, **spec))
-    await control.wait_for(name, READY)
+    await control.create(name, spec=sandbox_pb2.SandboxSpec(image=image, **spec))
 
 
 async def commit(agent: AgentProcess, sandbox: str, image: str, *changes: str) -> pb.Image:
@@ -96,8 +93,7 @@ async def test_stopped_sandbox_becomes_an_image_with_all_layers(
     first = await commit(agent, "sb-1", "first:1")
     await start(control_plane, "sb-2", "first:1")
     assert (await agent.run("sb-2", ["sh", "-c", "rm /srv/one; echo two > /srv/two"])).code == 0
-    control_plane.set_desired("sb-2", agent_pb2.DESIRED_STATE_STOPPED, grace_s=0)
-    await control_plane.wait_for("sb-2", STOPPED)
+    await control_plane.halt("sb-2", grace_s=0)
     target = f"{registry.address}/commit/second:1"
     second = await commit(agent, "sb-2", target)
     assert second.size_bytes > first.size_bytes

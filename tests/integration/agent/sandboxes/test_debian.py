@@ -11,7 +11,6 @@ from tests.image_builder import debian_image
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.sandboxes.test_main_process import agent, control, pytestmark
-from tests.integration.agent.steps import READY
 from tests.registry import Registry
 
 __all__ = ["agent", "control", "pytestmark"]
@@ -39,8 +38,7 @@ async def test_users_rights_and_devices(
     agent: AgentProcess, control: FakeControlPlane, registry: Registry
 ) -> None:
     image = registry.push(debian_image(), "agent/debian:1")
-    control.assign("sb-1", spec=sandbox_pb2.SandboxSpec(image=image))
-    await control.wait_for("sb-1", READY)
+    await control.create("sb-1", spec=sandbox_pb2.SandboxSpec(image=image))
     for command, output in _COMMANDS:
         result = await agent.run("sb-1", ["bash", "-c", command])
         shown = (result.stdout.decode().strip(), result.stderr.decode())

@@ -13,7 +13,6 @@ from prism_common.limits import MIB
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess, ExecCall
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import READY
 
 pytestmark = [SHARED_LOOP, pytest.mark.usefixtures("needs_cgroups")]
 
@@ -33,8 +32,7 @@ async def begin(
     limits = sandbox_pb2.Limits(
         cpu_millicores=500, memory_bytes=memory_bytes, processes_max=processes_max
     )
-    control_plane.assign(sandbox, spec=sandbox_pb2.SandboxSpec(limits=limits))
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.create(sandbox, spec=sandbox_pb2.SandboxSpec(limits=limits))
     return sandbox
 
 

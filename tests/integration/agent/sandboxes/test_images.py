@@ -52,20 +52,17 @@ async def test_command_of_the_image_runs_again_after_a_restart(
         tmp_path / "layout", entrypoint=["sh", "-c", command], working_directory="/tmp",
         environment={"GREETING": "hello"},
     )  # fmt: skip
-    control.assign("sb-1", spec=spec(registry.push(layout, "agent/main:1")))
-    await control.wait_for("sb-1", READY)
+    await control.create("sb-1", spec=spec(registry.push(layout, "agent/main:1")))
     (register,) = control.registrations
     assert register.pulls_images
     main = await agent.stub.GetExec(sandbox_pb2.GetExecRequest(sandbox="sb-1", exec_id="main"))
     assert main.running
     # The image of a stopped sandbox stays the same, also after a restart of the agent.
-    control.set_desired("sb-1", agent_pb2.DESIRED_STATE_STOPPED)
-    await control.wait_for("sb-1", STOPPED)
+    await control.halt("sb-1")
     registry.push(busybox_image(tmp_path / "other", command=["true"]), "agent/main:1")
     await agent.end()
     await agent.start()
-    control.set_desired("sb-1", agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control.wait_for("sb-1", READY)
+    await control.start_again("sb-1")
     execs = (await agent.stub.ListExecs(sandbox_pb2.ListExecsRequest(sandbox="sb-1"))).execs
     assert [each.exec_id == "main" for each in execs] == [False, True]
     assert [each.running for each in execs] == [False, True]
@@ -92,8 +89,7 @@ async def test_command_of_the_image_gets_its_stop_signal(
     layout = busybox_image(
         tmp_path / "layout", command=["sh", "-c", command], stop_signal="SIGQUIT"
     )
-    control.assign("sb-1", spec=spec(registry.push(layout, "agent/signal:1")))
-    await control.wait_for("sb-1", READY)
+    await control.create("sb-1", spec=spec(registry.push(layout, "agent/signal:1")))
     call = agent.attach("sb-1", "main")
     await call.read_until(b"up\n")
     control.set_desired("sb-1", agent_pb2.DESIRED_STATE_STOPPED, grace_s=20.0)
@@ -124,8 +120,7 @@ async def test_devices_and_whiteouts_of_an_image(
     layout = busybox_image(
         tmp_path / "layout", layers=[layer([file("var/old")]), upper], command=["sh", "-c", command]
     )
-    control.assign("sb-1", spec=spec(registry.push(layout, "agent/devices:1")))
-    await control.wait_for("sb-1", READY)
+    await control.create("sb-1", spec=spec(registry.push(layout, "agent/devices:1")))
     result = await agent.attach("sb-1", "main").result()
     assert result.stdout == b"var:\nnew\n"
     assert b"can't open 'disk': Permission denied" in result.stderr

@@ -19,7 +19,6 @@ from tests.integration.agent.steps import (
     DELETED,
     FAILED,
     READY,
-    STOPPED,
     kill_and_restart,
     leftovers,
     wait_until,
@@ -33,8 +32,7 @@ async def test_files_survive_stop_and_start(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
     first = await agent.run(sandbox, ["sh", "-c", "echo kept > f; echo output"])
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, STOPPED)
+    await control_plane.halt(sandbox)
     assert not [each for each in leftovers(agent, sandbox) if each.startswith("process")]
     early = agent.start_exec(sandbox, ["cat", "f"], stdin=True, wait_ready=True)
     await early.send(stdin_eof={})
@@ -57,12 +55,10 @@ async def test_stop_sends_sigterm_first(
     script = "trap 'echo bye > /workspace/f; exit 0' TERM; echo up; while :; do sleep 0.05; done"
     call = agent.start_exec(sandbox, ["sh", "-c", script])
     await call.read_until(b"up\n")
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=300)
-    await control_plane.wait_for(sandbox, STOPPED)
+    await control_plane.halt(sandbox, grace_s=300)
     result = await call.result()
     assert result.code == 0
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.start_again(sandbox)
     assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"bye\n"
 
 
@@ -87,8 +83,7 @@ async def test_forced_delete_ends_a_slow_stop(
     await call.read_until(b"up\n")
     control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=300)
     await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPING)
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-    await control_plane.wait_for(sandbox, DELETED)
+    await control_plane.delete(sandbox, grace_s=0)
     call.cancel()
 
 
@@ -133,8 +128,7 @@ async def test_exec_that_exceeds_the_memory_limit_is_killed_alone(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
     spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(memory_bytes=64 * MIB))
-    control_plane.assign("sb-oom", spec=spec)
-    await control_plane.wait_for("sb-oom", READY)
+    await control_plane.create("sb-oom", spec=spec)
     result = await agent.python("sb-oom", "x = bytearray(500 << 20)")
     assert result.exit == sandbox_pb2.ExecExit(exit_code=137, signal=9, reason="OUT_OF_MEMORY")
     killed = agent.start_exec("sb-oom", ["sh", "-c", "echo up; exec sleep 100"])
@@ -228,8 +222,7 @@ async def test_launchers_of_running_sandboxes_are_reaped(
 ) -> None:
     names = [f"sb-launched-{number}" for number in range(4)]
     for name in names:
-        control_plane.assign(name)
-        await control_plane.wait_for(name, READY)
+        await control_plane.create(name)
 
     def most_are_reaped() -> bool:
         children = psutil.Process(agent.pid).children()
@@ -237,5 +230,4 @@ async def test_launchers_of_running_sandboxes_are_reaped(
 
     await wait_until(most_are_reaped)
     for name in names:
-        control_plane.set_desired(name, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-        await control_plane.wait_for(name, DELETED)
+        await control_plane.delete(name, grace_s=0)

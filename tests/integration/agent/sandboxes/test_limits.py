@@ -39,8 +39,7 @@ def spec(**changes: int) -> sandbox_pb2.SandboxSpec:
 async def begin(control_plane: FakeControlPlane) -> str:
     """Start a sandbox with the limits of `spec()`; return its id."""
     sandbox = f"sb-limits-{next(_numbers)}"
-    control_plane.assign(sandbox, spec=spec())
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.create(sandbox, spec=spec())
     return sandbox
 
 
@@ -56,8 +55,7 @@ async def test_usage_has_the_limit_of_open_files_that_programs_get(
     await control_plane.wait_for_registrations(1)
     for name, wanted in (("sb-low", 100), ("sb-high", 1_048_576)):
         limits = sandbox_pb2.Limits(open_files_max=wanted)
-        control_plane.assign(name, spec=sandbox_pb2.SandboxSpec(limits=limits))
-        await control_plane.wait_for(name, READY)
+        await control_plane.create(name, spec=sandbox_pb2.SandboxSpec(limits=limits))
         found = int((await agent.run(name, ["sh", "-c", "ulimit -Hn"])).stdout)
         assert (await usage(agent, name)).limits.open_files_max == found <= wanted
 
@@ -88,16 +86,14 @@ async def test_usage_matches_the_cgroup(
     hog = await agent.run(sandbox, ["sh", "-c", "head -c 400000000 /dev/zero | tail >/dev/null"])
     assert hog.code != 0
     assert (await usage(agent, sandbox)).oom_kills >= 1
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, STOPPED)
+    await control_plane.halt(sandbox)
     assert not (await agent.stub.MeasureSandboxes(sandbox_pb2.MeasureSandboxesRequest())).usages
 
 
 async def test_cpu_limit_applies_to_execs(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    control_plane.assign("sb-cpu", spec=spec(cpu_millicores=100))
-    await control_plane.wait_for("sb-cpu", READY)
+    await control_plane.create("sb-cpu", spec=spec(cpu_millicores=100))
     before = await usage(agent, "sb-cpu")
     await agent.run("sb-cpu", ["timeout", "1", "sh", "-c", "while :; do :; done"])
     after = await usage(agent, "sb-cpu")
@@ -211,16 +207,12 @@ async def test_disk_size_changes_with_the_next_start(
     message = control_plane.reports[sandbox].message
     assert "the disk grows at the next start" in message
     await until_memory_is(agent, sandbox, 128 * MIB)
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, STOPPED)
-    control_plane.assign(sandbox, spec=larger, start_count=2)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.halt(sandbox)
+    await control_plane.create(sandbox, spec=larger, start_count=2)
     assert (await agent.run(sandbox, write)).code == 0
     # A disk cannot shrink.
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, STOPPED)
-    control_plane.assign(sandbox, spec=spec(disk_bytes=128 * MIB), start_count=3)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.halt(sandbox)
+    await control_plane.create(sandbox, spec=spec(disk_bytes=128 * MIB), start_count=3)
     assert (await agent.run(sandbox, ["stat", "-c", "%s", "f"])).stdout == b"200000000\n"
 
 
@@ -229,11 +221,9 @@ async def test_limits_changed_while_stopped_apply_at_the_next_start(
 ) -> None:
     sandbox = await begin(control_plane)
     await agent.run(sandbox, ["sh", "-c", "echo kept > f"])
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, STOPPED)
+    await control_plane.halt(sandbox)
     changed = spec(memory_bytes=64 * MIB, disk_bytes=64 * MIB)
-    control_plane.assign(sandbox, spec=changed, start_count=2)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.create(sandbox, spec=changed, start_count=2)
     now = await usage(agent, sandbox)
     assert (now.limits.memory_bytes, now.limits.disk_bytes) == (64 * MIB, 64 * MIB)
     assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"kept\n"

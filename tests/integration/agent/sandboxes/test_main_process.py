@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.images import skopeo
@@ -13,7 +12,7 @@ from tests.image_builder import busybox_image, file, layer
 from tests.integration.agent.conftest import running, why_no_sandboxes
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import FAILED, READY, STOPPED, kill_and_restart
+from tests.integration.agent.steps import FAILED, kill_and_restart
 from tests.registry import Registry
 
 pytestmark = pytest.mark.skipif(
@@ -66,10 +65,8 @@ async def get_main(agent: AgentProcess) -> sandbox_pb2.ExecInfo:
 
 
 async def start_again(control: FakeControlPlane, start_count: int) -> None:
-    control.set_desired("sb-1", agent_pb2.DESIRED_STATE_STOPPED)
-    await control.wait_for("sb-1", STOPPED)
-    control.set_desired("sb-1", agent_pb2.DESIRED_STATE_RUNNING, start_count=start_count)
-    await control.wait_for("sb-1", READY)
+    await control.halt("sb-1")
+    await control.start_again("sb-1", start_count=start_count)
 
 
 async def test_settings_of_the_image_count(
@@ -80,8 +77,7 @@ async def test_settings_of_the_image_count(
         "sh", "-c", show, user="app", environment={"A": "1"}, working_directory="/srv/new/app",
         volumes=["/data/a", "/data/b"],
     )  # fmt: skip
-    control.assign("sb-1", spec=spec(image))
-    await control.wait_for("sb-1", READY)
+    await control.create("sb-1", spec=spec(image))
     result = await agent.attach("sb-1", "main").result()
     expected = "1000:1000:1000 50:/home/app:/srv/new/app:1:/bin\n0:755\n0:755\n"
     assert (result.stdout.decode(), result.code) == (expected, 0)
@@ -95,8 +91,7 @@ async def test_settings_of_the_image_count(
 async def test_node_itself_as_the_image_runs_a_given_command(
     agent: AgentProcess, control: FakeControlPlane
 ) -> None:
-    control.assign("sb-1", spec=spec("host", "sh", "-c", "echo hello"))
-    await control.wait_for("sb-1", READY)
+    await control.create("sb-1", spec=spec("host", "sh", "-c", "echo hello"))
     result = await agent.attach("sb-1", "main").result()
     assert (result.stdout, result.code) == (b"hello\n", 0)
 
@@ -135,8 +130,7 @@ async def test_sandbox_whose_command_was_deleted_starts_again(
     agent: AgentProcess, control: FakeControlPlane, images: Images
 ) -> None:
     script = layer([file("serve", "#!/bin/sh\nexec sleep 1000\n", 0o755)])
-    control.assign("sb-1", spec=spec(images.push("/serve", layers=[script])))
-    await control.wait_for("sb-1", READY)
+    await control.create("sb-1", spec=spec(images.push("/serve", layers=[script])))
     assert (await get_main(agent)).running
     assert (await agent.run("sb-1", ["rm", "/serve"])).code == 0
     await start_again(control, 2)
@@ -155,8 +149,7 @@ async def test_stop_signal_goes_to_the_command_before_its_children_end(
         f'sh -c "{worker}" & while ! [ -e /wait ]; do :; done; '
         "trap 'kill -0 $! && echo ended in order >> /log; exit' INT; echo ready; wait"
     )
-    control.assign("sb-1", spec=spec(images.push("sh", "-c", serve, stop_signal="SIGINT")))
-    await control.wait_for("sb-1", READY)
+    await control.create("sb-1", spec=spec(images.push("sh", "-c", serve, stop_signal="SIGINT")))
     await agent.attach("sb-1", "main").read_until(b"ready\n")
     await start_again(control, 2)
     result = await agent.run("sb-1", ["head", "-n", "1", "/log"])
@@ -167,8 +160,7 @@ async def test_agent_adopts_the_command_and_does_not_start_it_twice(
     agent: AgentProcess, control: FakeControlPlane, images: Images
 ) -> None:
     image = images.push("sh", "-c", "echo started >> /log; exec sleep 1000")
-    control.assign("sb-1", spec=spec(image))
-    await control.wait_for("sb-1", READY)
+    await control.create("sb-1", spec=spec(image))
     before = await get_main(agent)
     await kill_and_restart(agent, control)
     after = await get_main(agent)

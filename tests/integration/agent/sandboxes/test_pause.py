@@ -19,7 +19,6 @@ from tests.integration.agent.steps import (
     DELETED,
     PAUSED,
     READY,
-    STOPPED,
     kill_and_restart,
     outlast_lease,
     pause,
@@ -112,8 +111,7 @@ async def test_paused_sandbox_can_be_deleted(
 ) -> None:
     await agent.run(sandbox, ["sh", "-c", "trap '' TERM; sleep 1000"], detach=True)
     await pause(control_plane, sandbox)
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED, grace_s=0.0)
-    await control_plane.wait_for(sandbox, DELETED)
+    await control_plane.delete(sandbox, grace_s=0.0)
     await wait_until_removed(agent, sandbox)
 
 
@@ -123,10 +121,8 @@ async def test_paused_sandbox_gets_its_grace_period_when_stopped(
     script = "trap 'echo bye > bye; exit 0' TERM; echo up; while :; do sleep 0.01; done"
     await agent.start_exec(sandbox, ["sh", "-c", script]).read_until(b"up\n")
     await pause(control_plane, sandbox)
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=300)
-    await control_plane.wait_for(sandbox, STOPPED)
-    control_plane.set_desired(sandbox, RESUME, start_count=2)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.halt(sandbox, grace_s=300)
+    await control_plane.start_again(sandbox)
     assert await read(agent, sandbox, "/workspace/bye") == b"bye\n"
 
 
@@ -187,8 +183,7 @@ async def test_death_of_a_paused_sandbox_is_reported(
     await asyncio.to_thread(groups.kill, agent.records()[sandbox].cgroup)
     report = await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPED)
     assert report.reason == "SUPERVISOR_DIED"
-    control_plane.set_desired(sandbox, RESUME, start_count=2)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.start_again(sandbox)
     assert (await agent.run(sandbox, ["echo", "up"])).stdout == b"up\n"
 
 
@@ -201,10 +196,9 @@ async def test_lease_of_a_paused_sandbox_is_renewed(
     await control_plane.wait_for_registrations(1)
     monkeypatch.setattr(control_plane, "lease_s", 1.5 * slack)
     await kill_and_restart(agent, control_plane)
-    control_plane.assign(
+    await control_plane.create(
         "sb-move", spec=sandbox_pb2.SandboxSpec(on_node_loss=sandbox_pb2.ON_NODE_LOSS_RESCHEDULE)
     )
-    await control_plane.wait_for("sb-move", READY)
     await pause(control_plane, "sb-move")
     await outlast_lease(control_plane)
     await resume(control_plane, "sb-move")

@@ -19,7 +19,6 @@ from tests.integration.agent.steps import (
     DELETED,
     FAILED,
     READY,
-    STOPPED,
     pause,
     wait_until,
     wait_until_removed,
@@ -70,8 +69,7 @@ async def test_copies_start_with_the_files_and_change_only_their_own(
     assert saved.disk_bytes == 10 * GIB
     assert saved.data_bytes < 64 * MIB
     for name in (f"{sandbox}a", f"{sandbox}b"):
-        control_plane.assign(name, spec=saved.spec)
-        await control_plane.wait_for(name, READY)
+        await control_plane.create(name, spec=saved.spec)
         assert await read(agent, name) == "before"
         assert await read(agent, name, "/etc/hostname") == name
         await write(agent, name, name)
@@ -79,10 +77,8 @@ async def test_copies_start_with_the_files_and_change_only_their_own(
     assert await read(agent, f"{sandbox}a") == f"{sandbox}a"
     # A copy needs the snapshot only for its first start.
     await remove(agent, "ready")
-    control_plane.set_desired(f"{sandbox}a", agent_pb2.DESIRED_STATE_STOPPED, grace_s=0)
-    await control_plane.wait_for(f"{sandbox}a", STOPPED)
-    control_plane.set_desired(f"{sandbox}a", agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control_plane.wait_for(f"{sandbox}a", READY)
+    await control_plane.halt(f"{sandbox}a", grace_s=0)
+    await control_plane.start_again(f"{sandbox}a")
     assert await read(agent, f"{sandbox}a") == f"{sandbox}a"
 
 
@@ -113,15 +109,13 @@ async def test_forks_have_the_volumes_and_the_latest_secrets(
     volume = sandbox_pb2.VolumeMount(path="/data", volume_id="vol-forks", size_bytes=32 * MIB)
     use = sandbox_pb2.SecretUse(name="KEY", path="/run/secrets/KEY")
     spec = sandbox_pb2.SandboxSpec(volumes=[volume], secrets=[use])
-    control_plane.assign("sb-rich", spec=spec)
-    await control_plane.wait_for("sb-rich", READY)
+    await control_plane.create("sb-rich", spec=spec)
     await write(agent, "sb-rich", "own")
     await write(agent, "sb-rich", "shared", "/data/file")
     saved = await save(agent, "sb-rich", "rich-fork", uses=2, ttl=Duration(seconds=60))
     for name, value in (("sb-rich-a", "old"), ("sb-rich-b", "new")):
         control_plane.put_secret("KEY", value)
-        control_plane.assign(name, spec=saved.spec)
-        await control_plane.wait_for(name, READY)
+        await control_plane.create(name, spec=saved.spec)
         files = [await read(agent, name, path) for path in ("/opt/file", "/data/file", use.path)]
         assert files == ["own", "shared", value]
 
@@ -132,12 +126,10 @@ async def test_paused_and_stopped_sandboxes_can_be_saved(
     await write(agent, sandbox, "kept")
     await pause(control_plane, sandbox)
     await save(agent, sandbox, "paused")
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=0)
-    await control_plane.wait_for(sandbox, STOPPED)
+    await control_plane.halt(sandbox, grace_s=0)
     await save(agent, sandbox, "stopped")
     for name in ("paused", "stopped"):
-        control_plane.assign(f"{sandbox}{name}", spec=from_snapshot(name))
-        await control_plane.wait_for(f"{sandbox}{name}", READY)
+        await control_plane.create(f"{sandbox}{name}", spec=from_snapshot(name))
         assert await read(agent, f"{sandbox}{name}") == "kept"
         await remove(agent, name)
 
@@ -166,8 +158,7 @@ async def test_disk_limit_must_fit_the_snapshot(
     control_plane.assign(f"{sandbox}small", spec=from_snapshot("large", disk_bytes=GIB))
     report = await control_plane.wait_for(f"{sandbox}small", FAILED)
     assert "limits.disk_bytes: the snapshot has a disk of 10240 MiB" in report.message
-    control_plane.assign(f"{sandbox}larger", spec=from_snapshot("large", disk_bytes=12 * GIB))
-    await control_plane.wait_for(f"{sandbox}larger", READY)
+    await control_plane.create(f"{sandbox}larger", spec=from_snapshot("large", disk_bytes=12 * GIB))
     result = await agent.run(f"{sandbox}larger", ["df", "--output=size", "-BG", "/"])
     assert int(result.stdout.split()[-1].rstrip(b"G")) >= 11
     await remove(agent, "large")

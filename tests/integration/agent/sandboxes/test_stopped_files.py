@@ -6,14 +6,13 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from tests.integration.agent import file_calls
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
-from tests.integration.agent.steps import DELETED, READY, STOPPED, leftovers, wait_until
+from tests.integration.agent.steps import leftovers, wait_until
 
 pytestmark = SHARED_LOOP
 agent = agent_of_each_runtime
@@ -26,8 +25,7 @@ async def _stop_with_files(
 ) -> None:
     script = f"echo kept > f; mkdir d; echo other > d/g; truncate -s {_SIZE} large"
     await agent.run(sandbox, ["sh", "-c", script])
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, STOPPED)
+    await control_plane.halt(sandbox)
 
 
 async def _read_slowly(agent: AgentProcess, sandbox: str) -> Any:
@@ -62,8 +60,7 @@ async def test_files_of_a_stopped_sandbox_are_read(
     assert failure.value.code() == grpc.StatusCode.FAILED_PRECONDITION
     slow.cancel()
     await wait_until(lambda: not agent.supervised(sandbox))
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.start_again(sandbox)
     assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"kept\n"
 
 
@@ -72,8 +69,7 @@ async def test_start_does_not_wait_for_a_slow_reader(
 ) -> None:
     await _stop_with_files(agent, control_plane, sandbox)
     slow = await _read_slowly(agent, sandbox)
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.start_again(sandbox)
     assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"kept\n"
     with pytest.raises(grpc.aio.AioRpcError, match="was started during the call"):
         await _read_rest(slow)
@@ -84,7 +80,6 @@ async def test_delete_does_not_wait_for_a_slow_reader(
 ) -> None:
     await _stop_with_files(agent, control_plane, sandbox)
     slow = await _read_slowly(agent, sandbox)
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED)
-    await control_plane.wait_for(sandbox, DELETED)
+    await control_plane.delete(sandbox)
     assert not leftovers(agent, sandbox)
     slow.cancel()

@@ -4,7 +4,6 @@ import os
 from pathlib import Path
 
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.images import skopeo
@@ -15,10 +14,7 @@ from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
 from tests.integration.agent.steps import (
-    DELETED,
     FAILED,
-    READY,
-    STOPPED,
     mounted_disks,
     wait_until,
 )
@@ -50,22 +46,12 @@ async def run(agent: AgentProcess, sandbox: str, command: str) -> str:
     return (result.stderr if result.code else result.stdout).decode().strip()
 
 
-async def end(control_plane: FakeControlPlane, sandbox: str) -> None:
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-    await control_plane.wait_for(sandbox, DELETED)
-
-
-async def start(control_plane: FakeControlPlane, name: str, given: sandbox_pb2.SandboxSpec) -> None:
-    control_plane.assign(name, spec=given)
-    await control_plane.wait_for(name, READY)
-
-
 async def test_sandboxes_share_files_which_stay_when_they_are_deleted(
     control_plane: FakeControlPlane, agent: AgentProcess
 ) -> None:
     assert control_plane.registrations[-1].mounts_volumes
-    await start(control_plane, "a", spec("/data"))
-    await start(control_plane, "b", spec("/srv/deep/path:ro"))
+    await control_plane.create("a", spec=spec("/data"))
+    await control_plane.create("b", spec=spec("/srv/deep/path:ro"))
     assert await run(agent, "a", "ls -A /data") == ""
     assert await run(agent, "a", "stat -c %u:%g:%a /data; echo 1 > /data/f") == "0:0:755"
     assert await run(agent, "b", "cat /srv/deep/path/f; stat -c %u /srv/deep/path/f") == "1\n0"
@@ -74,13 +60,12 @@ async def test_sandboxes_share_files_which_stay_when_they_are_deleted(
     full = await run(agent, "a", f"head -c {2 * SIZE} /dev/zero > /data/full")
     assert "No space left" in full
     assert await run(agent, "a", "echo 1 > /tmp/own && rm /data/full && echo ok") == "ok"
-    control_plane.set_desired("a", agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for("a", STOPPED)
+    await control_plane.halt("a")
     assert await file_calls.read(agent, "a", "/data/f") == b"1\n"
-    await end(control_plane, "a")
-    await end(control_plane, "b")
+    await control_plane.delete("a", grace_s=0)
+    await control_plane.delete("b", grace_s=0)
     await wait_until(lambda: not mounted_disks(agent.data_dir / "volumes"))
-    await start(control_plane, "c", spec("/data"))
+    await control_plane.create("c", spec=spec("/data"))
     assert await run(agent, "c", "cat /data/f; ls -A /data") == "1\nf"
 
 
@@ -101,7 +86,7 @@ async def test_links_of_an_image_do_not_lead_a_volume_out_of_the_sandbox(
     )  # fmt: skip
     image = registry.push(busybox_image(tmp_path / "layout", layers=[contents]), "agent/links:1")
     shared = [volume("/db", "vol-db"), volume("/up", "vol-up")]
-    await start(control_plane, "h", sandbox_pb2.SandboxSpec(image=image, volumes=shared))
+    await control_plane.create("h", spec=sandbox_pb2.SandboxSpec(image=image, volumes=shared))
     # An empty volume gets the owner and the mode of the directory that it covers.
     assert await run(agent, "h", "stat -c %u:%g:%a /var/lib/db") == "70:70:700"
     assert await run(agent, "h", "echo 1 > /srv/f; cat /up/f") == "1"
@@ -121,10 +106,10 @@ async def test_a_link_in_a_shared_volume_does_not_choose_where_another_volume_is
 ) -> None:
     """Otherwise one sandbox could replace the programs of another one."""
     inner = volume("/data/deep/inner", "vol-inner")
-    await start(control_plane, "k", spec("/data"))
-    await start(control_plane, "l", sandbox_pb2.SandboxSpec(volumes=[volume("/data"), inner]))
+    await control_plane.create("k", spec=spec("/data"))
+    await control_plane.create("l", spec=sandbox_pb2.SandboxSpec(volumes=[volume("/data"), inner]))
     assert await run(agent, "l", "echo 1 > /data/deep/inner/f; ls /data/deep/inner") == "f"
-    await end(control_plane, "l")
+    await control_plane.delete("l", grace_s=0)
     for number, (path, target) in enumerate(
         (("/data/deep/inner", "/opt"), ("/data/deep", "/"), ("/data/deep", "../srv"))
     ):

@@ -2,13 +2,15 @@
 
 On a machine that uses version 1, the memory, pids and cpu controllers are missing in version 2.
 Freezing, killing, CPU accounting and delegation work without them, so these tests run wherever
-version 2 is mounted. `test_cgroups.py` tests the limits, on plain files.
+version 2 is mounted. For the limits, such a machine runs this file again under a second kernel.
 """
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -16,11 +18,12 @@ from typing import Final
 import psutil
 import pytest
 
-from prism_agent.linux import cgroup_delegation
+from prism_agent.linux import cgroup_delegation, cgroup_discovery
 from prism_agent.linux.cgroup_mounts import CgroupMounts, read_mounts
 from prism_agent.linux.cgroups import CgroupLimits
 from prism_agent.linux.cgroups_v2 import CgroupsV2
 
+_ONLY_V2: Final = Path("/sys/fs/cgroup/cgroup.controllers").exists()
 #: Controllers that a test can enable and disable without harm; version 1 seldom uses the first.
 _UNUSED_CONTROLLERS: Final = ("hugetlb", "io")
 #: An agent without root, started in a delegated cgroup. It prints the sandboxes that it finds, the
@@ -124,27 +127,72 @@ def test_kill_ends_forking_and_frozen_processes(group: CgroupsV2, frozen: bool) 
     assert group.names() == set()
 
 
-def test_lower_memory_limit_kills_only_the_largest_process(tree: Path) -> None:
-    available = (tree.parent / "cgroup.controllers").read_text().split()
-    if not {"memory", "pids"} <= set(available):
-        pytest.skip("version 1 has the memory and pids controllers")
-    for path in (tree.parent, tree):
-        (path / "cgroup.subtree_control").write_text("+memory +pids")
-    groups = CgroupsV2(tree)
-    groups.create("sb", CgroupLimits(256 << 20, 50, 1000))
-    hog = "exec python3 -c 'x = bytearray(100 << 20); print(flush=True); input()'"
-    with _spawn(groups, "exec sleep 100") as small, _spawn(groups, hog) as large:
+@pytest.mark.timeout(300)
+def test_this_file_under_a_kernel_that_has_only_version_2() -> None:
+    if _ONLY_V2:
+        return
+    if shutil.which("linux.uml") is None:
+        pytest.skip("needs user-mode Linux: run make install-dev")
+    # Imports are slow there.
+    plugins = ("--disable-plugin-autoload", "-p", "asyncio", "-p", "timeout", "--noconftest")
+    done = subprocess.run(
+        [Path(__file__).parents[3] / "vm/run.sh", *plugins, "--color=no", "-q", __file__],
+        env=os.environ | {"SYSTEM": "none", "MEMORY": "1G", "KERNEL": "uml", "TIMEOUT_S": "280"},
+        capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "skipped" not in done.stdout
+
+
+@pytest.fixture
+def limited() -> Iterator[CgroupsV2]:
+    """The cgroups as an agent finds them, with a sandbox "sb" that has limits."""
+    if not _ONLY_V2 or os.geteuid() != 0:
+        pytest.skip("needs root and the controllers of version 2, which the second kernel has")
+    groups, problem = cgroup_discovery.find_on_this_machine(f"test-{os.getpid()}")
+    assert isinstance(groups, CgroupsV2), problem
+    groups.create("sb", CgroupLimits(48 << 20, 5, 100))
+    yield groups
+    groups.remove("sb")
+    groups.close()
+
+
+def test_kernel_enforces_the_limits_of_memory_processes_and_cpu(limited: CgroupsV2) -> None:
+    with _spawn(limited, "exec python3 -c 'bytearray(b\"x\") * (60 << 20)'") as hog:
+        assert hog.wait(60) == -signal.SIGKILL
+    assert limited.usage("sb").oom_kills == limited.total_usage().oom_kills == 1
+
+    with _spawn(limited, "while :; do sleep 100 & done 2>/dev/null") as forks:
+        assert forks.wait(60) != 0
+    assert limited.usage("sb").processes == CgroupLimits(0, 5, 0).pids_max - 1
+    limited.kill("sb")
+
+    limited.create("sb", CgroupLimits(48 << 20, 5, 100))
+    limited.reserve_cpu("sb", 0.5)
+    limited.limit_cpu("sb", 100)
+    before_ns, began_ns = limited.cpu_ns("sb") or 0, time.monotonic_ns()
+    with _spawn(limited, "exec timeout 1 sh -c 'while :; do :; done'") as busy:
+        busy.wait(60)
+    used_ns = (limited.cpu_ns("sb") or 0) - before_ns
+    assert 0 < used_ns < 0.3 * (time.monotonic_ns() - began_ns)  # 10 %, plus one period
+
+
+def test_lower_memory_limit_kills_only_the_largest_process(limited: CgroupsV2) -> None:
+    program = 'import time; x = b"x" * (24 << 20); print(flush=True); time.sleep(100)'
+    hog = f"exec python3 -c '{program}'"
+    with _spawn(limited, "exec sleep 100") as small, _spawn(limited, hog) as large:
         try:
             assert large.stdout is not None
             assert large.stdout.readline() == b"\n"
-            groups.set_limits("sb", CgroupLimits(16 << 20, 50, 1000))
+            assert limited.needed_memory("sb") > 24 << 20
+            limited.set_limits("sb", CgroupLimits(16 << 20, 50, 1000))
             assert large.wait(30) == -signal.SIGKILL
-            assert groups.pids("sb") == {small.pid}
-            usage = groups.usage("sb")
+            assert limited.pids("sb") == {small.pid}
+            usage = limited.usage("sb")
             assert (usage.oom_kills, usage.memory_limit_bytes) == (1, 16 << 20)
-            assert groups.total_usage().oom_kills == 1
+            assert limited.total_usage().oom_kills == 1
         finally:
-            groups.remove("sb")
+            limited.kill("sb")
 
 
 @pytest.fixture
