@@ -38,7 +38,7 @@ install-dev:
 	@deploy/install.sh dev
 
 test: install-dev ## Run lint and all tests, like CI.
-	@$(MAKE) --no-print-directory lint
+	@$(BIN)/python -m tests.prepare & $(MAKE) --no-print-directory lint; status=$$?; wait; exit $$status
 	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 
 check: install-dev ## Check style, types and imports, and run the unit tests of what you changed: under a minute.

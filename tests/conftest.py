@@ -5,6 +5,7 @@ the tests in the background may ignore some signals, and processes that tests st
 that.
 """
 
+import gc
 import os
 import signal
 import tempfile
@@ -34,6 +35,11 @@ hypothesis.settings.register_profile(
     "busy", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("busy")
+
+
+def pytest_collection_finish() -> None:
+    # Otherwise each search for garbage looks at all modules and at thousands of tests.
+    gc.freeze()
 
 
 _SLACK = pytest.StashKey[int]()

@@ -9,6 +9,8 @@ the tests of `make up`, of the runbooks and of signals to prismctl, which thus c
 """
 
 import contextlib
+import ctypes
+import gc
 import importlib
 import json
 import os
@@ -30,6 +32,7 @@ ROOT: Final = Path(__file__).parents[1]
 _MODULES: Final = {
     "prismd": ("prism_control.main",),
     "prism-agent": ("prism_agent.main",),
+    "internet": ("dns.message", "dns.rrset"),
     "prismctl": ("prism_cli.main", "prism_cli.app", "prism_cli.sandbox.listing"),
 }
 _MESSAGE_BYTES_MAX: Final = 1 << 20
@@ -128,6 +131,7 @@ def start(
     errors: IO[bytes] | None = None,
     given: IO[bytes] | None = None,
     cwd: Path | None = None,
+    network: str = "",
 ) -> Process:
     """Start Python.
 
@@ -139,18 +143,20 @@ def start(
         errors: The file for standard error.
         given: The file for standard input; by default, there is no input.
         cwd: The working directory; by default, that of the caller.
+        network: The file of a network namespace to enter.
     """
     with open(os.devnull, "rb") as nothing:
         stdin, stderr = given or nothing, errors or output
         if _servers is None:
-            command = [sys.executable, *arguments]
+            enter = ["nsenter", f"--net={network}", "--"] if network else []
+            command = [*enter, sys.executable, *arguments]
             return subprocess.Popen(
                 command, env=env, cwd=cwd, stdin=stdin, stdout=output, stderr=stderr
             )
         with _servers_lock:
             if program not in _servers:
                 _servers[program] = _Server(program)
-        request = (arguments, dict(env), str(cwd or Path.cwd()))
+        request = (arguments, dict(env), str(cwd or Path.cwd()), network)
         return Fork(_servers[program], request, [each.fileno() for each in (stdin, output, stderr)])
 
 
@@ -183,6 +189,7 @@ def _serve() -> list[str]:
     for module in _MODULES[sys.argv[1]]:
         importlib.import_module(module)
     of_imports = {key: value for key, value in os.environ.items() if key not in before}
+    gc.freeze()  # a search for garbage in a fork would copy all pages
     with socket.socket(fileno=os.dup(0)) as connection:
         while True:
             message, streams, _, _ = socket.recv_fds(connection, _MESSAGE_BYTES_MAX, 3)
@@ -199,7 +206,10 @@ def _serve() -> list[str]:
     for number, each in enumerate(streams):
         os.dup2(each, number)
         os.close(each)
-    arguments, env, cwd = request
+    arguments, env, cwd, network = request
+    if network:
+        with open(network, "rb") as file:
+            assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
     os.environ.clear()
     os.environ.update(of_imports | env)
     os.chdir(cwd)

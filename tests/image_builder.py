@@ -6,6 +6,7 @@ as `oci:DIRECTORY:latest`, and that `Registry.push` of `tests/registry.py` accep
 """
 
 import fcntl
+import functools
 import gzip
 import hashlib
 import io
@@ -135,8 +136,7 @@ class ImageLayout:
             "mediaType": f"{_MEDIA}.manifest.v1+json",
             "config": self.add_blob(_json(content), f"{_MEDIA}.config.v1+json"),
             "layers": [
-                self.add_blob(gzip.compress(each, 1, mtime=0), f"{_MEDIA}.layer.v1.tar+gzip")
-                for each in layers
+                self.add_blob(_compress(each), f"{_MEDIA}.layer.v1.tar+gzip") for each in layers
             ],
         }
         descriptor = self.add_blob(_json(manifest), f"{_MEDIA}.manifest.v1+json")
@@ -261,7 +261,13 @@ def _write_debian(path: Path) -> None:
         command=["bash"],
     )
     root.unlink()
+    _compress.cache_clear()
 
 
 def _json(value: Any) -> bytes:
     return json.dumps(value).encode()
+
+
+@functools.lru_cache(maxsize=4)  # most images have the same layer with busybox
+def _compress(content: bytes) -> bytes:
+    return gzip.compress(content, 1, mtime=0)

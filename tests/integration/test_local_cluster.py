@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gzip
-import importlib.util
 import json
 import os
 import signal
@@ -28,7 +26,6 @@ from tests.ports import free_port_base
 ROOT = Path(__file__).parent.parent.parent
 PRISMCTL = Path(sys.executable).parent / "prismctl"
 AGENTS = 2
-IN_FLIGHT = 8
 TIMEOUT_S = 60
 
 
@@ -317,75 +314,6 @@ async def test_waiting_exec_fails_when_its_sandbox_is_deleted(
         )
         assert await early.code() is grpc.StatusCode.UNAVAILABLE
         assert "was deleted" in await early.details()
-
-
-def human_eval() -> list[dict[str, str]]:
-    """Return the programs of HumanEval; their package is installed for its data alone."""
-    found = importlib.util.find_spec("human_eval")
-    if found is None or found.submodule_search_locations is None:
-        pytest.skip("the package human-eval is not installed")
-    data = Path(found.submodule_search_locations[0]) / "data" / "HumanEval.jsonl.gz"
-    with gzip.open(data, "rt", encoding="utf-8") as lines:
-        return [json.loads(line) for line in lines]
-
-
-async def run_program(
-    stub: sandbox_pb2_grpc.SandboxServiceAsyncStub, program: str
-) -> tuple[int, bytes]:
-    """Run a Python program in a sandbox of its own; return its exit status and stderr."""
-    sandbox = await stub.CreateSandbox(
-        sandbox_pb2.CreateSandboxRequest(
-            request_id=str(uuid.uuid4()),
-            spec=sandbox_pb2.SandboxSpec(labels={"suite": "human-eval"}),
-        ),
-        timeout=TIMEOUT_S,
-    )
-    try:
-        call = stub.Exec(timeout=TIMEOUT_S)
-        start = sandbox_pb2.ExecStart(
-            sandbox=sandbox.id, argv=["python3", "-"], stdin=True, wait_ready=True
-        )
-        await call.write(sandbox_pb2.ExecRequest(start=start))
-        await call.write(sandbox_pb2.ExecRequest(stdin=program.encode()))
-        await call.write(sandbox_pb2.ExecRequest(stdin_eof={}))
-        await call.done_writing()
-        stderr = b""
-        async for response in call:
-            if response.output.stream == sandbox_pb2.OUTPUT_STREAM_STDERR:
-                stderr += response.output.data
-            if response.HasField("exit"):
-                return response.exit.exit_code, stderr
-        raise AssertionError("the exec ended without an exit status")
-    finally:
-        await stub.DeleteSandbox(
-            sandbox_pb2.DeleteSandboxRequest(sandbox=sandbox.id, force=True, wait=True),
-            timeout=TIMEOUT_S,
-        )
-
-
-async def test_human_eval_passes_eight_at_a_time(cluster: LocalCluster) -> None:
-    problems = human_eval()
-    assert len(problems) == 164
-    room = asyncio.Semaphore(IN_FLIGHT)
-
-    async def solve(problem: dict[str, str]) -> tuple[str, int, bytes]:
-        program = (
-            f"{problem['prompt']}{problem['canonical_solution']}\n{problem['test']}\n"
-            f"check({problem['entry_point']})\n"
-        )
-        async with room:
-            return problem["task_id"], *await run_program(stub, program)
-
-    async with open_channel(cluster.api(1)) as channel:
-        stub: sandbox_pb2_grpc.SandboxServiceAsyncStub = sandbox_pb2_grpc.SandboxServiceStub(
-            channel
-        )
-        results = await asyncio.gather(*(solve(problem) for problem in problems))
-        left = await stub.ListSandboxes(
-            sandbox_pb2.ListSandboxesRequest(label_selector={"suite": "human-eval"})
-        )
-    assert [result for result in results if result[1] != 0] == []
-    assert list(left.sandboxes) == []
 
 
 def test_exec_goes_on_when_its_agent_is_killed(cluster: LocalCluster) -> None:

@@ -78,7 +78,8 @@ def node_files() -> Iterator[None]:
 
 def _replacements() -> dict[str, tuple[str, list[Member]]]:
     """Return what can take the place of the mount points, with the word for it in the error."""
-    found = {target: ("link", [link(name, target) for name in _MOUNT_POINTS]) for target in _LINKS}
+    targets = {"root": _LINKS[:1] * 3, "others": _LINKS[1:]}
+    found = {key: ("link", list(map(link, _MOUNT_POINTS, targets[key]))) for key in targets}
     kinds = {"file": tarfile.REGTYPE, "FIFO": tarfile.FIFOTYPE, "device": tarfile.CHRTYPE}
     for word, kind in kinds.items():
         found[word] = (word, [member(name, kind, device=(1, 3)) for name in _MOUNT_POINTS])

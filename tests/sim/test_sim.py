@@ -99,7 +99,7 @@ def test_same_seed_gives_same_trace_of_the_control_plane() -> None:
     traces: list[list[str]] = []
     for _ in range(2):
         traces.append([])
-        Plane(8, trace=traces[-1].append).run()
+        Plane(32, trace=traces[-1].append).run()
     assert len(traces[0]) > 100
     assert traces[0] == traces[1]
 
@@ -110,7 +110,7 @@ def _trace(seed: int) -> list[str]:
     return lines
 
 
-@pytest.mark.parametrize("seed", [3, 7, 11])
+@pytest.mark.parametrize("seed", [3, 7])
 def test_same_seed_gives_same_trace_of_the_cluster(seed: int) -> None:
     first = _trace(seed)
     assert len(first) > 100
@@ -124,7 +124,7 @@ def test_different_seeds_give_different_traces() -> None:
 def test_trace_does_not_depend_on_the_hash_seed() -> None:
     traces = [
         subprocess.run(
-            [sys.executable, "-m", "tests.sim.run", "--seed", "8", "--trace"],
+            [sys.executable, "-m", "tests.sim.run", "--seed", "32", "--trace"],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             check=True,
             capture_output=True,

@@ -14,6 +14,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -21,6 +22,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_agent.linux.network_namespace import open_socket
 from prism_agent.paths import RELAY
 from prism_common.rpc.channels import open_channel
+from tests import forks
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 
@@ -118,7 +120,6 @@ class FakeInternet:
     def __init__(self) -> None:
         self.host_netns = f"prism-test-{os.getpid()}-host"
         self.internet_netns = f"prism-test-{os.getpid()}-internet"
-        self._server: subprocess.Popen[str] | None = None
         self._stack = contextlib.AsyncExitStack()
         self.host_netns_fd = -1
         self._dns_log = Path()
@@ -146,16 +147,14 @@ class FakeInternet:
         self.host_netns_fd = os.open(f"/run/netns/{self.host_netns}", os.O_RDONLY | os.O_CLOEXEC)
 
     def _spawn(self, namespace: str, log: Path, *addresses: str) -> None:
-        with log.open("w") as output:
-            process = subprocess.Popen(
-                ["ip", "netns", "exec", namespace, sys.executable, "-c", _SERVER, *addresses],
-                stdout=output,
-                stderr=subprocess.STDOUT,
-            )
+        arguments, network = ["-c", _SERVER, *addresses], f"/run/netns/{namespace}"
+        with log.open("wb") as output:
+            process = forks.start("internet", arguments, os.environ, output, network=network)
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
         while "up" not in log.read_text():
             assert process.poll() is None, log.read_text()
+            time.sleep(0.005)
 
     def dns_queries(self) -> list[str]:
         """Return the names that were queried, in order."""
@@ -266,8 +265,8 @@ class InternetAgent(AgentProcess):
         prefix: tuple[str, ...] = (),
         python: tuple[str, ...] = (sys.executable,),
     ) -> None:
-        prefix = ("nsenter", f"--net=/run/netns/{internet.host_netns}", "--", *prefix)
         super().__init__(data_dir, control, *flags, prefix=prefix, python=python)
+        self.network = f"/run/netns/{internet.host_netns}"
         self._internet = internet
 
     async def serving(self) -> None:

@@ -92,6 +92,8 @@ class AgentProcess:
         self._prefix = (*prefix, *python)
         #: The Python program to run. Tests replace it, to make the agent fail at a certain point.
         self.program = MAIN
+        #: The file of a network namespace in which the agent runs.
+        self.network = ""
         self._control = control
         self.flags = flags
         self._process: forks.Process | None = None
@@ -118,9 +120,12 @@ class AgentProcess:
         with self.log.open("ab") as log:
             self._log_offset = log.tell()
             if self._prefix == (sys.executable,):
-                self._process = forks.start("prism-agent", arguments, environment, log)
+                self._process = forks.start(
+                    "prism-agent", arguments, environment, log, network=self.network
+                )
             else:
-                command = [*self._prefix, *arguments]
+                enter = ["nsenter", f"--net={self.network}", "--"] if self.network else []
+                command = [*enter, *self._prefix, *arguments]
                 self._process = subprocess.Popen(command, stderr=log, env=environment)  # noqa: ASYNC220
 
     async def serving(self) -> None:

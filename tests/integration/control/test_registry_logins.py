@@ -1,7 +1,5 @@
 """Credentials for private registries: from a client, through the cluster, to its agents."""
 
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +13,7 @@ from prism.node.v1 import node_pb2
 from prism.project.v1 import project_pb2, project_pb2_grpc
 
 from prism_daemon.caller import Role
+from tests import forks
 from tests.image_builder import busybox_image
 from tests.integration.control.tokens import bearer, create
 from tests.integration.harness import (
@@ -46,8 +45,8 @@ def two(tmp_path: Path) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def agents(tmp_path: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
-    started: list[subprocess.Popen[bytes]] = []
+def agents(tmp_path: Path) -> Iterator[list[forks.Process]]:
+    started: list[forks.Process] = []
     yield started
     for process in started:
         process.terminate()  # SIGKILL would leave the agent's cgroup behind
@@ -55,16 +54,14 @@ def agents(tmp_path: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
         process.wait(WAIT_S)
 
 
-def start_agent(directory: Path, name: str, made: Cluster) -> subprocess.Popen[bytes]:
+def start_agent(directory: Path, name: str, made: Cluster) -> forks.Process:
     flags = [f"--name={name}", f"--data-dir={directory / name}", "--runtime=fake"]
     flags.append(f"--registries={directory / 'registries.toml'}")
     addresses = ["--listen=127.0.0.1:0", "--metrics=127.0.0.1:0"]
     control = "--control=" + ",".join(node.api for node in made.nodes)
     with (directory / f"{name}.log").open("ab") as log:
-        process = subprocess.Popen(
-            [sys.executable, "-c", AGENT, *flags, *addresses, control],
-            env=environment(), stdout=log, stderr=log, stdin=subprocess.DEVNULL, cwd=directory,
-        )  # fmt: skip
+        arguments = ["-c", AGENT, *flags, *addresses, control]
+        process = forks.start("prism-agent", arguments, environment(), log, cwd=directory)
     nodes = made.nodes[0].nodes
     request = node_pb2.GetNodeRequest(node=name)
 
@@ -91,7 +88,7 @@ def pull(node: ControlNode, image: str, agent: str, metadata: Any = ()) -> str:
 
 
 def test_both_users_pull_with_the_credentials_of_the_cluster(
-    tmp_path: Path, two: Cluster, registry: Registry, agents: list[subprocess.Popen[bytes]]
+    tmp_path: Path, two: Cluster, registry: Registry, agents: list[forks.Process]
 ) -> None:
     image = registry.push(busybox_image(tmp_path / "layout"), "private:1")
     other = registry.push(busybox_image(tmp_path / "other", command=["x"]), "other:1")
@@ -123,7 +120,7 @@ def test_both_users_pull_with_the_credentials_of_the_cluster(
 
 
 def test_a_project_pulls_and_pushes_with_its_own_login(
-    tmp_path: Path, registry: Registry, agents: list[subprocess.Popen[bytes]]
+    tmp_path: Path, registry: Registry, agents: list[forks.Process]
 ) -> None:
     image = registry.push(busybox_image(tmp_path / "layout"), "private:1")
     login = pb.LoginRequest(registry=registry.address, username=USER, password=PASSWORD)

@@ -1,8 +1,6 @@
 """Batches, updates, pauses, cordons and drains, with two agents of the fake runtime."""
 
 import contextlib
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +11,7 @@ from google.protobuf import duration_pb2, timestamp_pb2
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
+from tests import forks
 from tests.integration.harness import (
     WAIT_S,
     Cluster,
@@ -49,7 +48,7 @@ def node_of(control: ControlNode, name: str) -> node_pb2.Node:
 def with_agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three control nodes and two agents of the fake runtime."""
     directory = tmp_path_factory.mktemp("with_agents")
-    agents: list[subprocess.Popen[bytes]] = []
+    agents: list[forks.Process] = []
     with cluster(directory, 3) as made:
         try:
             for name in ("fake1", "fake2"):
@@ -68,17 +67,14 @@ def with_agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
                 process.wait(WAIT_S)
 
 
-def agent(directory: Path, name: str, made: Cluster) -> subprocess.Popen[bytes]:
+def agent(directory: Path, name: str, made: Cluster) -> forks.Process:
+    arguments = [
+        "-c", AGENT, f"--name={name}", f"--data-dir={directory / name}", "--listen=127.0.0.1:0",
+        "--metrics=127.0.0.1:0", "--runtime=fake", "--slots=5000", "--cpu=64", "--memory=256Gi",
+        "--disk=256Gi", "--control=" + ",".join(node.api for node in made.nodes),
+    ]  # fmt: skip
     with (directory / f"{name}.log").open("ab") as log:
-        return subprocess.Popen(
-            [
-                sys.executable, "-c", AGENT, f"--name={name}", f"--data-dir={directory / name}",
-                "--listen=127.0.0.1:0", "--metrics=127.0.0.1:0", "--runtime=fake", "--slots=5000",
-                "--cpu=64", "--memory=256Gi", "--disk=256Gi",
-                "--control=" + ",".join(node.api for node in made.nodes),
-            ],
-            env=environment(), stdout=log, stderr=log, stdin=subprocess.DEVNULL, cwd=directory,
-        )  # fmt: skip
+        return forks.start("prism-agent", arguments, environment(), log, cwd=directory)
 
 
 def test_batch_through_a_follower_has_a_result_for_each_item(with_agents: Cluster) -> None:

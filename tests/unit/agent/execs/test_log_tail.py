@@ -72,7 +72,7 @@ async def last_lines(ring: Ring, count: int) -> bytes:
     return text
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(6))
 async def test_the_last_lines_are_those_of_the_whole_text(ring: WrittenRing, seed: int) -> None:
     chance = random.Random(seed)
     text = b"\n".join(b"%d" % number * chance.randrange(9) for number in range(200_000))

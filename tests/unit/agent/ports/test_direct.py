@@ -148,7 +148,7 @@ async def test_answer_of_a_program_that_does_not_read_everything_arrives(node: N
 async def test_slow_clients_get_everything_after_the_program_has_ended(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(asyncio.constants, "SSL_SHUTDOWN_TIMEOUT", 0.2)
+    monkeypatch.setattr(asyncio.constants, "SSL_SHUTDOWN_TIMEOUT", 0.05)
     node.ports._listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
     data = bytes(4_000_000)
 
@@ -157,7 +157,7 @@ async def test_slow_clients_get_everything_after_the_program_has_ended(
         await writer.drain()
         writer.close()
 
-    async with asyncio.timeout(30), await asyncio.start_server(send, "127.0.0.1", 0) as program:
+    async with asyncio.timeout(60), await asyncio.start_server(send, "127.0.0.1", 0) as program:
         node.program_port = program.sockets[0].getsockname()[1]
         with node.ports.allow(SANDBOX, PORT) as secret:
             stream = await node.connect(secret)
@@ -167,7 +167,7 @@ async def test_slow_clients_get_everything_after_the_program_has_ended(
             size = 0
             while part := await stream.read():
                 size += len(part)
-                await asyncio.sleep(0.4)  # longer than the time for the end of TLS
+                await asyncio.sleep(0.1)  # longer than the time for the end of TLS
             assert size == len(data)
 
 

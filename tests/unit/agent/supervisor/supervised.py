@@ -18,7 +18,7 @@ from prism_agent.supervisor.protocol import Event, Message, Request, RingHeader,
 RING_BYTES = 256 * 1024
 #: The leak check needs ptrace, which the supervisor forbids. The fuzzer counts descriptors instead.
 _SANITISERS = {"ASAN_OPTIONS": "detect_leaks=0", "UBSAN_OPTIONS": "print_stacktrace=1"}
-_FLAGS = ("-std=gnu11", "-g", "-O1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
+_FLAGS = ("-std=gnu11", "-g", "-O0", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
 #: Runs a program as PID 1 of a PID namespace.
 ISOLATED = (
     "unshare", "--pid", "--fork", "--kill-child", "--mount-proc",

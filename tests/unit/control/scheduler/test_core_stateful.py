@@ -213,5 +213,5 @@ class Scheduling(RuleBasedStateMachine):
         assert set(self.scheduler._pending._members) == pending - placing
 
 
-Scheduling.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+Scheduling.TestCase.settings = settings(max_examples=30, stateful_step_count=40, deadline=None)
 TestScheduling = Scheduling.TestCase

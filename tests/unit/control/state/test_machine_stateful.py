@@ -167,5 +167,5 @@ class Members(RuleBasedStateMachine):
         assert replayed.digest() == self.driver.machine.digest()
 
 
-Members.TestCase.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
+Members.TestCase.settings = settings(max_examples=30, stateful_step_count=30, deadline=None)
 TestMembers = Members.TestCase

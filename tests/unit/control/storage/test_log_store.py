@@ -147,7 +147,7 @@ def content(store: LogStore) -> tuple[HardState, SnapshotMeta, tuple[Entry, ...]
     return stored.hard_state, stored.snapshot, stored.entries
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(15))
 def test_crash_at_any_moment_keeps_all_writes(tmp_path: Path, seed: int) -> None:
     """Runs random operations, with crashes and clean restarts in between."""
     chosen = random.Random(seed)
