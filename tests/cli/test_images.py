@@ -194,6 +194,7 @@ def test_info_shows_the_command_of_the_image(inline: Run, fake: FakePrism) -> No
     assert b"the command of the image, with 'a b'" in inline("sandbox", "info", "web").stdout
 
 
+@pytest.mark.usefixtures("slack")  # a second may pass
 def test_main_process_is_described_with_its_age() -> None:
     sandbox = pb.Sandbox(spec=pb.SandboxSpec(main_process=pb.MainProcess()))
     main = pb.ExecInfo(argv=["serve", "a b"], running=True)

@@ -309,6 +309,7 @@ def test_sizes_are_formatted_with_three_digits(value: int, text: str) -> None:
     ("seconds", "text"),
     [(0, "0s"), (59, "59s"), (61, "1m"), (3600, "60m"), (7200, "2h"), (200_000, "2d")],
 )
+@pytest.mark.usefixtures("slack")  # a second may pass
 def test_ages(seconds: int, text: str) -> None:
     moment = Timestamp()
     moment.FromDatetime(datetime.now(UTC) - timedelta(seconds=seconds))
