@@ -2,7 +2,8 @@
 
 The imports of a daemon take half a second, and the tests start hundreds of daemons. A fork has its
 own arguments, environment, directory and streams, and ends like any Python program. But it is no
-child of the test, and `ps` shows the command line of its server.
+child of the test, and `ps` shows the command line of its server. A program that changes a constant
+does not reach the modules that have imported its value.
 
 Only pytest uses forks: benchmarks and the other users of the harness get ordinary processes. So do
 the tests of `make up`, of the runbooks and of signals to prismctl, which thus check the imports.

@@ -16,7 +16,12 @@ from tests.integration import harness
 from tests.integration.agent.process import MAIN, AgentProcess
 
 #: An agent that kills commands soon after their client has left.
-_SHORT_GRACE = f"from prism_common import limits; limits.DISCONNECT_GRACE_S = 0.5; {MAIN}"
+_SHORT_GRACE = f"""
+from functools import partialmethod
+from prism_agent.execs.manager import ExecManager
+ExecManager.__init__ = partialmethod(ExecManager.__init__, disconnect_grace_s=0.5)
+{MAIN}
+"""
 
 
 @pytest.fixture

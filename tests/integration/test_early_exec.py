@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
@@ -12,22 +12,30 @@ from prism_common.rpc.channels import open_channel
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess, Result
 
-#: An agent that sends its reports only after the test.
+#: An agent that sends its reports some seconds later than usual.
 _SLOW_REPORTS = """
 from prism_agent.sandboxes.reports import ReportQueue
 due_of = ReportQueue._due_of
-ReportQueue._due_of = lambda self, *args: due_of(self, *args) + 3600
+ReportQueue._due_of = lambda self, *args: due_of(self, *args) + {delay_s}
 from prism_agent.main import main
 main()
 """
 
 
 @pytest.fixture
-async def agent(cluster: harness.Cluster, tmp_path: Path) -> AsyncIterator[AgentProcess]:
+def cluster(tmp_path: Path) -> Iterator[harness.Cluster]:
+    with harness.cluster(tmp_path, 1) as made:
+        yield made
+
+
+@pytest.fixture
+async def agent(
+    cluster: harness.Cluster, tmp_path: Path, slack: int
+) -> AsyncIterator[AgentProcess]:
     process = AgentProcess(
         tmp_path / "agent", cluster.nodes[0].api, "--runtime=namespaces", "--on-exit=delete"
     )
-    process.program = _SLOW_REPORTS
+    process.program = _SLOW_REPORTS.format(delay_s=slack)
     await process.start()
     yield process
     await process.end()
