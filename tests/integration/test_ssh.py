@@ -25,8 +25,8 @@ pytestmark = [
 ]
 
 
-#: Prints the size of the terminal at the start, and after each change. Without the second trap, bash
-#: ignores a SIGINT that arrives while `stty` ends.
+#: Prints the size of the terminal at the start, and after each change. Without the trap of INT,
+#: bash ignores a SIGINT that arrives while `stty` ends.
 _SHOW_SIZES = "trap 'stty size' WINCH; trap 'exit 130' INT; stty size; while :; do sleep 0.1; done"
 
 
