@@ -386,8 +386,8 @@ RequestId = Annotated[
     typer.Option(
         "--request-id",
         metavar="ID",
-        help="Idempotency key. If you repeat the command with the same ID within 24 h, it returns "
-        "the first result and creates nothing.",
+        help="Idempotency key. If you repeat the command with the same ID within an hour, it "
+        "returns the first result and creates nothing.",
     ),
 ]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the change is complete.")]
@@ -406,6 +406,9 @@ WaitForNode = Annotated[
         help="If no node of the cluster could ever run the sandbox, wait for one that joins, up to "
         "--timeout, instead of failing.",
     ),
+]
+AllRegions = Annotated[
+    bool, typer.Option("--all-regions", help="Those of all regions, with names such as west/web.")
 ]
 Stale = Annotated[
     bool,
