@@ -43,6 +43,7 @@ def pytest_collection_finish() -> None:
 
 
 _SLACK = pytest.StashKey[int]()
+_REPEATED = ("slack", 5)
 
 
 @pytest.fixture
@@ -62,11 +63,19 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     reports = runtestprotocol(item, log=False, nextitem=nextitem)
     if any(each.failed and each.when == "call" for each in reports):
         item.stash[_SLACK] = 5
+        item.user_properties.append(_REPEATED)
         reports = runtestprotocol(item, log=False, nextitem=nextitem)
     for each in reports:
         item.ihook.pytest_runtest_logreport(report=each)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
     return True
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    # If a test often needs its second attempt, it may have found a race.
+    for report in terminalreporter.stats.get("passed", ()):
+        if _REPEATED in map(tuple, report.user_properties):
+            terminalreporter.write_line(f"passed only with more time: {report.nodeid}")
 
 
 @pytest.fixture(scope="session", autouse=True)
