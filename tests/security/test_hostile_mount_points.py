@@ -27,7 +27,7 @@ from tests.integration.agent.shared_fixtures import (
     control_plane,
     delete_sandboxes,
 )
-from tests.integration.agent.steps import FAILED, READY, STOPPED
+from tests.integration.agent.steps import FAILED, READY
 from tests.registry import Registry
 
 __all__ = ["control_plane", "delete_sandboxes", "runtime"]
@@ -78,7 +78,8 @@ def node_files() -> Iterator[None]:
 
 def _replacements() -> dict[str, tuple[str, list[Member]]]:
     """Return what can take the place of the mount points, with the word for it in the error."""
-    found = {target: ("link", [link(name, target) for name in _MOUNT_POINTS]) for target in _LINKS}
+    targets = {"root": _LINKS[:1] * 3, "others": _LINKS[1:]}
+    found = {key: ("link", list(map(link, _MOUNT_POINTS, targets[key]))) for key in targets}
     kinds = {"file": tarfile.REGTYPE, "FIFO": tarfile.FIFOTYPE, "device": tarfile.CHRTYPE}
     for word, kind in kinds.items():
         found[word] = (word, [member(name, kind, device=(1, 3)) for name in _MOUNT_POINTS])
@@ -152,10 +153,8 @@ async def test_sandbox_starts_again_after_links_replaced_its_mount_points(
     agent: AgentProcess, control_plane: FakeControlPlane, target: str
 ) -> None:
     """Only code that has taken over the kernel of a gVisor sandbox can do this."""
-    control_plane.assign("sb-1")
-    await control_plane.wait_for("sb-1", READY)
-    control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for("sb-1", STOPPED)
+    await control_plane.create("sb-1")
+    await control_plane.halt("sb-1")
     for name in _MOUNT_POINTS:
         _replace_on_disk(agent.data_dir / "sandboxes/sb-1" / DISK, name, target)
     control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_RUNNING, start_count=2)

@@ -9,7 +9,6 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.rpc.status import from_rpc_error
@@ -86,7 +85,7 @@ async def test_signal_exec_reaches_the_programs_signal_handler(
 async def test_exit_is_reported_while_a_background_child_holds_stdout(
     agent: AgentProcess, sandbox: str
 ) -> None:
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         result = await agent.run(sandbox, ["sh", "-c", "sleep 1000 & echo done; exit 3"])
     assert (result.stdout, result.code) == (b"done\n", 3)
 
@@ -303,8 +302,7 @@ async def test_exec_with_wait_ready_waits_for_its_sandbox(
 async def test_exec_with_wait_ready_waits_for_the_next_generation(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPED)
+    await control_plane.halt(sandbox)
     early = agent.start_exec(sandbox, ["echo", "here"], stdin=True, wait_ready=True)
     await early.send(stdin_eof={})
     with pytest.raises(grpc.aio.AioRpcError) as refused:

@@ -20,7 +20,7 @@ from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.port_connection import ECHO_SERVER, PortConnection, listen
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
-from tests.integration.agent.steps import DELETED, READY, cgroup_pids, wait_until
+from tests.integration.agent.steps import DELETED, cgroup_pids, wait_until
 
 pytestmark = SHARED_LOOP
 agent = agent_of_each_runtime
@@ -121,8 +121,7 @@ async def test_failed_connections_report_the_reason(
         await call._call.write(bad)
         assert (await call.failure()).code() is grpc.StatusCode.INVALID_ARGUMENT
     server.cancel()
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPED)
+    await control_plane.halt(sandbox)
     assert await _refused(PortConnection(agent.stub, sandbox, 8000)) == (wrong, "WRONG_STATE")
 
 
@@ -175,13 +174,12 @@ async def test_cancelled_call_resets_the_connection_and_eof_closes_it(
 
 
 async def test_open_connection_prevents_the_idle_timeout_and_ends_with_the_sandbox(
-    control_plane: FakeControlPlane, agent: AgentProcess
+    control_plane: FakeControlPlane, agent: AgentProcess, slack: int
 ) -> None:
     sandbox = "sb-idle"
     spec = sandbox_pb2.SandboxSpec()
-    spec.idle_timeout.FromMilliseconds(2000)
-    control_plane.assign(sandbox, spec=spec)
-    await control_plane.wait_for(sandbox, READY)
+    spec.idle_timeout.FromMilliseconds(1000 * slack)
+    await control_plane.create(sandbox, spec=spec)
     program = (
         "import os, sys, socket\n"
         "l = socket.create_server((sys.argv[1], int(sys.argv[2])))\n"
@@ -192,7 +190,7 @@ async def test_open_connection_prevents_the_idle_timeout_and_ends_with_the_sandb
     assert (await agent.run(sandbox, ["python3", "-c", program, "127.0.0.1", "8000"])).code == 0
     call = await PortConnection(agent.stub, sandbox, 8000).connect()
     with pytest.raises(AssertionError):
-        await control_plane.wait_for(sandbox, DELETED, 3.0)
+        await control_plane.wait_for(sandbox, DELETED, 1.5 * slack)
     descriptors = psutil.Process(agent.pid).num_fds()
     control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED)
     failure = from_rpc_error(await call.failure())

@@ -13,7 +13,6 @@ from prism_common.limits import MIB
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess, ExecCall
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import READY
 
 pytestmark = [SHARED_LOOP, pytest.mark.usefixtures("needs_cgroups")]
 
@@ -33,8 +32,7 @@ async def begin(
     limits = sandbox_pb2.Limits(
         cpu_millicores=500, memory_bytes=memory_bytes, processes_max=processes_max
     )
-    control_plane.assign(sandbox, spec=sandbox_pb2.SandboxSpec(limits=limits))
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.create(sandbox, spec=sandbox_pb2.SandboxSpec(limits=limits))
     return sandbox
 
 
@@ -111,7 +109,7 @@ async def test_exec_that_ran_out_of_memory_leaves_no_processes(
 
 
 async def test_time_limit_ends_processes_that_left_the_session(
-    agent: AgentProcess, control_plane: FakeControlPlane
+    agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:
     sandbox = await begin(control_plane)
     await agent.run(sandbox, ["setsid", "-f", "sleep", "1000"], detach=True)
@@ -121,7 +119,7 @@ async def test_time_limit_ends_processes_that_left_the_session(
         setsid -f bash -mc 'sleep 1002 & setsid -f sleep 1003'
         sleep 1004
     """
-    limited = await agent.run(sandbox, ["sh", "-c", script], timeout_s=2)
+    limited = await agent.run(sandbox, ["sh", "-c", script], timeout_s=2 * slack)
     assert limited.exit.reason == "TIMEOUT"
     # The command that was started before, on its own.
     await until_processes_are(agent, sandbox, 1)
