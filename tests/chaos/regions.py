@@ -9,7 +9,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Final
 
 from google.protobuf.duration_pb2 import Duration
@@ -20,6 +20,7 @@ from prism.region.v1 import region_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncPrism, PrismError
+from prism_client.aio.batches import delete_all
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.scenario import Scenario, scenario
 from tests.chaos.waiting import wait_until
@@ -155,6 +156,8 @@ async def _use_during(
     assert victim.dropped_packets, "no effect"
     found = await callers[0].sandboxes(labels=labels)
     assert sorted(each.id for each in found) == sorted(made), "lost or repeated"
+    # Waiting sandboxes would count against the room of west.
+    assert not list(await delete_all(callers[0]._connection, made))
     # The regions still tell each other their news.
     token = await federation.new_token(federation.east, labels["run"])
     await wait_for_answer(federation.client(federation.east, "west", token=token))
@@ -253,8 +256,12 @@ async def region_any(cluster: ChaosCluster) -> float:
 
     # Without room in east, west is the nearest region, and then asia.
     cordon = node_pb2.CordonNodeRequest(node="east-1")
+    uncordon = node_pb2.UncordonNodeRequest(node="east-1")
     await federation.call(east, lambda stubs: stubs.nodes.CordonNode, cordon)
-    async with asyncio.TaskGroup() as tasks:
+    async with AsyncExitStack() as cordoned, asyncio.TaskGroup() as tasks:
+        cordoned.push_async_callback(
+            federation.call, east, lambda stubs: stubs.nodes.UncordonNode, uncordon
+        )
         await create_until_some_are_in(west)
         # West still gets requests for a moment, but its answers are lost.
         federation.distance.cut_off(["west"], still_hears=True)
@@ -264,8 +271,7 @@ async def region_any(cluster: ChaosCluster) -> float:
         federation.distance.cut_off(["asia"])
         (await asyncio.to_thread(west.leader)).kill()
         await create_for(4)
-        uncordon = node_pb2.UncordonNodeRequest(node="east-1")
-        await federation.call(east, lambda stubs: stubs.nodes.UncordonNode, uncordon)
+        await cordoned.aclose()
         await create_until_some_are_in(east)
         federation.distance.cut_off(())
         await asyncio.gather(east.start(), west.start())
