@@ -43,6 +43,8 @@ class Replica:
                 event.row.id for event in events if isinstance(event, SandboxChanged)
             )
             self.changed.notify()
+        elif index in self.machine.list_changes.values():  # such as tokens, which have no events
+            self.changed.notify()
         return results
 
     def snapshot(self) -> Callable[[], Iterable[bytes]]:
