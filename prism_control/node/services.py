@@ -93,7 +93,11 @@ def add_services(
         # Control nodes too, because they forward calls of their clients.
         server.add(register, servicer, PeerRole.CLIENT, PeerRole.CONTROL, PeerRole.GUEST)
     server.add(
-        region_pb2_grpc.add_RegionExchangeServiceServicer_to_server, regions, PeerRole.CONTROL
+        region_pb2_grpc.add_RegionExchangeServiceServicer_to_server,
+        regions,
+        PeerRole.CONTROL,
+        # If these calls were refused, other regions would not learn that a token was revoked.
+        limiter=CallLimiter(),
     )
     server.add(
         transfer_pb2_grpc.add_RegionTransferServiceServicer_to_server,

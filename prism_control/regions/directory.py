@@ -25,7 +25,7 @@ from prism_control.state.machine import Machine
 from prism_control.state.projects import ProjectAmounts
 from prism_control.state.regions import REGION_KEY, RegionRow, SharedProject
 from prism_control.state.secrets import PutSecret, SecretRow
-from prism_control.state.tokens import TokenRow
+from prism_control.state.tokens import OPERATOR, TokenRow
 from prism_daemon import tokens
 
 T = TypeVar("T")
@@ -34,6 +34,8 @@ T = TypeVar("T")
 _SUMMARY_AGE_MAX_S: Final = 0.5
 #: Far above the resources of any cluster, so that sums over all regions fit into 64 bits.
 _AMOUNT_MAX: Final = 1 << 55
+#: In the year 6429. The API cannot show times after the year 9999.
+_TIME_MAX_MS: Final = 1 << 47
 
 
 class Directory(Struct, frozen=True, array_like=True):
@@ -42,6 +44,7 @@ class Directory(Struct, frozen=True, array_like=True):
     cluster_id: str
     tokens: tuple[TokenRow, ...]
     projects: tuple[SharedProject, ...]
+    needs_tokens: bool = False
 
 
 class Summary(Struct, frozen=True, array_like=True):
@@ -100,7 +103,8 @@ class OwnRegion:
                 for row in machine.projects()
                 if row.name and not row.region
             )
-            directory = Directory(self._cluster_id(), tuple(machine.tokens.rows.values()), projects)
+            rows = tuple(machine.tokens.rows.values())
+            directory = Directory(self._cluster_id(), rows, projects, machine.tokens.required)
             self._directory = self.directory_stamp, _part(directory)
         return self._directory[1]
 
@@ -110,7 +114,8 @@ class OwnRegion:
         known, state = self._summary, (machine, machine.applied_index)
         if known is None or (known[1] != state and now_s - known[0] > _SUMMARY_AGE_MAX_S):
             used = {
-                row.name: amounts
+                # Sandboxes that wait can ask for more than any cluster has.
+                row.name: ProjectAmounts(*(min(each, _AMOUNT_MAX) for each in astuple(amounts)))
                 for row in machine.projects()
                 if row.name and (amounts := machine.used_by_project(row.name)) != ProjectAmounts()
             }
@@ -147,6 +152,10 @@ def read_directory(content: bytes) -> Directory:
             validate_patterns(project.regions, "projects")
         _check_numbers([project.weight - 1], 1000)
         _check_numbers(astuple(project.quota), 1 << 60)
+        _check_numbers([project.create_ms], _TIME_MAX_MS)
+    for token in directory.tokens:
+        _check_numbers([token.role - 1], OPERATOR - 1)
+        _check_numbers([token.create_ms, token.expire_ms], _TIME_MAX_MS)
     return directory
 
 
@@ -176,7 +185,7 @@ def read_regions(content: bytes) -> tuple[RegionRow, ...]:
 def _decode(content: bytes, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(content, type=kind)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidArgumentError(f"the region has sent something else: {error}") from None
 
 

@@ -149,11 +149,14 @@ class RegionExchange:
             try:
                 pause_s = await self._ask(row, contact, row.api[turn % len(row.api)])
                 contact.problem = ""
-            except PrismError as error:
+            except Exception as error:  # no answer, however damaged, may end the leader
                 turn += 1  # another control node may answer
                 if not contact.problem:
-                    logger.warning("region %s does not answer: %s", row.name, error)
-                contact.problem = str(error)
+                    logger.warning(
+                        "region %s does not answer: %s", row.name, error,
+                        exc_info=not isinstance(error, PrismError),
+                    )  # fmt: skip
+                contact.problem = str(error) or type(error).__name__
                 await self._end_lease(cluster_id)
                 pause_s = interval_s / 2 if turn % len(row.api) == 0 else _PAUSE_S
             await asyncio.sleep(pause_s)
@@ -197,7 +200,10 @@ class RegionExchange:
             regions_version(self._machine()),
         )
         if directory is not None:
-            access = RegionAccess(cluster_id, directory.tokens, directory.projects, self._now_ms())
+            access = RegionAccess(
+                cluster_id, directory.tokens, directory.projects, self._now_ms(),
+                needs_tokens=directory.needs_tokens,
+            )  # fmt: skip
             await self._submit(access, len(answer.directory))
             contact.request.directory_version = answer.directory_version
         await self._accept_summary(cluster_id, contact, answer)

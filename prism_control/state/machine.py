@@ -262,10 +262,12 @@ class Machine:
     def _create_group(self, item: commands.CreateGroup) -> GroupOk | Refused:
         creates = item.creates
         results: Sequence[Result]
-        if self.is_answered(creates[0].request_id, item.project):
-            results = [self._execute(creates[0])]
-            if isinstance(results[0], Ok):
-                results = [self._execute(each) for each in creates]
+        repeated = [each for each in creates if self.is_answered(each.request_id, item.project)]
+        if repeated or len({each.request_id for each in creates}) < len(creates):
+            results = [self._execute(each) for each in repeated]
+            if len(repeated) < len(creates):
+                text = "each sandbox of a group needs a new request_id, unless all are repeated"
+                results = [*results, Refused(RefusalKind.REQUEST_ID_REUSED, text, "request_id")]
         else:
             results = sandbox_handlers.create_all(self._tables, creates)
             for create, result in zip(creates, results, strict=False):

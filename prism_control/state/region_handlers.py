@@ -40,6 +40,8 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
     before = tables.region_access.get(command.cluster_id)
     used = () if before is None or region.is_gone else before.used
     tables.put_region_access(replace(command, used=used))
+    # Otherwise everybody could create a token here, and use it there.
+    tables.tokens.required |= command.needs_tokens
     _release_projects(tables, command)
     for shared in command.projects:
         known = tables.projects.get(shared.name)

@@ -58,6 +58,7 @@ class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):
         cluster_id: The region.
         confirm_ms: When the region has sent them, by the clock of this cluster.
         used: See `SetRegionUse`. This command does not change it.
+        needs_tokens: Whether calls need a token there. Then they do here too, for good.
     """
 
     cluster_id: str
@@ -65,6 +66,7 @@ class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):
     projects: tuple[SharedProject, ...] = ()
     confirm_ms: int = 0
     used: tuple[tuple[str, ProjectAmounts], ...] = ()
+    needs_tokens: bool = False
 
 
 class SetRegionUse(Struct, frozen=True, array_like=True, gc=False, tag=59):

@@ -93,7 +93,7 @@ class TokenTable:
     """
 
     def __init__(self) -> None:
-        #: Whether there has ever been a token. Part of a snapshot, as `rows`.
+        #: Whether there has ever been a token, also in another region. Part of a snapshot.
         self.required = False
         #: By id, in the order of creation.
         self.rows: dict[str, TokenRow] = {}

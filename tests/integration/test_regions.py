@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from prism.access.v1 import access_pb2
+from prism.image.v1 import image_pb2
 from prism.region.v1 import region_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -132,3 +133,39 @@ async def test_a_call_is_not_passed_on_twice(tmp_path: Path) -> None:
             request = sandbox_pb2.GetSandboxRequest(sandbox="west/east/west/web")
             with pytest.raises(PrismError, match="no sandbox 'east/west/web'"):
                 await prism._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+
+
+async def test_no_call_gets_round_the_rules_of_regions(tmp_path: Path) -> None:
+    with (
+        harness.cluster(tmp_path / "east", 1) as east,
+        harness.cluster(tmp_path / "west", 1) as west,
+    ):
+        api = east.nodes[0].api
+        assert prismctl(api, "region", "join", "west", west.nodes[0].api, "--here", "east").stdout
+        async with AsyncPrism(api) as prism:
+            call = prism._connection.call
+
+            async def create(*ids: str, spread: str = "") -> list[sandbox_pb2.ItemResult]:
+                items = [sandbox_pb2.CreateSandboxRequest(request_id=each) for each in ids]
+                batch = sandbox_pb2.BatchCreateSandboxesRequest(requests=items, spread=spread)
+                return list((await call(lambda s: s.sandboxes.BatchCreateSandboxes, batch)).results)
+
+            await create("old")
+            assert prismctl(api, "project", "update", "default", "--regions", "west").stdout
+            with pytest.raises(PrismError, match="must stay in the regions west"):
+                await create("old", "new", spread="node")
+            login = image_pb2.LoginRequest(registry="localhost:1", username="u", password="p")
+            with pytest.raises(PrismError, match="must stay in the regions west"):
+                await call(lambda stubs: stubs.registries.Login, login)
+
+            long_id = "x" * 100_000
+            assert (await create(long_id))[0].reason == "INVALID_ARGUMENT"
+            stored = (each for each in east.nodes[0].data.rglob("*") if each.is_file())
+            assert not any(long_id.encode() in each.read_bytes() for each in stored)
+
+            group = await create("first", "second", spread="node")
+            assert prismctl(api, "project", "update", "default", "--regions", "any").stdout
+            assert (await create("second"))[0].sandbox.id == group[1].sandbox.id
+            await new_token(prism, "root", access_pb2.ROLE_OPERATOR)
+        async with AsyncPrism(west.nodes[0].api) as stranger:
+            await until(partial(is_refused, stranger))

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
@@ -9,6 +10,7 @@ import grpc.aio
 from google.protobuf.message import Message
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_common import limits
 from prism_common.errors import NotFoundError, PrismError, RegionUnreachableError
 from prism_common.names import shorten
 from prism_common.rpc.call_end import CallEnd
@@ -18,7 +20,9 @@ from prism_control.api.agent_calls import early_failure, encode, method_kind
 from prism_control.api.forward import regional_metadata
 from prism_control.state.machine import Machine
 from prism_control.state.regions import RegionRow
+from prism_daemon import caller
 from prism_rpc.call import ServerCall
+from prism_rpc.call_limiter import CallLimiter
 
 Batch = TypeVar(
     "Batch", sandbox_pb2.BatchCreateSandboxesRequest, sandbox_pb2.BatchDeleteSandboxesRequest
@@ -38,6 +42,9 @@ _RETURN_SANDBOX: Final = frozenset(
 #: nodes may answer. After that, their calls fail at once.
 _PATIENCE_S: Final = 5.0
 _RETRY_AFTER_S: Final = 0.2
+#: Calls in progress to one region. They share a connection, which carries twice the calls of one
+#: client. There must be room on it for the call that learns of revoked tokens.
+_CALLS_MAX: Final = limits.CALLS_PER_CLIENT_MAX * 8 // 5
 
 
 class RegionCalls:
@@ -53,6 +60,10 @@ class RegionCalls:
         self._turns: dict[str, int] = {}
         #: By the id of the cluster: monotonic time of the first failure after the last answer.
         self._silent_since_s: dict[str, float] = {}
+        #: By the id of the cluster. So a slow region leaves room for the calls to other ones.
+        self._limiters: dict[str, CallLimiter] = defaultdict(
+            lambda: CallLimiter(calls_max=_CALLS_MAX, bytes_max=limits.CALL_BYTES_MAX // 2)
+        )
 
     async def answer(
         self, row: RegionRow, path: str, request: Any, timeout_s: float | None
@@ -154,7 +165,17 @@ class RegionCalls:
     def _open(self, row: RegionRow, path: str, request: Any, timeout_s: float | None) -> Any:
         address = row.api[self._turns.get(row.cluster_id, 0) % len(row.api)]
         call = getattr(self._peers.get(address), method_kind(path))(path, request_serializer=encode)
-        return call(request, timeout=timeout_s, metadata=regional_metadata(row.name))
+        size = request.ByteSize() if isinstance(request, Message) else 0
+        limiter = self._limiters[row.cluster_id]
+        use = caller.client.get(), size, caller.identity.get().project
+        limiter.acquire(*use)
+        try:
+            started = call(request, timeout=timeout_s, metadata=regional_metadata(row.name))
+        except BaseException:
+            limiter.release(*use)
+            raise
+        started.add_done_callback(lambda _: limiter.release(*use))
+        return started
 
     def _error(self, error: grpc.aio.AioRpcError, row: RegionRow) -> PrismError:
         remote = from_rpc_error(error)

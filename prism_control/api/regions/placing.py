@@ -4,6 +4,7 @@ The leader chooses, and commits its choice under the request id before it calls 
 a repeated request goes to the same region, whatever has happened in the meantime.
 """
 
+import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
@@ -11,16 +12,17 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_common.errors import NotFoundError, PrismError, RequestIdReusedError, WrongStateError
+from prism_common.names import validate_request_id
 from prism_common.regions import HERE, matches
 from prism_control.api.context import ApiContext, current_project
 from prism_control.api.forward import REGION
 from prism_control.api.regions.calls import RegionCalls
 from prism_control.api.regions.router import check_may_be_here
-from prism_control.api.sandboxes.requests import COMMAND_BYTES
-from prism_control.api.sandboxes.specs import parse_create
+from prism_control.api.sandboxes.requests import COMMAND_BYTES, create_command
 from prism_control.regions.directory import OwnRegion
 from prism_control.regions.exchange import RegionExchange
 from prism_control.scheduler.regions import Candidate, choose, is_tied, needs_of
+from prism_control.state.commands import CreateSandbox
 from prism_control.state.projects import Placement
 from prism_control.state.regions import PassOn
 from prism_control.state.results import RefusalKind, Refused
@@ -28,6 +30,8 @@ from prism_daemon import caller
 
 _CREATE: Final = "/prism.sandbox.v1.SandboxService/CreateSandbox"
 _BATCH: Final = "/prism.sandbox.v1.SandboxService/BatchCreateSandboxes"
+#: After so many requests of a batch, the leader does other work. Each looks at all regions.
+_CHUNK_ITEMS: Final = 20
 
 
 class RegionPlacer:
@@ -74,20 +78,22 @@ class RegionPlacer:
         """Create sandboxes, and return the encoded response. A group stays together."""
         if not self._api.region():
             return await create_here(request, left_s)
-        items = list(request.requests)
-        if request.all_or_nothing or request.spread:
-            regions = await self._decide(items[:1], len(items)) * len(items)
-        else:
-            regions = await self._decide(items)
+        is_group = request.all_or_nothing or bool(request.spread)
+        regions = await self._decide(request.requests, is_group=is_group)
+        if is_group and len(set(regions)) > 1:
+            raise RequestIdReusedError(
+                "each sandbox of a group needs a new request_id, unless all are repeated",
+                field="request_id",
+            )
         return await self._calls.spread(
             self._api.machine(), _BATCH, request, regions, left_s,
             lambda part: create_here(part, left_s),
         )  # fmt: skip
 
     async def _decide(
-        self, requests: Sequence[pb.CreateSandboxRequest], count: int = 1
+        self, requests: Sequence[pb.CreateSandboxRequest], *, is_group: bool = False
     ) -> list[str | None]:
-        """Return the region for each request, or for `count` of its kind; None: this one.
+        """Return the region for each request; None: this one. A group follows its first request.
 
         Raises:
             NotFoundError: No region fits the pattern of the call.
@@ -112,12 +118,18 @@ class RegionPlacer:
                     f"{regions[-1]} before: repeat the request there",
                     field="request_id",
                 )
-            if known is None and candidates:
-                choice = self._choose(request, candidates, placement, count)
-                if choice is not None:
-                    choices[position] = choice
-            elif known is None:
+            if known is None and is_group and position:
+                if first := regions[0]:
+                    choices[position] = _pass_on(_parse(request), first)
+            elif known is None and candidates:
+                count = len(requests) if is_group else 1
+                if choice := self._choose(request, candidates, placement, count):
+                    choices[position], regions[position] = choice, choice.region
+            elif not regions[position]:
+                # Also a known request: its id may be forgotten before it is applied.
                 check_may_be_here(machine, here)
+            if (position + 1) % _CHUNK_ITEMS == 0:
+                await asyncio.sleep(0)
         if choices:
             results = await self._api.submit_all(
                 [(each, COMMAND_BYTES) for each in choices.values()]
@@ -165,16 +177,26 @@ class RegionPlacer:
         """Return the command that passes a request on; None: it is served here."""
         machine, here, project = self._api.machine(), self._api.region(), current_project()
         try:
-            spec, fingerprint, _ = parse_create(request)
+            command = _parse(request)
         except PrismError:
             return None  # this region reports the error
         # A name that is taken here must not give a second sandbox elsewhere.
         is_taken = request.name and machine.sandbox(request.name, project) is not None
-        if request.near or is_taken or is_tied(spec):
+        if request.near or is_taken or is_tied(command.spec):
             own = [each for each in candidates if each.name == here]
             candidates = own or candidates
-        region = choose(candidates, placement, needs_of(spec), count)
-        return None if region == here else PassOn(request.request_id, fingerprint, region, project)
+        region = choose(candidates, placement, needs_of(command.spec), count)
+        return None if region == here else _pass_on(command, region)
+
+
+def _parse(request: pb.CreateSandboxRequest) -> CreateSandbox:
+    """Check a request, also its id: that becomes a part of the replicated state."""
+    validate_request_id(request.request_id)
+    return create_command(request)[0]
+
+
+def _pass_on(command: CreateSandbox, region: str) -> PassOn:
+    return PassOn(command.request_id, command.fingerprint, region, command.project)
 
 
 def _passed_on_to(result: object) -> str | None:

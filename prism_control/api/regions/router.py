@@ -34,6 +34,7 @@ _STORING: Final = frozenset(
         "/prism.secret.v1.SecretService/CreateSecret",
         "/prism.image.v1.ImageService/PullImage",
         "/prism.image.v1.ImageService/ImportImage",
+        "/prism.image.v1.RegistryService/Login",
     }
 )
 

@@ -2,18 +2,29 @@
 
 import asyncio
 
+import grpc.aio
+import msgspec
 import pytest
 from msgspec.structs import replace
+from prism.region.v1 import region_pb2 as pb
 
 from prism_common.errors import InvalidArgumentError
 from prism_common.rpc.channels import ChannelPool
 from prism_control.encoding.secret_cipher import SecretCipher
-from prism_control.regions.directory import encode_regions, read_regions
+from prism_control.regions.directory import (
+    Directory,
+    OwnRegion,
+    encode_regions,
+    new_secret,
+    read_regions,
+    read_summary,
+)
 from prism_control.regions.exchange import LEASE_MS, RegionExchange
+from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
 from prism_control.state.tokens import TokenRow
 from tests.ports import free_port
-from tests.unit.control.state.builders import Driver
+from tests.unit.control.state.builders import Driver, create, spec
 
 TOKEN = TokenRow("tk-1", "ann", 2, "", b"ann's secret")
 
@@ -69,3 +80,56 @@ def test_wrong_rows_of_another_region_are_refused(change, problem):
     row = replace(RegionRow("west", "cl-w", ("w1:8008",), b"west", 5), **change)
     with pytest.raises(InvalidArgumentError, match=problem):
         read_regions(encode_regions([row]))
+
+
+def with_token(**change) -> bytes:
+    directory = Directory("cl-w", (replace(TOKEN, **change),), ())
+    return pb.ExchangeRegionResponse(
+        directory=msgspec.msgpack.encode(directory)
+    ).SerializeToString()
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        b"\xff",
+        pb.ExchangeRegionResponse(directory=b"\x93\xa1\xff\x90\x90").SerializeToString(),
+        with_token(role=1 << 40),
+        with_token(expire_ms=1 << 60),
+    ],
+    ids=["no message", "no text", "role", "time"],
+)
+async def test_a_damaged_answer_is_only_a_problem_of_its_region(answer):
+    async def serve(request, context):
+        return answer
+
+    server, address = grpc.aio.server(), f"127.0.0.1:{free_port()}"
+    server.add_insecure_port(address)
+    methods = {"ExchangeRegion": grpc.unary_unary_rpc_method_handler(serve)}
+    service = "prism.region.v1.RegionExchangeService"
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service, methods)])
+    await server.start()
+    driver = Driver()
+    rows = (
+        RegionRow("east", "cl-e", ("e1:8008",), b"east", 5),
+        RegionRow("west", "cl-w", (address,), b"west", 5),
+    )
+    driver.run(PutRegions(rows), new_secret(SecretCipher())[0])
+    exchange = make(driver)
+    try:
+        async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+            task = tasks.create_task(exchange.run())
+            while not any(each.problem for each in exchange.contacts.values()):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            task.cancel()
+    finally:
+        await server.stop(None)
+    assert driver.machine.region_access("cl-w") is None
+
+
+def test_no_project_can_make_the_summary_invalid():
+    driver = Driver()
+    huge = replace(create("s"), spec=replace(spec(), disk_bytes=1 << 60), project="p")
+    driver.run(CreateProject("r", "p", NO_QUOTA, 1), huge)
+    part = OwnRegion(lambda: driver.machine, lambda: "cl-e").summary()[1]
+    assert read_summary(part.content).used["p"].sandboxes == 1

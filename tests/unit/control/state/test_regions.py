@@ -22,6 +22,7 @@ from prism_control.state.regions import (
 )
 from prism_control.state.results import Ok, Refused
 from prism_control.state.snapshot import encode_snapshot
+from prism_control.state.tables import REQUEST_KEPT_MS
 from prism_control.state.tokens import PutToken, TokenRow
 from tests.unit.control.state.builders import Driver, create, spec
 
@@ -113,3 +114,22 @@ def test_a_later_project_of_the_same_name_gets_nothing_of_the_first():
     used = SetRegionUse("cl-w", (("own", ProjectAmounts(1)),))
     *_, refused = driver.run(CreateProject("r", "own", NO_QUOTA, 1), used, DeleteProject("own"))
     assert "has sandboxes or volumes in other regions" in refused.message
+
+
+def test_a_group_cannot_use_a_request_id_a_second_time():
+    driver = Driver()
+    driver.run(create("s1", "r1"), PassOn("r2", b"f", "west"))
+    for ids in (("r1", "a"), ("b", "r1"), ("c", "r2"), ("d", "d")):
+        names = [f"{ids[0]}{ids[1]}{number}" for number in range(2)]
+        members = tuple(map(Member, ids, (b"f", b"f"), names, names))
+        driver.run(CreateGroup(members, spec()))
+    driver.run(after_ms=REQUEST_KEPT_MS + 1)  # removes each id exactly once
+    assert driver.machine.sandbox_count == 1
+
+
+def test_a_region_needs_tokens_as_soon_as_another_one_does():
+    driver = Driver()
+    driver.run(PutRegions((WEST,)), RegionAccess("cl-w"))
+    assert not driver.machine.tokens.required
+    driver.run(RegionAccess("cl-w", needs_tokens=True), LeaveRegions())
+    assert Machine.from_snapshot(encode_snapshot(driver.machine.snapshot_view())).tokens.required
