@@ -92,8 +92,9 @@ def _passed_on(name: str, states: frozenset[SandboxState]) -> Any:
             request = await read_first(requests, context)
             requests = _chain(request, requests)
         named = getattr(request, "start", request)
+        # First, so that the holder of a ticket learns nothing about other sandboxes.
+        caller.identity.get().check_port(named.sandbox, getattr(named, "port", 0))
         row = await self._locate(named.sandbox, states, context)
-        caller.identity.get().check_port(row.id, getattr(named, "port", 0))
         named.sandbox = row.id
         async for response in pass_on(self._call(row, name, requests, context), row.node_name):
             yield response

@@ -75,7 +75,8 @@ async def test_only_the_first_message_is_decoded(
 async def test_ticket_for_a_port_opens_nothing_else(driver: Driver) -> None:
     before = caller.identity.set(caller.Caller("web", only_port=("s1", 80)))
     try:
-        with pytest.raises(PermissionDeniedError):
-            await path_to(driver).StatFile(pb.StatFileRequest(sandbox="s1"), FakeContext())
+        for sandbox in ("s1", "missing"):  # it does not even tell which sandboxes exist
+            with pytest.raises(PermissionDeniedError):
+                await path_to(driver).StatFile(pb.StatFileRequest(sandbox=sandbox), FakeContext())
     finally:
         caller.identity.reset(before)
