@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -16,13 +16,12 @@ from tests.integration import harness
 from tests.integration.agent.process import MAIN, AgentProcess
 
 #: An agent that kills commands soon after their client has left.
-_SHORT_GRACE = f"from prism_common import limits; limits.DISCONNECT_GRACE_S = 0.5; {MAIN}"
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[harness.Cluster]:
-    with harness.cluster(tmp_path, 1) as made:
-        yield made
+_SHORT_GRACE = f"""
+from functools import partialmethod
+from prism_agent.execs.manager import ExecManager
+ExecManager.__init__ = partialmethod(ExecManager.__init__, disconnect_grace_s=0.5)
+{MAIN}
+"""
 
 
 @pytest.fixture

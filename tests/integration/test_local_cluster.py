@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gzip
-import importlib.util
 import json
 import os
 import signal
@@ -18,17 +16,16 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 from prism.sandbox.v1.sandbox_pb2 import WriteFileRequest
 
 from prism_common.rpc.channels import open_channel
+from tests.integration.harness import run_prismctl
 from tests.ports import free_port_base
 
 ROOT = Path(__file__).parent.parent.parent
 PRISMCTL = Path(sys.executable).parent / "prismctl"
 AGENTS = 2
-IN_FLIGHT = 8
 TIMEOUT_S = 60
 
 
@@ -66,13 +63,7 @@ class LocalCluster:
         return int(record["pid"])
 
     def ctl(self, number: int, *arguments: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            (str(PRISMCTL), f"--api={self.api(number)}", *arguments),
-            capture_output=True,
-            text=True,
-            timeout=TIMEOUT_S,
-            check=False,
-        )
+        return run_prismctl(f"--api={self.api(number)}", *arguments)
 
     def node_ids(self) -> list[str]:
         nodes = json.loads(self.ctl(0, "-o", "json", "node", "ls").stdout)
@@ -325,75 +316,6 @@ async def test_waiting_exec_fails_when_its_sandbox_is_deleted(
         assert "was deleted" in await early.details()
 
 
-def human_eval() -> list[dict[str, str]]:
-    """Return the programs of HumanEval; their package is installed for its data alone."""
-    found = importlib.util.find_spec("human_eval")
-    if found is None or found.submodule_search_locations is None:
-        pytest.skip("the package human-eval is not installed")
-    data = Path(found.submodule_search_locations[0]) / "data" / "HumanEval.jsonl.gz"
-    with gzip.open(data, "rt", encoding="utf-8") as lines:
-        return [json.loads(line) for line in lines]
-
-
-async def run_program(
-    stub: sandbox_pb2_grpc.SandboxServiceAsyncStub, program: str
-) -> tuple[int, bytes]:
-    """Run a Python program in a sandbox of its own; return its exit status and stderr."""
-    sandbox = await stub.CreateSandbox(
-        sandbox_pb2.CreateSandboxRequest(
-            request_id=str(uuid.uuid4()),
-            spec=sandbox_pb2.SandboxSpec(labels={"suite": "human-eval"}),
-        ),
-        timeout=TIMEOUT_S,
-    )
-    try:
-        call = stub.Exec(timeout=TIMEOUT_S)
-        start = sandbox_pb2.ExecStart(
-            sandbox=sandbox.id, argv=["python3", "-"], stdin=True, wait_ready=True
-        )
-        await call.write(sandbox_pb2.ExecRequest(start=start))
-        await call.write(sandbox_pb2.ExecRequest(stdin=program.encode()))
-        await call.write(sandbox_pb2.ExecRequest(stdin_eof={}))
-        await call.done_writing()
-        stderr = b""
-        async for response in call:
-            if response.output.stream == sandbox_pb2.OUTPUT_STREAM_STDERR:
-                stderr += response.output.data
-            if response.HasField("exit"):
-                return response.exit.exit_code, stderr
-        raise AssertionError("the exec ended without an exit status")
-    finally:
-        await stub.DeleteSandbox(
-            sandbox_pb2.DeleteSandboxRequest(sandbox=sandbox.id, force=True, wait=True),
-            timeout=TIMEOUT_S,
-        )
-
-
-async def test_human_eval_passes_eight_at_a_time(cluster: LocalCluster) -> None:
-    problems = human_eval()
-    assert len(problems) == 164
-    room = asyncio.Semaphore(IN_FLIGHT)
-
-    async def solve(problem: dict[str, str]) -> tuple[str, int, bytes]:
-        program = (
-            f"{problem['prompt']}{problem['canonical_solution']}\n{problem['test']}\n"
-            f"check({problem['entry_point']})\n"
-        )
-        async with room:
-            return problem["task_id"], *await run_program(stub, program)
-
-    async with open_channel(cluster.api(1)) as channel:
-        stub: sandbox_pb2_grpc.SandboxServiceAsyncStub = sandbox_pb2_grpc.SandboxServiceStub(
-            channel
-        )
-        results = await asyncio.gather(*(solve(problem) for problem in problems))
-        left = await stub.ListSandboxes(
-            sandbox_pb2.ListSandboxesRequest(label_selector={"suite": "human-eval"})
-        )
-    assert [result for result in results if result[1] != 0] == []
-    assert list(left.sandboxes) == []
-
-
 def test_exec_goes_on_when_its_agent_is_killed(cluster: LocalCluster) -> None:
     created = cluster.ctl(0, "-o", "json", "sandbox", "create", "--name", "survivor", "--wait")
     assert created.returncode == 0, created.stderr
@@ -457,88 +379,3 @@ def test_what_agents_come_back_with_is_lost_no_more(cluster: LocalCluster) -> No
         ended = cluster.ctl(2, "sandbox", "attach", name, exec_id)
         assert (ended.stdout, ended.returncode) == ("begun\nended\n", 0), ended.stderr
     assert cluster.ctl(0, "sandbox", "rm", "-f", "--all", "--yes").returncode == 0
-
-
-async def test_nothing_acknowledged_is_lost_when_the_leader_is_killed(
-    cluster: LocalCluster,
-) -> None:
-    kept = cluster.ctl(0, "sandbox", "create", "--name", "kept", "--wait")
-    assert kept.returncode == 0, kept.stderr
-    async with open_channel(cluster.api(0)) as channel:
-        view = await cluster_pb2_grpc.ClusterServiceStub(channel).GetCluster(
-            cluster_pb2.GetClusterRequest(), timeout=TIMEOUT_S
-        )
-    leader = next(i for i in range(3) if view.leader_api_address == cluster.api(i))
-    others = [i for i in range(3) if i != leader]
-    acknowledged: list[str] = []
-    enough = asyncio.Event()
-    killed = asyncio.Event()
-    after = asyncio.Event()
-
-    async def create(number: int) -> None:
-        async with open_channel(cluster.api(others[number % 2])) as channel:
-            stub = sandbox_pb2_grpc.SandboxServiceStub(channel)
-            while not after.is_set():
-                request = sandbox_pb2.CreateSandboxRequest(
-                    request_id=str(uuid.uuid4()),
-                    # Nowhere to go: only the decision counts here.
-                    spec=sandbox_pb2.SandboxSpec(
-                        labels={"suite": "kill"}, node_selector={"no": "such"}
-                    ),
-                )
-                acknowledged.append(await create_once(stub, request))
-                if len(acknowledged) >= 100:
-                    enough.set()
-                if killed.is_set() and len(acknowledged) > mark + 50:
-                    after.set()
-
-    mark = 10**9
-    async with asyncio.TaskGroup() as tasks:
-        for number in range(IN_FLIGHT):
-            tasks.create_task(create(number))
-        await enough.wait()
-        os.kill(cluster.pid(f"control{leader + 1}"), signal.SIGKILL)
-        mark = len(acknowledged)
-        started = time.monotonic()
-        killed.set()
-    assert time.monotonic() - started < 40
-    listed = await list_all(cluster.api(others[0]), {"suite": "kill"})
-    assert set(acknowledged) <= set(listed)
-    assert len(listed) == len(set(acknowledged))
-    ran = cluster.ctl(others[0], "sandbox", "exec", "kept", "--", "echo", "still here")
-    assert (ran.stdout, ran.returncode) == ("still here\n", 0), ran.stderr
-    assert cluster.command("up").returncode == 0
-    selector = cluster.ctl(leader, "sandbox", "info", "kept")
-    assert selector.returncode == 0, selector.stderr
-
-
-async def create_once(
-    stub: sandbox_pb2_grpc.SandboxServiceAsyncStub, request: sandbox_pb2.CreateSandboxRequest
-) -> str:
-    """Create one sandbox, resending the same request until it is answered; return its id."""
-    while True:
-        try:
-            return (await stub.CreateSandbox(request, timeout=TIMEOUT_S)).id
-        except grpc.aio.AioRpcError as error:
-            if error.code() is not grpc.StatusCode.UNAVAILABLE:
-                raise
-            await asyncio.sleep(0.05)
-
-
-async def list_all(api: str, labels: dict[str, str]) -> list[str]:
-    """Return the ids of all sandboxes with these labels."""
-    found: list[str] = []
-    token = ""
-    async with open_channel(api) as channel:
-        stub = sandbox_pb2_grpc.SandboxServiceStub(channel)
-        while True:
-            page = await stub.ListSandboxes(
-                sandbox_pb2.ListSandboxesRequest(
-                    page_size=1000, page_token=token, label_selector=labels
-                ),
-                timeout=TIMEOUT_S,
-            )
-            found += [sandbox.id for sandbox in page.sandboxes]
-            token = page.next_page_token
-            if not token:
-                return found

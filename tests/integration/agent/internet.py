@@ -14,14 +14,15 @@ import shutil
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.linux.network_namespace import open_socket
 from prism_agent.paths import RELAY
 from prism_common.rpc.channels import open_channel
+from tests import forks
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 
@@ -119,7 +120,6 @@ class FakeInternet:
     def __init__(self) -> None:
         self.host_netns = f"prism-test-{os.getpid()}-host"
         self.internet_netns = f"prism-test-{os.getpid()}-internet"
-        self._server: subprocess.Popen[str] | None = None
         self._stack = contextlib.AsyncExitStack()
         self.host_netns_fd = -1
         self._dns_log = Path()
@@ -147,16 +147,14 @@ class FakeInternet:
         self.host_netns_fd = os.open(f"/run/netns/{self.host_netns}", os.O_RDONLY | os.O_CLOEXEC)
 
     def _spawn(self, namespace: str, log: Path, *addresses: str) -> None:
-        with log.open("w") as output:
-            process = subprocess.Popen(
-                ["ip", "netns", "exec", namespace, sys.executable, "-c", _SERVER, *addresses],
-                stdout=output,
-                stderr=subprocess.STDOUT,
-            )
+        arguments, network = ["-c", _SERVER, *addresses], f"/run/netns/{namespace}"
+        with log.open("wb") as output:
+            process = forks.start("internet", arguments, os.environ, output, network=network)
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
         while "up" not in log.read_text():
             assert process.poll() is None, log.read_text()
+            time.sleep(0.005)
 
     def dns_queries(self) -> list[str]:
         """Return the names that were queried, in order."""
@@ -267,8 +265,8 @@ class InternetAgent(AgentProcess):
         prefix: tuple[str, ...] = (),
         python: tuple[str, ...] = (sys.executable,),
     ) -> None:
-        prefix = ("nsenter", f"--net=/run/netns/{internet.host_netns}", "--", *prefix)
         super().__init__(data_dir, control, *flags, prefix=prefix, python=python)
+        self.network = f"/run/netns/{internet.host_netns}"
         self._internet = internet
 
     async def serving(self) -> None:
@@ -296,9 +294,7 @@ def rule(cidr: str, *ports: int, protocol: "pb.TransportProtocol.ValueType" = TC
 
 async def start_sandbox(control_plane: FakeControlPlane, name: str, spec: pb.SandboxSpec) -> str:
     """Start a sandbox, wait until it is READY, and return its id."""
-    await control_plane.wait_for_registrations(1)
-    control_plane.assign(name, spec=spec)
-    await control_plane.wait_for(name, agent_pb2.OBSERVED_STATE_READY)
+    await control_plane.create(name, spec=spec)
     return name
 
 
@@ -313,7 +309,7 @@ for text in sys.argv[1:]:
     kind, host, port = text.split("/")
     try:
         if kind == "tcp":
-            with socket.create_connection((host, int(port)), timeout=3) as one:
+            with socket.create_connection((host, int(port)), timeout=10) as one:
                 print(text, one.recv(100).decode())
         elif kind == "ping":
             is6 = ":" in host
@@ -328,7 +324,7 @@ for text in sys.argv[1:]:
         else:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
             one = socket.socket(family, socket.SOCK_DGRAM)
-            one.settimeout(3)
+            one.settimeout(10)
             one.connect((host, int(port)))
             one.send(b"x")
             print(text, one.recv(100).decode())

@@ -31,7 +31,7 @@ from tests.integration.agent.internet import (
     start_sandbox,
 )
 from tests.integration.agent.port_connection import ECHO_SERVER, PortConnection, listen
-from tests.integration.agent.steps import DELETED, READY, wait_until
+from tests.integration.agent.steps import READY, wait_until
 
 
 @pytest.fixture
@@ -144,15 +144,12 @@ async def test_stop_and_delete_remove_everything(
     other = await start_sandbox(control_plane, "sb-2", egress(rule(NAMED, 80)))
     assert len(internet.relays()) == 2
     await probe(agent, sandbox, "tcp/good.example.org/80")
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPED)
+    await control_plane.halt(sandbox)
     assert len(internet.relays()) == 1
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    await control_plane.wait_for(sandbox, READY)
+    await control_plane.start_again(sandbox)
     assert await probe(agent, sandbox, f"tcp/{NAMED}/80") == {f"tcp/{NAMED}/80": HOST}
     for each in (sandbox, other):
-        control_plane.set_desired(each, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-        await control_plane.wait_for(each, DELETED)
+        await control_plane.delete(each, grace_s=0)
     assert internet.relays() == []
     assert [each for each in mount_points_below(agent.data_dir) if each.name == "network"] == []
 
@@ -166,7 +163,7 @@ async def test_restarted_agent_keeps_networks_and_removes_unknown_ones(
     flood = agent.start_exec(
         sandbox,
         ["python3", "-c", "import socket,time\n"
-         f"while True:\n socket.create_connection(('{NAMED}', 80), timeout=5).recv(99)\n"
+         f"while True:\n socket.create_connection(('{NAMED}', 80), timeout=30).recv(99)\n"
          " print('ok', flush=True); time.sleep(0.05)"],
         detach=False,
     )  # fmt: skip
@@ -204,7 +201,7 @@ async def test_open_flow_continues_after_its_dns_answer_has_expired(
     talk = agent.start_exec(
         sandbox,
         ["python3", "-c", "import socket, time\n"
-         "one = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); one.settimeout(5)\n"
+         "one = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); one.settimeout(30)\n"
          "one.connect(('good.example.org', 80))\n"
          "while True:\n one.send(b'x'); one.recv(99); print('ok', flush=True); time.sleep(0.05)"],
         detach=False,

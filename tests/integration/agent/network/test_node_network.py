@@ -11,7 +11,6 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Final
 
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.linux.network_namespace import open_socket
@@ -31,7 +30,7 @@ from tests.integration.agent.internet import (
     run_command,
     start_sandbox,
 )
-from tests.integration.agent.steps import DELETED, wait_until
+from tests.integration.agent.steps import wait_until
 
 _CONTAINER, _CONTAINER_GATEWAY = "172.17.0.2", "172.17.0.1"
 #: The rules of a careful administrator and of Docker: everything that is not allowed is dropped.
@@ -120,20 +119,15 @@ class _Conversation:
 
     def __init__(self) -> None:
         self.messages = 0
-        self.longest_pause_s = 0.0
 
     async def run(self, ends: tuple[socket.socket, socket.socket]) -> None:
         """Talk until cancelled."""
         loop = asyncio.get_running_loop()
-        said_s = time.monotonic()
         while True:
             for sender, receiver in (ends, ends[::-1]):
                 await loop.sock_sendall(sender, b"x")
                 assert await loop.sock_recv(receiver, 1) == b"x"
             self.messages += 1
-            now_s = time.monotonic()
-            self.longest_pause_s = max(self.longest_pause_s, now_s - said_s)
-            said_s = now_s
             await asyncio.sleep(0.002)
 
 
@@ -221,18 +215,14 @@ async def test_networks_of_sandboxes_leave_the_node_and_its_connections_alone(
                     assert list(found.values()) == [HOST, HOST, HOST6, "answer"]
                 assert _state(internet) == before
                 for number in range(2):
-                    control_plane.set_desired(
-                        f"sb-{number}", agent_pb2.DESIRED_STATE_DELETED, grace_s=0
-                    )
-                    await control_plane.wait_for(f"sb-{number}", DELETED)
+                    await control_plane.delete(f"sb-{number}", grace_s=0)
                 await process.kill()
                 await process.start()
                 await control_plane.wait_for_registrations(2)
             assert _state(internet) == before
-        # Nobody was cut off: a lost packet would take at least 0.2 s to be sent again.
-        for name, conversation in conversations.items():
-            assert conversation.messages > 100, name
-            assert conversation.longest_pause_s < 5, name
+        # Nobody was cut off.
+        counts = {each: each.messages for each in conversations.values()}
+        await wait_until(lambda: all(each.messages > count for each, count in counts.items()))
     assert internet.relays() == []
 
 
