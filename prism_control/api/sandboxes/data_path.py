@@ -92,9 +92,10 @@ def _passed_on(name: str, states: frozenset[SandboxState]) -> Any:
             request = await read_first(requests, context)
             requests = _chain(request, requests)
         named = getattr(request, "start", request)
-        # First, so that the holder of a ticket learns nothing about other sandboxes.
-        caller.identity.get().check_port(named.sandbox, getattr(named, "port", 0))
+        me, port = caller.identity.get(), getattr(named, "port", 0)
+        me.check_port(named.sandbox, port)  # a ticket must not tell anything about other sandboxes
         row = await self._locate(named.sandbox, states, context)
+        me.check_port(row.id, port)  # a name can look like an id
         named.sandbox = row.id
         async for response in pass_on(self._call(row, name, requests, context), row.node_name):
             yield response
