@@ -127,15 +127,22 @@ async def join(regions: Regions) -> None:
             )
             await prism._connection.call(lambda stubs: stubs.regions.JoinRegion, request)
     regions.note("two clusters join the first one", f"{time.monotonic() - started:.1f} s")
-    for name in ROUND_TRIPS_MS:
-        async with AsyncPrism(regions.clusters[name].nodes[0].api) as prism:
-            request = access_pb2.CreateTokenRequest(name="root", role=access_pb2.ROLE_OPERATOR)
-            made = await prism._connection.call(lambda stubs: stubs.access.CreateToken, request)
-            regions.token = regions.token or made.secret
+    async with regions.prism() as prism:
+        request = access_pb2.CreateTokenRequest(name="root", role=access_pb2.ROLE_OPERATOR)
+        made = await prism._connection.call(lambda stubs: stubs.access.CreateToken, request)
+        regions.token = made.secret
     started = time.monotonic()
     for name in ("west", "asia"):
-        await until(lambda name=name: can_list(regions, name))
+        await until(lambda name=name: knows_token(regions, name))
     regions.note("a new token works in all regions after", f"{time.monotonic() - started:.1f} s")
+
+
+async def knows_token(regions: Regions, region: str) -> bool:
+    """Return whether a region has learned of the token. Until then, it lets everybody in."""
+    async with regions.prism(region) as prism:
+        request = access_pb2.GetCallerRequest()
+        me = await prism._connection.call(lambda stubs: stubs.access.GetCaller, request)
+        return bool(me.token_id)
 
 
 async def can_list(regions: Regions, region: str) -> bool:
