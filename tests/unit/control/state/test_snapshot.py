@@ -12,7 +12,6 @@ from prism_control.state import snapshot
 from prism_control.state.machine import Machine
 from prism_control.state.model import PlacementRefusal, SandboxState
 from prism_control.state.snapshot import SnapshotError, encode_snapshot
-from prism_control.state.tables import TOMBSTONE_KEPT_MS
 from tests.unit.control.state.builders import Driver, check, create, register
 
 
@@ -53,8 +52,9 @@ def test_a_restored_machine_gives_the_same_results(driver):
     assert restored.digest() == driver.machine.digest()
 
 
-def test_stored_answers_remain_after_their_sandbox_is_removed(driver):
-    driver.run(after_ms=TOMBSTONE_KEPT_MS + 1)
+def test_stored_answers_remain_after_their_sandbox_is_removed(driver, monkeypatch):
+    monkeypatch.setattr("prism_control.state.tables.TOMBSTONES_MAX", 0)
+    driver.run()
     assert driver.machine.sandbox("w2") is None
     restored = Machine.from_snapshot(chunks_of(driver))
     (result,), _ = restored.apply(99, c.Proposal(1, (create("x", "r2", name="name-w2"),)))
