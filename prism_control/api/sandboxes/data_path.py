@@ -92,8 +92,10 @@ def _passed_on(name: str, states: frozenset[SandboxState]) -> Any:
             request = await read_first(requests, context)
             requests = _chain(request, requests)
         named = getattr(request, "start", request)
+        me, port = caller.identity.get(), getattr(named, "port", 0)
+        me.check_port(named.sandbox, port)  # a ticket must not tell anything about other sandboxes
         row = await self._locate(named.sandbox, states, context)
-        caller.identity.get().check_port(row.id, getattr(named, "port", 0))
+        me.check_port(row.id, port)  # a name can look like an id
         named.sandbox = row.id
         async for response in pass_on(self._call(row, name, requests, context), row.node_name):
             yield response

@@ -27,7 +27,7 @@ class Channels:
     def get(self, address: str) -> Any:
         state = self._states[address]
 
-        async def call(*_: object, **__: object) -> bytes:
+        async def answer() -> bytes:
             await asyncio.sleep(0)
             if state == "ready":
                 return address.encode()
@@ -36,6 +36,9 @@ class Channels:
                 status = to_status(NoLeaderError("no leader", retry_after_s=1.0))
                 details.add("grpc-status-details-bin", status.SerializeToString())
             raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, details, details, "no leader")
+
+        def call(*_: object, **__: object) -> asyncio.Task[bytes]:
+            return asyncio.get_running_loop().create_task(answer())
 
         kinds = grpc.ChannelConnectivity
         return SimpleNamespace(
