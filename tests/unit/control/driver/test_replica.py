@@ -11,6 +11,6 @@ def test_a_new_token_wakes_those_who_wait_for_a_change():
     replica = Replica()
     token = TokenRow("tk-1", "ann", 4, "", b"ann's secret")
     with mock.patch.object(replica.changed, "notify") as notify:
-        replica.apply(1, encode(Proposal(now_ms=5, commands=(PutToken(token),))))
+        replica.apply(1, encode(Proposal(5, (PutToken(token),))))
     assert replica.machine.tokens.rows
     notify.assert_called_once()
