@@ -22,6 +22,7 @@ from prism_control.state.model import (
     ResourceAmounts,
     RuntimeRow,
     Spec,
+    has_no_suitable_node,
     needed_resources,
 )
 from prism_control.state.node_groups import NodeGroupRow
@@ -159,9 +160,10 @@ def summarize(machine: Machine) -> list[Offer]:
             offers.append(_offer_of_group(group, more))
     offers.sort(key=lambda offer: -offer.free.get("memory", 0))
     offers = sorted(offers[:OFFERS_MAX], key=lambda offer: offer.price)
-    specs = Counter(row.spec for row in itertools.islice(machine.waiting(), _WAITING_MAX))
+    some = list(itertools.islice(machine.waiting(), _WAITING_MAX))
+    specs = Counter(row.spec for row in some if not has_no_suitable_node(row))
     for spec, count in specs.items():
-        _take(offers, needs_of(spec), count * machine.waiting_count // specs.total())
+        _take(offers, needs_of(spec), count * machine.waiting_count // len(some))
     return offers
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import asdict, replace
 
-from prism_control.state.projects import WEIGHT_DEFAULT, ProjectRow, Quota
+from prism_control.state.projects import WEIGHT_DEFAULT, Placement, ProjectRow, Quota
 from prism_control.state.regions import (
     REGIONS_MAX,
     LeaveRegions,
@@ -57,7 +57,8 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
             )  # fmt: skip
         elif known.region != command.cluster_id:
             continue  # this region has one of the same name
-        fresh = replace(known, **asdict(shared))
+        placement = next((each for each in Placement if each == shared.placement), Placement.HERE)
+        fresh = replace(known, **asdict(shared) | {"placement": placement})
         if fresh != tables.projects.get(shared.name):
             tables.put_project(fresh)
     return Applied(1)

@@ -47,7 +47,8 @@ class SharedProject(Struct, frozen=True, array_like=True, gc=False):
     quota: Quota
     weight: int
     regions: str = ""
-    placement: Placement = Placement.HERE
+    #: A text, because a later release may know more values.
+    placement: str = Placement.HERE.value
     create_ms: int = 0
 
 

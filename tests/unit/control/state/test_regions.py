@@ -133,3 +133,10 @@ def test_a_region_needs_tokens_as_soon_as_another_one_does():
     assert not driver.machine.tokens.required
     driver.run(RegionAccess("cl-w", needs_tokens=True), LeaveRegions())
     assert Machine.from_snapshot(encode_snapshot(driver.machine.snapshot_view())).tokens.required
+
+
+def test_a_placement_of_a_later_release_does_not_hinder_the_rest():
+    driver = Driver()
+    projects = (replace(ACCESS.projects[0], placement="greenest"),)
+    driver.run(PutRegions((WEST,)), replace(ACCESS, projects=projects))
+    assert driver.machine.project("search").placement == "here"
