@@ -77,7 +77,9 @@ class LocalTarget(Target):
 class SimulatedAgents:
     """The agents of bench/simulated_agents.py, which all run in one child process."""
 
-    def __init__(self, cluster: harness.Cluster, count: int, prefix: str = "simulated") -> None:
+    def __init__(
+        self, cluster: harness.Cluster, count: int, prefix: str = "simulated", *, thin: bool = False
+    ) -> None:
         self.count = count
         self.prefix = prefix
         self._cluster = cluster
@@ -91,6 +93,7 @@ class SimulatedAgents:
                 sys.executable, str(harness.ROOT / "bench" / "simulated_agents.py"),
                 f"--control={','.join(node.api for node in cluster.nodes)}",
                 f"--agents={count}", f"--prefix={prefix}", f"--data-dir={self._directory.name}",
+                *(["--thin"] if thin else []),
             ],
             env=harness.environment(), stdin=subprocess.DEVNULL,
         )  # fmt: skip
@@ -127,12 +130,14 @@ class SimulatedAgents:
 
 
 @contextlib.contextmanager
-def simulated(agents: int, size: Size, members: int = 3) -> Iterator[LocalTarget]:
+def simulated(
+    agents: int, size: Size, members: int = 3, *, thin: bool = False
+) -> Iterator[LocalTarget]:
     """Run control nodes and simulated agents until the block ends."""
     with (
         tempfile.TemporaryDirectory() as directory,
         harness.cluster(Path(directory), members) as cluster,
-        contextlib.closing(SimulatedAgents(cluster, size.limit(agents))) as started,
+        contextlib.closing(SimulatedAgents(cluster, size.limit(agents), thin=thin)) as started,
     ):
         started.wait_connected()
         with contextlib.closing(LocalTarget(cluster, started)) as target:

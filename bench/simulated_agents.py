@@ -5,6 +5,9 @@
 Each agent has a real session and a real journal, but its runtime is "fake": it reports sandboxes as
 READY without starting anything. The agents do not serve the node API, so an exec in such a sandbox
 fails. If the process is killed, all its agents are lost at once.
+
+With --thin, they only have the session, and need much less CPU time: for long runs with thousands
+of changes a second, in which whole agents would measure this process instead of the control plane.
 """
 
 from __future__ import annotations
@@ -13,11 +16,16 @@ import argparse
 import asyncio
 import contextlib
 import gc
+import itertools
 import logging
 import signal
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
+import grpc.aio
 import uvloop
+from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.node.v1 import node_pb2
 from prometheus_client import CollectorRegistry
 
@@ -31,6 +39,8 @@ from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.session import NodeIdentity, Session
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
+from prism_common.names import generate_id
+from prism_common.rpc.channels import open_channel
 from prism_daemon import process
 
 AGENTS_MAX = 2000
@@ -45,6 +55,7 @@ CAPACITY = node_pb2.ResourceAmounts(
     cpu_millicores=SLOTS * 100, memory_bytes=SLOTS * (64 << 20), disk_bytes=SLOTS * (8 << 20),
     slots=SLOTS,
 )  # fmt: skip
+RUNTIME = node_pb2.RuntimeStatus(name="fake", ready=True, message=MESSAGE, version="1")
 #: Number of agents that may connect at the same time. With more, the process is so busy that the
 #: agents miss the deadline of their registration.
 JOINING_MAX = 100
@@ -72,11 +83,13 @@ class SimulatedAgent:
             name=name,
             address=UNUSED_ADDRESS,
             capacity=CAPACITY,
-            runtimes=[
-                node_pb2.RuntimeStatus(name="fake", ready=True, message=MESSAGE, version="1")
-            ],
+            runtimes=[RUNTIME],
             labels={"simulated": "true"},
         )
+
+    @property
+    def is_connected(self) -> bool:
+        return bool(self.session.connected_to)
 
     async def run(self) -> None:
         """Keep the session open until the task is cancelled."""
@@ -93,22 +106,81 @@ class SimulatedAgent:
         return node_pb2.ResourceAmounts(), 0.0, ""
 
 
-async def wait_for_joins(started: list[SimulatedAgent], stop: asyncio.Event) -> None:
+class ThinAgent:
+    """A node that reports each assignment as done. It has neither a journal nor a lease."""
+
+    def __init__(self, name: str, control: list[str]) -> None:
+        self.is_connected = False
+        self._control = control
+        self._register = agent_pb2.Register(
+            node_id=generate_id("nd"), name=name, incarnation="1", address=UNUSED_ADDRESS,
+            capacity=CAPACITY, runtimes=[RUNTIME], labels={"simulated": "true"},
+        )  # fmt: skip
+        self._ready: dict[str, agent_pb2.SandboxReport] = {}
+
+    async def run(self) -> None:
+        """Keep a session with the leader open until the task is cancelled."""
+        for address in itertools.cycle(self._control):
+            async with open_channel(address) as channel:
+                with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                    await self._serve(agent_pb2_grpc.AgentGatewayStub(channel).Session())
+            self.is_connected = False
+            await asyncio.sleep(JOINING_PAUSE_S)
+
+    async def _serve(self, call: Any) -> None:
+        self._register.ClearField("sandboxes")
+        self._register.sandboxes.extend(self._ready.values())
+        await call.write(agent_pb2.SessionRequest(register=self._register))
+        loop, numbers, writing = asyncio.get_running_loop(), itertools.count(1), asyncio.Lock()
+
+        async def beat(interval_s: float) -> None:
+            with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                for sequence in itertools.count(1):
+                    async with writing:
+                        await call.write(agent_pb2.SessionRequest(heartbeat={"sequence": sequence}))
+                    await asyncio.sleep(interval_s)
+
+        with contextlib.ExitStack() as stack:
+            async for response in call:
+                if response.HasField("welcome"):
+                    self.is_connected = True
+                    interval_s = response.welcome.heartbeat_interval.ToMilliseconds() / 1000
+                    stack.callback(loop.create_task(beat(interval_s)).cancel)
+                elif assignments := response.assignments.assignments:
+                    batch = {"sequence": next(numbers), "reports": map(self._report, assignments)}
+                    async with writing:
+                        await call.write(agent_pb2.SessionRequest(reports=batch))
+
+    def _report(self, assignment: agent_pb2.Assignment) -> agent_pb2.SandboxReport:
+        report = self._ready[assignment.sandbox_id] = agent_pb2.SandboxReport(
+            sandbox_id=assignment.sandbox_id, generation=assignment.generation, runtime="fake",
+            start_count=assignment.start_count, state=agent_pb2.OBSERVED_STATE_READY,
+        )  # fmt: skip
+        if assignment.desired == agent_pb2.DESIRED_STATE_DELETED:
+            self._ready.pop(assignment.sandbox_id).state = agent_pb2.OBSERVED_STATE_DELETED
+        return report
+
+
+async def wait_for_joins(
+    started: Sequence[SimulatedAgent | ThinAgent], stop: asyncio.Event
+) -> None:
     """Wait until fewer than JOINING_MAX agents are connecting, or until `stop` is set."""
-    while sum(not agent.session.connected_to for agent in started) >= JOINING_MAX:
+    while sum(not agent.is_connected for agent in started) >= JOINING_MAX:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(JOINING_PAUSE_S):
                 await stop.wait()
                 return
 
 
-async def run(count: int, control: list[str], directory: Path, prefix: str) -> None:
+async def run(count: int, control: list[str], directory: Path, prefix: str, thin: bool) -> None:
     """Run `count` agents until SIGTERM or SIGINT."""
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     agents = [
-        SimulatedAgent(f"{prefix}-{index:04d}", directory / f"{index:04d}", control)
+        ThinAgent(f"{prefix}-{index:04d}", control)
+        if thin
+        else SimulatedAgent(f"{prefix}-{index:04d}", directory / f"{index:04d}", control)
         for index in range(count)
     ]
     async with asyncio.TaskGroup() as group:
@@ -132,6 +204,7 @@ def main() -> None:
     parser.add_argument("--agents", type=int, default=20, help=f"up to {AGENTS_MAX} agents")
     parser.add_argument("--prefix", default="simulated", help="nodes are named PREFIX-0000, …")
     parser.add_argument("--data-dir", type=Path, required=True, help="an empty directory")
+    parser.add_argument("--thin", action="store_true", help="agents that only have a session")
     arguments = parser.parse_args()
     process.raise_open_files_limit()
     if not 0 <= arguments.agents <= AGENTS_MAX:
@@ -142,7 +215,7 @@ def main() -> None:
     # Each agent would write a line when the leader is killed.
     logging.disable(logging.WARNING)
     control = [part.strip() for part in arguments.control.split(",") if part.strip()]
-    uvloop.run(run(arguments.agents, control, arguments.data_dir, arguments.prefix))
+    uvloop.run(run(arguments.agents, control, arguments.data_dir, arguments.prefix, arguments.thin))
 
 
 if __name__ == "__main__":

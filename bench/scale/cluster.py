@@ -162,14 +162,19 @@ def main() -> int:
     parser.add_argument("--sandboxes", type=int, default=100_000)
     parser.add_argument("--rate", type=int, default=1000, help="creates per second")
     parser.add_argument("--seconds", type=float, default=600)
+    parser.add_argument(
+        "--whole-agents", action="store_true", help="with journals and leases; needs more cores"
+    )
     sizes = vars(parser.parse_args())
     results = Results(sizes.pop("json"), "cluster", **sizes)
-    with simulated(sizes["agents"], Size()) as target:
+    with simulated(sizes["agents"], Size(), thin=not sizes["whole_agents"]) as target:
         target.connect_to_all()
         first: list[str] = []
         while missing := min(FILL_COUNT, sizes["sandboxes"] - len(first)):
             first += (box.id for box in target.prism.create_many(missing, **target.options("fake")))
         churn = Churn(target, first)
+        if wrong := run(count_wrong(target, churn)):
+            sys.exit(f"the first sandboxes have not become READY: {dict(wrong)}")
         errors = run(measure(target, churn, sizes["rate"], sizes["seconds"], results))
     return 1 if errors else 0
 

@@ -136,6 +136,13 @@ def update(
     with Client(settings.client_config()) as client:
         project = client.call(lambda stubs: stubs.projects.UpdateProject, request)
     write_change(settings.format, project, project.name)
+    if others := project.independent_regions:
+        from prism_cli.terminal.errors import print_message
+
+        print_message(
+            f"this has no effect in {', '.join(others)}, where the project has settings of its "
+            f"own: repeat the command with --region {others[0]}"
+        )
 
 
 @command("ls", examples=["prismctl project ls", "prismctl project ls -o json"])

@@ -136,6 +136,8 @@ class AttachedExec:
 
     def _attach_command(self) -> str:
         flags = "-it " if self._raw_terminal is not None else ""
+        if region := self._client.connection.region:
+            flags += f"{region}/"
         return f"prismctl sandbox attach {flags}{self._sandbox} {self._stream.exec_id}"
 
     def _follow(self) -> pb.ExecExit:

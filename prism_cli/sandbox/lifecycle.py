@@ -175,6 +175,7 @@ def resume(settings: Settings, names: Names, wait: Wait = True) -> None:
         "prismctl rm web",
         "prismctl rm --force web api worker",
         "prismctl rm --selector job=42,team=search",
+        "prismctl rm --selector job=42 --all-regions",
         "prismctl rm --all --yes",
         "prismctl ls --state failed -o name | xargs prismctl rm --no-wait",
     ],
@@ -192,6 +193,9 @@ def rm(
     selector: Selector = None,
     remove_all: Annotated[
         bool, typer.Option("--all", help="Remove all sandboxes, after a confirmation.")
+    ] = False,
+    all_regions: Annotated[
+        bool, typer.Option("--all-regions", help="With --selector or --all: in all regions.")
     ] = False,
     yes: Annotated[
         bool, typer.Option("--yes", "-y", help="Do not ask for a confirmation.")
@@ -211,30 +215,42 @@ def rm(
     if sum(choices) != 1:
         problem = "these cannot be combined" if any(choices) else "no sandbox was given"
         raise typer.BadParameter(f"{problem}; give either NAME, --selector or --all")
-    if names:
-        chosen = [(name, name) for name in dict.fromkeys(names)]
-    else:
-        found = _find(settings, quantities.parse_selector(selector))
-        if remove_all and found and not yes:
-            _confirm(len(found))
-        chosen = [(sandbox.name, sandbox.id) for sandbox in found]
+    if names and all_regions:
+        raise typer.BadParameter("write names as REGION/NAME", param_hint="'--all-regions'")
+    chosen, is_complete = [(name, name) for name in dict.fromkeys(names or ())], True
+    if not names:
+        chosen, is_complete = _find(settings, quantities.parse_selector(selector), all_regions)
+        if remove_all and chosen and not yes:
+            _confirm(len(chosen))
     _remove(settings, chosen, force=force, wait=wait)
+    if not is_complete:
+        raise typer.Exit(1)
 
 
-def _find(settings: Settings, labels: dict[str, str]) -> "list[sandbox_pb2.Sandbox]":
+def _find(
+    settings: Settings, labels: dict[str, str], all_regions: bool
+) -> tuple[list[tuple[str, str]], bool]:
+    """Return the sandboxes as `_remove` takes them, and whether all regions have answered."""
     from prism.sandbox.v1 import sandbox_pb2
 
     from prism_cli.terminal.errors import print_message
+    from prism_client.aio.regions import describe_silence, full_name, list_everywhere
     from prism_client.aio.watching import list_sandboxes
     from prism_client.sync.client import Client
     from prism_client.sync.event_loop import run
 
     with Client(settings.client_config()) as client:
         request = sandbox_pb2.ListSandboxesRequest(label_selector=labels)
-        found, _ = run(list_sandboxes(client.connection, request))
+        if all_regions:
+            found, silent = run(list_everywhere(client.connection, request))
+        else:
+            found, silent = run(list_sandboxes(client.connection, request))[0], []
+    for region in silent:
+        print_message(describe_silence(region))
     if not found:
         print_message("no sandbox has these labels" if labels else "there are no sandboxes")
-    return found
+    chosen = [(full_name(one), f"{one.region}/{one.id}".removeprefix("/")) for one in found]
+    return chosen, not silent
 
 
 def _confirm(count: int) -> None:

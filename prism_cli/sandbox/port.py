@@ -149,7 +149,14 @@ async def _find_problem(connection: "Connection", sandbox: "pb.Sandbox", port: i
     from prism_client.aio.forwarding import PortForwarder
     from prism_client.ports import wakes
     from prism_common.errors import PrismError, WrongStateError
+    from prism_common.regions import tag_of_region, tag_of_sandbox
 
+    region = connection.region
+    if region and tag_of_sandbox(sandbox.id) != tag_of_region(region):
+        return (
+            f"the sandbox is older than the region {region}, so only a gateway in that region "
+            "can open the URL: set PRISM_GATEWAY"
+        )
     try:
         async with asyncio.timeout(_CHECK_TIMEOUT_S):
             if await PortForwarder(connection, sandbox).is_open(port):

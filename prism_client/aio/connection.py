@@ -177,8 +177,15 @@ class Connection:
         return self.in_region(HERE) if is_open else self
 
     def name_of(self, sandbox: sandbox_pb2.Sandbox) -> str:
-        """Return the name under which this connection finds a sandbox, such as web or west/web."""
-        return sandbox.name if self.to(sandbox) is self else f"{sandbox.region}/{sandbox.name}"
+        """Return the name of a sandbox, with its region if that is known: web, or west/web."""
+        region = sandbox.region or self.region
+        return f"{region}/{sandbox.name}" if region else sandbox.name
+
+    @property
+    def region(self) -> str:
+        """The name of the region that serves all calls; empty: the cluster decides."""
+        region = self.config.region
+        return "" if region == HERE or is_choice(region) else region
 
     @property
     def address(self) -> str:
@@ -309,10 +316,7 @@ class Connection:
         async with self._connecting:
             if self._link is None:
                 self._link = await self._open(deadline)
-                is_named = self.config.region not in ("", HERE) and not is_choice(
-                    self.config.region
-                )
-                if is_named and self._search is None:
+                if self.region and self._search is None:
                     self._search = asyncio.get_running_loop().create_task(
                         self._go_direct(self._link)
                     )

@@ -95,6 +95,11 @@ class AsyncSandbox:
         """Name, unique among the sandboxes that exist."""
         return self._sandbox.name
 
+    @property
+    def region(self) -> str:
+        """Its region, if one was named or another one was chosen for it; otherwise empty."""
+        return self._connection.region
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} ({self.id})>"
 

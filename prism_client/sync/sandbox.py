@@ -55,6 +55,11 @@ class Sandbox:
         """Name, unique among the sandboxes that exist."""
         return self._async.name
 
+    @property
+    def region(self) -> str:
+        """Its region, if one was named or another one was chosen for it; otherwise empty."""
+        return self._async.region
+
     @classmethod
     def create(cls, image: str = "host", **options: Unpack[SandboxOptions]) -> "Sandbox":
         """Create a sandbox, and wait until it accepts commands.

@@ -136,10 +136,14 @@ class ChannelPool:
 
     Args:
         role: Role of the servers at all these addresses.
+        options: gRPC channel options, in addition to the usual ones.
     """
 
-    def __init__(self, role: PeerRole = PeerRole.CONTROL) -> None:
+    def __init__(
+        self, role: PeerRole = PeerRole.CONTROL, options: Sequence[tuple[str, Any]] = ()
+    ) -> None:
         self._role = role
+        self._options = (*CHANNEL_OPTIONS, *options)
         self._channels: dict[tuple[str, str], grpc.aio.Channel] = {}
         #: The certificate of these channels. They could not connect again after it has expired.
         self._certificate = tls.current_certificate()
@@ -159,7 +163,7 @@ class ChannelPool:
             self._certificate, self._channels = certificate, {}
         channel = self._channels.get((address, node))
         if channel is None:
-            channel = open_channel(address, self._role, node=node)
+            channel = open_channel(address, self._role, self._options, node)
             self._channels[address, node] = channel
         return channel
 

@@ -61,6 +61,9 @@ logger = logging.getLogger(__name__)
 SOCKET_NAME: Final = "api.sock"
 #: How long calls in progress may take to finish after SIGTERM.
 _DRAIN_S: Final = 2.0
+#: A control node that hangs still accepts packets. gRPC would wait a minute for its answer to a
+#: ping, and clients would give up before they learn which region is silent.
+_PING_TIMEOUT: Final = ("grpc.http2.ping_timeout_ms", 8000)
 #: Errors after which the member must stop, because it might break promises made to other members.
 _FATAL: Final = (StorageError, InvariantError, CorruptEntryError)
 
@@ -79,7 +82,7 @@ class ControlNode:
         self._create_rates = CreateRates(lambda: self._replica.machine)
         self._cipher = SecretCipher(settings.secrets_keys)
         self._agents = ChannelPool(PeerRole.AGENT)
-        self._peers = ChannelPool()
+        self._peers = ChannelPool(options=[_PING_TIMEOUT])
         self._region_calls = RegionCalls(self._peers)
         #: Notified when the leader, this member's role or the configuration may have changed.
         self.changed = Notifier()

@@ -98,7 +98,13 @@ class OwnRegion:
             machine = self._machine()
             projects = tuple(
                 SharedProject(
-                    row.name, row.quota, row.weight, row.regions, row.placement, row.create_ms
+                    row.name,
+                    row.quota,
+                    row.weight,
+                    row.regions,
+                    row.placement,
+                    row.create_ms,
+                    row.request_id,
                 )
                 for row in machine.projects()
                 if row.name and not row.region

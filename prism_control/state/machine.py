@@ -572,6 +572,17 @@ class Machine:
         row = self._tables.regions.get(cluster_id)
         return None if row is None or row.is_gone else row
 
+    def namesakes(self, project: str) -> list[str]:
+        """Return the other regions that have settings of their own for a project."""
+        row, copies = self._tables.projects.get(project), self._tables.region_access
+        return [
+            region.name
+            for region in self.regions()
+            if region.cluster_id in copies
+            and (row is None or region.cluster_id != row.region)
+            and (not project or any(p.name == project for p in copies[region.cluster_id].projects))
+        ]
+
     def may_be_in(self, project: str, region: str) -> bool:
         """Return whether the sandboxes and the data of a project may be in a region."""
         row = self._tables.projects.get(project)

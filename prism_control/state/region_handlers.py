@@ -55,10 +55,12 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
                 shared.name, Quota(), WEIGHT_DEFAULT, "", tables.now_ms, revision, revision,
                 command.cluster_id,
             )  # fmt: skip
+        elif shared.request_id and not known.request_id and known.create_ms == shared.create_ms:
+            known = replace(known, region=command.cluster_id)  # its region has joined again
         elif known.region != command.cluster_id:
             continue  # this region has one of the same name
         placement = next((each for each in Placement if each == shared.placement), Placement.HERE)
-        fresh = replace(known, **asdict(shared) | {"placement": placement})
+        fresh = replace(known, **asdict(shared) | {"placement": placement, "request_id": ""})
         if fresh != tables.projects.get(shared.name):
             tables.put_project(fresh)
     return Applied(1)

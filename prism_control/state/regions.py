@@ -50,6 +50,8 @@ class SharedProject(Struct, frozen=True, array_like=True, gc=False):
     #: A text, because a later release may know more values.
     placement: str = Placement.HERE.value
     create_ms: int = 0
+    #: Empty if the region has only kept the project of one that is gone.
+    request_id: str = ""
 
 
 class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):

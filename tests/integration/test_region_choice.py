@@ -86,6 +86,8 @@ async def test_a_full_region_passes_work_on_and_never_twice(regions: Regions) ->
     assert again.id == first.id
     await connection.close()
     assert regions.run("--region", "e*", "create", "web") == "eu/web\n"
+    assert regions.run("create", "eu/job", "-l", "job=1") == "eu/job\n"
+    assert regions.run("rm", "--selector", "job=1", "--all-regions") == "eu/job\n"
     assert "no region is called asia-*" in regions.run("--region", "asia-*", "create")
 
     async with AsyncPrism(regions.api, region="eu") as prism:
@@ -133,3 +135,12 @@ async def test_a_project_keeps_to_its_regions_and_to_one_quota(regions: Regions)
     assert "Sandboxes" in regions.run("region", "info", "eu")
     assert regions.run("region", "leave") == "us\n"
     assert "1 of 2" in regions.run("project", "info", "health")
+    wrong = regions.run("region", "join", "asia", regions.eu.nodes[0].api, "--here", "us")
+    assert "has not joined: it is the region eu already" in wrong
+    assert "HERE" not in regions.run("region", "ls")
+    for _ in range(2):  # also a region that was removed while it ran
+        assert (
+            regions.run("region", "join", "eu", regions.eu.nodes[0].api, "--here", "us") == "eu\n"
+        )
+        assert "no effect in eu" in regions.run("project", "update", "default", "--weight", "2")
+        assert regions.run("region", "rm", "eu") == "eu\n"

@@ -98,7 +98,9 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             result = await commit(self._api, command, request.ByteSize())
             if not isinstance(result, ProjectOk):
                 raise TypeError(f"{type(command).__name__} was answered by {type(result).__name__}")
-            return _proto(self._api.machine(), result.project)
+            project = _proto(self._api.machine(), result.project)
+            project.independent_regions.extend(self._api.machine().namesakes(command.name))
+            return project
 
         return await self._api.forwarder.call(request, context, propose)
 
@@ -132,6 +134,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
         check_project(machine, name)
         stored = await self._quota.measure(machine, name)
         project = _proto(machine, machine.project(name) or _DEFAULT)
+        project.independent_regions.extend(machine.namesakes(name))
         project.usage.images = len(stored.images)
         project.usage.image_bytes = sum(stored.images.values())
         project.usage.snapshots = len(stored.snapshots)

@@ -12,7 +12,7 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_common.errors import NotFoundError, PrismError, RequestIdReusedError, WrongStateError
-from prism_common.names import validate_request_id
+from prism_common.names import shorten, validate_request_id
 from prism_common.regions import HERE, matches
 from prism_control.api.context import ApiContext, current_project
 from prism_control.api.forward import REGION
@@ -161,8 +161,8 @@ class RegionPlacer:
                 found.append(Candidate(row.name, round_trip_s, contact.summary.offers))
         if not found:
             raise WrongStateError(
-                f"project {project or 'default'!r} may use none of the regions "
-                f"{patterns or 'that exist'}: see `prismctl project info`",
+                f"project {project or 'default'!r} may use none of these regions: "
+                f"{shorten(', '.join(row.name for row in wanted))}; see `prismctl project info`",
                 reason="REGION_NOT_ALLOWED",
             )
         return found

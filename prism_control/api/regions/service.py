@@ -43,6 +43,13 @@ from prism_daemon import tokens
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _ADDRESSES_MAX: Final = 7
+#: What to do if the other cluster refuses a join, by the reason; empty: its message says it.
+_REFUSALS: Final = {
+    "UNAUTHENTICATED": "add `--token` with a valid token of that cluster",
+    "PERMISSION_DENIED": "the token in `--token` needs the role operator",
+    "UNIMPLEMENTED": "this is not the API port of a control node, which is usually 8008",
+    "ALREADY_EXISTS": "",
+}
 _WAIT_MAX_S: Final = 60.0
 _USUAL_SANDBOX: Final = Needs(
     frozenset(), {"memory": MEMORY_BYTES_DEFAULT // RESERVED_MEMORY_DIVISOR, "slots": 1}
@@ -133,21 +140,28 @@ class RegionServicer(
         addresses = [str(parse_address(each, "api_addresses")) for each in request.api_addresses]
 
         async def join(request: pb.JoinRegionRequest, left_s: float) -> pb.Region:
-            leader = self._leader()
-            own = await self._name_this(request.here)
-            if own.name == request.name:
+            was_region = bool(self._api.region())
+            if was_region and request.here not in ("", self._api.region()):
+                text = f"here: this cluster is the region {self._api.region()} already"
+                raise WrongStateError(text, field="here")
+            if request.name == (self._api.region() or request.here):
                 raise AlreadyExistsError(
-                    f"name: this cluster is the region {own.name}: use another name", field="name"
+                    f"name: {request.name} is the name of this cluster: use another one",
+                    field="name",
                 )
-            answer = await self._call_first(
-                addresses,
-                pb.ExchangeRegionRequest(
-                    regions=encode_regions(self._api.machine().all_regions()),
-                    name=request.name,
-                    wants_regions=True,
-                ),
-                (tokens.to_metadata(request.token),) if request.token else (),
-            )
+            await self._name_this(request.here)
+            rows = encode_regions(self._api.machine().all_regions())
+            hello = pb.ExchangeRegionRequest(regions=rows, name=request.name, wants_regions=True)
+            metadata = (tokens.to_metadata(request.token),) if request.token else ()
+            try:
+                answer = await self._call_first(addresses, hello, metadata)
+            except PrismError as error:
+                # If the answer was lost, the other cluster may have this region's secret already.
+                if not was_region and error.reason in _REFUSALS:
+                    await commit(self._api, LeaveRegions(), 50)
+                advice = _REFUSALS.get(error.reason) or error.message
+                raise WrongStateError(f"{addresses[0]} has not joined: {advice}") from None
+            leader = self._leader()
             await leader.accept(answer)
             if (row := self._api.machine().region(request.name)) is not None:
                 return self._proto(row, leader.contacts.get(row.cluster_id))
@@ -176,29 +190,29 @@ class RegionServicer(
                     raise
         return await exchange(self._peers, addresses[-1], request, metadata)
 
-    async def _name_this(self, name: str) -> RegionRow:
-        """Return the row of this cluster. Make it a region with this name if it is none yet.
+    async def _name_this(self, name: str, known: Iterable[RegionRow] = ()) -> None:
+        """Make this cluster a region with this name, or renew its row for a join.
+
+        The row becomes newer than those that are `known` elsewhere, where it may have been removed.
 
         Raises:
-            InvalidArgumentError: It is none yet, and there is no name.
+            InvalidArgumentError: It is no region yet, and there is no name.
             AlreadyExistsError: It has another name.
         """
-        machine = self._api.machine()
-        own = machine.region_of(self._cluster_id())
-        if own is not None:
-            if name not in ("", own.name):
-                raise AlreadyExistsError(f"this cluster is the region {own.name}", field="name")
-            return own
-        if not name:
-            raise InvalidArgumentError(
-                "here: this cluster needs a name, too: add `--here NAME`", field="here"
-            )
-        command, digest = new_secret(self._api.cipher)
-        await commit(self._api, command, 500)
-        addresses = tuple(self._leader().addresses())
-        own = RegionRow(name, self._cluster_id(), addresses, digest, machine.now_ms + 1)
+        cluster_id = self._cluster_id()
+        own = self._api.machine().region_of(cluster_id)
+        if own is not None and name not in ("", own.name):
+            raise AlreadyExistsError(f"it is the region {own.name} already: use this name")
+        if own is None and not name:
+            raise InvalidArgumentError("this cluster needs a name, too: add `--here NAME`")
+        if own is None:
+            command, digest = new_secret(self._api.cipher)
+            await commit(self._api, command, 500)
+            own = RegionRow(name, cluster_id, tuple(self._leader().addresses()), digest, 0)
+        rows = (*known, *self._api.machine().all_regions())
+        times_ms = [row.change_ms + 1 for row in rows if row.cluster_id == cluster_id]
+        own = replace(own, change_ms=max(time.time_ns() // 1_000_000, *times_ms, 0))
         await commit(self._api, PutRegions((own,)), 500)
-        return own
 
     async def RemoveRegion(
         self, request: pb.RemoveRegionRequest, context: Context
@@ -249,7 +263,7 @@ class RegionServicer(
                 _check_names(
                     [*self._api.machine().all_regions(), *rows], request.name, self._cluster_id()
                 )
-                await self._name_this(validate_region_name(request.name, "name"))
+                await self._name_this(validate_region_name(request.name, "name"), rows)
             await commit(self._api, PutRegions(rows), request.ByteSize())
             return self._answer(request)
 

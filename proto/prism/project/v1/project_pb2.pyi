@@ -208,6 +208,7 @@ class Project(_message.Message):
     REGIONS_FIELD_NUMBER: _builtins.int
     PLACEMENT_FIELD_NUMBER: _builtins.int
     USAGE_ELSEWHERE_FIELD_NUMBER: _builtins.int
+    INDEPENDENT_REGIONS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Unique name, up to 63 characters: a-z, 0-9 and "-"."""
     weight: _builtins.int
@@ -236,6 +237,10 @@ class Project(_message.Message):
         snapshots are left out.
         """
 
+    @_builtins.property
+    def independent_regions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Other regions that have settings of their own for this project. Not set in lists."""
+
     def __init__(
         self,
         *,
@@ -247,10 +252,11 @@ class Project(_message.Message):
         regions: _builtins.str = ...,
         placement: _builtins.str = ...,
         usage_elsewhere: Global___ProjectUsage | None = ...,
+        independent_regions: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "quota", b"quota", "usage", b"usage", "usage_elsewhere", b"usage_elsewhere"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "name", b"name", "placement", b"placement", "quota", b"quota", "regions", b"regions", "usage", b"usage", "usage_elsewhere", b"usage_elsewhere", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "independent_regions", b"independent_regions", "name", b"name", "placement", b"placement", "quota", b"quota", "regions", b"regions", "usage", b"usage", "usage_elsewhere", b"usage_elsewhere", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -140,3 +140,17 @@ def test_a_placement_of_a_later_release_does_not_hinder_the_rest():
     projects = (replace(ACCESS.projects[0], placement="greenest"),)
     driver.run(PutRegions((WEST,)), replace(ACCESS, projects=projects))
     assert driver.machine.project("search").placement == "here"
+
+
+def test_a_project_follows_its_region_again_after_a_new_join():
+    driver = Driver()
+    original = replace(ACCESS.projects[0], create_ms=3, request_id="r")
+    driver.run(PutRegions((WEST,)), replace(ACCESS, projects=(original,)), LeaveRegions())
+    changed = replace(original, regions="west")
+    # A region that has also kept the project is not its owner.
+    driver.run(PutRegions((WEST,)), replace(ACCESS, projects=(replace(changed, request_id=""),)))
+    assert driver.machine.may_be_in("search", "east")
+    assert driver.machine.namesakes("search") == ["west"]
+    driver.run(replace(ACCESS, projects=(changed,)))
+    assert not driver.machine.may_be_in("search", "east")
+    assert driver.machine.namesakes("search") == []
