@@ -253,6 +253,7 @@ class Session:
             mounts_volumes=identity.mounts_volumes,
             has_registry=identity.has_registry,
             shared_volumes=identity.shared_volumes,
+            cluster_id=self._data.state.cluster_id,
             term=self._sandboxes.reconciler.term,
             sandboxes=self._sandboxes.reports(),
         )

@@ -2,9 +2,10 @@
 
     python -m bench.scale.cluster cluster.json
 
-Three control nodes get single creates at a fixed rate. The oldest sandboxes are deleted in batches,
-so that their number stays. At the end, the cluster must have exactly the sandboxes that were
-acknowledged and not deleted. The exit status is 1 if it has not, or if a call has failed.
+Three control nodes get creates at a fixed rate. The oldest sandboxes are deleted in batches, so
+that their number stays. At the end, the leader is killed. The cluster must have exactly the
+sandboxes that were acknowledged and not deleted. The exit status is 1 if it has not, or if a call
+has failed.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import sys
 import time
 from collections import Counter
 from pathlib import Path
+from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -62,9 +64,9 @@ class Churn:
         """Return the sandboxes that the cluster must have."""
         return set(self._ids(self.deleted, len(self._first) + len(self.load.ids)))
 
-    async def run(self, rate: int, seconds: float) -> None:
+    async def run(self, rate: int, seconds: float, batch: int) -> None:
         async with asyncio.TaskGroup() as tasks:
-            creating = tasks.create_task(self.load.keep_rate(rate, seconds))
+            creating = tasks.create_task(self.load.keep_rate(rate, seconds, batch))
             while not creating.done():
                 await asyncio.sleep(DELETE_INTERVAL_S)
                 await self._delete_oldest()
@@ -136,18 +138,31 @@ async def count_wrong(target: LocalTarget, churn: Churn) -> Counter[str]:
         await asyncio.sleep(2)
 
 
+def kill_leader(target: LocalTarget) -> float:
+    """Return the seconds until the next leader has heard from all agents."""
+    assert target.agents is not None
+    target.cluster.leader().kill()
+    killed_s = time.time()
+    target.agents.wait_connected(since_ms=1000 * killed_s)
+    return time.time() - killed_s
+
+
 async def measure(
-    target: LocalTarget, churn: Churn, rate: int, seconds: float, results: Results
+    target: LocalTarget, churn: Churn, sizes: dict[str, Any], results: Results
 ) -> Counter[str]:
     """Run the load, and return the errors."""
     async with asyncio.TaskGroup() as tasks:
         sampling = tasks.create_task(sample(target, churn, results))
-        await churn.run(rate, seconds)
+        await churn.run(sizes["rate"], sizes["seconds"], sizes["batch"])
         sampling.cancel()
     ends_s, took_s = zip(*churn.load.successes, strict=True)
     total = {"created_per_s": len(ends_s) / ends_s[-1], **latencies_ms(took_s)}
     results.update(total=total)
     errors = churn.load.errors + churn.errors + await count_wrong(target, churn)
+    if not sizes["whole_agents"]:  # in one process, they could not connect again in time
+        total["reconnect_s"] = await asyncio.to_thread(kill_leader, target)
+        results.update(total=total)
+        errors += await count_wrong(target, churn)
     results.update(errors=errors)
     print(f"all together: {total}; errors: {dict(errors) or 'none'}")
     return errors
@@ -161,6 +176,7 @@ def main() -> int:
     parser.add_argument("--agents", type=int, default=1000)
     parser.add_argument("--sandboxes", type=int, default=100_000)
     parser.add_argument("--rate", type=int, default=1000, help="creates per second")
+    parser.add_argument("--batch", type=int, default=10, help="creates in each call")
     parser.add_argument("--seconds", type=float, default=600)
     parser.add_argument(
         "--whole-agents", action="store_true", help="with journals and leases; needs more cores"
@@ -175,7 +191,7 @@ def main() -> int:
         churn = Churn(target, first)
         if wrong := run(count_wrong(target, churn)):
             sys.exit(f"the first sandboxes have not become READY: {dict(wrong)}")
-        errors = run(measure(target, churn, sizes["rate"], sizes["seconds"], results))
+        errors = run(measure(target, churn, sizes, results))
     return 1 if errors else 0
 
 

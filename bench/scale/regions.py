@@ -36,6 +36,8 @@ from tests.nemesis.network import enter_namespaces, run
 SIZES = "2,5,10,20,50,100"
 #: More would wait for the CPUs, and miss their deadlines.
 STARTING_MAX = 4
+#: The same for regions that join: each one connects to all others.
+JOINING_MAX = 10
 AGREE_TIMEOUT_S = 300.0
 #: An address that sends wrong tokens more often soon gets its answers late.
 POLL_S = 0.1
@@ -67,7 +69,10 @@ class Region:
     def count_contacts(self) -> int:
         """Return how many other regions answer this one."""
         stub = region_pb2_grpc.RegionServiceStub(self.node.channel)
-        found = stub.ListRegions(pb.ListRegionsRequest(), **self._options()).regions
+        try:
+            found = stub.ListRegions(pb.ListRegionsRequest(), **self._options()).regions
+        except grpc.RpcError:  # the machine is too busy
+            return -1
         return sum(each.HasField("last_contact_time") and not each.problem for each in found)
 
     def accepts(self, token: str) -> bool:
@@ -147,6 +152,8 @@ def grow(regions: list[Region], new: list[Region]) -> float:
         if regions:
             regions[0].join(region)
         regions.append(region)
+        if len(regions) % JOINING_MAX == 0:
+            wait_connected(regions)
     if len(regions) > 1:
         wait_connected(regions)
     started = time.monotonic()

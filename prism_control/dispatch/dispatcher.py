@@ -162,6 +162,12 @@ class Dispatcher:
         context = self._context
         if context is None:
             raise NotLeaderError("this control node does not serve agents now", retry_after_s=0.1)
+        # The agent would leave after the welcome, but its node would be READY and get sandboxes.
+        if register.cluster_id not in ("", context.cluster_id):
+            raise WrongStateError(
+                f"the node belongs to another cluster than {context.cluster_id}; to join this one, "
+                "use a new --data-dir"
+            )
         if register.term > context.term:
             raise WrongStateError(
                 f"the agent has seen a leader of term {register.term}, and this leader's term is "

@@ -308,6 +308,7 @@ class Register(_message.Message):
     HAS_REGISTRY_FIELD_NUMBER: _builtins.int
     SHARED_VOLUMES_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node, stored in the agent's data directory."""
     name: _builtins.str
@@ -332,6 +333,8 @@ class Register(_message.Message):
     """Whether the node copies snapshots to a registry, and can read those of lost nodes there."""
     shared_volumes: _builtins.str
     """Id of the directory with shared volumes that the node has. Empty if it has none."""
+    cluster_id: _builtins.str
+    """The cluster to which the node belongs. Empty before its first session."""
     @_builtins.property
     def capacity(self) -> _node_pb2.ResourceAmounts:
         """Resources that the node offers to sandboxes."""
@@ -382,10 +385,11 @@ class Register(_message.Message):
         has_registry: _builtins.bool = ...,
         shared_volumes: _builtins.str = ...,
         total: _node_pb2.ResourceAmounts | None = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "egress", b"egress", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "has_registry", b"has_registry", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "mounts_volumes", b"mounts_volumes", "name", b"name", "node_id", b"node_id", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shared_volumes", b"shared_volumes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "has_registry", b"has_registry", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "mounts_volumes", b"mounts_volumes", "name", b"name", "node_id", b"node_id", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shared_volumes", b"shared_volumes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

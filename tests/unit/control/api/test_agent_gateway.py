@@ -239,3 +239,13 @@ async def test_certificate_of_a_node_registers_only_that_node(
             assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
             assert "is for node other, not for worker" in (refused.value.details() or "")
         assert (await answer("agent-other", "other", "nd-00000000000000000002")).HasField("welcome")
+
+
+async def test_node_of_another_cluster_is_not_registered(
+    control: Control, gateway: tuple[View, Any]
+) -> None:
+    message = register()
+    message.cluster_id = "another"
+    failure = await _refused(gateway[1], agent_pb2.SessionRequest(register=message))
+    assert "use a new --data-dir" in failure.message
+    assert control.machine.nodes() == []
