@@ -118,7 +118,7 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
     "prism.region.v1.RegionTransferService": {
         "FindImage": _OPERATOR,
         "ReadLayer": _OPERATOR,
-        "FindSnapshot": _OPERATOR,
+        "GetSnapshot": _OPERATOR,
         "ReadSnapshot": _OPERATOR,
     },
     "prism.node.v1.NodeGroupService": {

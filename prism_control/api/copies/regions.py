@@ -93,7 +93,7 @@ class OtherRegions:
         Args:
             machine: The replicated state.
             owner: The owner of the image or snapshot in this region.
-            method: FindImage or FindSnapshot.
+            method: FindImage or GetSnapshot.
             request: Its request, without the owner.
             is_patient: Wait for slow and silent regions too, as long as no other one has it.
 

@@ -133,7 +133,7 @@ class Pulls:
             return
         request = snapshot_pb2.GetSnapshotRequest(name=name)
         search = await self._copies.regions.search(
-            machine, owner, "FindSnapshot", request, is_patient=True
+            machine, owner, "GetSnapshot", request, is_patient=True
         )
         if search.found is not None and search.found[0].id != here.id:
             raise WrongStateError(

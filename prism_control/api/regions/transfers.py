@@ -104,7 +104,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         snapshot, _ = await search.find_snapshot(self._api, machine, name, _AGENT_TIMEOUT_S)
         return snapshot.image_digest == request.digest
 
-    async def FindSnapshot(
+    async def GetSnapshot(
         self, request: snapshot_pb2.GetSnapshotRequest, context: Context
     ) -> snapshot_pb2.Snapshot:
         """Find a snapshot of a project for another region."""

@@ -144,7 +144,7 @@ async def find_in_regions(
         if failure.reason != NOT_FOUND:
             raise failure
     request = pb.GetSnapshotRequest(name=plain)
-    search = await regions.search(machine, owner, "FindSnapshot", request, is_patient=True)
+    search = await regions.search(machine, owner, "GetSnapshot", request, is_patient=True)
     if search.found is not None:
         return search.found
     if search.note:

@@ -32,8 +32,8 @@ class RegionTransferServiceStub(object):
                 request_serializer=prism_dot_image_dot_v1_dot_image__pb2.ReadLayerRequest.SerializeToString,
                 response_deserializer=prism_dot_image_dot_v1_dot_image__pb2.ReadLayerResponse.FromString,
                 _registered_method=True)
-        self.FindSnapshot = channel.unary_unary(
-                '/prism.region.v1.RegionTransferService/FindSnapshot',
+        self.GetSnapshot = channel.unary_unary(
+                '/prism.region.v1.RegionTransferService/GetSnapshot',
                 request_serializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.GetSnapshotRequest.SerializeToString,
                 response_deserializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.Snapshot.FromString,
                 _registered_method=True)
@@ -67,7 +67,7 @@ class RegionTransferServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def FindSnapshot(self, request, context):
+    def GetSnapshot(self, request, context):
         """Finds a snapshot that was created in this region.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -94,8 +94,8 @@ def add_RegionTransferServiceServicer_to_server(servicer, server):
                     request_deserializer=prism_dot_image_dot_v1_dot_image__pb2.ReadLayerRequest.FromString,
                     response_serializer=prism_dot_image_dot_v1_dot_image__pb2.ReadLayerResponse.SerializeToString,
             ),
-            'FindSnapshot': grpc.unary_unary_rpc_method_handler(
-                    servicer.FindSnapshot,
+            'GetSnapshot': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSnapshot,
                     request_deserializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.GetSnapshotRequest.FromString,
                     response_serializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.Snapshot.SerializeToString,
             ),
@@ -176,7 +176,7 @@ class RegionTransferService(object):
             _registered_method=True)
 
     @staticmethod
-    def FindSnapshot(request,
+    def GetSnapshot(request,
             target,
             options=(),
             channel_credentials=None,
@@ -189,7 +189,7 @@ class RegionTransferService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/prism.region.v1.RegionTransferService/FindSnapshot',
+            '/prism.region.v1.RegionTransferService/GetSnapshot',
             prism_dot_snapshot_dot_v1_dot_snapshot__pb2.GetSnapshotRequest.SerializeToString,
             prism_dot_snapshot_dot_v1_dot_snapshot__pb2.Snapshot.FromString,
             options,

@@ -44,7 +44,7 @@ class RegionTransferServiceStub:
     """Finds an image on the nodes of this region. Copies from other regions are only found by their digest."""
     ReadLayer: _grpc.UnaryStreamMultiCallable[_image_pb2.ReadLayerRequest, _image_pb2.ReadLayerResponse]
     """Reads a layer of an image as a tar file."""
-    FindSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]
+    GetSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]
     """Finds a snapshot that was created in this region."""
     ReadSnapshot: _grpc.UnaryStreamMultiCallable[_snapshot_pb2.ReadSnapshotRequest, _snapshot_pb2.ReadSnapshotResponse]
     """Reads the disk of a snapshot, without its empty parts."""
@@ -64,7 +64,7 @@ class RegionTransferServiceAsyncStub(RegionTransferServiceStub):
     """Finds an image on the nodes of this region. Copies from other regions are only found by their digest."""
     ReadLayer: _aio.UnaryStreamMultiCallable[_image_pb2.ReadLayerRequest, _image_pb2.ReadLayerResponse]  # type: ignore[assignment]
     """Reads a layer of an image as a tar file."""
-    FindSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
+    GetSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
     """Finds a snapshot that was created in this region."""
     ReadSnapshot: _aio.UnaryStreamMultiCallable[_snapshot_pb2.ReadSnapshotRequest, _snapshot_pb2.ReadSnapshotResponse]  # type: ignore[assignment]
     """Reads the disk of a snapshot, without its empty parts."""
@@ -95,7 +95,7 @@ class RegionTransferServiceServicer(metaclass=_abc_1.ABCMeta):
         """Reads a layer of an image as a tar file."""
 
     @_abc_1.abstractmethod
-    def FindSnapshot(
+    def GetSnapshot(
         self,
         request: _snapshot_pb2.GetSnapshotRequest,
         context: _ServicerContext,
