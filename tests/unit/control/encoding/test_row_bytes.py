@@ -156,6 +156,7 @@ def test_fields_of_sandbox_are_known() -> None:
     """A new field fails this test: add it to `row_bytes.py` and to the rows above."""
     fields = {field.name for field in sandbox_pb2.Sandbox.DESCRIPTOR.fields}
     fields -= {"usage", "explanation"}  # only GetSandbox returns them
+    fields -= {"region"}  # added by the region that passes a call on
     assert fields == {
         "id", "name", "spec", "state", "reason", "message", "node_id", "node_name", "runtime",
         "generation", "revision", "create_time", "schedule_time", "ready_time", "end_time",
