@@ -18,6 +18,7 @@ import contextlib
 import gc
 import itertools
 import logging
+import random
 import signal
 from collections.abc import Sequence
 from pathlib import Path
@@ -39,8 +40,9 @@ from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.session import NodeIdentity, Session
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
+from prism_common.limits import RECONNECT_MAX_S
 from prism_common.names import generate_id
-from prism_common.rpc.channels import open_channel
+from prism_common.rpc.channels import CHANNEL_OPTIONS, open_channel
 from prism_daemon import process
 
 AGENTS_MAX = 2000
@@ -56,6 +58,8 @@ CAPACITY = node_pb2.ResourceAmounts(
     slots=SLOTS,
 )  # fmt: skip
 RUNTIME = node_pb2.RuntimeStatus(name="fake", ready=True, message=MESSAGE, version="1")
+#: As on real nodes. Otherwise, all agents of this process would share one.
+OWN_CONNECTION = (*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1))
 #: Number of agents that may connect at the same time. With more, the process is so busy that the
 #: agents miss the deadline of their registration.
 JOINING_MAX = 100
@@ -121,11 +125,11 @@ class ThinAgent:
     async def run(self) -> None:
         """Keep a session with the leader open until the task is cancelled."""
         for address in itertools.cycle(self._control):
-            async with open_channel(address) as channel:
+            async with open_channel(address, options=OWN_CONNECTION) as channel:
                 with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                     await self._serve(agent_pb2_grpc.AgentGatewayStub(channel).Session())
             self.is_connected = False
-            await asyncio.sleep(JOINING_PAUSE_S)
+            await asyncio.sleep(random.uniform(0, RECONNECT_MAX_S))
 
     async def _serve(self, call: Any) -> None:
         self._register.ClearField("sandboxes")
