@@ -49,8 +49,8 @@ class ClientConfig:
         tls_ca: Path of the certificates of the authorities to trust.
         token: Who the client is; empty if the cluster needs no token.
         project: Project of all calls; empty: that of the token, or the default project.
-        region: Region that serves all calls; empty: the cluster at the addresses. With `*`, it is
-            the nearest one that has room, and whose name fits, such as `eu-*`.
+        region: Region that serves all calls; empty: the cluster at the addresses. With `any`, or
+            patterns such as `eu-*`, that cluster chooses a region for each new sandbox.
         timeout_s: Limit for each call, and for each wait for a sandbox.
         connect_timeout_s: How long the client looks for a control node that accepts connections.
         gateway: URL of the HTTP gateway, for the URLs of ports.

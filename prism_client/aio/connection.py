@@ -172,7 +172,7 @@ class Connection:
         return self if is_here else self.in_region(sandbox.region)
 
     def in_one_region(self) -> "Connection":
-        """Return a connection whose sandboxes are all in the region that serves its other calls."""
+        """Return a connection whose new sandboxes are never passed on to another region."""
         is_open = not self.config.region or is_choice(self.config.region)
         return self.in_region(HERE) if is_open else self
 
