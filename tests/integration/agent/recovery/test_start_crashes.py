@@ -1,5 +1,6 @@
 """Kill the agent at each step of a start: nothing of the sandbox is lost, doubled or left."""
 
+import contextlib
 import os
 import signal
 from functools import partial
@@ -67,8 +68,9 @@ def resources(agent: AgentProcess) -> list[str]:
     """Return the mounted disks and the ranges of user ids that an agent has on the host."""
     found = mounted_disks(agent.data_dir)
     for claim in Path("/run/prism/ids").glob("*"):
-        if claim.read_text() == str(agent.data_dir):
-            found.append(str(claim))
+        with contextlib.suppress(FileNotFoundError):  # the agent of another test has ended
+            if claim.read_text() == str(agent.data_dir):
+                found.append(str(claim))
     return found
 
 
