@@ -33,6 +33,7 @@ ROOT: Final = Path(__file__).parents[1]
 _MODULES: Final = {
     "prismd": ("prism_control.main",),
     "prism-agent": ("prism_agent.main",),
+    "prism-gateway": ("prism_gateway.main", "prism_gateway.server"),
     "internet": ("dns.message", "dns.rrset"),
     "prismctl": ("prism_cli.main", "prism_cli.app", "prism_cli.sandbox.listing"),
 }

@@ -1,18 +1,22 @@
 """Fixtures that run `prismctl` against a fake control plane."""
 
+import http.server
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Protocol
+from typing import IO, Protocol
 
 import pytest
 from click.testing import CliRunner
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.app import app
 from tests import forks
 from tests.cli.fake_prism import FakePrism
+from tests.cli.terminal import TerminalSession
 
 ROOT = Path(__file__).parents[2]
 
@@ -25,12 +29,13 @@ def fake() -> Iterator[FakePrism]:
 
 
 @pytest.fixture
-def environment(tmp_path: Path) -> dict[str, str]:
+def environment(tmp_path: Path, fake: FakePrism) -> dict[str, str]:
     kept = {key: value for key, value in os.environ.items() if key in ("PATH", "HOME", "LANG")}
     return {
         **kept,
         "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'proto'}",
         "XDG_CONFIG_HOME": str(tmp_path / "config"),
+        "PRISM_API": fake.address,
         "COLUMNS": "100",
         "PYTHONWARNINGS": "error",
     }
@@ -42,19 +47,26 @@ class Run(Protocol):
     ) -> subprocess.CompletedProcess[bytes]: ...
 
 
-class Spawn(Protocol):
-    def __call__(self, *args: str) -> subprocess.Popen[bytes]: ...
+class Piped(subprocess.Popen[bytes]):
+    """A process whose standard streams are pipes."""
+
+    stdin: IO[bytes]
+    stdout: IO[bytes]
+    stderr: IO[bytes]
+
+
+Spawn = Callable[..., Piped]
 
 
 @pytest.fixture
-def spawn(environment: dict[str, str], fake: FakePrism) -> Iterator[Spawn]:
+def spawn(environment: dict[str, str]) -> Iterator[Spawn]:
     """Start `prismctl` against the fake control plane, with pipes, and kill it after the test."""
-    started: list[subprocess.Popen[bytes]] = []
+    started: list[Piped] = []
 
-    def start(*args: str) -> subprocess.Popen[bytes]:
-        process = subprocess.Popen(
+    def start(*args: str) -> Piped:
+        process = Piped(
             [sys.executable, "-m", "prism_cli", *args],
-            env=environment | {"PRISM_API": fake.address},
+            env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -65,14 +77,14 @@ def spawn(environment: dict[str, str], fake: FakePrism) -> Iterator[Spawn]:
     yield start
     for process in started:
         process.kill()
-        if process.stderr is not None and not process.stderr.closed:
+        if not process.stderr.closed:
             # pytest shows it if the test has failed.
             print(process.communicate()[1].decode(errors="replace"), file=sys.stderr)
 
 
 @pytest.fixture
-def cli_without_server(environment: dict[str, str]) -> Run:
-    """Run `prismctl` without a control plane."""
+def cli(environment: dict[str, str]) -> Run:
+    """Run `prismctl` in a process of its own, for tests of its streams."""
 
     def run(
         *args: str, stdin: bytes = b"", env: dict[str, str] | None = None
@@ -109,13 +121,52 @@ def inline(fake: FakePrism, environment: dict[str, str], monkeypatch: pytest.Mon
     return run
 
 
+StartTerminal = Callable[..., TerminalSession]
+
+
 @pytest.fixture
-def cli(cli_without_server: Run, fake: FakePrism) -> Run:
-    """Run `prismctl` against the fake control plane."""
+def start_terminal(fake: FakePrism, environment: dict[str, str]) -> Iterator[StartTerminal]:
+    fake.put("web", pb.SANDBOX_STATE_READY)
+    sessions: list[TerminalSession] = []
 
-    def run(
-        *args: str, stdin: bytes = b"", env: dict[str, str] | None = None
-    ) -> subprocess.CompletedProcess[bytes]:
-        return cli_without_server(*args, stdin=stdin, env={"PRISM_API": fake.address} | (env or {}))
+    def start(*args: str) -> TerminalSession:
+        variables = {"TERM": "vt220", "COLORTERM": "truecolor"}
+        sessions.append(TerminalSession(args, environment | variables))
+        return sessions[-1]
 
-    return run
+    yield start
+    for session in sessions:
+        session.close()
+
+
+class WebServer(http.server.ThreadingHTTPServer):
+    """Answers each request with the same status and body."""
+
+    status, body = 200, b'{"signedIn":false,"tokensRequired":true}'
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.server_port}"
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    server: WebServer
+
+    def do_GET(self) -> None:
+        self.send_response(self.server.status)
+        self.send_header("Content-Length", str(len(self.server.body)))
+        self.end_headers()
+        self.wfile.write(self.server.body)
+
+    def log_message(self, format: str, *args: object) -> None:
+        pass
+
+
+@pytest.fixture
+def web_server() -> Iterator[WebServer]:
+    with WebServer(("127.0.0.1", 0), Handler) as made:
+        thread = threading.Thread(target=made.serve_forever, args=(0.01,))
+        thread.start()
+        yield made
+        made.shutdown()
+        thread.join()

@@ -1,6 +1,7 @@
 """A control plane for tests: a gRPC server in this process, with errors that tests can script."""
 
 import contextlib
+import itertools
 import signal
 import threading
 import time
@@ -220,6 +221,7 @@ class FakePrism(
         self.answer_gate: threading.Event | None = None
         self.batches_done = 0
         self.execs: dict[str, FakeExec] = {}
+        self._exec_numbers = itertools.count(1)
         #: Whether the agents count numbered input; older ones do not.
         self.counts_input = False
         self.exec_by_request: dict[str, str] = {}
@@ -251,7 +253,7 @@ class FakePrism(
         return f"127.0.0.1:{self.port}"
 
     def stop(self) -> None:
-        for execution in self.execs.values():  # end the commands that still run
+        for execution in list(self.execs.values()):  # end the commands that still run
             execution.receive(pb.ExecRequest(signal=signal.SIGKILL))
             execution.receive(pb.ExecRequest(stdin_eof=Empty()))
         self._server.stop(None).wait()
@@ -463,7 +465,7 @@ class FakePrism(
             time.sleep(0.05)
         exec_id = self.exec_by_request.get(start.request_id, "")
         if not exec_id:
-            exec_id = f"ex-{len(self.execs) + 1}"
+            exec_id = f"ex-{next(self._exec_numbers)}"
             self.exec_by_request[start.request_id] = exec_id
             if start.image_command:
                 start.argv.extend(["echo", "the image's own"])

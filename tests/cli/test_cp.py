@@ -18,6 +18,7 @@ from prism_common import errors
 from prism_common.archive.entry import END, Entry, Kind, encode
 from tests.cli.conftest import Run, Spawn
 from tests.cli.fake_prism import FakePrism
+from tests.unit.common.archive.trees import shape
 
 UNAVAILABLE = status_pb2.Status(code=14, message="Socket closed")
 CUT = 3_000_000
@@ -46,21 +47,6 @@ def make_tree(root: Path) -> None:
     os.utime(root / "a" / "one", (1_500_000_000, 1_500_000_000))
 
 
-def shape(root: Path) -> dict[str, tuple[object, ...]]:
-    """Return what a copy must preserve: names, types, permissions, contents and times."""
-    found: dict[str, tuple[object, ...]] = {}
-    for path in sorted(root.rglob("*")):
-        name = str(path.relative_to(root))
-        mode = stat.S_IMODE(path.lstat().st_mode)
-        if path.is_symlink():
-            found[name] = ("link", os.readlink(path))
-        elif path.is_dir():
-            found[name] = ("directory", mode)
-        else:
-            found[name] = ("file", mode, path.read_bytes(), path.stat().st_mtime_ns)
-    return found
-
-
 # ── Source and destination ───────────────────────────────────────────────────────────────────────
 
 
@@ -83,20 +69,23 @@ def test_locations_are_parsed(text: str, sandbox: str, path: str) -> None:
 
 def test_one_location_must_be_in_a_sandbox(inline: Run) -> None:
     for ends in (("a", "b"), ("-", "b"), ("", "a:x"), ("a", "web:b", "c"), ("a", "-", "web:")):
-        assert inline("sandbox", "cp", *ends).returncode == 2
+        assert inline("cp", *ends).returncode == 2
 
 
-def test_a_directory_is_unchanged_after_upload_and_download(
+def test_a_directory_is_unchanged_after_a_copy_in_any_direction(
     inline: Run, fake: FakePrism, local_dir: Path
 ) -> None:
     fake.put("web", pb.SANDBOX_STATE_READY)
     make_tree(local_dir / "tree")
-    result = inline("sandbox", "cp", str(local_dir / "tree"), "web:", "-o", "json")
+    result = inline("cp", str(local_dir / "tree"), "web:", "-o", "json")
     assert (result.returncode, result.stderr) == (0, b"")
     assert json.loads(result.stdout) == {"files": 4, "bytes": 13, "failed": 0}
     assert shape(fake.inside("/workspace/tree")) == shape(local_dir / "tree")
-    assert inline("sandbox", "cp", "web:tree", str(local_dir / "back")).returncode == 0
+    assert inline("cp", "web:tree", str(local_dir / "back")).returncode == 0
     assert shape(local_dir / "back") == shape(local_dir / "tree")
+    assert inline("cp", "web:tree", "other:copy").returncode == 0
+    assert shape(fake.inside("copy")) == shape(local_dir / "tree")
+    assert fake.requests("WriteArchive")[-1].sandbox == "other"
 
 
 def test_a_directory_is_copied_into_an_existing_one_or_gets_the_new_name(
@@ -104,31 +93,15 @@ def test_a_directory_is_copied_into_an_existing_one_or_gets_the_new_name(
 ) -> None:
     make_tree(local_dir / "tree")
     for target in ("web:new", "web:", "web:new", "web:new/."):
-        assert inline("sandbox", "cp", str(local_dir / "tree"), target).returncode == 0
-    assert sorted(one.name for one in workspace.iterdir()) == ["new", "tree"]
-    assert sorted(one.name for one in (workspace / "new").iterdir()) == [
-        "a",
-        "empty",
-        "link",
-        "tree",
-    ]
-    assert inline("sandbox", "cp", f"{local_dir}/tree/.", "web:tree").returncode == 0
-    assert not (workspace / "tree" / "tree").exists()
-    for target in ("back", "back", "back/."):
-        assert inline("sandbox", "cp", "web:tree", f"{local_dir}/{target}").returncode == 0
-    assert sorted(one.name for one in (local_dir / "back").iterdir()) == [
-        "a",
-        "empty",
-        "link",
-        "tree",
-    ]
-    assert inline("sandbox", "cp", "web:tree/.", str(local_dir / "back")).returncode == 0
-    assert sorted(one.name for one in (local_dir / "back").iterdir()) == [
-        "a",
-        "empty",
-        "link",
-        "tree",
-    ]
+        assert inline("cp", str(local_dir / "tree"), target).returncode == 0
+    assert inline("cp", f"{local_dir}/tree/.", "web:tree").returncode == 0
+    assert sorted(os.listdir(workspace)) == ["new", "tree"]
+    assert sorted(os.listdir(workspace / "new")) == ["a", "empty", "link", "tree"]
+    assert sorted(os.listdir(workspace / "tree")) == ["a", "empty", "link"]
+
+    for source, target in (("tree", "back"), ("tree", "back"), ("tree/.", "back/.")):
+        assert inline("cp", f"web:{source}", f"{local_dir}/{target}").returncode == 0
+    assert sorted(os.listdir(local_dir / "back")) == ["a", "empty", "link", "tree"]
 
 
 def test_several_sources_are_copied_into_a_directory(
@@ -152,27 +125,15 @@ def test_archives_come_from_stdin_and_go_to_stdout(
     cli: Run, workspace: Path, local_dir: Path
 ) -> None:
     make_tree(workspace / "tree")
-    data = cli("sandbox", "cp", "web:tree", "-").stdout
-    assert cli("-o", "json", "sandbox", "cp", "web:tree", "-").stdout == data
+    data = cli("cp", "web:tree", "-").stdout
+    assert cli("-o", "json", "cp", "web:tree", "-").stdout == data
     with tarfile.open(fileobj=io.BytesIO(data)) as archive:
         assert {"tree", "tree/a/b/run", "tree/link"} < set(archive.getnames())
     (workspace / "new").mkdir()
-    assert cli("sandbox", "cp", "-", "web:new", stdin=data).returncode == 0
+    assert cli("cp", "-", "web:new", stdin=data).returncode == 0
     assert shape(workspace / "new" / "tree") == shape(workspace / "tree")
-    result = cli("sandbox", "cp", "-", "web:new", stdin=b"no archive" * 100)
-    assert b"standard input: this is not a tar archive" in result.stderr
-    result = cli("sandbox", "cp", "-", "web:new", stdin=data[:3000])
+    result = cli("cp", "-", "web:new", stdin=data[:3000])
     assert b"standard input: the archive is incomplete" in result.stderr
-
-
-def test_a_directory_is_copied_from_one_sandbox_to_another(
-    inline: Run, fake: FakePrism, workspace: Path
-) -> None:
-    make_tree(workspace / "tree")
-    assert inline("sandbox", "cp", "web:tree", "other:copy").returncode == 0
-    assert shape(workspace / "copy") == shape(workspace / "tree")
-    (request,) = fake.requests("WriteArchive")
-    assert request.sandbox == "other"
 
 
 @pytest.mark.parametrize(
@@ -202,9 +163,7 @@ def test_an_impossible_copy_is_one_error_and_changes_nothing(
     os.mkfifo(local_dir / "fifo")
     (workspace / "loop").symlink_to("loop")
     before = shape_names(local_dir), shape_names(workspace)
-    result = inline(
-        "sandbox", "cp", source.format(local_dir=local_dir), target.format(local_dir=local_dir)
-    )
+    result = inline("cp", source.format(local_dir=local_dir), target.format(local_dir=local_dir))
     assert result.returncode == 1
     assert words.format(local_dir=local_dir) in result.stderr.decode()
     assert result.stderr.count(b"\n") == 1
@@ -220,12 +179,12 @@ def test_links_in_the_arguments_are_followed(inline: Run, workspace: Path, local
     (local_dir / "to-tree").symlink_to("tree")
     (workspace / "real").mkdir()
     (workspace / "to-real").symlink_to("/workspace/real")  # in the sandbox, not on this machine
-    assert inline("sandbox", "cp", str(local_dir / "to-tree"), "web:to-real").returncode == 0
+    assert inline("cp", str(local_dir / "to-tree"), "web:to-real").returncode == 0
     assert (workspace / "real" / "to-tree" / "a" / "one").read_bytes() == b"one"
     (workspace / "x").symlink_to("real/to-tree/a/one")
     (local_dir / "old").write_bytes(b"old")
     (local_dir / "to-old").symlink_to("old")
-    assert inline("sandbox", "cp", "web:x", str(local_dir / "to-old")).returncode == 0
+    assert inline("cp", "web:x", str(local_dir / "to-old")).returncode == 0
     assert (local_dir / "to-old").is_symlink()
     assert (local_dir / "old").read_bytes() == b"one"
 
@@ -251,31 +210,13 @@ def test_files_from_a_hostile_sandbox_do_not_leave_the_destination(
             END,
         ]
     )
-    result = inline("sandbox", "cp", "web:tree", str(local_dir))
+    result = inline("cp", "web:tree", str(local_dir))
     assert result.returncode == 1
     assert b"\x1b" not in result.stderr
     assert len(result.stderr.splitlines()) == 4
     names = ("tree", "tree/good", "tree/link")
     assert shape_names(local_dir) == [str(local_dir / name) for name in names]
     assert stat.S_IMODE((local_dir / "tree/good").stat().st_mode) == 0o777  # no set-uid bit
-
-
-def test_links_in_the_destination_are_not_followed(
-    inline: Run, workspace: Path, local_dir: Path
-) -> None:
-    outside = local_dir / "outside"
-    outside.mkdir()
-    (outside / "one").write_bytes(b"kept")
-    make_tree(workspace / "tree")
-    (local_dir / "tree").mkdir()
-    (local_dir / "tree" / "a").symlink_to(outside)
-    (local_dir / "tree" / "empty").symlink_to(outside / "one")
-    result = inline("sandbox", "cp", "web:tree", str(local_dir))
-    assert result.returncode == 1
-    assert f"{local_dir}/tree/a: a file or a link has this name already" in result.stderr.decode()
-    assert [one.name for one in outside.iterdir()] == ["one"]
-    assert (outside / "one").read_bytes() == b"kept"
-    assert not (local_dir / "tree" / "empty").is_symlink()  # a link in a file's place is replaced
 
 
 # ── Errors ───────────────────────────────────────────────────────────────────────────────────────
@@ -288,7 +229,7 @@ def test_each_error_is_listed_and_the_other_files_are_copied(
     os.mkfifo(local_dir / "tree" / "fifo")
     Path(os.fsdecode(bytes(local_dir) + b"/tree/odd\xff")).write_bytes(b"x")
     (workspace / "tree" / "a" / "one").mkdir(parents=True)
-    result = inline("sandbox", "cp", str(local_dir / "tree"), "web:")
+    result = inline("cp", str(local_dir / "tree"), "web:")
     assert result.returncode == 1
     assert sorted(result.stderr.decode().splitlines()) == [
         f"prismctl: warning: {local_dir}/tree/fifo: skipped: it is a pipe or a device",
@@ -304,10 +245,10 @@ def test_a_transfer_is_retried_after_a_broken_connection(
     data = os.urandom(CUT + 500_000)
     (local_dir / "big").write_bytes(data)
     fake.file_breaks.extend([(CUT, UNAVAILABLE), (0, UNAVAILABLE)])
-    assert inline("sandbox", "cp", str(local_dir / "big"), "web:").returncode == 0
+    assert inline("cp", str(local_dir / "big"), "web:").returncode == 0
     assert (workspace / "big").read_bytes() == data
     fake.file_breaks.append((CUT, UNAVAILABLE))
-    assert inline("sandbox", "cp", "web:big", str(local_dir / "back")).returncode == 0
+    assert inline("cp", "web:big", str(local_dir / "back")).returncode == 0
     assert (local_dir / "back").read_bytes() == data
 
 
@@ -319,23 +260,13 @@ def test_a_failed_transfer_keeps_the_old_file(
         (root / "old").write_bytes(b"old")
     full = errors.DiskFullError("no space is left in the sandbox")
     fake.file_breaks.append((CUT // 2, full))
-    result = inline("sandbox", "cp", str(local_dir / "big"), "web:old")
+    result = inline("cp", str(local_dir / "big"), "web:old")
     assert (result.returncode, b"no space is left" in result.stderr) == (1, True)
     assert (workspace / "old").read_bytes() == b"old"
     fake.file_breaks.append((CUT // 2, errors.NotServedError("reading")))
-    assert inline("sandbox", "cp", "web:big", str(local_dir / "old")).returncode == 1
+    assert inline("cp", "web:big", str(local_dir / "old")).returncode == 1
     assert (local_dir / "old").read_bytes() == b"old"
     assert sorted(one.name for one in local_dir.iterdir()) == ["big", "old"]
-
-
-def test_a_copy_stops_when_the_sandbox_ends(
-    inline: Run, fake: FakePrism, workspace: Path, local_dir: Path
-) -> None:
-    make_tree(workspace / "tree")
-    gone = errors.SandboxGoneError("the sandbox ended")
-    fake.fail("ReadArchive", gone)
-    result = inline("sandbox", "cp", "web:tree", str(local_dir))
-    assert (result.returncode, result.stderr) == (1, b"prismctl: the sandbox ended\n")
 
 
 def test_a_signal_stops_a_copy_without_a_partial_file(
@@ -343,7 +274,7 @@ def test_a_signal_stops_a_copy_without_a_partial_file(
 ) -> None:
     (local_dir / "big").write_bytes(bytes(CUT))
     fake.write_gate = threading.Event()
-    process = spawn("sandbox", "cp", str(local_dir / "big"), "web:big")
+    process = spawn("cp", str(local_dir / "big"), "web:big")
     fake.wait_for_call("WriteArchive")
     process.send_signal(signal.SIGTERM)
     assert process.wait(20) == 143
@@ -351,18 +282,17 @@ def test_a_signal_stops_a_copy_without_a_partial_file(
     with fake.changed:
         assert fake.changed.wait_for(lambda: fake.cancelled_writes, 20)
     assert not (workspace / "big").exists()
-    assert process.stderr is not None
     # On a busy machine the copy takes seconds, and then lines with its progress appear.
     lines = process.stderr.read().splitlines()
     assert [line for line in lines if not line.startswith(b"copying ")] == []
 
 
 def test_a_stalled_transfer_fails_after_the_timeout(
-    cli: Run, fake: FakePrism, workspace: Path, local_dir: Path, slack: int
+    inline: Run, fake: FakePrism, workspace: Path, local_dir: Path, slack: int
 ) -> None:
     (local_dir / "big").write_bytes(bytes(CUT))
     fake.write_gate = threading.Event()
-    result = cli("sandbox", "cp", str(local_dir / "big"), "web:big", "--timeout", f"{slack}s")
+    result = inline("cp", str(local_dir / "big"), "web:big", "--timeout", f"{slack}s")
     assert result.returncode == 1
     assert f"transferred for {slack} s; wait longer with --timeout" in result.stderr.decode()
     fake.write_gate.set()

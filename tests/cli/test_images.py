@@ -1,6 +1,7 @@
 """`prismctl image`, and sandboxes with images."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -8,11 +9,10 @@ from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.views import facts
-from prism_common.errors import InvalidArgumentError, NotFoundError
-from tests.cli.conftest import Run
+from prism_common.errors import NotFoundError
+from tests.cli.conftest import Run, StartTerminal
 from tests.cli.fake_images import image
 from tests.cli.fake_prism import FakePrism
-from tests.cli.test_terminal import StartTerminal, start_terminal  # noqa: F401  (a fixture)
 
 PYTHON = "docker.io/library/python:3.12"
 BROKEN = image_pb2.NodeFailure(
@@ -32,28 +32,19 @@ def test_ls_shows_short_names_and_nodes_that_did_not_answer(inline: Run, fake: F
     assert b"prismctl: node agent-2: no answer: try again\n" in result.stderr
 
 
-def test_pull_prints_the_reference_and_the_nodes_that_failed(cli: Run, fake: FakePrism) -> None:
-    done = image_pb2.PullImageResponse(node_name="agent-1", image=image(PYTHON))
-    fake.images.pull = [
-        image_pb2.PullImageResponse(node_name="agent-1", done_bytes=1, total_bytes=2), done,
-        image_pb2.PullImageResponse(node_name="agent-2", failure=BROKEN),
-    ]  # fmt: skip
-    result = cli("image", "pull", "python:3.12", "--all-nodes")
-    assert (result.returncode, result.stdout) == (1, f"{PYTHON}\n".encode())
-    assert result.stderr == b"prismctl: node agent-2: no answer: try again\n"
-    (request,) = fake.requests("PullImage")
-    assert (request.image, request.all_nodes) == ("python:3.12", True)
-
-
-def test_pull_shows_a_bar_on_a_terminal(fake: FakePrism, start_terminal: StartTerminal) -> None:  # noqa: F811
+def test_pull_shows_its_progress_the_reference_and_the_nodes_that_failed(
+    fake: FakePrism, start_terminal: StartTerminal
+) -> None:
     fake.images.pull = [
         image_pb2.PullImageResponse(node_name="agent-1", done_bytes=1 << 20, total_bytes=2 << 20),
         image_pb2.PullImageResponse(node_name="agent-1", image=image(PYTHON)),
+        image_pb2.PullImageResponse(node_name="agent-2", failure=BROKEN),
     ]
-    session = start_terminal("image", "pull", "python")
-    session.wait_for_output(PYTHON.encode())
-    assert session.wait_for_exit() == 0
-    assert b"pulling python" in session.output
+    session = start_terminal("image", "pull", "python", "--all-nodes")
+    for text in ("pulling python", PYTHON, "prismctl: node agent-2: no answer: try again"):
+        session.wait_for_output(text.encode())
+    assert session.wait_for_exit() == 1
+    assert fake.requests("PullImage")[0].all_nodes
 
 
 def test_missing_image_is_explained(inline: Run, fake: FakePrism) -> None:
@@ -161,23 +152,16 @@ def test_spec_file_has_the_command_of_the_image(inline: Run, fake: FakePrism) ->
     assert b"ARG" in result.stderr
 
 
-def test_host_image_has_no_command(inline: Run, fake: FakePrism) -> None:
-    message = "spec.main_process: the image host has no command: choose another image"
-    fake.fail("CreateSandbox", InvalidArgumentError(message, field="spec.main_process"))
-    result = inline("sandbox", "create", "--start-command")
-    assert b"prismctl: --start-command: the image host has no command" in result.stderr
-
-
 def test_create_shows_the_pull_and_waits_as_long_as_it_progresses(
     fake: FakePrism,
-    start_terminal: StartTerminal,  # noqa: F811
+    start_terminal: StartTerminal,
     slack: int,
 ) -> None:
     fake.states_after_create = []
     session = start_terminal("--timeout", str(slack), "create", "py", "--image", "python")
     fake.wait_for_call("WatchSandboxes")
     done = 0
-    while len(fake.requests("WatchSandboxes")) < 3:  # each one ends after the time limit
+    while len(fake.requests("WatchSandboxes")) < 2:  # each one ends after the time limit
         done += 1
         message = f"{done} of 9999 MB"
         fake.put("py", pb.SANDBOX_STATE_STARTING, reason="PULLING_IMAGE", message=message)
@@ -187,21 +171,14 @@ def test_create_shows_the_pull_and_waits_as_long_as_it_progresses(
     assert b"py: pulling python" in session.output
 
 
-def test_info_shows_the_command_of_the_image(inline: Run, fake: FakePrism) -> None:
+def test_info_shows_the_main_process(inline: Run, fake: FakePrism) -> None:
     spec = pb.SandboxSpec(image="python", main_process=pb.MainProcess(args=["a b"]))
-    fake.put("web", pb.SANDBOX_STATE_READY, spec=spec)
+    sandbox = fake.put("web", pb.SANDBOX_STATE_READY, spec=spec)
     # Its node does not answer.
     assert b"the command of the image, with 'a b'" in inline("sandbox", "info", "web").stdout
-
-
-@pytest.mark.usefixtures("slack")  # a second may pass
-def test_main_process_is_described_with_its_age() -> None:
-    sandbox = pb.Sandbox(spec=pb.SandboxSpec(main_process=pb.MainProcess()))
     main = pb.ExecInfo(argv=["serve", "a b"], running=True)
-    main.start_time.GetCurrentTime()
-    assert dict(facts(sandbox, main))["Main process"] == "running for 0s: serve 'a b'"
-    main.running = False
-    assert dict(facts(sandbox, main))["Main process"] == "ended with the sandbox: serve 'a b'"
-    main.exit.exit_code = 1
-    main.end_time.GetCurrentTime()
-    assert dict(facts(sandbox, main))["Main process"] == "exited 1, 0s ago: serve 'a b'"
+    assert dict(facts(sandbox, main))["Main process"].startswith("running for ")
+    main.running, main.exit.exit_code, main.end_time.seconds = False, 1, 1
+    assert re.fullmatch(
+        r"exited 1, \d+d ago: serve 'a b'", dict(facts(sandbox, main))["Main process"]
+    )

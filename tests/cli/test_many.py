@@ -18,26 +18,24 @@ from tests.cli.conftest import Run, Spawn
 from tests.cli.fake_prism import WAIT_S, FakePrism
 
 
-def test_count_creates_numbered_sandboxes(inline: Run, fake: FakePrism) -> None:
-    result = inline("sandbox", "create", "--count", "3", "--name", "w", "--request-id", "r")
-    assert (result.returncode, result.stdout) == (0, b"w-1\nw-2\nw-3\n")
-    sent = fake.requests("BatchCreateSandboxes")[0].requests
-    assert [one.request_id for one in sent] == ["r-1", "r-2", "r-3"]
-
-
-def test_failed_creates_are_listed_and_the_others_are_kept(inline: Run, fake: FakePrism) -> None:
+def test_failures_are_listed_and_the_other_requests_succeed(inline: Run, fake: FakePrism) -> None:
     fake.put("w-2", pb.SANDBOX_STATE_READY)
-    result = inline("sandbox", "create", "--count", "3", "--name", "w", "-o", "json")
+    result = inline("create", "--count", "3", "--name", "w", "--request-id", "r", "-o", "json")
     assert result.returncode == 1
     assert [one["name"] for one in json.loads(result.stdout)] == ["w-1", "w-3"]
     assert b"prismctl: a sandbox is named 'w-2' already" in result.stderr
     assert b"1 of 3 failed" in result.stderr
+    sent = fake.requests("BatchCreateSandboxes")[0].requests
+    assert [one.request_id for one in sent] == ["r-1", "r-2", "r-3"]
+    stopped = inline("stop", "w-1", "none", "w-3")
+    assert (stopped.returncode, stopped.stdout) == (1, b"w-1\nw-3\n")
+    assert stopped.stderr.startswith(b"prismctl: no sandbox is named 'none'")
 
 
 def test_a_full_queue_is_retried_with_the_same_request_ids(inline: Run, fake: FakePrism) -> None:
     fake.fail("BatchCreateSandboxes", errors.QueueFullError("full", retry_after_s=0.05))
     fake.fail("CreateSandbox", errors.QueueFullError("full", retry_after_s=0.05))
-    result = inline("sandbox", "create", "--count", "2", "--name", "w", "--no-wait")
+    result = inline("create", "--count", "2", "--name", "w", "--no-wait")
     assert (result.returncode, result.stdout) == (0, b"w-1\nw-2\n")
     calls = fake.requests("BatchCreateSandboxes")
     ids = [[one.request_id for one in call.requests] for call in calls]
@@ -47,7 +45,7 @@ def test_a_full_queue_is_retried_with_the_same_request_ids(inline: Run, fake: Fa
 
 def test_a_file_can_describe_several_sandboxes(inline: Run, fake: FakePrism) -> None:
     text = b"name: a\ncpu: 250m\nlabels: {job: '1'}\n---\n- name: b\n  ttl: 1h\n- memory: 1Gi\n"
-    result = inline("sandbox", "create", "-f", "-", "--no-wait", stdin=text)
+    result = inline("create", "-f", "-", "--no-wait", stdin=text)
     assert result.stdout == b"a\nb\ncosmic-dragon-3f2a\n"
     first, second, third = fake.requests("BatchCreateSandboxes")[0].requests
     assert (first.spec.limits.cpu_millicores, dict(first.spec.labels)) == (250, {"job": "1"})
@@ -72,7 +70,7 @@ def test_a_file_can_describe_several_sandboxes(inline: Run, fake: FakePrism) -> 
 def test_an_invalid_file_creates_nothing(
     inline: Run, fake: FakePrism, text: bytes, words: bytes
 ) -> None:
-    result = inline("sandbox", "create", "-f", "-", stdin=text)
+    result = inline("create", "-f", "-", stdin=text)
     assert result.returncode == 2
     assert words in result.stderr
     assert not fake.sandboxes
@@ -81,22 +79,12 @@ def test_an_invalid_file_creates_nothing(
 def test_rm_removes_by_label_or_all(inline: Run, fake: FakePrism) -> None:
     for name, job in (("a", "1"), ("b", "1"), ("c", "2")):
         fake.put(name, pb.SANDBOX_STATE_READY, spec=pb.SandboxSpec(labels={"job": job}))
-    assert (
-        inline("sandbox", "rm", "--all").returncode == 2
-    )  # needs a confirmation, but there is no terminal
+    assert inline("rm", "--all").returncode == 2  # there is no terminal for a confirmation
     assert set(fake.sandboxes) == {"sb-a", "sb-b", "sb-c"}
-    assert inline("sandbox", "rm", "--selector", "job=1").stdout == b"a\nb\n"
-    assert inline("sandbox", "rm", "a", "--all").returncode == 2
-    assert inline("sandbox", "rm", "--all", "--yes").stdout == b"c\n"
+    assert inline("rm", "--selector", "job=1").stdout == b"a\nb\n"
+    assert inline("rm", "a", "--all").returncode == 2
+    assert inline("rm", "--all", "--yes").stdout == b"c\n"
     assert not fake.sandboxes
-
-
-def test_each_failed_sandbox_is_named(inline: Run, fake: FakePrism) -> None:
-    fake.put("a", pb.SANDBOX_STATE_READY)
-    fake.put("c", pb.SANDBOX_STATE_READY)
-    result = inline("sandbox", "stop", "a", "b", "c")
-    assert (result.returncode, result.stdout) == (1, b"a\nc\n")
-    assert result.stderr.startswith(b"prismctl: no sandbox is named 'b'")
 
 
 # ── Interruptions ────────────────────────────────────────────────────────────────────────────────
@@ -126,7 +114,7 @@ def test_ctrl_c_waits_for_the_results_of_calls_under_way(
 
 def test_created_names_are_written_when_the_wait_fails(inline: Run, fake: FakePrism) -> None:
     fake.fail("WatchSandboxes", errors.PrismError("it broke"))
-    result = inline("sandbox", "create", "--count", "2", "--name", "w")
+    result = inline("create", "--count", "2", "--name", "w")
     assert (result.returncode, result.stdout) == (1, b"w-1\nw-2\n")
     assert result.stderr == b"prismctl: 2 of 2 sandboxes are created\nprismctl: it broke\n"
 

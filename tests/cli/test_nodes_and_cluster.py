@@ -66,14 +66,6 @@ def _nodes_and_peers(fake: FakePrism) -> None:
     )
 
 
-def test_node_ls_says_that_the_fake_runtime_runs_nothing(inline: Run) -> None:
-    lines = inline("node", "ls").stdout.decode().splitlines()
-    assert len(lines) == 3
-    assert lines[1].startswith("agent-1  READY  3          1.5/4  1Gi/8Gi")
-    assert "fake (runs nothing)" in lines[1]
-    assert inline("node", "ls", "-o", "name").stdout == b"agent-1\nagent-2\n"
-
-
 def test_nodes_that_offer_more_than_they_have_or_take_no_sandboxes_say_so(
     inline: Run, fake: FakePrism
 ) -> None:
@@ -87,24 +79,20 @@ def test_nodes_that_offer_more_than_they_have_or_take_no_sandboxes_say_so(
     assert first.startswith("agent-1  READY  3          1.5/4 (4x)  1Gi/8Gi ")
     assert first.endswith("takes no new sandboxes: it has a slow disk")
     assert second.split()[3] == "1.5/4"
+    assert "fake (runs nothing)" in second
     text = inline("node", "info", "agent-1").stdout.decode()
     assert "takes no new sandboxes: it has a slow disk\n" in text
     assert "1.5/4 cores allocated; the machine has 1\n" in text
 
 
-def test_node_info_shows_runtimes_and_health(inline: Run) -> None:
+def test_node_info_shows_runtimes_and_health(inline: Run, fake: FakePrism) -> None:
     text = inline("node", "info", "agent-1").stdout.decode()
     assert "gvisor not ready: runsc is not installed" in text
     assert "0/4 nvidia.com/gpu allocated" in text
     assert "WARNING disk: 91 % full: remove files" in text
     assert json.loads(inline("node", "info", "nd-1", "-o", "json").stdout)["state"] == "READY"
-
-
-def test_node_info_works_if_the_agent_does_not_answer(inline: Run, fake: FakePrism) -> None:
     fake.fail("GetHealth", errors.WrongStateError("agent-1 does not answer"))
-    result = inline("node", "info", "agent-1")
-    assert result.returncode == 0
-    assert b"unknown: agent-1 does not answer" in result.stdout
+    assert b"unknown: agent-1 does not answer" in inline("node", "info", "agent-1").stdout
 
 
 def test_node_top_shows_a_node_that_does_not_answer(inline: Run, fake: FakePrism) -> None:
@@ -116,14 +104,6 @@ def test_node_top_shows_a_node_that_does_not_answer(inline: Run, fake: FakePrism
     assert [one["score"] for one in data] == [71.5, 71.5]
 
 
-def test_cordon_drain_and_uncordon(inline: Run, fake: FakePrism) -> None:
-    assert inline("node", "cordon", "agent-1").stdout == b"agent-1\n"
-    assert inline("node", "drain", "agent-1", "--deadline", "10m").stdout == b"agent-1\n"
-    assert fake.requests("DrainNode")[0].deadline.seconds == 600
-    assert inline("node", "uncordon", "agent-1").stdout == b"agent-1\n"
-    assert inline("node", "cordon", "nobody").returncode == 1
-
-
 def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_empty(
     inline: Run, fake: FakePrism, slack: int
 ) -> None:
@@ -132,6 +112,8 @@ def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_e
     warning = inline("node", "drain", "agent-1").stderr.decode()
     assert "removing 1 sandbox (web), because they are not rescheduled" in warning
     assert inline("node", "drain", "agent-1", "--deadline", "10m").stderr == b""
+    assert fake.requests("DrainNode")[-1].deadline.seconds == 600
+    assert json.loads(inline("-o", "json", "node", "uncordon", "agent-1").stdout)["id"] == "nd-1"
     node = next(one for one in fake.nodes if one.name == "agent-1")
     node.sandboxes = 0
     assert inline("node", "drain", "agent-1", "--wait").stdout == b"agent-1\n"
@@ -140,11 +122,6 @@ def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_e
     assert (late.returncode, b"agent-1 still has 2 sandboxes" in late.stderr) == (1, True)
     node.drain_time.GetCurrentTime()
     assert b"READY,DRAINING" in inline("node", "ls").stdout
-
-
-@pytest.mark.parametrize("verb", ["cordon", "uncordon", "drain"])
-def test_changes_of_nodes_print_the_node_as_json(inline: Run, verb: str) -> None:
-    assert json.loads(inline("-o", "json", "node", verb, "agent-1").stdout)["id"] == "nd-1"
 
 
 def test_changes_of_peers_print_the_name_or_json(inline: Run) -> None:
@@ -193,7 +170,7 @@ def test_peer_ls_and_info(inline: Run) -> None:
     assert b"use one of: node1, node2" in inline("peer", "info", "x").stderr
 
 
-def test_info_prints_warnings_first(inline: Run) -> None:
+def test_info_prints_warnings_first(inline: Run, fake: FakePrism) -> None:
     lines = inline("info").stdout.decode().splitlines()
     assert lines[0] == "Warning:     node2 is not reachable: start it again"
     text = "\n".join(lines)
@@ -201,9 +178,6 @@ def test_info_prints_warnings_first(inline: Run) -> None:
     assert "2 voters, 1 reachable, 1 more needed for a majority" in text
     assert "1 LOST, 3 READY" in text
     assert json.loads(inline("info", "-o", "json").stdout)["sandboxes"]["READY"] == 3
-
-
-def test_info_without_a_leader(inline: Run, fake: FakePrism) -> None:
     fake.cluster.leader_id = ""
     assert b"none: changes fail" in inline("info").stdout
 
@@ -241,19 +215,6 @@ echo '{"name": "gvisor", "ready": false, "version": "", "message": "runsc is not
     assert machine <= {*checks}
 
 
-@pytest.mark.parametrize(("writable", "status"), [("/user/cgroup.procs", "OK"), ("", "WARNING")])
-def test_doctor_warns_if_cgroups_v2_are_not_writable(
-    monkeypatch: pytest.MonkeyPatch, writable: str, status: str
-) -> None:
-    files = {
-        "/sys/fs/cgroup/cgroup.controllers": "cpu memory pids",
-        "/proc/self/cgroup": "0::/user\n",
-    }
-    monkeypatch.setattr(doctor, "_read", lambda path: files.get(path, ""))
-    monkeypatch.setattr(os, "access", lambda path, mode: path == f"/sys/fs/cgroup{writable}")
-    assert doctor._cgroup_check().status == status
-
-
 @contextlib.contextmanager
 def listening_program(path: Path) -> Iterator[int]:
     """Run a program with this name, and yield the port on which it listens."""
@@ -265,7 +226,6 @@ def listening_program(path: Path) -> Iterator[int]:
     )
     with subprocess.Popen([sys.executable, str(path)], stdout=subprocess.PIPE) as process:
         try:
-            assert process.stdout is not None
             yield int(process.stdout.readline())
         finally:
             process.kill()
@@ -304,30 +264,23 @@ def test_doctor_accepts_ports_on_which_prism_listens_already(
         assert doctor._port_check(port, "other --listen").status == "WARNING"
 
 
-def test_doctor_fails_if_no_runtime_works(
-    inline: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("script", "check", "problem"),
+    [
+        ("""echo '{"name": "a", "ready": false, "message": "no"}'""", "runtime a", "not ready: no"),
+        ("echo broken >&2; exit 3", "prism-agent", "broken"),
+    ],
+)
+def test_doctor_fails_if_no_runtime_works_or_the_given_api_does_not_answer(
+    inline: Run,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    script: str,
+    check: str,
+    problem: str,
 ) -> None:
-    line = '{"name": "namespaces", "ready": false, "message": "no"}'
-    agent_program(tmp_path, f"echo '{line}'", monkeypatch)
-    result = inline("doctor", "-o", "json")
-    assert result.returncode == 1
-    assert checks_of(result.stdout)["runtime namespaces"] == ("CRITICAL", "not ready: no")
-
-
-def test_doctor_reports_an_agent_that_fails(
-    inline: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    agent_program(tmp_path, "echo broken >&2; exit 3", monkeypatch)
-    status, message = checks_of(inline("doctor", "-o", "json").stdout)["prism-agent"]
-    assert status == "CRITICAL"
-    assert message.endswith("broken")
-
-
-def test_doctor_fails_if_the_api_given_by_flag_does_not_answer(
-    inline: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    agent_program(tmp_path, "exit 0", monkeypatch)
-    arguments = ("--api", "127.0.0.1:1", "--timeout", "200ms", "doctor", "-o", "json")
-    result = inline(*arguments)
-    assert result.returncode == 1
-    assert checks_of(result.stdout)["api"][0] == "CRITICAL"
+    agent_program(tmp_path, script, monkeypatch)
+    result = inline("--api", "127.0.0.1:1", "--timeout", "50ms", "doctor", "-o", "json")
+    checks = checks_of(result.stdout)
+    assert (result.returncode, checks[check][0], checks["api"][0]) == (1, "CRITICAL", "CRITICAL")
+    assert checks[check][1].endswith(problem)

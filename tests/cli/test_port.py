@@ -1,10 +1,8 @@
 """`prismctl sandbox port`."""
 
 import contextlib
-import json
 import signal
 import socket
-import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -14,7 +12,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.ports import WAKE
 from prism_common import errors
-from tests.cli.conftest import Run, Spawn
+from tests.cli.conftest import Piped, Run, Spawn
 from tests.cli.fake_prism import FakePrism, abort
 
 FAILING = 81
@@ -30,9 +28,7 @@ class PortPrism(FakePrism):
     def ForwardPort(self, requests: Any, context: Any) -> Iterator[pb.ForwardPortResponse]:
         start = next(requests).start
         self.calls.append(("ForwardPort", start))
-        if start.sandbox not in self.sandboxes and all(
-            one.id != start.sandbox for one in self.sandboxes.values()
-        ):
+        if start.sandbox not in self.sandboxes:
             abort(context, errors.NotFoundError("sandbox: there is none", field="sandbox"))
         if self.sandboxes[start.sandbox].state != pb.SANDBOX_STATE_READY:
             abort(
@@ -68,8 +64,7 @@ def fake() -> Iterator[PortPrism]:
     server.stop()
 
 
-def _read_address(process: subprocess.Popen[bytes]) -> tuple[str, int]:
-    assert process.stdout is not None
+def _read_address(process: Piped) -> tuple[str, int]:
     host, _, port = process.stdout.readline().split()[0].decode().rpartition(":")
     return host, int(port)
 
@@ -98,74 +93,39 @@ def test_many_connections_are_forwarded_until_a_signal(spawn: Spawn) -> None:
         assert process.wait(20) == 130
         with pytest.raises(ConnectionResetError):
             held.recv(1)
-    assert process.stderr is not None
     assert process.stderr.read() == b""
 
 
-def test_sigterm_stops_the_forwarding(spawn: Spawn) -> None:
-    process = spawn("sandbox", "port", "web", "0:8000", "-o", "name")
-    _read_address(process)
-    process.send_signal(signal.SIGTERM)
-    assert process.wait(20) == 143
-
-
-def test_the_local_addresses_are_printed(spawn: Spawn) -> None:
-    process = spawn("sandbox", "port", "web", "0:8000")
-    assert process.stdout is not None
-    line = process.stdout.readline().decode()
-    assert line.startswith("127.0.0.1:")
-    assert line.endswith(" -> web:8000\n")
-    process = spawn("sandbox", "port", "web", "0:8000", "-o", "json")
-    assert process.stdout is not None
-    text = "".join(process.stdout.readline().decode() for _ in range(7))
-    (found,) = json.loads(text)
-    assert (found["sandbox"], found["port"]) == ("web", 8000)
-
-
-def test_a_closed_port_does_not_affect_the_others(spawn: Spawn) -> None:
+def test_forwarding_survives_a_closed_port_and_ends_when_the_sandbox_is_gone(
+    spawn: Spawn, fake: PortPrism
+) -> None:
     process = spawn("sandbox", "port", "web", f"0:{FAILING}", "0:8000")
     closed, open_ = _read_address(process), _read_address(process)
     with pytest.raises(ConnectionResetError):
         _send(closed, b"x")
-    assert process.stderr is not None
     assert process.stderr.readline() == b"prismctl: web:81: nothing listens on port 81\n"
     assert _send(open_, b"y") == b"8000:y"
-
-
-def test_forwarding_ends_when_the_sandbox_is_gone(spawn: Spawn, fake: PortPrism) -> None:
-    process = spawn("sandbox", "port", "web", "0:8000")
-    address = _read_address(process)
     fake.sandboxes.clear()
     with pytest.raises(ConnectionResetError):
-        _send(address, b"x")
+        _send(open_, b"x")
     assert process.wait(20) == 1
-    assert process.stderr is not None
     assert b"sandbox web is gone" in process.stderr.read()
 
 
-def test_a_closed_pipe_ends_the_forwarding_silently(spawn: Spawn) -> None:
-    process = spawn("sandbox", "port", "web", "0:8000")
-    assert process.stdout is not None
-    assert process.stderr is not None
-    process.stdout.close()
-    assert process.wait(20) == 141
-    assert process.stderr.read() == b""
-
-
-def test_an_impossible_forwarding_is_a_one_line_error(cli: Run, fake: PortPrism) -> None:
+def test_an_impossible_forwarding_is_a_one_line_error(inline: Run, fake: PortPrism) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        result = cli("sandbox", "port", "web", f"{port}:80")
+        result = inline("sandbox", "port", "web", f"{port}:80")
     assert result.returncode == 1
     assert b"in use; use any free port: prismctl sandbox port web 0:80" in result.stderr
     for wrong in ("0", "8000:", "65536", "8000:0", "x"):
-        result = cli("sandbox", "port", "web", wrong)
+        result = inline("sandbox", "port", "web", wrong)
         assert (result.returncode, b"[LOCAL:]REMOTE" in result.stderr) == (2, True), wrong
     fake.put("idle", pb.SANDBOX_STATE_STOPPED)
-    result = cli("sandbox", "port", "idle", "8000")
+    result = inline("sandbox", "port", "idle", "8000")
     assert result.returncode == 1
     assert b"idle is STOPPED" in result.stderr
-    result = cli("sandbox", "port", "web", "0:80", "--address", "192.0.2.1")
+    result = inline("sandbox", "port", "web", "0:80", "--address", "192.0.2.1")
     assert result.returncode == 1
     assert b"192.0.2.1:0" in result.stderr
 
@@ -189,9 +149,5 @@ def test_url_that_does_not_work_yet_comes_with_the_next_step(
     assert result.stdout.startswith(f"http://{port}-sb-{sandbox}.".encode())
     assert message in result.stderr.decode()
     assert bool(message) == bool(result.stderr)
-
-
-def test_url_checks_the_port_without_a_reset(inline: Run, fake: PortPrism) -> None:
-    assert inline("sandbox", "url", "web", "80", "--public").returncode == 0
-    # The server ends such a call only after the end of the client's data.
-    assert ("PortEnded", 80) in fake.calls
+    # The check does not reset its connection: the server sees the end of the client's data.
+    assert (("PortEnded", 80) in fake.calls) == ((sandbox, port) == ("web", "80"))

@@ -6,29 +6,29 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import Run
+from tests.cli.conftest import Run, StartTerminal
 from tests.cli.fake_prism import FakePrism
-from tests.cli.test_terminal import StartTerminal, start_terminal  # noqa: F401  (a fixture)
 
 
-def test_password_from_standard_input_is_stored_and_never_shown(cli: Run, fake: FakePrism) -> None:
+def test_password_from_standard_input_is_stored_and_never_shown(
+    inline: Run, fake: FakePrism
+) -> None:
     options = ("ghcr.io", "--username", "me", "--password-stdin")
-    result = cli("image", "login", *options, stdin=b"two\nlines\n")
+    result = inline("image", "login", *options, stdin=b"two\nlines\n")
     assert (result.returncode, result.stdout, result.stderr) == (0, b"ghcr.io\n", b"")
     (request,) = fake.requests("Login")
     assert (request.username, request.password) == ("me", "two\nlines")
     for output in ("table", "json"):
-        listed = cli("image", "logins", "-o", output).stdout
+        listed = inline("image", "logins", "-o", output).stdout
         assert b"ghcr.io" in listed
         assert b"me" in listed
         assert b"lines" not in listed
-    assert cli("image", "logout", "https://ghcr.io/").stdout == b"ghcr.io\n"
+    assert inline("image", "logout", "https://ghcr.io/").stdout == b"ghcr.io\n"
     assert fake.registries.logins == {}
 
 
 def test_terminal_asks_for_user_and_password(
-    fake: FakePrism,
-    start_terminal: StartTerminal,  # noqa: F811
+    fake: FakePrism, start_terminal: StartTerminal
 ) -> None:
     session = start_terminal("image", "login")
     session.wait_for_output(b"Username for docker.io: ")

@@ -2,25 +2,18 @@
 
 import json
 import re
+import signal
 import subprocess
+import time
 
 import pytest
 import yaml
 from google.protobuf.timestamp_pb2 import Timestamp
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.sandbox.logs import Timestamper
 from tests.cli.conftest import Run, Spawn
 from tests.cli.fake_prism import FakePrism
-
-
-def test_create_prints_the_name_when_the_sandbox_is_ready(cli: Run, fake: FakePrism) -> None:
-    fake.states_after_create = [
-        pb.SANDBOX_STATE_SCHEDULED,
-        pb.SANDBOX_STATE_STARTING,
-        pb.SANDBOX_STATE_READY,
-    ]
-    result = cli("sandbox", "create")
-    assert (result.returncode, result.stdout, result.stderr) == (0, b"cosmic-dragon-3f2a\n", b"")
 
 
 def test_create_sends_all_options(inline: Run, fake: FakePrism) -> None:
@@ -68,28 +61,28 @@ def test_devices_are_counts_of_each_kind(inline: Run, fake: FakePrism) -> None:
         assert "write nvidia.com/gpu=2 for two devices" in " ".join(result.stderr.decode().split())
 
 
-def test_create_prints_the_sandbox_as_json(inline: Run) -> None:
-    data = json.loads(inline("sandbox", "create", "--name", "web", "-o", "json").stdout)
+def test_create_waits_until_the_sandbox_is_ready_or_has_failed(
+    inline: Run, fake: FakePrism
+) -> None:
+    data = json.loads(inline("create", "--name", "web", "-o", "json").stdout)
     assert (data["name"], data["state"], data["node_name"]) == ("web", "READY", "agent-1")
-    assert data["revision"] == 2  # a number, not text
-    assert data["end_time"] is None
+    assert (data["revision"], data["end_time"]) == (2, None)  # a number, not text
+    fake.states_after_create = [pb.SANDBOX_STATE_FAILED]
+    result = inline("create", "db")
+    assert (result.returncode, result.stdout) == (1, b"")
+    assert b"sandbox db is FAILED" in result.stderr
+    assert inline("create", "--no-wait").stdout == b"cosmic-dragon-3f2a\n"
 
 
-def test_create_without_wait_returns_at_once(cli: Run, fake: FakePrism) -> None:
-    fake.states_after_create = []
-    assert cli("sandbox", "create", "web", "--no-wait").stdout == b"web\n"
-    assert not fake.requests("WatchSandboxes")
-
-
-def test_create_that_stays_pending_says_why(cli: Run, fake: FakePrism, slack: int) -> None:
+def test_create_that_stays_pending_says_why(inline: Run, fake: FakePrism, slack: int) -> None:
     fake.states_after_create = []
     fake.placement = [
         pb.PlacementRefusal(node_name="agent-1", reason="needs 4096 MiB, 512 MiB free")
     ]
-    result = cli("--timeout", str(2 * slack), "sandbox", "create", "web", "--memory", "4Gi")
+    result = inline("--timeout", str(slack), "sandbox", "create", "web", "--memory", "4Gi")
     assert result.returncode == 1
     line = result.stderr.decode()
-    assert f"sandbox web is still PENDING after {2 * slack} s" in line
+    assert f"sandbox web is still PENDING after {slack} s" in line
     assert "agent-1: needs 4096 MiB, 512 MiB free" in line
     assert "prismctl sandbox info web" in line
 
@@ -111,7 +104,7 @@ def test_sandbox_that_no_node_can_take_is_reported_before_the_wait_ends(
 
 
 @pytest.mark.parametrize("command", [("web",), ("web", "--count", "2")], ids=" ".join)
-def test_create_fails_at_once_if_no_node_can_ever_run_the_sandbox(
+def test_create_fails_at_once_if_no_node_can_run_the_sandbox_unless_it_may_wait(
     inline: Run, fake: FakePrism, command: tuple[str, ...]
 ) -> None:
     fake.states_after_create = []
@@ -124,24 +117,10 @@ def test_create_fails_at_once_if_no_node_can_ever_run_the_sandbox(
     assert re.search(r"no node can run sandbox web\S*: agent-1, agent-2: lacks the label", text)
     assert "prismctl create --wait-for-node" in text
     assert not fake.sandboxes
-
-
-@pytest.mark.parametrize("command", [("web",), ("web", "--count", "2")], ids=" ".join)
-def test_create_can_wait_for_a_node_that_joins(
-    inline: Run, fake: FakePrism, command: tuple[str, ...]
-) -> None:
-    fake.reason_at_create = "NO_SUITABLE_NODE"
-    fake.placement = [pb.PlacementRefusal(node_name="agent-1", reason="lacks the label gpu=a100")]
-    result = inline("--timeout", "20", "sandbox", "create", "--wait-for-node", *command)
+    fake.states_after_create = [pb.SANDBOX_STATE_READY]
+    result = inline("create", "--wait-for-node", *command)
     assert result.returncode == 0, result.stderr
-    assert "waits for a node: agent-1: lacks the label gpu=a100" in result.stderr.decode()
-
-
-def test_create_that_fails_says_why(cli: Run, fake: FakePrism) -> None:
-    fake.states_after_create = [pb.SANDBOX_STATE_FAILED]
-    result = cli("sandbox", "create", "web")
-    assert (result.returncode, result.stdout) == (1, b"")
-    assert b"sandbox web is FAILED" in result.stderr
+    assert "waits for a node: agent-1, agent-2: lacks the label" in result.stderr.decode()
 
 
 def test_a_wait_continues_after_a_broken_watch_and_a_compacted_revision(
@@ -153,24 +132,17 @@ def test_a_wait_continues_after_a_broken_watch_and_a_compacted_revision(
         pb.SANDBOX_STATE_READY,
     ]
     fake.watch_breaks.extend([1, 0])
-    assert inline("sandbox", "create", "web").stdout == b"web\n"
+    assert inline("create", "web").stdout == b"web\n"
     assert [one.revision for one in fake.requests("WatchSandboxes")] == [1, 2, 2]
     fake.compacted = 100
-    assert inline("sandbox", "create", "two").stdout == b"two\n"
+    assert inline("create", "two").stdout == b"two\n"
     assert fake.requests("GetSandbox")[-1].sandbox == "sb-two"
-
-
-def test_ls_reads_all_pages(inline: Run, fake: FakePrism) -> None:
-    for number in range(5):
-        fake.put(f"s{number}", pb.SANDBOX_STATE_READY)
-    assert inline("sandbox", "ls", "-o", "name").stdout == b"s0\ns1\ns2\ns3\ns4\n"
-    assert len(fake.requests("ListSandboxes")) == 3
 
 
 def test_ls_writes_a_plain_table_to_a_pipe(inline: Run, fake: FakePrism) -> None:
     fake.put("web", pb.SANDBOX_STATE_READY, node_name="agent-1", runtime="fake")
     fake.put("db", pb.SANDBOX_STATE_FAILED, reason="OUT_OF_MEMORY")
-    lines = inline("sandbox", "ls").stdout.decode().splitlines()
+    lines = inline("ls").stdout.decode().splitlines()
     assert lines[0].split() == ["NAME", "STATE", "NODE", "RUNTIME", "AGE", "REASON"]
     assert re.match(r"web   READY   agent-1  fake \(runs nothing\)  \d+d  -$", lines[1])
     assert re.match(r"db    FAILED  -        -                    \d+d  OUT_OF_MEMORY$", lines[2])
@@ -181,10 +153,11 @@ def test_ls_filters_and_sorts(inline: Run, fake: FakePrism) -> None:
     for name, state in (("c", pb.SANDBOX_STATE_READY), ("a", pb.SANDBOX_STATE_LOST),
                         ("b", pb.SANDBOX_STATE_READY)):  # fmt: skip
         fake.put(name, state, node_name=f"agent-{name}")
-    assert inline("sandbox", "ls", "-o", "name", "--sort", "name").stdout == b"a\nb\nc\n"
-    assert inline("sandbox", "ls", "-o", "name", "--sort", "age").stdout == b"c\na\nb\n"
-    assert inline("sandbox", "ls", "-o", "name", "--state", "ready").stdout == b"c\nb\n"
-    inline("sandbox", "ls", "--label", "team=x", "--node", "agent-1")
+    assert inline("ls", "-o", "name", "--sort", "name").stdout == b"a\nb\nc\n"
+    assert inline("ls", "-o", "name", "--sort", "age").stdout == b"c\na\nb\n"
+    assert inline("ls", "-o", "name", "--state", "ready").stdout == b"c\nb\n"
+    assert inline("-o", "yaml", "ls", "-o", "name").stdout == b"c\na\nb\n"  # the last one wins
+    inline("ls", "--label", "team=x", "--node", "agent-1")
     last = fake.requests("ListSandboxes")[-1]
     assert (dict(last.label_selector), last.node) == ({"team": "x"}, "agent-1")
 
@@ -197,55 +170,29 @@ def test_lists_are_valid_json_and_yaml(inline: Run, fake: FakePrism, form: str) 
     assert (data["name"], data["state"]) == ("web", "READY")
 
 
-def test_watch_resumes_after_a_broken_stream(spawn: Spawn, fake: FakePrism) -> None:
-    fake.put("web", pb.SANDBOX_STATE_PENDING)
-    fake.watch_breaks.append(1)
-    process = spawn("sandbox", "ls", "--watch", "-o", "json")
-    assert process.stdout is not None
-
-    def next_state() -> str:
-        assert process.stdout is not None
-        return str(json.loads(process.stdout.readline())["state"])
-
-    assert next_state() == "PENDING"
-    fake.put("web", pb.SANDBOX_STATE_STARTING)
-    assert next_state() == "STARTING"
-    fake.put("web", pb.SANDBOX_STATE_READY)
-    assert next_state() == "READY"
-    fake.put("web", pb.SANDBOX_STATE_DELETED)
-    assert next_state() == "DELETED"
-    assert [one.revision for one in fake.requests("WatchSandboxes")] == [1, 2]
-
-
-def test_watch_lists_again_when_the_revision_is_compacted(spawn: Spawn, fake: FakePrism) -> None:
+def test_watch_goes_on_after_a_broken_stream_and_a_compacted_revision(
+    spawn: Spawn, fake: FakePrism
+) -> None:
     fake.put("old", pb.SANDBOX_STATE_READY)
+    fake.watch_breaks.extend([1, 1])
+    process = spawn("ls", "--watch", "--state", "ready")
+
+    def read(count: int) -> list[str]:
+        return [" ".join(process.stdout.readline().decode().split()[:2]) for _ in range(count)]
+
+    assert read(2) == ["NAME STATE", "old READY"]
+    fake.put("web", pb.SANDBOX_STATE_PENDING)
     fake.put("web", pb.SANDBOX_STATE_READY)
-    fake.watch_breaks.append(0)
-    process = spawn("sandbox", "ls", "--watch")
-    assert process.stdout is not None
-    lines = [process.stdout.readline().split()[:2] for _ in range(3)]
-    assert lines == [[b"NAME", b"STATE"], [b"old", b"READY"], [b"web", b"READY"]]
-    fake.wait_for_call("WatchSandboxes")
+    assert read(1) == ["web READY"]
     with fake.changed:
-        fake.compacted = 4
+        fake.compacted = fake.revision + 2
         fake.put("old", pb.SANDBOX_STATE_DELETED)
-        fake.put("web", pb.SANDBOX_STATE_STOPPED)
-    lines = [process.stdout.readline().split()[:2] for _ in range(2)]
-    assert lines == [[b"web", b"STOPPED"], [b"old", b"DELETED"]]
-    assert len(fake.requests("ListSandboxes")) == 2
-
-
-def test_watch_applies_the_filters(spawn: Spawn, fake: FakePrism) -> None:
-    fake.put("a", pb.SANDBOX_STATE_READY)
-    process = spawn("sandbox", "ls", "-w", "--state", "ready", "-o", "name")
-    assert process.stdout is not None
-    assert process.stdout.readline() == b"a\n"
-    fake.wait_for_call("WatchSandboxes")
-    fake.put("b", pb.SANDBOX_STATE_PENDING)
-    fake.put("c", pb.SANDBOX_STATE_READY)
-    assert process.stdout.readline() == b"c\n"
-    fake.put("a", pb.SANDBOX_STATE_STOPPED)  # no longer matches the filter: shown once more
-    assert process.stdout.readline() == b"a\n"
+        fake.put("new", pb.SANDBOX_STATE_READY)
+    assert read(2) == ["new READY", "old DELETED"]
+    fake.put("web", pb.SANDBOX_STATE_STOPPED)  # no longer matches the filter: shown once more
+    assert read(1) == ["web STOPPED"]
+    process.send_signal(signal.SIGINT)
+    assert (process.wait(20), process.stderr.read()) == (130, b"")
 
 
 def test_info_says_why_each_node_refuses_a_pending_sandbox(inline: Run, fake: FakePrism) -> None:
@@ -275,25 +222,14 @@ def test_info_of_a_lost_sandbox_has_the_last_contact(inline: Run, fake: FakePris
     assert re.search(r"LOST: NODE_LOST, last seen 2023-11-1\d \d\d:\d\d:\d\d \(\d+d ago\)", text)
 
 
-def test_stop_and_start_wait(inline: Run, fake: FakePrism) -> None:
+def test_changes_of_the_state_wait_for_their_result(inline: Run, fake: FakePrism) -> None:
+    def state_after(*words: str) -> str:
+        return str(json.loads(inline("sandbox", *words, "web", "-o", "json").stdout)["state"])
+
     fake.put("web", pb.SANDBOX_STATE_READY)
-    stopped = inline("sandbox", "stop", "web", "--grace", "10s", "-o", "json")
-    assert json.loads(stopped.stdout)["state"] == "STOPPED"
+    assert state_after("stop", "--grace", "10s") == "STOPPED"
     assert fake.requests("StopSandbox")[0].grace_period.seconds == 10
-    started = inline("sandbox", "start", "web", "-o", "json")
-    assert json.loads(started.stdout)["state"] == "READY"
-
-
-def test_pause_and_resume_wait(inline: Run, fake: FakePrism) -> None:
-    fake.put("web", pb.SANDBOX_STATE_READY)
-    paused = inline("sandbox", "pause", "web", "-o", "json")
-    assert json.loads(paused.stdout)["state"] == "PAUSED"
-    resumed = inline("sandbox", "resume", "web", "-o", "json")
-    assert json.loads(resumed.stdout)["state"] == "READY"
-
-
-def test_a_failed_pause_ends_the_wait(inline: Run, fake: FakePrism) -> None:
-    fake.put("web", pb.SANDBOX_STATE_READY)
+    assert [*map(state_after, ("start", "pause", "resume"))] == ["READY", "PAUSED", "READY"]
     fake.cannot_pause = "it runs without a cgroup"
     result = inline("sandbox", "pause", "web")
     assert result.returncode == 1
@@ -303,19 +239,12 @@ def test_a_failed_pause_ends_the_wait(inline: Run, fake: FakePrism) -> None:
 def test_rm_reports_each_name(inline: Run, fake: FakePrism) -> None:
     fake.put("a", pb.SANDBOX_STATE_READY)
     fake.put("c", pb.SANDBOX_STATE_LOST)
-    result = inline("sandbox", "rm", "-f", "a", "b", "c")
+    result = inline("rm", "-f", "a", "b", "c")
     assert (result.returncode, result.stdout) == (1, b"a\nc\n")
     assert result.stderr.startswith(b"prismctl: no sandbox is named 'b'")
     assert not fake.sandboxes
     assert all(one.force and one.wait for one in fake.requests("DeleteSandbox"))
     assert len({one.request_id for one in fake.requests("DeleteSandbox")}) == 3
-
-
-def test_rm_without_wait_and_as_json(inline: Run, fake: FakePrism) -> None:
-    fake.put("a", pb.SANDBOX_STATE_READY)
-    result = inline("-o", "json", "sandbox", "rm", "--no-wait", "a")
-    assert [one["name"] for one in json.loads(result.stdout)] == ["a"]
-    assert not fake.requests("DeleteSandbox")[0].wait
 
 
 def piece(
@@ -330,20 +259,11 @@ def piece(
 
 
 def test_stale_reads_do_not_need_a_leader(inline: Run, fake: FakePrism) -> None:
-    inline("sandbox", "ls", "--stale")
-    inline("sandbox", "ls")
+    inline("ls", "--stale")
+    inline("ls")
     asked = [one.consistency for one in fake.requests("ListSandboxes")]
     assert asked == [pb.CONSISTENCY_STALE, pb.CONSISTENCY_LINEARIZABLE]
-    assert inline("sandbox", "ls", "--stale", "--watch").returncode == 2
-
-
-def test_logs_are_unchanged_and_keep_their_stream(cli: Run, fake: FakePrism) -> None:
-    fake.logs = [piece(1, b"a\xff\n"), piece(2, b"e\n", pb.OUTPUT_STREAM_STDERR)]
-    result = cli("sandbox", "logs", "web")
-    assert (result.returncode, result.stdout, result.stderr) == (0, b"a\xff\n", b"e\n")
-    assert not fake.requests("StreamLogs")[0].HasField("since")
-    assert cli("sandbox", "logs", "web", "--exec", "main").returncode == 0
-    assert fake.requests("StreamLogs")[-1].exec_id == "main"
+    assert inline("ls", "--stale", "--watch").returncode == 2
 
 
 def test_logs_as_json_are_records(cli: Run, fake: FakePrism) -> None:
@@ -356,47 +276,39 @@ def test_logs_as_json_are_records(cli: Run, fake: FakePrism) -> None:
     assert result.stderr == b""
 
 
-def test_logs_continue_after_a_broken_connection_without_repetition(
+def test_logs_are_unchanged_and_complete_after_a_broken_connection(
     cli: Run, fake: FakePrism
 ) -> None:
-    fake.logs = [piece(1, b"a"), piece(2, b"b"), piece(2, b"c"), piece(2, b"d"), piece(3, b"e")]
+    error = piece(3, b"e", pb.OUTPUT_STREAM_STDERR)
+    fake.logs = [piece(1, b"\xff"), piece(2, b"b"), piece(2, b"c"), piece(2, b"d"), error]
     fake.log_breaks.extend([3, 2])
-    assert cli("sandbox", "logs", "-f", "web").stdout == b"abcde"
-    assert len(fake.requests("StreamLogs")) == 3
+    result = cli("logs", "-f", "web", "--tail", "5", "--exec", "main")
+    assert (result.stdout, result.stderr) == (b"\xffbcd", b"e")
+    first, _, last = fake.requests("StreamLogs")
+    assert (first.tail_lines, first.exec_id, first.HasField("since")) == (5, "main", False)
+    assert not last.HasField("tail_lines"), "the first lines are known, so none may be left out"
 
 
-def test_logs_since_a_time(cli: Run, fake: FakePrism) -> None:
-    cli("sandbox", "logs", "web", "--since", "2025-01-31T12:00:00Z")
-    assert fake.requests("StreamLogs")[0].since.ToJsonString() == "2025-01-31T12:00:00Z"
-    assert cli("sandbox", "logs", "web", "--since", "2025-99").returncode == 2
+def test_logs_begin_at_a_time_or_an_age(inline: Run, fake: FakePrism) -> None:
+    inline("logs", "web", "--since", "2025-01-31T13:00:00+01:00")
+    inline("logs", "web", "--since", "1d")
+    exact, age = (one.since for one in fake.requests("StreamLogs"))
+    assert exact.ToJsonString() == "2025-01-31T12:00:00Z"
+    assert age.seconds == pytest.approx(time.time() - 86_400, abs=600)
+    assert inline("logs", "web", "--since", "2025-99").returncode == 2
 
 
-def test_logs_begin_with_the_last_lines_once(cli: Run, fake: FakePrism) -> None:
-    fake.logs = [piece(1, b"a\n"), piece(2, b"b\n")]
-    fake.log_breaks.append(1)
-    assert cli("logs", "web", "--tail", "2").stdout == b"a\nb\n"
-    first, second = fake.requests("StreamLogs")
-    assert first.tail_lines == 2
-    assert not second.HasField("tail_lines"), "the first lines are known, so none may be left out"
-    assert cli("logs", "web", "--tail", "-1").returncode == 2
-
-
-def test_logs_are_complete_if_the_reader_pauses(spawn: Spawn, fake: FakePrism, slack: int) -> None:
-    fake.logs = [piece(1, bytes(2**16))] * 500
-    process = spawn("--timeout", f"{slack}s", "sandbox", "logs", "web")
-    assert process.stdout is not None
+def test_the_timeout_of_logs_limits_the_silence_of_the_server_but_not_of_the_reader(
+    spawn: Spawn, fake: FakePrism, slack: int
+) -> None:
+    fake.logs, fake.logs_end = [piece(1, bytes(2**16))] * 100, False
+    process = spawn("--timeout", f"{slack}s", "logs", "web")
     assert process.stdout.read(1) == b"\0"
     with pytest.raises(subprocess.TimeoutExpired):
-        process.wait(1.5 * slack)
-    assert len(process.stdout.read()) == 500 * 2**16 - 1
-    assert process.wait(20) == 0
-
-
-def test_logs_fail_if_the_server_sends_nothing(cli: Run, fake: FakePrism, slack: int) -> None:
-    fake.logs, fake.logs_end = [piece(1, b"a\n")], False
-    result = cli("--timeout", f"{slack}s", "sandbox", "logs", "web")
-    assert (result.returncode, result.stdout) == (1, b"a\n")
-    assert f"sent nothing for {slack} s; wait longer with --timeout" in result.stderr.decode()
+        process.wait(1.2 * slack)
+    assert len(process.stdout.read()) == 100 * 2**16 - 1
+    assert process.wait(20) == 1
+    assert b"sent nothing for %d s; wait longer with --timeout" % slack in process.stderr.read()
 
 
 def test_explain_says_what_a_sandbox_waits_for(inline: Run, fake: FakePrism) -> None:
@@ -412,3 +324,26 @@ def test_explain_says_what_a_sandbox_waits_for(inline: Run, fake: FakePrism) -> 
         "worker1  needs 4 of CPU, 1 free",
     ]
     assert fake.requests("GetSandbox")[-1].with_explanation
+
+
+def test_logs_can_have_timestamps(cli: Run, fake: FakePrism) -> None:
+    fake.logs = [piece(1, b"a\nb"), piece(2, b"c\n"), piece(3, b"e\n", pb.OUTPUT_STREAM_STDERR)]
+    result = cli("sandbox", "logs", "--timestamps", "web")
+    assert result.stdout.splitlines() == [
+        b"1970-01-01T00:00:01.000000Z a",
+        b"1970-01-01T00:00:01.000000Z bc",
+    ]
+    assert result.stderr == b"1970-01-01T00:00:03.000000Z e\n"
+
+
+def test_lines_with_timestamps_do_not_mix_commands() -> None:
+    timestamper = Timestamper()
+    other = piece(2, b"x\n\xff")
+    other.exec_id = "ex-2"
+    written = b"".join(
+        timestamper.add_times(one)
+        for one in (piece(1, b"a"), piece(1, b""), other, piece(3, b"b\n"))
+    )
+    assert [line.partition(b" ")[2] for line in written.split(b"\n")] == [
+        b"a", b"x", b"\xff", b"b", b"",
+    ]  # fmt: skip

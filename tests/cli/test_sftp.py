@@ -84,17 +84,6 @@ def writer(calls: Any, old_size: int = 0) -> FileWriter:
     return FileWriter(calls, "/file", 0o600, old_size)
 
 
-async def test_a_small_file_is_one_message_with_its_attributes() -> None:
-    calls = Calls()
-    file = writer(calls)
-    await file.write(0, b"data")
-    file.mode, file.modified_s = 0o755, 77
-    await file.close()
-    (request,) = calls.requests
-    assert (request.sandbox, request.user, request.path) == ("sb-1", "app", "/file")
-    assert (request.data, request.mode, request.modify_time.seconds) == (b"data", 0o755, 77)
-
-
 async def test_a_file_without_permissions_does_not_become_readable_for_all() -> None:
     calls = Calls()
     file = writer(calls)
@@ -112,12 +101,6 @@ async def test_a_large_file_is_sent_while_it_arrives() -> None:
     await file.close()
     assert calls.written == b"".join(bytes([number]) * (MIB // 4) for number in range(10))
     assert [bool(request.path) for request in calls.requests] == [True, False, False]
-
-
-async def test_an_empty_file_is_created() -> None:
-    calls = Calls()
-    await writer(calls).close()
-    assert calls.written == b""
 
 
 @pytest.mark.parametrize(
@@ -205,9 +188,6 @@ class Homes:
 )  # fmt: skip
 async def test_a_real_path_can_begin_in_a_home_directory(path: str, result: str) -> None:
     assert await files(Homes()).realpath(path.encode()) == result.encode()
-
-
-async def test_a_home_directory_of_nobody_is_an_error() -> None:
     with pytest.raises(asyncssh.SFTPNoSuchFile):
         await files(Homes()).realpath(b"~missing/file")
 

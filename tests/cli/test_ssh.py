@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from prism_cli.ssh.hosts import parse_host, to_user
+from prism_cli.ssh.hosts import parse_host
 from prism_cli.ssh.ports import is_sandbox
 from prism_cli.terminal.errors import CliError
 from tests.cli.conftest import Run
@@ -40,10 +40,6 @@ def test_a_host_names_a_sandbox_and_its_project() -> None:
             parse_host(host)
 
 
-def test_without_a_user_the_image_decides() -> None:
-    assert (to_user("default"), to_user("root")) == ("", "root")
-
-
 @pytest.mark.parametrize(
     ("host", "is_own"),
     [("localhost", True), ("127.0.0.1", True), ("::1", True), ("0.0.0.0", True),
@@ -61,6 +57,10 @@ def test_setup_lets_ssh_use_prismctl(inline: Run, home: Path) -> None:
     assert found["proxycommand"].endswith("--api=node1:8008 ssh proxy '%h'")
     assert (found["user"], found["stricthostkeychecking"]) == ("default", "true")
     assert "proxycommand" not in settings_for(home, "web.example.org")
+    # A host name cannot end the quotes of the command.
+    command = ["ssh", "-G", "-F", str(home / ".ssh/config"), "x'$(touch y)'.prism"]
+    assert b"proxycommand" not in subprocess.run(command, capture_output=True, check=False).stdout
+    assert b"run: ssh web.prism" in inline("ssh", "web").stderr
 
 
 def test_setup_says_when_ssh_will_not_read_its_file(
@@ -72,14 +72,6 @@ def test_setup_says_when_ssh_will_not_read_its_file(
         output = inline("ssh", "setup").stdout.decode()
         assert f": {command} NAME.prism\n" in output
         assert ("HOME differs" in output) is (passwd_home != home)
-
-
-@needs_ssh
-def test_a_host_name_cannot_end_the_quotes_of_the_proxy_command(inline: Run, home: Path) -> None:
-    inline("ssh", "setup")
-    command = ["ssh", "-G", "-F", str(home / ".ssh/config"), "x'$(touch y)'.prism"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
-    assert "proxycommand" not in result.stdout
 
 
 def test_setup_keeps_the_users_configuration_and_can_be_undone(inline: Run, home: Path) -> None:
@@ -100,22 +92,6 @@ def test_setup_keeps_the_users_configuration_and_can_be_undone(inline: Run, home
     assert b"has no such line" in inline("ssh", "setup", "--remove").stdout
 
 
-def test_setup_can_be_undone_without_a_trace(inline: Run, home: Path) -> None:
-    inline("ssh", "setup")
-    assert (home / ".ssh/config").exists()
-    inline("ssh", "setup", "--remove")
-    assert not (home / ".ssh").exists()
-
-
-def test_only_the_user_can_read_the_host_key_which_stays(inline: Run, home: Path) -> None:
-    inline("ssh", "setup")
-    key = next(home.rglob("host_key"))
-    before = key.read_bytes()
-    assert stat.S_IMODE(key.stat().st_mode) == 0o600
-    inline("ssh", "setup")
-    assert key.read_bytes() == before
-
-
 @needs_ssh
 @pytest.mark.parametrize("host", ["missing.prism", "a.b.c.d.prism"])
 def test_a_missing_sandbox_is_one_clear_line(cli: Run, host: str) -> None:
@@ -124,7 +100,13 @@ def test_a_missing_sandbox_is_one_clear_line(cli: Run, host: str) -> None:
     assert result.stderr.count(b"\n") == 1
 
 
-def test_a_user_who_expects_a_shell_learns_the_command(inline: Run) -> None:
-    result = inline("ssh", "web")
-    assert result.returncode == 2
-    assert b"run: ssh web.prism" in result.stderr
+def test_setup_keeps_its_private_host_key_and_can_be_undone_without_a_trace(
+    inline: Run, home: Path
+) -> None:
+    inline("ssh", "setup")
+    key = next(home.rglob("host_key"))
+    before = key.read_bytes()
+    inline("ssh", "setup")
+    assert (key.read_bytes(), stat.S_IMODE(key.stat().st_mode)) == (before, 0o600)
+    inline("ssh", "setup", "--remove")
+    assert not (home / ".ssh").exists()

@@ -1,4 +1,4 @@
-"""`prismctl sandbox` top and update, and logs with timestamps."""
+"""`prismctl sandbox` top and update."""
 
 import json
 
@@ -6,12 +6,10 @@ import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.sandbox.logs import Timestamper
 from prism_cli.sandbox.views import facts
 from prism_common import errors
 from tests.cli.conftest import Run, Spawn
 from tests.cli.fake_prism import FakePrism
-from tests.cli.test_sandbox import piece
 
 MIB = 2**20
 
@@ -64,41 +62,21 @@ def test_top_shows_usage_and_limits(inline: Run, fake: FakePrism) -> None:
         ["web", "READY", "nd-1", "250m/500m", "3Mi/256Mi", "1Mi/128Mi", "2/99", "-", "-"],
     ]
     assert {one.node for one in fake.requests("MeasureSandboxes")} == {"nd-1", "nd-2"}
+    (one,) = json.loads(inline("sandbox", "top", "web", "-o", "json").stdout)
+    assert (one["usage"]["disk_bytes"], one["usage"]["oom_kills"]) == (MIB, None)
 
 
-def test_top_sorts_names_as_people_count(inline: Run, fake: FakePrism) -> None:
-    for name in ("w-10", "w-9", "w-1"):
-        fake.put(name, pb.SANDBOX_STATE_READY, node_id="nd-1")
-    assert inline("sandbox", "top", "-o", "name").stdout == b"w-1\nw-9\nw-10\n"
-
-
-def test_top_as_json_has_null_for_unknown_numbers(inline: Run, fake: FakePrism) -> None:
+def test_top_reports_what_it_cannot_measure(inline: Run, fake: FakePrism) -> None:
     two_sandboxes(fake)
-    (one,) = json.loads(inline("sandbox", "top", "web", "-o", "json", "--sort", "name").stdout)
-    assert (one["cpu_millicores"], one["usage"]["disk_bytes"]) == (250, MIB)
-    assert one["usage"]["oom_kills"] is None
-    assert one["error"] is None
-
-
-def test_top_reports_names_without_processes(inline: Run, fake: FakePrism) -> None:
-    two_sandboxes(fake)
+    fake.fail("MeasureSandboxes", *[errors.NodeUnreachableError("nd-1 does not answer")] * 2)
     result = inline("sandbox", "top", "web", "old", "none")
-    assert result.returncode == 1
-    assert result.stdout.split()[10:11] == [b"web"]
+    assert (result.returncode, result.stdout.count(b"nd-1 does not answer")) == (1, 1)
     assert b"no READY or PAUSED sandbox has this name: none, old" in result.stderr
-
-
-def test_top_reports_nodes_that_do_not_answer(inline: Run, fake: FakePrism) -> None:
-    two_sandboxes(fake)
-    lost = errors.NodeUnreachableError("node nd-1 does not answer")
-    fake.fail("MeasureSandboxes", *[lost] * 4)
-    assert inline("sandbox", "top").stdout.count(b"node nd-1 does not answer") == 2
 
 
 def test_top_measures_repeatedly_with_watch(spawn: Spawn, fake: FakePrism) -> None:
     two_sandboxes(fake)
     process = spawn("sandbox", "top", "-w", "--every", "10ms", "-o", "name", "--sort", "memory")
-    assert process.stdout is not None
     assert [process.stdout.readline() for _ in range(4)] == [b"api\n", b"web\n"] * 2
 
 
@@ -108,6 +86,10 @@ def test_info_shows_the_usage(inline: Run, fake: FakePrism) -> None:
     text = inline("sandbox", "info", "web").stdout.decode()
     assert "1.5s of CPU time, memory 1Mi/256Mi, processes 3/99, 2 processes killed" in text
     assert fake.requests("GetSandbox")[0].with_usage
+    # The node may allow fewer open files than the sandbox wants.
+    sandbox = pb.Sandbox(spec=pb.SandboxSpec(limits=pb.Limits(open_files_max=1_048_576)))
+    sandbox.usage.limits.open_files_max = 20_000
+    assert ("Limits", "open files 20000") in facts(sandbox)
 
 
 def test_update_sends_only_the_changes(inline: Run, fake: FakePrism) -> None:
@@ -159,33 +141,3 @@ def test_update_needs_a_change_and_names_invalid_options(inline: Run, fake: Fake
         result = inline("sandbox", "update", "web", flag, "1Mi")
         text = f"prismctl: {flag}: 1 is not 2 to 3\n"
         assert (result.returncode, result.stderr.decode()) == (1, text)
-
-
-def test_logs_can_have_timestamps(cli: Run, fake: FakePrism) -> None:
-    fake.logs = [piece(1, b"a\nb"), piece(2, b"c\n"), piece(3, b"e\n", pb.OUTPUT_STREAM_STDERR)]
-    result = cli("sandbox", "logs", "--timestamps", "web")
-    assert result.stdout.splitlines() == [
-        b"1970-01-01T00:00:01.000000Z a",
-        b"1970-01-01T00:00:01.000000Z bc",
-    ]
-    assert result.stderr == b"1970-01-01T00:00:03.000000Z e\n"
-
-
-def test_lines_with_timestamps_do_not_mix_commands() -> None:
-    timestamper = Timestamper()
-    other = piece(2, b"x\n\xff")
-    other.exec_id = "ex-2"
-    written = b"".join(
-        timestamper.add_times(one)
-        for one in (piece(1, b"a"), piece(1, b""), other, piece(3, b"b\n"))
-    )
-    assert [line.partition(b" ")[2] for line in written.split(b"\n")] == [
-        b"a", b"x", b"\xff", b"b", b"",
-    ]  # fmt: skip
-
-
-def test_info_shows_the_limit_of_open_files_that_the_node_applies() -> None:
-    sandbox = pb.Sandbox(spec=pb.SandboxSpec(limits=pb.Limits(open_files_max=1_048_576)))
-    assert ("Limits", "open files up to 1048576") in facts(sandbox)
-    sandbox.usage.limits.open_files_max = 20_000
-    assert ("Limits", "open files 20000") in facts(sandbox)

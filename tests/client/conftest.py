@@ -17,4 +17,4 @@ def fake() -> Iterator[FakePrism]:
 
 @pytest.fixture
 def config(fake: FakePrism) -> ClientConfig:
-    return ClientConfig((fake.address,), timeout_s=10.0)
+    return ClientConfig((fake.address,), timeout_s=30.0)

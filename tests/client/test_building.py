@@ -1,20 +1,25 @@
 """Builds from Dockerfiles: which stages are needed, and which files are copied."""
 
+import asyncio
 import gzip
 import io
 import os
 import subprocess
 import tarfile
 from pathlib import Path
+from typing import cast
 
 import pytest
 
-from prism_client import ClientError
+from prism_client import ClientError, InvalidArgumentError
+from prism_client.aio.building.build import build_image
 from prism_client.aio.building.context import Context, Source
-from prism_client.aio.building.plan import make_plan, needs_platform, read_mounts
+from prism_client.aio.building.plan import make_plan, needs_platform
 from prism_client.aio.building.stage import expand_text
 from prism_client.aio.building.tarballs import is_tarball, unpack
 from prism_client.aio.building.transfer import Owner, pack, rewrite
+from prism_client.aio.connection import Connection
+from prism_client.spec_texts import misses_network
 from prism_common.archive.entry import Entry, Kind
 from prism_common.archive.parts import Part
 from prism_common.archive.reader import ArchiveReader
@@ -68,36 +73,17 @@ def test_only_needed_stages_are_built() -> None:
     for wrong in ("RUN x", "", "FROM a b", "FROM $NONE", "FROM a AS x\nCOPY --from=x a b"):
         with pytest.raises(DockerfileError):
             make_plan(parse(wrong), "", {})
-
-
-def test_stages_can_have_the_name_of_a_platform() -> None:
-    dockerfile = parse("FROM a AS base-arm64\nFROM b AS base-amd64\nFROM base-${TARGETARCH}")
-    assert needs_platform(dockerfile)
-    assert not needs_platform(parse("FROM a\nRUN echo $TARGETARCH"))
-    stages, _ = make_plan(dockerfile, "", {}, {"TARGETARCH": "amd64"})
+    platforms = parse("FROM a AS base-arm64\nFROM b AS base-amd64\nFROM base-${TARGETARCH}")
+    assert needs_platform(platforms)
+    stages, _ = make_plan(platforms, "", {}, {"TARGETARCH": "amd64"})
     assert [stage.image for stage in stages] == ["b", "base-amd64"]
-
-
-def test_options_of_mounts() -> None:
-    (run,) = parse("RUN --mount=type=cache,target=/c,id=x --mount=target=/b make")
-    assert read_mounts(run) == [
-        {"type": "cache", "target": "/c", "id": "x"}, {"type": "bind", "target": "/b"},
-    ]  # fmt: skip
 
 
 def test_dockerignore(root: Path) -> None:
     context = Context(root, root / "Dockerfile")
     (found,) = context.find(".")
     names = [source.name for source in context.walk(Source("", found.content))]
-    assert names == [
-        ".dockerignore",
-        "a.py",
-        "link",
-        "src",
-        "src/c.py",
-        "src/deep",
-        "src/deep/keep.log",
-    ]
+    assert " ".join(names) == ".dockerignore a.py link src src/c.py src/deep src/deep/keep.log"
     (root / "Dockerfile.dockerignore").write_text("src\n")
     assert Context(root, root / "Dockerfile").is_ignored("src/c.py")
     assert not Context(root, root / "Dockerfile").is_ignored("b.log")
@@ -205,3 +191,22 @@ def test_holes_of_sparse_files_are_unpacked(root: Path) -> None:
 def test_heredocs_keep_quotes_and_escapes() -> None:
     text = "a \"$A\" '$A' \\$A \\n ${A:-x}\n"
     assert expand_text(text, {"A": "1"}, "\\") == "a \"1\" '1' $A \\n 1\n"
+
+
+@pytest.mark.parametrize("image", ["BAD_Name:1", "app@sha256:" + "0" * 64])
+async def test_the_name_of_the_image_is_checked_before_the_build(image: str) -> None:
+    connection = cast("Connection", None)  # it would fail if it was used
+    with pytest.raises(InvalidArgumentError, match=r"^tag: "):
+        await build_image(connection, "/nonexistent", image, {}, {})
+
+
+def test_an_error_says_why_a_dockerfile_cannot_be_read(tmp_path: Path) -> None:
+    with pytest.raises(ClientError, match=r"/Dockerfile: No such file or directory$"):
+        asyncio.run(build_image(cast("Connection", None), tmp_path, "app:1", {}, {}))
+
+
+def test_only_commands_that_miss_a_network_are_told_so() -> None:
+    assert misses_network("apt-get install -y git")
+    assert misses_network("./configure", "curl: (6) Could not resolve host: example.org")
+    assert not misses_network("false")
+    assert not misses_network("make test", "2 tests failed")

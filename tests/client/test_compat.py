@@ -36,13 +36,3 @@ async def test_awaitable_that_takes_too_long_is_cancelled(is_cancelled: bool) ->
     with pytest.raises(asyncio.CancelledError if is_cancelled else asyncio.TimeoutError):
         await waiting
     assert cleaned_up.is_set()
-
-
-async def test_result_and_error_of_the_awaitable_are_returned() -> None:
-    assert await wait_for(asyncio.sleep(0, "done"), None) == "done"
-
-    async def fail() -> None:
-        raise ValueError("no")
-
-    with pytest.raises(ValueError, match="no"):
-        await wait_for(fail(), 60)

@@ -14,6 +14,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.copying import Copier, OnProgress
 from prism_client.config import ClientConfig
 from prism_client.sync.event_loop import run
+from prism_common import limits
 from prism_common.archive import portable
 from tests.cli.fake_prism import FakePrism
 
@@ -22,19 +23,6 @@ DATA = bytes(3_000_000)
 
 def new_copier(config: ClientConfig, on_progress: OnProgress = lambda _new, _total: None) -> Copier:
     return Copier(Connection(config), run, on_progress)
-
-
-def test_progress_adds_up_to_the_total(
-    fake: FakePrism, config: ClientConfig, tmp_path: Path
-) -> None:
-    (tmp_path / "big").write_bytes(DATA)
-    progress: list[tuple[int, int | None]] = []
-    copier = new_copier(config, lambda count, total: progress.append((count, total)))
-    result = copier.upload(str(tmp_path / "big"), "web", "/workspace/")
-    assert (result.files, result.bytes, result.failures) == (1, len(DATA), [])
-    assert sum(count for count, _ in progress) == len(DATA)
-    assert {total for _, total in progress if total} == {len(DATA)}
-    assert fake.inside("/workspace/big").read_bytes() == DATA
 
 
 def test_other_systems_than_linux_copy_in_both_directions(
@@ -49,29 +37,6 @@ def test_other_systems_than_linux_copy_in_both_directions(
     assert (downloaded.files, downloaded.failures) == (1, [])
     assert sorted(path.name for path in (tmp_path / "copy").iterdir()) == ["big", "empty"]
     assert (tmp_path / "copy" / "big").read_bytes() == DATA
-
-
-def test_progress_is_taken_back_when_the_copy_starts_again(
-    fake: FakePrism, config: ClientConfig, tmp_path: Path
-) -> None:
-    fake.inside("/workspace/big").write_bytes(DATA)
-    fake.file_breaks.append((2_000_000, status_pb2.Status(code=14, message="Socket closed")))
-    progress: list[int] = []
-    copier = new_copier(config, lambda count, _total: progress.append(count))
-    copier.download("web", "/workspace/big", str(tmp_path))
-    assert min(progress) < 0
-    assert sum(progress) == len(DATA)
-
-
-def test_copy_waits_for_an_agent_that_restarts(
-    fake: FakePrism, config: ClientConfig, tmp_path: Path
-) -> None:
-    fake.inside("/workspace/big").write_bytes(DATA)
-    refused = status_pb2.Status(code=14, message="Connection refused")
-    fake.file_breaks += [(0, refused)] * 5
-    new_copier(config).download("web", "/workspace/big", str(tmp_path))
-    assert (tmp_path / "big").read_bytes() == DATA
-    assert not fake.file_breaks
 
 
 def test_a_download_does_not_stall_while_the_caller_writes(
@@ -112,3 +77,21 @@ def test_an_upload_does_not_stall_while_the_source_waits(
     thread.join()
     os.close(reading)
     assert fake.inside("/workspace/to/source").read_bytes() == DATA
+
+
+def test_progress_adds_up_also_if_a_copy_starts_again(
+    fake: FakePrism, config: ClientConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "RECONNECT_MAX_S", 0.01)
+    (tmp_path / "big").write_bytes(DATA)
+    progress: list[tuple[int, int | None]] = []
+    copier = new_copier(config, lambda count, total: progress.append((count, total)))
+    assert copier.upload(str(tmp_path / "big"), "web", "/workspace/").bytes == len(DATA)
+    assert {total for _, total in progress if total} == {len(DATA)}
+
+    # An agent that restarts refuses several attempts.
+    broken = status_pb2.Status(code=14, message="Socket closed")
+    fake.file_breaks += [(2_000_000, broken)] + [(0, broken)] * 5
+    copier.download("web", "/workspace/big", str(tmp_path / "back"))
+    assert (tmp_path / "back").read_bytes() == DATA
+    assert sum(count for count, _ in progress) == 2 * len(DATA)

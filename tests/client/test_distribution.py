@@ -124,12 +124,6 @@ def test_timeouts_are_caught_with_python_3_10() -> None:
     assert not found
 
 
-def test_type_checkers_see_the_types_of_the_sdk(python: Path) -> None:
-    [packages] = python.parents[1].glob("lib/python*/site-packages")
-    marked = {path.parent.name for path in packages.glob("prism*/py.typed")}
-    assert marked == {"prism", "prism_client", "prism_common"}
-
-
 def test_servers_and_sdk_can_be_installed_together(python: Path) -> None:
     [packages] = python.parents[1].glob("lib/python*/site-packages")
     servers = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -139,3 +133,5 @@ def test_servers_and_sdk_can_be_installed_together(python: Path) -> None:
     everything = {path.parent.name for path in ROOT.glob("prism_*/__init__.py")} | {"prism"}
     assert of_servers | of_sdk == everything
     assert f"{NAME}=={__version__}" in servers["project"]["dependencies"]
+    typed = {path.parent.name for path in packages.glob("prism*/py.typed")}
+    assert typed == of_sdk

@@ -25,18 +25,6 @@ def start_of(*argv: str) -> pb.ExecStart:
     return pb.ExecStart(sandbox="web", request_id="r", argv=argv, stdin=True)
 
 
-async def test_signals_reach_the_command_only_while_it_runs(connection: Connection) -> None:
-    stream = ExecStream(connection, "web", start_of("wait"))
-    assert not stream.is_connected
-    await stream.open()
-    assert stream.is_connected
-    await stream.send_signal(15)
-    while isinstance(received := await stream.receive(), pb.ExecOutput):
-        pass
-    assert received.signal == 15
-    assert not stream.is_connected
-
-
 async def test_input_arrives_once_over_broken_connections(
     fake: FakePrism, connection: Connection
 ) -> None:
@@ -87,3 +75,18 @@ async def test_input_that_may_be_lost_is_an_error_or_a_notice(
             with pytest.raises(ClientError) as caught:
                 await stream.receive()
             assert caught.value.reason == "INPUT_INCOMPLETE"
+
+
+async def test_input_that_was_not_sent_yet_is_not_lost(
+    fake: FakePrism, connection: Connection
+) -> None:
+    fake.breaks.append((0, None))
+    stream = ExecStream(connection, "web", start_of("cat"))
+    await stream.open()
+    receiving = asyncio.gather(stream.receive())
+    await asyncio.to_thread(fake.wait_for_call, "AttachExec")
+    await stream.send_input(b"later")
+    assert await receiving == [
+        pb.ExecOutput(sequence=5, stream=pb.OUTPUT_STREAM_STDOUT, data=b"later")
+    ]
+    stream.close()

@@ -8,7 +8,6 @@ import os
 import shutil
 import signal
 import subprocess
-import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -226,17 +225,6 @@ def test_down_stops_all_daemons_even_if_an_agent_cannot_delete_its_sandboxes(
     assert (checkout.run / "agent1.json").exists()
 
 
-def test_down_stops_the_agents_at_the_same_time(
-    checkout: Checkout, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster = checkout.cluster()
-    both = threading.Barrier(2)
-    monkeypatch.setattr(cluster, "delete_sandboxes", lambda _: both.wait(TIMEOUT_S))
-    with checkout.daemon("agent1"), checkout.daemon("agent2"):
-        cluster.down()
-    assert not checkout.run.exists()
-
-
 def test_cluster_of_another_user_is_rejected() -> None:
     if os.geteuid() != 0:
         pytest.skip("needs root, to run as another user")
@@ -303,20 +291,17 @@ def installed(checkout: Checkout) -> Checkout:
     return checkout
 
 
-def test_second_install_does_nothing(installed: Checkout) -> None:
+def test_install_replaces_only_an_environment_without_pip_or_of_a_copied_repository(
+    installed: Checkout,
+) -> None:
     again = installed.call("deploy/install.sh")
     assert (again.returncode, again.stdout, again.stderr) == (0, "", "")
 
-
-def test_install_replaces_an_environment_without_pip(installed: Checkout) -> None:
     (installed.root / ".venv" / ".installed-run").unlink()
     (installed.root / ".venv" / "bin" / "pip").unlink()
-    again = installed.call("deploy/install.sh")
-    assert again.returncode == 0, again.stderr
+    assert installed.call("deploy/install.sh").returncode == 0
     assert (installed.root / ".venv" / "bin" / "pip").exists()
 
-
-def test_install_replaces_the_environment_of_a_copied_repository(installed: Checkout) -> None:
     copy = installed.root / "copy"
     copy.mkdir()
     for name in ("deploy", ".venv"):

@@ -14,6 +14,7 @@ from prism_agent.images import skopeo
 from tests.image_builder import debian_image
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
+from tests.integration.conftest import prismctl
 
 #: Without model.py, which downloads 80 MB: `make providers PROVIDER=huggingface` tests it.
 #: `make regions` tests regions.py.
@@ -37,12 +38,8 @@ def import_python(api: str, directory: Path) -> None:
     """Give the node an image with Python, under the name that the examples use."""
     archive = directory / "python.tar"
     subprocess.run(["tar", "-C", str(debian_image()), "-cf", str(archive), "."], check=True)
-    subprocess.run(
-        [sys.executable, "-m", "prism_cli", "image", "import", str(archive),
-         "--name=python:3.12-slim"],
-        env=harness.environment() | {"PRISM_API": api},
-        capture_output=True, check=True,
-    )  # fmt: skip
+    done = prismctl(api, "image", "import", str(archive), "--name=python:3.12-slim")
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.asyncio(loop_scope="module")

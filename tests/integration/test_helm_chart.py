@@ -87,7 +87,7 @@ class Pod:
 @pytest.fixture
 def pods(tmp_path: Path) -> Iterator[list[Pod]]:
     found: list[Pod] = []
-    for _ in range(5):
+    for _ in range(4):
         Pod(found, tmp_path)
     yield found
     for each in found:
@@ -100,7 +100,7 @@ def members(pods: list[Pod]) -> list[str]:
 
 
 def test_pods_form_a_cluster_that_others_join_later(pods: list[Pod]) -> None:
-    founders, later = pods[:3], pods[3:]
+    *founders, later = pods
     for each in founders:
         each.start()
     for each in founders:
@@ -115,8 +115,6 @@ def test_pods_form_a_cluster_that_others_join_later(pods: list[Pod]) -> None:
     lost.start("--set=control.founders=0")
     lost.wait_ready()
 
-    for each in later:
-        each.start("--set=control.replicas=5")
-    for each in later:
-        each.wait_ready()
+    later.start("--set=control.replicas=5")
+    later.wait_ready()
     assert members(pods) == [each.name for each in pods]

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from prism_cli.access.authority import create_authority, issue
-from tests.cli.test_terminal import TerminalSession
+from tests.cli.terminal import TerminalSession
 from tests.integration import harness
 from tests.integration.agent.conftest import why_no_sandboxes
 from tests.integration.agent.process import AgentProcess

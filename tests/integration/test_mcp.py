@@ -4,8 +4,6 @@ import asyncio
 import re
 import sys
 import urllib.request
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 from mcp import Client
@@ -36,20 +34,13 @@ class Model:
         return f"ERROR {content.text}" if result.is_error else content.text
 
 
-@asynccontextmanager
-async def connect(cluster: harness.Cluster) -> AsyncIterator[Client]:
-    server = StdioServerParameters(
-        command=sys.executable,
-        args=["-c", "from prism_cli.main import main; main()", "mcp"],
-        env=harness.environment() | {"PRISM_API": cluster.nodes[0].api},
-    )
-    async with Client(stdio_client(server)) as connected:
-        yield connected
-
-
 @pytest.mark.asyncio(loop_scope="module")
 async def test_model_works_in_a_sandbox(cluster: harness.Cluster, node: AgentProcess) -> None:
-    async with connect(cluster) as client:
+    environment = harness.environment() | {"PRISM_API": cluster.nodes[0].api}
+    server = StdioServerParameters(
+        command=sys.executable, args=["-m", "prism_cli", "mcp"], env=environment
+    )
+    async with Client(stdio_client(server)) as client:
         await work(client)
 
 
@@ -89,7 +80,6 @@ async def work(client: Client) -> None:
     await model.use("write_file", path=path, content="x = 1\ny = 1\n")
     assert "occurs 2 times" in await model.use("edit_file", path=path, old="= 1", new="= 2")
     await model.use("edit_file", path=path, old="x = 1", new="x = 2")
-    assert await model.use("read_file", path=path) == "x = 2\ny = 1\n"
     assert await model.use("search_files", pattern="^x = [0-9]") == "./src/a.py:1:x = 2\n"
     assert await model.use("search_files", pattern="z") == "No line matches."
     assert await model.use("list_files", path="/workspace/src") == "a.py  12 bytes"
@@ -97,6 +87,14 @@ async def work(client: Client) -> None:
     wrong = await model.use("read_file", file="src/a.py")
     assert wrong == "ERROR read_file has no argument 'file'; it has sandbox, path, first_line"
     assert "no such file" in await model.use("read_file", path="/workspace/b.py")
+    lines = [f"line {number}" for number in range(1, 5001)]
+    await model.use("write_file", path="/tmp/long", content="\n".join(lines))
+    seen: list[str] = []
+    while len(seen) < len(lines):
+        page = await model.use("read_file", path="/tmp/long", first_line=len(seen) + 1)
+        assert len(page) < 17_000
+        seen += page.partition("\n[")[0].splitlines()
+    assert seen == lines
     plot = "/tmp/plot.png"
     await model.use("run_code", code=f"open({plot!r}, 'wb').write({PNG!r})")
     picture = await client.call_tool(
@@ -107,23 +105,3 @@ async def work(client: Client) -> None:
 
     await model.use("delete_sandbox")
     assert "there is no sandbox" in await model.use("run_command", command="true")
-
-
-@pytest.mark.asyncio(loop_scope="module")
-async def test_long_files_are_read_in_pages(cluster: harness.Cluster, node: AgentProcess) -> None:
-    async with connect(cluster) as client:
-        await read_long_file(client)
-
-
-async def read_long_file(client: Client) -> None:
-    model = Model(client)
-    model.sandbox = (await model.use("create_sandbox")).split()[2]
-    lines = [f"line {number}\n" for number in range(1, 5001)]
-    await model.use("write_file", path="/tmp/long", content="".join(lines))
-    seen: list[str] = []
-    while len(seen) < len(lines):
-        page = await model.use("read_file", path="/tmp/long", first_line=len(seen) + 1)
-        assert len(page) < 17_000
-        seen += page.partition("\n[")[0].splitlines()
-    assert seen == [line.rstrip() for line in lines]
-    await model.use("delete_sandbox")

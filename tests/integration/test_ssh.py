@@ -81,13 +81,12 @@ async def ssh(
 async def test_a_command_has_its_streams_user_and_exit_status(
     ssh: Ssh, sandbox: AsyncSandbox
 ) -> None:
-    script = "id -u; cat; echo problem >&2; exit 7"
+    script = "id -u; echo $USER $SHELL; cat; echo problem >&2; exit 7"
     result = await ssh.run("ssh", "nobody@web.prism", script, stdin=b"input")
-    assert result == (7, "65534\ninput", "problem\n")
+    assert result == (7, "65534\nnobody /bin/sh\ninput", "problem\n")  # nobody has no shell
     assert (await sandbox.processes())[-1].command == (script,), "not the shell around it"
-    for user, shell in (("root", "/bin/bash"), ("nobody", "/bin/sh")):  # nobody has no shell
-        names = await ssh.run("ssh", f"{user}@web.prism", "echo $USER $LOGNAME; printenv SHELL")
-        assert names == (0, f"{user} {user}\n{shell}\n", "")
+    names = await ssh.run("ssh", "web.prism", "echo $USER $LOGNAME; printenv SHELL")
+    assert names == (0, "root root\n/bin/bash\n", "")
 
 
 async def test_a_terminal_passes_keys_and_its_size(ssh: Ssh, sandbox: AsyncSandbox) -> None:
@@ -146,11 +145,9 @@ async def test_copies_of_a_directory_are_equal(
         assert (tmp_path / name / "large").read_bytes() == (source / "large").read_bytes()
         assert (tmp_path / name / "sub" / "empty").read_bytes() == b""
     # A second copy replaces a longer file.
-    (source / "sub" / "tool").write_text("1")
-    await ssh.run("scp", str(source / "sub" / "tool"), "nobody@web.prism:/tmp/tool")
-    (source / "sub" / "tool").write_text("")
-    await ssh.run("scp", str(source / "sub" / "tool"), "nobody@web.prism:/tmp/tool")
-    assert (await ssh.run("ssh", "web.prism", "stat -c '%s %U' /tmp/tool"))[1] == "0 nobody\n"
+    for name in ("tool", "empty"):
+        assert (await ssh.run("scp", str(source / "sub" / name), "web.prism:/tmp/tool"))[0] == 0
+    assert (await sandbox.run("stat -c %s /tmp/tool")).stdout == "0\n"
 
 
 async def test_scp_finds_home_directories(ssh: Ssh, sandbox: AsyncSandbox, tmp_path: Path) -> None:
@@ -163,14 +160,16 @@ async def test_scp_finds_home_directories(ssh: Ssh, sandbox: AsyncSandbox, tmp_p
 
 async def test_names_change_over_sftp(ssh: Ssh, sandbox: AsyncSandbox) -> None:
     batch = "mkdir d\nln -s b d/link\nrename d e\nln -s x e/link\nchmod 700 e\nls -l"
+    batch += "\nput /etc/passwd owned"
     batch = "\n".join(f"-{line}" for line in batch.splitlines())  # go on after errors
     arguments = ("-b", "-", "nobody@web.prism:/tmp")
     status, output, errors = await ssh.run("sftp", *arguments, stdin=batch.encode())
     assert status == 0
     assert errors.count("Failure") == 1  # the second link exists
     assert any(re.match("drwx------ .* nobody .* e$", line) for line in output.splitlines())
-    command = "stat -c '%U %N' /tmp/e/link"
-    assert await ssh.run("ssh", "web.prism", command) == (0, "nobody '/tmp/e/link' -> 'b'\n", "")
+    command = "stat -c '%U %N' /tmp/e/link /tmp/owned"
+    found = await ssh.run("ssh", "web.prism", command)
+    assert found == (0, "nobody '/tmp/e/link' -> 'b'\nnobody '/tmp/owned'\n", "")
 
 
 async def test_a_copy_that_cannot_begin_says_why(

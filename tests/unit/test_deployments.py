@@ -1,5 +1,6 @@
 """The files in deploy/ for containers and Kubernetes use flags and variables that exist."""
 
+import functools
 import re
 import shutil
 import subprocess
@@ -63,8 +64,9 @@ def test_compose_file_uses_flags_and_variables_that_exist() -> None:
 
 @pytest.mark.parametrize("name", DAEMONS)
 def test_settings_of_the_systemd_units_exist(name: str) -> None:
-    text = (DEPLOY / "systemd" / f"{name}.env").read_text()
-    settings = re.findall(r"^#?(PRISM_[A-Z0-9_]+)=", text, re.MULTILINE)
+    text = "".join((DEPLOY / "systemd" / f"{name}.{end}").read_text() for end in ("env", "service"))
+    assert f"EnvironmentFile=/etc/prism/{name}.env" in text
+    settings = re.findall(r"^(?:#|Environment=)?(PRISM_\w+)=", text, re.MULTILINE)
     assert settings
     assert unknown("\n".join(settings), DAEMONS[name]) == set()
 
@@ -80,6 +82,7 @@ OPTIONS = {
 }  # fmt: skip
 
 
+@functools.cache
 def run_helm(*arguments: str) -> str:
     if shutil.which("helm") is None:
         pytest.skip("helm is not available: run make install-dev")

@@ -27,6 +27,8 @@ class GatewayClient:
 
     def __init__(self, address: str) -> None:
         self.address = address
+        #: The process of the gateway, if a test has started it.
+        self.pid = 0
 
     def is_ready(self) -> bool:
         try:

@@ -1,8 +1,6 @@
 """A cluster with one node, and a gateway."""
 
 import contextlib
-import subprocess
-import sys
 import threading
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -12,6 +10,7 @@ import pytest
 import pytest_asyncio
 
 from prism_common.limits import MIB
+from tests import forks
 from tests.integration import harness
 from tests.integration.agent.conftest import why_no_sandboxes
 from tests.integration.agent.process import AgentProcess
@@ -35,7 +34,6 @@ def common_flags() -> tuple[str, ...]:
 def cluster(
     tmp_path_factory: pytest.TempPathFactory, audit_logs: Path, common_flags: tuple[str, ...]
 ) -> Iterator[harness.Cluster]:
-    pytest.importorskip("wsproto", reason="run `make install`, which adds the gateway's packages")
     if reason := why_no_sandboxes():
         pytest.skip(reason)
     directory = tmp_path_factory.mktemp("cluster")
@@ -72,36 +70,39 @@ def gateway(
         yield client
 
 
+def start_gateway(
+    client: GatewayClient, api: str, *flags: str, token: str = "", prelude: str = ""
+) -> forks.Process:
+    """Start a gateway at the address of a client. `prelude` is Python code that runs before it."""
+    program = f"{prelude}\nfrom prism_gateway.main import main; main()"
+    flags = (f"--listen={client.address}", f"--api={api}", "--log-level=warning", *flags)
+    environment = harness.environment() | ({"PRISM_TOKEN": token} if token else {})
+    with open(2, "wb", closefd=False) as log:
+        process = forks.start("prism-gateway", ["-c", program, *flags], environment, log)
+    client.pid = process.pid
+    return process
+
+
 @contextlib.contextmanager
 def run_gateway(
-    api: str, *more_flags: str, program: str = "from prism_gateway.main import main; main()"
+    api: str, *flags: str, token: str = "", prelude: str = ""
 ) -> Iterator[GatewayClient]:
     """Run a gateway for the duration of the context."""
-    address = f"127.0.0.1:{free_port()}"
-    flags = (f"--listen={address}", f"--api={api}", "--log-level=warning", *more_flags)
-    command = [sys.executable, "-c", program, *flags]
-    process = subprocess.Popen(command, env=harness.environment())
-    client = GatewayClient(address)
+    client = GatewayClient(f"127.0.0.1:{free_port()}")
+    process = start_gateway(client, api, *flags, token=token, prelude=prelude)
     try:
         harness.wait_for("the gateway", client.is_ready)
         yield client
     finally:
         process.terminate()
-        status = process.wait(20)
+        status = process.wait(harness.WAIT_S)
     assert status == 0
-
-
-def process_of(gateway: GatewayClient) -> psutil.Process:
-    """Return the process of a gateway."""
-    flag = f"--listen={gateway.address}"
-    (found,) = (each for each in psutil.Process().children() if flag in each.cmdline())
-    return found
 
 
 @contextlib.contextmanager
 def watched(gateway: GatewayClient, memory_mib: float = 100) -> Iterator[None]:
     """Check that /healthz waits for under a second of CPU time, and that little memory is used."""
-    process, seen = process_of(gateway), {"slowest_s": 0.0, "memory_mib": 0.0}
+    process, seen = psutil.Process(gateway.pid), {"slowest_s": 0.0, "memory_mib": 0.0}
     before, has_ended = process.memory_info().rss, threading.Event()
 
     def watch() -> None:
@@ -121,3 +122,8 @@ def watched(gateway: GatewayClient, memory_mib: float = 100) -> Iterator[None]:
         thread.join()
     assert seen["slowest_s"] < 1
     assert seen["memory_mib"] < memory_mib
+
+
+def many_lists(size: int) -> bytes:
+    """Return a JSON object with so many values that it takes seconds to read them."""
+    return b'{"labels":[' + b"[]," * (size // 3) + b"[]]}"

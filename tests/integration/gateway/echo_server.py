@@ -1,8 +1,9 @@
-"""Runs in a sandbox: answers each short text of a WebSocket with its own path and the text."""
+"""Runs in a sandbox: answers short JSON on a WebSocket with a list of its path and the JSON."""
 
 import base64
 import hashlib
 import socketserver
+import sys
 
 
 class Handler(socketserver.StreamRequestHandler):
@@ -26,10 +27,11 @@ class Handler(socketserver.StreamRequestHandler):
         while (head := self.rfile.read(2)) and head[0] == 0x81:
             mask = self.rfile.read(4)
             data = self.rfile.read(head[1] & 0x7F)
-            text = path + b" " + bytes(byte ^ mask[i % 4] for i, byte in enumerate(data))
+            data = bytes(byte ^ mask[i % 4] for i, byte in enumerate(data))
+            text = b'["%b", %b]' % (path, data)
             self.wfile.write(bytes((0x81, len(text))) + text)
 
 
 if __name__ == "__main__":
     socketserver.ThreadingTCPServer.allow_reuse_address = True
-    socketserver.ThreadingTCPServer(("127.0.0.1", 8000), Handler).serve_forever()
+    socketserver.ThreadingTCPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()

@@ -14,6 +14,7 @@ class Handler(BaseHTTPRequestHandler):
         seen = {
             "path": self.path,
             "connection": self.client_address[1],
+            "host": dict(self.headers.items())["Host"],  # in the usual spelling
             "cookie": self.headers["Cookie"],
             "authorization": self.headers["Authorization"],
             "headers": [name.lower() for name in self.headers],

@@ -3,8 +3,9 @@
 import json
 import socket
 from collections.abc import Mapping
-from types import TracebackType
 from typing import Any, Self
+
+from wsproto import ConnectionType, WSConnection, events
 
 
 class SocketClient:
@@ -16,10 +17,6 @@ class SocketClient:
     """
 
     def __init__(self, address: str, path: str, headers: Mapping[str, str] | None = None) -> None:
-        # Environments from before the gateway do not have it.
-        from wsproto import ConnectionType, WSConnection, events
-
-        self._events = events
         self._protocol = WSConnection(ConnectionType.CLIENT)
         host, _, port = address.rpartition(":")
         self._socket = socket.create_connection((host, int(port)), timeout=30)
@@ -32,18 +29,13 @@ class SocketClient:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._socket.close()
 
     def send(self, message: bytes | Mapping[str, Any]) -> None:
         """Send bytes, or a message as JSON."""
         is_bytes = isinstance(message, bytes)
-        kind = self._events.BytesMessage if is_bytes else self._events.TextMessage
+        kind = events.BytesMessage if is_bytes else events.TextMessage
         self._send(kind(message if is_bytes else json.dumps(message)))
 
     def receive(self) -> Any:
@@ -51,7 +43,7 @@ class SocketClient:
         data: Any = None
         while True:
             event = self._next()
-            if isinstance(event, self._events.CloseConnection):
+            if isinstance(event, events.CloseConnection):
                 self.close_code = int(event.code)
                 return None
             data = event.data if data is None else data + event.data

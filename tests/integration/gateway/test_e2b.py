@@ -1,23 +1,39 @@
 """The API of E2B, on a real cluster."""
 
-import asyncio
 import base64
 import hashlib
+import http.client
 import json
-import socket
 import urllib.parse
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from prism_common.limits import MIB
 from tests.integration import harness
 from tests.integration.gateway.client import E2BSandbox, GatewayClient
+from tests.integration.gateway.conftest import many_lists, watched
+from tests.integration.gateway.sockets import SocketClient
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+@pytest.fixture(scope="module")
+def sandbox(gateway: GatewayClient) -> E2BSandbox:
+    """A sandbox that the tests share."""
+    return gateway.create()
 
 
-async def test_a_sandbox_from_its_creation_to_its_end(gateway: GatewayClient) -> None:
+def serve(sandbox: E2BSandbox, program: str, port: int) -> None:
+    """Start a server of this folder in a sandbox, and wait until it answers."""
+    code = Path(__file__).with_name(program).read_bytes()
+    sandbox.gateway.request("POST", f"/files?path={program}", code, sandbox.headers())
+    start = f"python3 {program} {port} >/dev/null 2>&1"
+    sandbox.run(f"{start} & until curl localhost:{port}; do sleep .1; done")
+
+
+def test_a_sandbox_from_its_creation_to_its_end(gateway: GatewayClient) -> None:
     sandbox = gateway.create(metadata={"job": "1", "note": "a b"}, envVars={"WORD": "hello"})
     assert sandbox.run("whoami; pwd; echo $WORD") == (0, "user\n/home/user\nhello\n")
     assert sandbox.run("exit 3") == (3, "")
@@ -38,7 +54,7 @@ async def test_a_sandbox_from_its_creation_to_its_end(gateway: GatewayClient) ->
     assert "was not found" in gone.json["message"]
 
 
-async def test_a_sandbox_is_paused_at_its_timeout_and_woken_by_the_next_command(
+def test_a_sandbox_is_paused_at_its_timeout_and_woken_by_the_next_command(
     gateway: GatewayClient, slack: int
 ) -> None:
     sandbox = gateway.create(timeout=slack, autoPause=True, autoResume={"enabled": True})
@@ -47,17 +63,16 @@ async def test_a_sandbox_is_paused_at_its_timeout_and_woken_by_the_next_command(
     def is_paused() -> bool:
         return bool(gateway.api("GET", path).json["state"] == "paused")
 
-    await asyncio.to_thread(harness.wait_for, "the pause", is_paused)
+    harness.wait_for("the pause", is_paused)
     assert gateway.request("GET", "/health", headers=sandbox.headers()).status == 502
     assert gateway.api("GET", path).json["lifecycle"] == {"autoResume": True, "onTimeout": "pause"}
     assert sandbox.run("echo $((6 * 7))") == (0, "42\n")
     assert not is_paused()
     assert gateway.api("POST", f"{path}/timeout", {"timeout": 0}).status == 204
-    await asyncio.to_thread(harness.wait_for, "the second pause", is_paused)
+    harness.wait_for("the second pause", is_paused)
 
 
-async def test_files_belong_to_the_user(gateway: GatewayClient) -> None:
-    sandbox = gateway.create()
+def test_files_belong_to_the_user(gateway: GatewayClient, sandbox: E2BSandbox) -> None:
     headers = {**sandbox.headers(), "Content-Type": "application/octet-stream"}
     content = bytes(range(256)) * 8192
     written = gateway.request("POST", "/files?path=new/a.bin", content, headers)
@@ -89,8 +104,7 @@ async def test_files_belong_to_the_user(gateway: GatewayClient) -> None:
     assert gateway.request("POST", "/files?path=three", body, headers).json[0]["name"] == "three"
 
 
-async def test_files_of_the_kernel_have_a_limit(gateway: GatewayClient) -> None:
-    sandbox = gateway.create()
+def test_files_of_the_kernel_have_a_limit(gateway: GatewayClient, sandbox: E2BSandbox) -> None:
     _, pid = sandbox.run("sleep 300 >/dev/null 2>&1 & echo $!")
 
     def read(path: str) -> int:
@@ -103,20 +117,7 @@ async def test_files_of_the_kernel_have_a_limit(gateway: GatewayClient) -> None:
     assert (made.status, made.json["code"]) == (400, "failed_precondition")
 
 
-async def test_files_have_metadata(gateway: GatewayClient) -> None:
-    sandbox = gateway.create()
-    headers = {**sandbox.headers(), "X-Metadata-Author": "mish"}
-    [written] = gateway.request("POST", "/files?path=a.txt", b"1", headers).json
-    assert written["metadata"] == {"author": "mish"}
-    sandbox.call("filesystem.Filesystem/Move", source="a.txt", destination="dir/b.txt")
-    listed = sandbox.call("filesystem.Filesystem/ListDir", path="dir").json["entries"]
-    assert [each["metadata"] for each in listed] == [{"author": "mish"}]
-    gateway.request("POST", "/files?path=dir/b.txt", b"2", sandbox.headers())
-    replaced = sandbox.call("filesystem.Filesystem/Stat", path="dir/b.txt").json["entry"]
-    assert "metadata" not in replaced
-
-
-async def test_files_of_a_volume_are_there_without_a_sandbox(gateway: GatewayClient) -> None:
+def test_files_of_a_volume_are_there_without_a_sandbox(gateway: GatewayClient) -> None:
     volume = gateway.api("POST", "/volumes", {"name": "notes"}).json
     contents = f"/e2b/volumecontent/{volume['volumeID']}"
     headers = {"Authorization": f"Bearer {volume['token']}"}
@@ -138,57 +139,16 @@ async def test_files_of_a_volume_are_there_without_a_sandbox(gateway: GatewayCli
     assert gateway.api("GET", path).status == 404
 
 
-async def test_input_reaches_a_command_that_another_request_has_started(
-    gateway: GatewayClient,
-) -> None:
-    sandbox = gateway.create()
-    process = {"cmd": "/bin/cat", "args": []}
-    start = asyncio.gather(
-        asyncio.to_thread(sandbox.stream, "process.Process/Start", process=process)
-    )
-    running: list[dict[str, int]] = []
-    while not running:
-        listed = await asyncio.to_thread(sandbox.call, "process.Process/List")
-        running = listed.json["processes"]
-    selector = {"pid": running[0]["pid"]}
-    data = base64.b64encode(b"typed").decode()
-    sent = sandbox.call("process.Process/SendInput", process=selector, input={"stdin": data})
-    assert sent.status == 200
-    assert sandbox.call("process.Process/CloseStdin", process=selector).status == 200
-    [messages] = await start
-    assert {"event": {"data": {"stdout": data}}} in messages
-    assert sandbox.call("process.Process/CloseStdin", process=selector).status == 404
-
-
-async def test_a_token_opens_only_its_own_sandbox(gateway: GatewayClient) -> None:
-    one, other = gateway.create(), gateway.create()
-    assert one.call("process.Process/List").status == 200
-    for token in (one.token, ""):
+def test_a_token_opens_only_its_own_sandbox(gateway: GatewayClient, sandbox: E2BSandbox) -> None:
+    other = gateway.create()
+    for token in (sandbox.token, ""):
         thief = E2BSandbox(gateway, other.id, token)
         assert thief.call("process.Process/List").status == 401
         assert gateway.request("GET", "/files?path=x", headers=thief.headers()).status == 401
     assert gateway.request("GET", "/e2b/sandboxes").status == 401
 
 
-async def test_a_port_of_a_sandbox_is_reached_by_host_and_by_header(
-    gateway: GatewayClient,
-) -> None:
-    sandbox = gateway.create()
-    server = "mkdir www && cd www && echo hi > a.txt && python3 -m http.server 8000 >/dev/null 2>&1"
-    sandbox.run(f"({server}) & until curl -s localhost:8000; do sleep .1; done")
-    by_host = {"Host": f"8000-{sandbox.id}.localhost"}
-    for headers in (by_host, sandbox.headers(8000)):
-        answer = gateway.request("GET", "/a.txt?x=1", headers=headers)
-        assert (answer.status, answer.body) == (200, b"hi\n")
-    closed = gateway.request("GET", "/", headers=sandbox.headers(8001))
-    assert closed.status == 502
-    assert "port is not open" in closed.json["message"]
-    assert gateway.request("GET", "/", headers={"Host": "8000-web.localhost"}).status == 401
-
-
-async def test_a_signed_url_needs_no_token(gateway: GatewayClient) -> None:
-    gateway.create()  # the gateway must find the right one
-    sandbox = gateway.create()
+def test_a_signed_url_needs_no_token(gateway: GatewayClient, sandbox: E2BSandbox) -> None:
     sandbox.run("echo content > a.txt")
     text = f"a.txt:read::{sandbox.token}"
     digest = base64.b64encode(hashlib.sha256(text.encode()).digest()).rstrip(b"=").decode()
@@ -197,12 +157,14 @@ async def test_a_signed_url_needs_no_token(gateway: GatewayClient) -> None:
     assert gateway.request("GET", f"/files?{query}&username=root").status == 401
 
 
-async def test_code_keeps_its_variables(gateway: GatewayClient) -> None:
-    sandbox = gateway.create()
+def test_code_keeps_its_variables(gateway: GatewayClient) -> None:
+    sandbox = gateway.create(templateID="code-interpreter-v1")
+    # With this template, the interpreter runs before its first request.
+    assert sandbox.run("curl -sf 127.0.0.1:49999/health")[0] == 0
 
     def run(code: str) -> list[dict[str, Any]]:
         answer = gateway.request("POST", "/execute", {"code": code}, sandbox.headers(49999))
-        return [json.loads(line) for line in answer.body.splitlines()]
+        return [json.loads(line) for line in answer.body.splitlines() if b"keepalive" not in line]
 
     assert run("x = 6")[-1] == {"type": "number_of_executions", "execution_count": 1}
     *events, last = run("print(x)\nx * 7")
@@ -217,7 +179,7 @@ async def test_code_keeps_its_variables(gateway: GatewayClient) -> None:
         assert answer.status in (401, 404), path
 
 
-async def test_release_1_runs_code_without_a_token(gateway: GatewayClient) -> None:
+def test_release_1_runs_code_without_a_token(gateway: GatewayClient) -> None:
     key = {"X-API-Key": "e2b_00", "User-Agent": "e2b-js-sdk/1.13.2"}
     for fields, status in (({}, 200), ({"secure": True}, 401)):
         made = gateway.request("POST", "/e2b/sandboxes", {"templateID": "base", **fields}, key)
@@ -228,7 +190,7 @@ async def test_release_1_runs_code_without_a_token(gateway: GatewayClient) -> No
         assert gateway.request("GET", "/files?path=/etc/passwd", headers=host).status == 401
 
 
-async def test_ports_of_a_private_sandbox_need_a_token(gateway: GatewayClient) -> None:
+def test_ports_of_a_private_sandbox_need_a_token(gateway: GatewayClient) -> None:
     network = {"allowPublicTraffic": False, "maskRequestHost": "own.example.org:${PORT}"}
     sandbox = gateway.create(network=network)
     described = gateway.api("GET", f"/sandboxes/{sandbox.id}").json["network"]
@@ -238,24 +200,13 @@ async def test_ports_of_a_private_sandbox_need_a_token(gateway: GatewayClient) -
     assert gateway.request("GET", "/", headers=headers).status == 403
     headers["E2B-Traffic-Access-Token"] = connected["trafficAccessToken"]
     assert gateway.request("GET", "/", headers=headers).status == 502
-    server = (
-        "import http.server as h\n"
-        "class H(h.BaseHTTPRequestHandler):\n"
-        "  def do_GET(self):\n"
-        "    self.send_response(200)\n"
-        "    self.end_headers()\n"
-        "    self.wfile.write(dict(self.headers.items())['Host'].encode())\n"
-        "h.HTTPServer(('', 8000), H).serve_forever()"
-    )
-    gateway.request("POST", "/files?path=s.py", server.encode(), sandbox.headers())
-    sandbox.run("python3 s.py >/dev/null 2>&1 & until curl -s localhost:8000; do sleep .1; done")
-    assert gateway.request("GET", "/", headers=headers).body == b"own.example.org:8000"
+    serve(sandbox, "page_server.py", 8000)
+    assert gateway.request("GET", "/", headers=headers).json["host"] == "own.example.org:8000"
 
 
-async def test_changes_of_a_directory_are_fetched(gateway: GatewayClient) -> None:
-    sandbox = gateway.create()
-    made = sandbox.call("filesystem.Filesystem/CreateWatcher", path=".").json
-    sandbox.run("touch new.txt")
+def test_changes_of_a_directory_are_fetched(sandbox: E2BSandbox) -> None:
+    made = sandbox.call("filesystem.Filesystem/CreateWatcher", path="/tmp").json
+    sandbox.run("touch /tmp/new.txt")
     events: list[dict[str, str]] = []
     while not events:
         events = sandbox.call("filesystem.Filesystem/GetWatcherEvents", **made).json["events"]
@@ -264,40 +215,64 @@ async def test_changes_of_a_directory_are_fetched(gateway: GatewayClient) -> Non
     assert sandbox.call("filesystem.Filesystem/GetWatcherEvents", **made).status == 404
 
 
-async def test_a_websocket_reaches_a_program(gateway: GatewayClient) -> None:
-    pytest.importorskip("wsproto")
-    from wsproto import ConnectionType, WSConnection
-    from wsproto.events import AcceptConnection, Request, TextMessage
+def test_files_have_metadata(gateway: GatewayClient, sandbox: E2BSandbox) -> None:
+    headers = {**sandbox.headers(), "X-Metadata-Author": "mish"}
+    [written] = gateway.request("POST", "/files?path=a.txt", b"1", headers).json
+    assert written["metadata"] == {"author": "mish"}
+    sandbox.call("filesystem.Filesystem/Move", source="a.txt", destination="dir/b.txt")
+    listed = sandbox.call("filesystem.Filesystem/ListDir", path="dir").json["entries"]
+    assert [each["metadata"] for each in listed] == [{"author": "mish"}]
+    gateway.request("POST", "/files?path=dir/b.txt", b"2", sandbox.headers())
+    replaced = sandbox.call("filesystem.Filesystem/Stat", path="dir/b.txt").json["entry"]
+    assert "metadata" not in replaced
 
-    sandbox = gateway.create()
-    server = Path(__file__).with_name("echo_server.py").read_bytes()
-    gateway.request("POST", "/files?path=echo.py", server, sandbox.headers())
-    sandbox.run("python3 echo.py >/dev/null 2>&1 & until curl -s localhost:8000; do sleep .1; done")
-    host, port = gateway.address.split(":")
-    client = WSConnection(ConnectionType.CLIENT)
-    with socket.create_connection((host, int(port)), timeout=30) as connection:
 
-        def receive() -> Any:
-            while True:
-                for event in client.events():
-                    return event
-                client.receive_data(connection.recv(65536))
+def test_input_reaches_a_command_that_another_request_has_started(gateway: GatewayClient) -> None:
+    sandbox, data = gateway.create(), base64.b64encode(b"typed").decode()
+    with ThreadPoolExecutor() as threads:
+        start = threads.submit(sandbox.stream, "process.Process/Start", process={"cmd": "/bin/cat"})
+        [cat] = harness.wait_for(
+            "cat", lambda: sandbox.call("process.Process/List").json["processes"]
+        )
+        selector = {"pid": cat["pid"]}
+        sandbox.call("process.Process/SendInput", process=selector, input={"stdin": data})
+        assert sandbox.call("process.Process/CloseStdin", process=selector).status == 200
+    assert {"event": {"data": {"stdout": data}}} in start.result()
+    assert sandbox.call("process.Process/CloseStdin", process=selector).status == 404
 
-        name = f"8000-{sandbox.id}.localhost"
-        connection.sendall(client.send(Request(host=name, target="/chat?x=1")))
-        assert isinstance(receive(), AcceptConnection)
+
+def test_requests_and_websockets_reach_a_port(gateway: GatewayClient, sandbox: E2BSandbox) -> None:
+    serve(sandbox, "echo_server.py", 8000)
+    for headers in ({"Host": f"8000-{sandbox.id}.localhost"}, sandbox.headers(8000)):
+        assert gateway.request("GET", "/", headers=headers).status == 200
+    closed = gateway.request("GET", "/", headers=sandbox.headers(8001))
+    assert (closed.status, "port is not open" in closed.json["message"]) == (502, True)
+    assert gateway.request("GET", "/", headers={"Host": "8000-web.localhost"}).status == 401
+    with SocketClient(gateway.address, "/chat?x=1", sandbox.headers(8000)) as chat:
         for text in ("hello", "world"):
-            connection.sendall(client.send(TextMessage(text)))
-            message = receive()
-            assert isinstance(message, TextMessage)
-            assert message.data == f"/chat?x=1 {text}"
+            chat.send({"text": text})
+            assert chat.receive() == ["/chat?x=1", {"text": text}]
 
 
-async def test_the_code_interpreter_runs_before_its_first_request(gateway: GatewayClient) -> None:
-    sandbox = gateway.create(templateID="code-interpreter-v1")
-    health = "urllib.request.urlopen('http://127.0.0.1:49999/health').status"
-    assert sandbox.run(f'python3 -c "import urllib.request; print({health})"') == (0, "200\n")
-    headers = sandbox.headers(port=49999)
-    assert gateway.request("POST", "/execute", {"code": "x = 6"}, headers).status == 200
-    lines = gateway.request("POST", "/execute", {"code": "x * 7"}, headers).body.splitlines()
-    assert [json.loads(line).get("text") for line in lines] == ["42", None]
+def test_large_json_does_not_stop_the_gateway(gateway: GatewayClient, sandbox: E2BSandbox) -> None:
+    headers = {**sandbox.headers(), "Content-Type": "application/json"}
+    with watched(gateway):
+        for answer in (
+            gateway.request("POST", "/process.Process/SendInput", many_lists(12 * MIB), headers),
+            gateway.request("POST", "/v1/sandboxes", many_lists(4 * MIB - 100)),
+        ):
+            assert (answer.status, b"values" in answer.body) == (400, True)
+
+
+def test_endless_requests_cannot_take_the_memory_of_the_gateway(
+    gateway: GatewayClient, sandbox: E2BSandbox
+) -> None:
+    headers = sandbox.headers() | {"Content-Type": "application/json"}
+    headers["Content-Length"] = str(16 * MIB)
+    with watched(gateway, memory_mib=400), ExitStack() as stack:
+        for _ in range(40):
+            connection = stack.enter_context(
+                closing(http.client.HTTPConnection(gateway.address, timeout=30))
+            )
+            with suppress(OSError):  # the gateway has refused it
+                connection.request("POST", "/process.Process/SendInput", bytes(15 * MIB), headers)

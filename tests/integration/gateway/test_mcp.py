@@ -1,14 +1,17 @@
 """MCP over HTTP, with the client of the official library."""
 
 import asyncio
+from contextlib import suppress
 from urllib.parse import urlsplit
 
 import pytest
 from mcp import Client
 from mcp_types import TextContent
 
+from prism_common.limits import MIB
 from tests.integration import harness
 from tests.integration.gateway.client import GatewayClient
+from tests.integration.gateway.conftest import many_lists, watched
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -41,16 +44,19 @@ async def test_model_uses_a_sandbox_and_the_user_its_port(gateway: GatewayClient
         await use(client, "delete_sandbox", sandbox=name)
 
 
-async def test_other_web_pages_cannot_use_the_tools(gateway: GatewayClient) -> None:
-    call = {"jsonrpc": "2.0", "id": 1, "method": "tools/list"}
-    accept = {
-        "Accept": "application/json, text/event-stream",
-        "Content-Type": "application/json",
-    }
+async def test_web_pages_and_hostile_requests_are_refused(gateway: GatewayClient) -> None:
+    def ping(params: bytes = b"{}", **more: str) -> int:
+        call = b'{"jsonrpc":"2.0","id":1,"method":"ping","params":%s}' % params
+        accept = {
+            "Accept": "application/json, text/event-stream",
+            "Content-Type": "application/json",
+        }
+        return gateway.request("POST", "/mcp", call, accept | more).status
 
-    def status(**headers: str) -> int:
-        return gateway.request("POST", "/mcp", call, accept | headers).status
-
-    assert await asyncio.to_thread(status) == 200
-    assert await asyncio.to_thread(lambda: status(Origin="https://evil.example")) == 403
-    assert await asyncio.to_thread(lambda: status(Host="evil.example")) == 421
+    assert ping() == 200  # loads the service, which takes seconds
+    assert (ping(Origin="https://evil.example"), ping(Host="evil.example")) == (403, 421)
+    with watched(gateway):
+        assert ping(b'{"a":"%s"}' % (b"x" * MIB)) == 200
+        assert ping(many_lists(4 * MIB - 1000)) == 400
+        with suppress(OSError):  # the gateway can refuse it before it has arrived
+            assert ping(bytes(20 * MIB)) == 413

@@ -1,12 +1,9 @@
 """Who reaches the ports of a sandbox in a cluster with tokens."""
 
-import asyncio
 import contextlib
 import dataclasses
 import http.client
 import re
-import subprocess
-import sys
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -24,7 +21,7 @@ from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
 from tests.integration.control.tokens import access, bearer, create
 from tests.integration.gateway.client import Answer, GatewayClient
-from tests.ports import free_port
+from tests.integration.gateway.conftest import run_gateway
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -71,7 +68,7 @@ async def setup(
     projects = project_pb2_grpc.ProjectServiceStub(node.channel)
     for name in ("blue", "red"):
         request = project_pb2.CreateProjectRequest(name=name)
-        projects.CreateProject(request, timeout=10, metadata=bearer(operator))
+        projects.CreateProject(request, timeout=harness.WAIT_S, metadata=bearer(operator))
     user = create(node, "user", access_pb2.ROLE_USER, by=operator, project="blue")
     stranger = create(node, "stranger", access_pb2.ROLE_USER, by=operator, project="red")
     agent = AgentProcess(
@@ -79,15 +76,6 @@ async def setup(
         "--on-exit=delete",
     )  # fmt: skip
     await agent.start()
-    address = f"127.0.0.1:{free_port()}"
-    flags = (f"--listen={address}", f"--api={node.api}", "--log-level=warning")
-    process = await asyncio.to_thread(
-        subprocess.Popen,
-        [sys.executable, "-m", "prism_gateway.main", *flags],
-        env=harness.environment() | {"PRISM_TOKEN": operator},
-    )
-    client = GatewayClient(address)
-    harness.wait_for("the gateway", client.is_ready)
     config = load_config(node.api, token=user)
     connection = Connection(dataclasses.replace(config, gateway="http://localhost:8080"))
     made = await create_sandbox(connection, "host", {"wake_on_request": True})
@@ -97,11 +85,12 @@ async def setup(
         await sandbox.start(["python3", "/tmp/server.py", str(port)])
         async with sandbox.forward(port):
             pass
-    yield Setup(node, client, connection, sandbox, operator, user, stranger)
+    # Unused connections to programs stay open, however slow the machine is.
+    prelude = "from prism_gateway.ports import programs; programs._IDLE_S = 600"
+    with run_gateway(node.api, token=operator, prelude=prelude) as client:
+        yield Setup(node, client, connection, sandbox, operator, user, stranger)
     await sandbox.delete()
     await connection.close()
-    process.terminate()
-    assert process.wait(20) == 0
     await agent.end()
 
 
@@ -294,7 +283,7 @@ async def test_access_ends_with_the_token_that_gave_it(setup: Setup) -> None:
 
     assert works() == [True, True]
     request = access_pb2.RevokeTokenRequest(token="short")
-    access(setup.node).RevokeToken(request, timeout=10, metadata=bearer(setup.operator))
+    access(setup.node).RevokeToken(request, timeout=harness.WAIT_S, metadata=bearer(setup.operator))
 
     def has_ended() -> bool:
         try:

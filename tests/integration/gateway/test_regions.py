@@ -29,8 +29,6 @@ from tests.integration.gateway.client import Answer, E2BSandbox, GatewayClient
 from tests.integration.gateway.conftest import run_gateway
 from tests.integration.gateway.console.conftest import CHROMIUM, WAIT_MS, click, see
 
-MAIN = "from prism_gateway.main import main; main()"
-
 
 @dataclass
 class Regions:
@@ -74,9 +72,8 @@ async def regions(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Reg
         agent = AgentProcess(root / "agent", west.api, "--runtime=namespaces", "--on-exit=delete")
         await agent.spawn()
         secrets = first_token(east), first_token(west)
-        program = f"import os; os.environ['PRISM_TOKEN'] = {secrets[0]!r}; {MAIN}"
         try:
-            with run_gateway(east.api, program=program) as gateway:
+            with run_gateway(east.api, token=secrets[0]) as gateway:
                 made = Regions(east, west, gateway, *secrets)
                 join = {"name": "west", "apiAddresses": [west.api], "token": secrets[1]}
                 made.call("POST", "/v1/regions", {**join, "here": "east"})

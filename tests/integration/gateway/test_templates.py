@@ -6,58 +6,73 @@ import io
 import os
 import subprocess
 import tarfile
-from pathlib import Path
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import urlsplit
 
+import psutil
 import pytest
+import pytest_asyncio
 
 from prism_agent.images import skopeo
-from prism_client import AsyncPrism
+from prism_client import AsyncPrism, Prism
+from tests.archives import hostile_xz
 from tests.image_builder import busybox_image
 from tests.integration import harness
 from tests.integration.conftest import prismctl
 from tests.integration.gateway.client import GatewayClient
-from tests.integration.gateway.conftest import run_gateway
+from tests.integration.gateway.conftest import run_gateway, watched
 
 _REASON = skopeo.problem() or ("needs root" if os.geteuid() else "")
-pytestmark = [
-    pytest.mark.asyncio(loop_scope="module"),
-    pytest.mark.skipif(bool(_REASON), reason=_REASON),
-]
+pytestmark = pytest.mark.skipif(bool(_REASON), reason=_REASON)
 #: Templates need bash, which busybox does not have.
 _BASE = """FROM busybox:1
 RUN printf '#!/bin/sh\\nexec sh "$@"\\n' > /bin/bash && chmod 755 /bin/bash
 """
+_IMAGES = {
+    "shell:1": _BASE,
+    "pattern:1": f"FROM shell:1\nONBUILD COPY --exclude={'**a' * 6}b . /x",
+    "download:1": "FROM shell:1\nONBUILD ADD http://127.0.0.1:1/x /x",
+    "clone:1": "FROM shell:1\nONBUILD ADD https://127.0.0.1:1/x.git /x",
+}
 
 
-async def import_base(api: str, directory: Path) -> None:
-    """Store the image shell:1."""
+@pytest_asyncio.fixture(scope="module", loop_scope="module", autouse=True)
+async def base(
+    cluster: harness.Cluster, gateway: GatewayClient, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """Store the image shell:1, and images that add an instruction to their templates."""
+    api, directory = cluster.nodes[0].api, tmp_path_factory.mktemp("base")
     archive, layout = directory / "busybox.tar", busybox_image(directory / "layout")
     copy = ["skopeo", "copy", "-q", "--insecure-policy", f"oci:{layout}:latest",
             f"docker-archive:{archive}:busybox:1"]  # fmt: skip
     await asyncio.to_thread(subprocess.run, copy, check=True)
     await asyncio.to_thread(prismctl, api, "image", "import", str(archive))
-    (directory / "Dockerfile").write_text(_BASE)
     async with AsyncPrism(api) as prism:
-        await prism.build(directory, "shell:1")
+        for name, text in _IMAGES.items():
+            (directory / "Dockerfile").write_text(text)
+            await prism.build(directory, name)
 
 
-def upload(gateway: GatewayClient, template: str) -> str:
-    """Upload the file notes/a.txt as the SDKs do, and return its hash."""
+def notes() -> bytes:
+    """Return an archive with the file notes/a.txt."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
         entry = tarfile.TarInfo("notes/a.txt")
         entry.size = 5
         archive.addfile(entry, io.BytesIO(b"hello"))
-    files_hash = hashlib.sha256(b"notes").hexdigest()
+    return buffer.getvalue()
+
+
+def upload(gateway: GatewayClient, template: str, archive: bytes) -> dict[str, Any]:
+    """Upload an archive as the SDKs do, and return the step that copies its directory `notes`."""
+    files_hash = hashlib.sha256(template.encode()).hexdigest()
     expected = gateway.api("GET", f"/templates/{template}/files/{files_hash}")
-    assert expected.json["present"] is False
     url = urlsplit(expected.json["url"])
-    assert url.netloc == gateway.address
-    assert gateway.request("PUT", url.path, buffer.getvalue()).status == 200
+    assert (expected.json["present"], url.netloc) == (False, gateway.address)
+    assert gateway.request("PUT", url.path, archive).status == 200
     assert gateway.request("PUT", f"{url.path}x", b"x").status == 403
-    return files_hash
+    return {"type": "COPY", "args": ["notes", "notes", "", ""], "filesHash": files_hash}
 
 
 def create(gateway: GatewayClient, name: str) -> str:
@@ -81,23 +96,18 @@ def build(gateway: GatewayClient, template: str, **recipe: Any) -> dict[str, Any
     return status
 
 
-async def test_template_has_the_files_and_starts_its_program(
-    cluster: harness.Cluster, gateway: GatewayClient, tmp_path: Path
+def test_template_has_the_files_and_starts_its_program(
+    cluster: harness.Cluster, gateway: GatewayClient
 ) -> None:
-    await import_base(cluster.nodes[0].api, tmp_path)
     template = create(gateway, "team/notes:v1")
     steps = [
-        {
-            "type": "COPY",
-            "args": ["notes", "notes", "", ""],
-            "filesHash": await asyncio.to_thread(upload, gateway, "team/notes"),
-        },
+        upload(gateway, "team/notes", notes()),
         {"type": "ENV", "args": ["WORD", "from $HOME"]},
         {"type": "RUN", "args": ['echo "$(whoami) $(cat notes/a.txt)" > by-user']},
         {"type": "RUN", "args": ["touch /by-root", "root"]},
     ]
     recipe = {"steps": steps, "startCmd": "touch ready; sleep 100", "readyCmd": "test -e ready"}
-    status = await asyncio.to_thread(build, gateway, template, **recipe)
+    status = build(gateway, template, **recipe)
     assert status["status"] == "ready", status
     assert gateway.api("GET", "/templates/aliases/team/notes:v1").status == 200
     sandbox = gateway.create(templateID="team/notes:v1")
@@ -121,7 +131,7 @@ async def test_template_has_the_files_and_starts_its_program(
 
     steps = [{"type": "RUN", "args": ["true"]}, {"type": "RUN", "args": ["echo why; exit 3"]}]
     failing = create(gateway, "failing")
-    status = await asyncio.to_thread(build, gateway, failing, steps=steps)
+    status = build(gateway, failing, steps=steps)
     assert status["status"] == "error"
     assert status["reason"]["step"] == "2"
     assert "status 3: why" in status["reason"]["message"]
@@ -129,3 +139,41 @@ async def test_template_has_the_files_and_starts_its_program(
     assert output[1:] == ["[1/2] RUN true", "[2/2] RUN echo why; exit 3", "why"]
     with run_gateway(cluster.nodes[0].api) as other:
         assert other.api("GET", f"{failing}/status").json == status
+
+
+def test_hostile_templates_neither_stop_the_gateway_nor_fill_its_memory(
+    gateway: GatewayClient,
+) -> None:
+    pattern, archive = create(gateway, "pattern"), create(gateway, "archive")
+    copy, unpack = upload(gateway, "pattern", notes()), upload(gateway, "archive", hostile_xz())
+    values = {"A": "x" * 1000, "B": "$A" * 300, "C": "$B" * 1000}
+    growing = [{"type": "ENV", "args": pair} for pair in values.items()]
+    with watched(gateway):
+        assert build(gateway, pattern, fromImage="pattern:1", steps=[copy])["status"] == "ready"
+        assert "Memory usage limit" in build(gateway, archive, steps=[unpack])["reason"]["message"]
+        assert build(gateway, create(gateway, "variables"), steps=growing)["status"] == "error"
+
+
+@pytest.mark.parametrize("image", ["download:1", "clone:1"])
+def test_gateway_downloads_nothing_for_a_template(gateway: GatewayClient, image: str) -> None:
+    status = build(gateway, create(gateway, "fetching"), fromImage=image)
+    assert "use RUN" in status["reason"]["message"]
+
+
+def test_killed_build_leaves_no_sandboxes(cluster: harness.Cluster, gateway: GatewayClient) -> None:
+    template = create(gateway, "killed")
+    steps = [{"type": "RUN", "args": ["echo begins; sleep 1000"]}]
+
+    def has_begun() -> bool:
+        log = gateway.api("GET", f"{template}/status").json["logEntries"]
+        return any(each["message"] == "begins" for each in log)
+
+    with ThreadPoolExecutor() as threads:
+        status = threads.submit(build, gateway, template, steps=steps)
+        harness.wait_for("the command", has_begun)
+        (worker,) = psutil.Process(gateway.pid).children()
+        worker.kill()
+    assert "no memory left" in status.result()["reason"]["message"]
+    with Prism(cluster.nodes[0].api) as prism:
+        left = prism.sandboxes(labels={"e2b/build": template.rpartition("/")[2]})
+    assert {each.state for each in left} <= {"DELETING", "DELETED"}

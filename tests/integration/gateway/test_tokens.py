@@ -1,10 +1,9 @@
-"""A gateway of a cluster that needs tokens."""
+"""A gateway of a cluster that needs tokens and uses TLS."""
 
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 from prism.access.v1 import access_pb2
@@ -16,9 +15,11 @@ from prism_gateway.rest.routes import read_routes
 from tests import certificates
 from tests.identity_provider import IdentityProvider, identity_provider, write_login_config
 from tests.integration import harness
+from tests.integration.agent.conftest import why_no_sandboxes
+from tests.integration.agent.process import AgentProcess
 from tests.integration.control.tokens import bearer, create
 from tests.integration.gateway.client import Answer, GatewayClient
-from tests.ports import free_port
+from tests.integration.gateway.conftest import run_gateway
 
 
 @dataclass
@@ -29,44 +30,30 @@ class Secured:
     viewer: str
     user: str
     sandbox: str
+    api: str
+    certificates: Path
 
 
-@pytest.fixture(scope="module", params=["plain", "tls"])
-def secured(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Secured]:
-    """A gateway. With TLS it has a certificate that makes its own calls those of an operator."""
+@pytest.fixture(scope="module")
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+    """A gateway whose certificate and token both make its own calls those of an operator."""
     directory = tmp_path_factory.mktemp("cluster")
-    control_flags: list[str] = []
-    gateway_flags: list[str] = []
+    made = directory / "certificates"
+    certificates.make(made, "control", "agent/test-node", "client")
     with pytest.MonkeyPatch.context() as patch, identity_provider() as provider:
-        if request.param == "tls":
-            certificates.make(directory / "certificates")
-            control_flags = certificates.flags(directory / "certificates", "control")
-            gateway_flags = certificates.flags(directory / "certificates", "client")
-            patch.setattr(tls, "_identity", None)
-            files = certificates.files(directory / "certificates", "client")
-            tls.set_identity(tls.PeerRole.CLIENT, files)
-        control_flags.append(f"--login-config={write_login_config(provider, directory)}")
-        with harness.cluster(directory, 1, *control_flags) as cluster:
+        patch.setattr(tls, "_identity", None)
+        tls.set_identity(tls.PeerRole.CLIENT, certificates.files(made, "client"))
+        login = f"--login-config={write_login_config(provider, directory)}"
+        with harness.cluster(directory, 1, login, *certificates.flags(made, "control")) as cluster:
             (node,) = cluster.nodes
             operator = create(node, "operator", access_pb2.ROLE_OPERATOR)
             viewer = create(node, "viewer", access_pb2.ROLE_VIEWER, by=operator)
             user = create(node, "user", access_pb2.ROLE_USER, by=operator)
-            made = node.sandboxes.CreateSandbox(
-                pb.CreateSandboxRequest(), timeout=10, metadata=bearer(user)
-            )
-            address = f"127.0.0.1:{free_port()}"
-            flags = (f"--listen={address}", f"--api={node.api}", "--log-level=warning")
-            process = subprocess.Popen(
-                [sys.executable, "-m", "prism_gateway.main", *flags, *gateway_flags],
-                env=harness.environment() | {"PRISM_TOKEN": operator},
-            )
-            client = GatewayClient(address)
-            harness.wait_for("the gateway", client.is_ready)
-            yield Secured(client, provider, operator, viewer, user, made.id)
-            process.terminate()
-            assert process.wait(20) == 0
+            sandbox = node.sandboxes.CreateSandbox(pb.CreateSandboxRequest(), metadata=bearer(user))
+            with run_gateway(
+                node.api, *certificates.flags(made, "client"), token=operator
+            ) as client:
+                yield Secured(client, provider, operator, viewer, user, sandbox.id, node.api, made)
 
 
 def test_only_tokens_are_valid_keys(secured: Secured) -> None:
@@ -220,3 +207,34 @@ def test_other_projects_get_no_access_through_any_path(secured: Secured) -> None
             answers.append((answer.status, answer.body.replace(sandbox.encode(), b"ID")))
         assert answers[0] == answers[1], route.template
         assert answers[0][0] in (400, 404), route.template
+
+
+async def test_ports_lead_directly_to_the_node_with_tls(secured: Secured, tmp_path: Path) -> None:
+    if reason := why_no_sandboxes():
+        pytest.skip(reason)
+
+    def call(method: str, path: str, body: object) -> None:
+        headers = {"Authorization": f"Bearer {secured.user}"}
+        answer = secured.gateway.request(method, f"/v1/sandboxes{path}", body, headers)
+        assert answer.status == 200, answer.body
+
+    def get() -> bytes:
+        headers = {"Host": "8000-web.localhost", "Prism-Token": secured.user}
+        return secured.gateway.request("GET", "/file", headers=headers).body
+
+    flags = certificates.flags(secured.certificates, "agent-test-node")
+    agent = AgentProcess(
+        tmp_path / "agent", secured.api, "--runtime=namespaces", "--on-exit=delete", *flags
+    )
+    await agent.start()
+    try:
+        data = bytes(range(250)) * 40_000  # more than all buffers on the way can hold
+        call("POST", "", {"name": "web", "waitUntil": "WAIT_UNTIL_READY"})
+        call("PUT", "/web/files?path=/workspace/file", data)
+        call("POST", "/web/execs", {"argv": ["python3", "-m", "http.server"], "detach": True})
+        harness.wait_for("the server", lambda: get() == data)
+        assert get() == data
+    finally:
+        await agent.end()
+    metrics = secured.gateway.request("GET", "/metrics").body.decode()
+    assert re.findall(r'port_connections_total{way="(\w+)"} [1-9]', metrics) == ["direct"]

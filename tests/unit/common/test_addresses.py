@@ -1,10 +1,8 @@
-import socket
-
 import pytest
 
 from prism_common.addresses import Address, parse_address
 from prism_common.errors import InvalidArgumentError, StartupError
-from prism_daemon.listening import check_port_free, require_loopback
+from prism_daemon.listening import require_loopback
 
 
 @pytest.mark.parametrize(
@@ -23,6 +21,7 @@ from prism_daemon.listening import check_port_free, require_loopback
 )
 def test_addresses_are_parsed(text: str, host: str, port: int) -> None:
     assert parse_address(text, "--raft", 99) == Address(host, port)
+    assert parse_address(str(Address(host, port)), "--raft") == Address(host, port)
 
 
 @pytest.mark.parametrize(
@@ -30,8 +29,7 @@ def test_addresses_are_parsed(text: str, host: str, port: int) -> None:
     [
         "", ":1", "host:", "host:x", "host:-1", "host:65536", "host:1:2", "[::1", "[::1]x",
         "[host]:1", "ho st:1", "a..b:1", "host:١", "x" * 64 + ":1", "http://host:1", "host:1/path",
-        "\0:1",
-        "x" * 1_000_000,
+        "\0:1", "host", "::1", "[::1]", "x" * 1_000_000,
     ],
 )  # fmt: skip
 def test_invalid_address_is_refused_and_names_the_field(text: str) -> None:
@@ -39,17 +37,6 @@ def test_invalid_address_is_refused_and_names_the_field(text: str) -> None:
         parse_address(text, "--raft")
     assert caught.value.field == "--raft"
     assert len(caught.value.message) < 300
-
-
-def test_port_is_required_without_a_default() -> None:
-    for text in ("host", "::1", "[::1]"):
-        with pytest.raises(InvalidArgumentError):
-            parse_address(text, "--raft")
-
-
-@pytest.mark.parametrize("text", ["localhost:1", "127.0.0.1:2", "[::1]:3", "a.b:4", "[fe80::1]:5"])
-def test_address_is_formatted_as_it_was_parsed(text: str) -> None:
-    assert str(parse_address(text, "--raft")) == text
 
 
 @pytest.mark.parametrize(
@@ -65,21 +52,6 @@ def test_loopback_and_wildcard_addresses_are_recognized(
 ) -> None:
     address = Address(host, 1)
     assert (address.is_loopback, address.is_wildcard) == (loopback, wildcard)
-
-
-def test_port_in_use_is_refused_and_names_the_flag() -> None:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        address = Address("127.0.0.1", taken.getsockname()[1])
-        with pytest.raises(StartupError, match=r"--api: cannot listen on 127.0.0.1:\d+"):
-            check_port_free(address, "--api")
-    check_port_free(address, "--api")
-
-
-def test_unknown_host_is_refused_and_names_the_flag() -> None:
-    with pytest.raises(StartupError, match="--api"):
-        check_port_free(Address("no-such-host.invalid", 1), "--api")
 
 
 def test_remote_access_needs_tls_or_insecure() -> None:

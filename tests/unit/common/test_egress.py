@@ -1,5 +1,5 @@
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
-from itertools import pairwise
+from ipaddress import ip_address, ip_network
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -74,40 +74,17 @@ def test_special_range_is_allowed_only_by_a_rule_within_it(
     assert _allows(rule, address) is allowed
 
 
-@given(st.integers(0, 2**32 - 1), st.integers(0, 32), st.integers(0, 2**32 - 1))
-def test_allowed_networks_match_the_definition(base: int, length: int, number: int) -> None:
-    network = IPv4Network((base, length), strict=False)
-    address = IPv4Address(int(network.network_address) | (number & int(network.hostmask)))
-    smallest = min(
-        (each for each in RESERVED if address in each), key=lambda each: each.num_addresses,
-        default=None,
-    )  # fmt: skip
+@given(st.sampled_from([*RESERVED, *RESERVED6]), st.integers(0, 128), st.integers(0, 2**128 - 1))
+def test_allowed_networks_match_the_definition(near: Any, length: int, number: int) -> None:
+    network = type(near)((near.network_address, length % (near.max_prefixlen + 1)), strict=False)
+    address = network[number % network.num_addresses]
+    around = [each for each in (*RESERVED, *RESERVED6) if address in each]
+    smallest = min(around, key=lambda each: each.num_addresses, default=None)
+    parts = allowed_networks(network)
     allowed = smallest is None or network.subnet_of(smallest)
-    assert any(address in part for part in allowed_networks(network)) is allowed
+    assert sum(address in part for part in parts) == allowed
+    assert all(part.subnet_of(network) for part in parts)
     assert is_public(address) is (smallest is None)
-
-
-@given(st.sampled_from(RESERVED6), st.integers(0, 128), st.integers(0, 2**128 - 1))
-def test_allowed_ipv6_networks_match_the_definition(
-    near: IPv6Network, length: int, number: int
-) -> None:
-    network = IPv6Network((near.network_address, length), strict=False)
-    address = IPv6Address(int(network.network_address) | (number & int(network.hostmask)))
-    smallest = min(
-        (each for each in RESERVED6 if address in each), key=lambda each: each.num_addresses,
-        default=None,
-    )  # fmt: skip
-    allowed = smallest is None or network.subnet_of(smallest)
-    assert any(address in part for part in allowed_networks(network)) is allowed
-    assert is_public(address) is (smallest is None)
-
-
-@given(st.integers(0, 2**32 - 1), st.integers(0, 32))
-def test_allowed_networks_lie_within_the_rule_and_do_not_overlap(base: int, length: int) -> None:
-    network = IPv4Network((base, length), strict=False)
-    networks = allowed_networks(network)
-    assert all(part.subnet_of(network) for part in networks)
-    assert all(one.broadcast_address < two.network_address for one, two in pairwise(networks))
 
 
 @pytest.mark.parametrize(

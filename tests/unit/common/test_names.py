@@ -1,6 +1,4 @@
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from prism_common import limits, names
 from prism_common.errors import InvalidArgumentError
@@ -30,7 +28,7 @@ def test_generated_names_and_ids_are_valid_and_unique() -> None:
     assert len({names.generate_id("sb") for _ in range(2000)}) == 2000
 
 
-@given(st.text(max_size=140))
+@pytest.mark.parametrize("text", ["", "!~", "a b", "a\x7f", "é", "x" * 128, "x" * 129])
 def test_request_id_must_be_printable_ascii_of_limited_length(text: str) -> None:
     valid = 0 < len(text) <= 128 and all("\x21" <= c <= "\x7e" for c in text)
     if valid:

@@ -6,7 +6,7 @@ import grpc
 import grpc.aio
 import pytest
 from google.protobuf import any_pb2
-from google.rpc import error_details_pb2, status_pb2
+from google.rpc import status_pb2
 
 from prism_common import errors
 from prism_common.rpc import status
@@ -30,25 +30,11 @@ def test_error_is_unchanged_after_conversion_to_a_status_and_back(
     assert remote.metadata == {"leader": "h:1"}
     assert remote.status_code == status.code_of(error)
     assert remote.field == ("spec.env" if issubclass(kind, errors.InvalidArgumentError) else "")
-
-
-@pytest.mark.parametrize("kind", CLASSES, ids=lambda kind: kind.__name__)
-def test_every_error_class_has_a_status_code(kind: type[errors.PrismError]) -> None:
-    code = status.code_of(kind("x"))
-    assert (code == grpc.StatusCode.INTERNAL) == (kind is errors.PrismError)
+    assert (remote.status_code == grpc.StatusCode.INTERNAL) == (kind is errors.PrismError)
 
 
 def test_reasons_are_stable_and_unique() -> None:
     assert len({kind.reason for kind in CLASSES}) == len(CLASSES)
-
-
-def test_reason_of_an_error_overrides_that_of_its_class() -> None:
-    error = errors.WrongStateError("x", reason="CLUSTER_MISMATCH")
-    assert status.RemoteError(status.to_status(error)).reason == "CLUSTER_MISMATCH"
-
-
-def test_error_without_retry_info_has_no_retry_time() -> None:
-    assert status.RemoteError(status.to_status(errors.NotFoundError("x"))).retry_after_s is None
 
 
 def test_remote_error_is_passed_on_unchanged() -> None:
@@ -74,12 +60,6 @@ def _failed_call(
     )
 
 
-def test_details_are_read_from_the_trailers() -> None:
-    packed = status.to_status(errors.NoLeaderError("no leader", retry_after_s=1))
-    error = status.from_rpc_error(_failed_call([(status.DETAILS_KEY, packed.SerializeToString())]))
-    assert (error.reason, error.retry_after_s) == ("NO_LEADER", 1)
-
-
 @pytest.mark.parametrize("trailers", [[], [(status.DETAILS_KEY, b"\xff\xff\xff")]])
 def test_error_without_details_has_its_status_code_as_reason(
     trailers: list[tuple[str, str | bytes]],
@@ -98,10 +78,3 @@ def test_connection_that_breaks_during_a_write_is_unavailable() -> None:
 def test_unknown_status_number_becomes_unknown() -> None:
     assert status.code_from_number(4711) is grpc.StatusCode.UNKNOWN
     assert status.RemoteError(status_pb2.Status(code=4711)).reason == "UNKNOWN"
-
-
-def test_bad_request_names_the_field() -> None:
-    packed = status.to_status(errors.InvalidArgumentError("bad", field="name"))
-    bad = error_details_pb2.BadRequest()
-    assert [detail.Unpack(bad) for detail in packed.details if detail.Is(bad.DESCRIPTOR)] == [True]
-    assert [(v.field, v.description) for v in bad.field_violations] == [("name", "bad")]

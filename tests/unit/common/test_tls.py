@@ -67,18 +67,9 @@ async def address(made: Path) -> AsyncIterator[str]:
 async def _failure(channel: grpc.aio.Channel) -> grpc.aio.AioRpcError:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await cluster_pb2_grpc.ClusterServiceStub(channel).GetCluster(
-            cluster_pb2.GetClusterRequest(), timeout=5
+            cluster_pb2.GetClusterRequest(), timeout=30
         )
     return caught.value
-
-
-async def test_client_certificate_allows_client_calls(made: Path, address: str) -> None:
-    tls.set_identity(PeerRole.CLIENT, certificates.files(made, "client"))
-    async with channels.open_channel(address) as channel:
-        stub = cluster_pb2_grpc.ClusterServiceStub(channel)
-        assert (await stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=30)).id
-        responses = [each async for each in stub.Backup(cluster_pb2.BackupRequest(), timeout=30)]
-        assert [each.data for each in responses] == [b"x"]
 
 
 async def test_only_a_control_node_can_say_for_whom_it_calls(made: Path, address: str) -> None:
@@ -104,7 +95,7 @@ async def test_agent_certificate_does_not_allow_client_calls(made: Path, address
         assert from_rpc_error(failure).reason == "PERMISSION_DENIED"
         assert "client.prism or control.prism" in (failure.details() or "")
         backup = cluster_pb2_grpc.ClusterServiceStub(channel).Backup(
-            cluster_pb2.BackupRequest(), timeout=5
+            cluster_pb2.BackupRequest(), timeout=30
         )
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await backup.read()

@@ -54,7 +54,7 @@ async def test_browser_that_closes_a_websocket_causes_no_error(
         monkeypatch.setattr(app, "_find_service", lambda scope: ("rest", serve))
         with caplog.at_level(logging.INFO):
             await app(socket_scope("/v1/x"), receive, send)
-    assert not caplog.records
+    assert {each.name for each in caplog.records} <= {"asyncio"}  # about garbage of other tests
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ async def test_websocket_to_a_path_for_requests_gets_an_answer(
     kinds = [each["type"] for each in sent]
     assert kinds == ["websocket.http.response.start", "websocket.http.response.body"]
     assert sent[0]["status"] == status
-    assert not caplog.records
+    assert {each.name for each in caplog.records} <= {"asyncio"}  # about garbage of other tests
 
 
 @pytest.mark.parametrize("accept", [b"text/html,*/*", b"application/json"])

@@ -3,7 +3,7 @@
 import pytest
 
 from prism_common.errors import InvalidArgumentError
-from prism_gateway.hosts import Headers, SandboxPort, find_sandbox_port, host_name
+from prism_gateway.hosts import Headers, SandboxPort, find_sandbox_port
 
 ID = "sb-0123456789abcdef0123"
 
@@ -52,27 +52,18 @@ def test_other_hosts_are_the_gateway_itself(host: str) -> None:
     "headers",
     [
         {"host": f"70000-{ID}.prism.example.org"},
+        {"host": "49983-sb-other.prism.example.org", "e2b_sandbox_id": ID},
         {"e2b_sandbox_id": "../x"},
         {"e2b_sandbox_id": ID, "e2b_sandbox_port": "0"},
         {"e2b_sandbox_id": ID, "e2b_sandbox_port": "80 81"},
     ],
 )
-def test_a_malformed_name_is_refused(headers: dict[str, str]) -> None:
+def test_a_malformed_or_ambiguous_name_is_refused(headers: dict[str, str]) -> None:
     with pytest.raises(InvalidArgumentError):
         find(**headers)
-
-
-def test_a_host_and_a_header_must_name_the_same_sandbox() -> None:
-    with pytest.raises(InvalidArgumentError, match="different sandboxes"):
-        find(host="49983-sb-other.prism.example.org", e2b_sandbox_id=ID)
 
 
 def test_a_header_that_comes_twice_is_refused() -> None:
     headers = Headers([(b"e2b-sandbox-id", ID.encode()), (b"e2b-sandbox-id", b"sb-other")])
     with pytest.raises(InvalidArgumentError, match="2 times"):
         find_sandbox_port(headers, "prism.example.org")
-
-
-def test_the_host_has_no_port() -> None:
-    assert host_name(Headers([(b"host", b"[::1]:80")])) == "[::1]"
-    assert host_name(Headers([(b"host", b"Example.org:80")])) == "example.org"

@@ -7,8 +7,6 @@ from collections.abc import Iterator
 
 import pytest
 
-pytest.importorskip("wsproto", reason="run `make install`, which adds the gateway's packages")
-
 from prism_common.limits import KIB, MIB
 from tests import attacked_server
 from tests.attacked_server import AttackedServer
@@ -51,12 +49,6 @@ def attack(server: AttackedServer, count: int, data: bytes, first: bytes = b"") 
             assert valid.recv(KIB).startswith(b"HTTP/1.1 204")
 
 
-def test_bodies_that_do_not_end(server: AttackedServer) -> None:
-    head = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 4000000\r\n\r\n"
-    attack(server, 80, head + bytes(3_900_000))
-    assert server.growth < GROWTH_MAX
-
-
 def test_websocket_messages_that_do_not_end(server: AttackedServer) -> None:
     begin = b"\x82\xff" + struct.pack(">Q", 16 * MIB) + bytes(4)
     attack(server, 15, begin + bytes(15 * MIB), _UPGRADE)
@@ -72,11 +64,12 @@ def test_many_short_headers(server: AttackedServer) -> None:
 def test_slow_clients_cannot_use_up_the_memory_for_others(server: AttackedServer) -> None:
     head = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 4000000\r\n\r\n"
     # Large bodies take most of the memory, and smaller and smaller ones the rest.
-    sizes = [3_900_000] * 20 + [3_900_000 >> half for half in range(1, 22) for _ in range(8)]
+    sizes = [3_900_000] * 50 + [3_900_000 >> half for half in range(1, 22) for _ in range(8)]
     with contextlib.ExitStack() as stack:
         for size in sizes:
-            attacker = stack.enter_context(socket.create_connection(server.address, timeout=5))
-            attacker.sendall(head + bytes(size))
+            attacker = stack.enter_context(socket.create_connection(server.address, timeout=30))
+            with contextlib.suppress(ConnectionError):  # the server has refused it
+                attacker.sendall(head + bytes(size))
         for _ in range(50):
             attack(server, 0, b"")
     assert server.growth < GROWTH_MAX

@@ -1,15 +1,13 @@
-"""Pages of sandboxes on the gateway's own host have no rights there."""
+"""Pages of sandboxes on the gateway's own host have no rights there, and see no secrets."""
 
 import pytest
 
-pytest.importorskip("wsproto", reason="run `make install`, which adds the gateway's packages")
-
 from prism_gateway.answers import Message, RefusedError, Scope
-from prism_gateway.ports import paths
+from prism_gateway.ports import headers, paths
 
 
-def request(**headers: str) -> Scope:
-    raw = [(name.replace("_", "-").encode(), value.encode()) for name, value in headers.items()]
+def request(**fields: str) -> Scope:
+    raw = [(name.replace("_", "-").encode(), value.encode()) for name, value in fields.items()]
     return {"type": "http", "raw_path": b"/ports/sb-1/8000/evil.js", "headers": raw}
 
 
@@ -49,3 +47,24 @@ async def test_a_path_cannot_allow_requests_with_cookies_or_set_some() -> None:
     start = {"type": "http.response.start", "status": 204, "headers": [*own, *refused]}
     await place.wrap(send)(start)
     assert [pair for pair in sent[0]["headers"] if pair[0] != b"content-security-policy"] == own
+
+
+def test_a_program_sees_no_secrets_of_the_gateway() -> None:
+    got = headers.to_program(
+        [
+            (b"host", b"8000-sb.localhost"),
+            (b"cookie", b"prism-session=a; own=1; __Host-prism-port=b; prism-port=c"),
+            (b"prism-token", b"secret"),
+            (b"x-access-token", b"secret"),
+            (b"authorization", b"Bearer own"),
+            (b"x-forwarded-proto", b"https"),
+        ],
+        "http",
+    )
+    assert got == [
+        (b"host", b"8000-sb.localhost"),
+        (b"cookie", b"own=1"),
+        (b"authorization", b"Bearer own"),
+        (b"x-forwarded-host", b"8000-sb.localhost"),
+        (b"x-forwarded-proto", b"https"),
+    ]

@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("wsproto", reason="run `make install`, which adds the gateway's packages")
-
 from prism_client.config import ClientConfig
 from prism_common.errors import StartupError
 from prism_gateway.server import read_secret

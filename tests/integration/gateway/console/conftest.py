@@ -3,26 +3,26 @@
 import os
 import re
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.sync_api import Browser, Locator, Page, Request, sync_playwright
+from playwright.sync_api import Browser, Locator, Page, Request, expect, sync_playwright
 
 from tests.identity_provider import identity_provider, write_login_config
 from tests.integration import harness
 from tests.integration.agent.conftest import why_no_sandboxes
 from tests.integration.gateway.client import Answer, GatewayClient
+from tests.integration.gateway.conftest import start_gateway
 from tests.ports import free_port
 
 CHROMIUM = os.environ.get("CHROMIUM") or next(
     filter(None, map(shutil.which, ("chromium-headless-shell", "chromium", "google-chrome"))), None
 )
 WAIT_MS = 30_000
+expect.set_options(timeout=WAIT_MS)
 
 
 class Gateway:
@@ -35,9 +35,7 @@ class Gateway:
         self.start()
 
     def start(self) -> None:
-        flags = (f"--listen={self.client.address}", f"--api={self.api}", "--log-level=warning")
-        command = [sys.executable, "-m", "prism_gateway.main", *flags]
-        self.process = subprocess.Popen(command, env=harness.environment())
+        self.process = start_gateway(self.client, self.api)
         harness.wait_for("the gateway", self.client.is_ready)
 
     def kill(self) -> None:

@@ -3,8 +3,6 @@
 import json
 import re
 import signal
-import subprocess
-import sys
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -61,30 +59,30 @@ def test_page_waits_longer_after_each_failure(page: Page) -> None:
     assert times[3] - times[2] > 2500
 
 
-def test_list_has_the_items_of_all_its_pages(page: Page) -> None:
+def test_list_is_loaded_again_after_a_change_and_has_all_its_pages(
+    page: Page, served: Gateway
+) -> None:
     def answer(route: Route) -> None:
         number = int((re.findall(r"pageToken=(\d+)", route.request.url) or ["1"])[0])
         following = {"nextPageToken": str(number + 1)} if number < pages else {}
         volume = {"id": f"volume-{number}", "name": f"volume-{number}"}
         route.fulfill(json={"volumes": [volume], **following})
 
+    page.goto("/#/volumes")
+    page.get_by_text("There are no volumes yet").wait_for()
+    for name in ("first", "second"):
+        served.call("POST", "volumes", {"name": name})
+        page.get_by_role("cell", name=name).wait_for()
+
     page.route("**/v1/volumes?*", answer)
     pages = 3
-    page.goto("/#/volumes")
+    page.reload()
     page.get_by_role("cell", name="volume-3").wait_for()
     assert page.get_by_text("There are more.").count() == 0
     pages = 1000
     page.reload()
     page.get_by_text("There are more. To see all of them: prismctl volume ls").wait_for()
     assert page.locator("tbody tr").count() == 10
-
-
-def test_list_without_a_watch_is_loaded_again_after_a_change(page: Page, served: Gateway) -> None:
-    page.goto("/#/volumes")
-    page.get_by_text("There are no volumes yet").wait_for()
-    for name in ("first", "second"):
-        served.call("POST", "volumes", {"name": name})
-        page.get_by_role("cell", name=name).wait_for()
 
 
 def test_pages_copy_without_the_clipboard_api(page: Page) -> None:
@@ -124,12 +122,16 @@ def test_cluster_page_says_why_node_groups_change(page: Page, served: Gateway) -
     section.wait_for(state="detached")
 
 
-def test_new_sandbox_gets_the_priority_and_the_devices_of_the_form(
+def test_form_names_a_wrong_field_and_sends_the_priority_and_the_devices(
     page: Page, served: Gateway
 ) -> None:
     page.goto("/#/sandboxes")
     click(page, "New sandbox")
     page.get_by_label("Name", exact=True).fill("wanting")
+    page.get_by_label("Memory", exact=True).fill("5 MiB")
+    click(page, "Create")
+    page.get_by_text("Memory: must be 16 MiB to 4 TiB, not 5 MiB").wait_for()
+    page.get_by_label("Memory", exact=True).fill("64 MiB")
     page.get_by_text("More settings").click()
     page.get_by_label("Priority").select_option("batch")
     page.get_by_label("Devices").fill("test.local/gpu=2")
@@ -141,21 +143,13 @@ def test_new_sandbox_gets_the_priority_and_the_devices_of_the_form(
     served.call("DELETE", "sandboxes/wanting?force=true")
 
 
-def test_errors_name_the_fields_of_the_form(page: Page) -> None:
-    page.goto("/#/sandboxes")
-    click(page, "New sandbox")
-    page.get_by_label("Memory", exact=True).fill("5 MiB")
-    click(page, "Create")
-    page.get_by_text("Memory: must be 16 MiB to 4 TiB, not 5 MiB").wait_for()
-
-
 def test_new_sandbox_has_a_terminal(page: Page, served: Gateway) -> None:
     page.goto("/#/sandboxes")
     click(page, "New sandbox")
     page.get_by_label("Name", exact=True).fill("tried")
     click(page, "Create")
     page.get_by_role("heading", name="tried Ready").wait_for()
-    assert page.evaluate("document.activeElement.id") == "main"
+    expect(page.locator("#main")).to_be_focused()
     click(page, "Terminal", "link")
     see(page, "tried:")
     # Bash loses characters that arrive while it handles Ctrl+C, so this waits for the program, and
@@ -166,7 +160,7 @@ def test_new_sandbox_has_a_terminal(page: Page, served: Gateway) -> None:
     line = page.locator(".xterm-rows > div").filter(has_text=re.compile("^123"))
     line.dblclick(position={"x": 12, "y": 8}, force=True)
     page.keyboard.press("Control+c")
-    assert page.evaluate("navigator.clipboard.readText()") == "123"
+    harness.wait_for("the copy", lambda: page.evaluate("navigator.clipboard.readText()") == "123")
     page.keyboard.press("Control+c")
     see(page, re.compile(r"\^C\s*\S*tried:\S*#"))
     page.keyboard.type("echo status $?\n")
@@ -367,7 +361,7 @@ def test_many_sandboxes_can_be_deleted(page: Page, served: Gateway, sandbox: San
     served.call("POST", "sandboxes:batchCreate", {"requests": requests})
     page.get_by_text("too small").nth(2).wait_for()
     # They were created at the same moment, and have changed since. The newest is still the first.
-    assert page.locator("tbody td:first-child a").all_inner_texts() == names[::-1]
+    expect(page.locator("tbody td:first-child a")).to_have_text(names[::-1])
     page.get_by_label("Select huge-1").check()
     page.get_by_role("button", name="Delete 1…").wait_for()
     page.get_by_label("Select all").check()
@@ -375,7 +369,7 @@ def test_many_sandboxes_can_be_deleted(page: Page, served: Gateway, sandbox: San
     click(page, "Delete")
     click(page, "Show all sandboxes", "link")
     row(page, sandbox.name).wait_for()
-    assert page.get_by_label("Search by name").input_value() == ""
+    expect(page.get_by_label("Search by name")).to_have_value("")
 
 
 def test_pages_are_accessible(page: Page, sandbox: Sandbox) -> None:
@@ -393,9 +387,7 @@ def test_pages_are_accessible(page: Page, sandbox: Sandbox) -> None:
 
 def test_people_sign_in_and_see_what_they_may_do(page: Page, served: Gateway) -> None:
     """The last test of this file: from the first token on, everybody needs one."""
-    create = ("token", "create", "me", "--role=operator", "-o", "name", f"--api={served.api}")
-    command = [sys.executable, "-m", "prism_cli", *create]
-    token = subprocess.check_output(command, env=harness.environment(), text=True).strip()
+    token = served.call("POST", "tokens", {"name": "me", "role": "ROLE_OPERATOR"}).json["secret"]
     page.goto("/")
     page.get_by_label("Token").wait_for()
     # A link signs in after a question, and the address keeps no secret.

@@ -155,11 +155,6 @@ def test_an_interrupted_archive_leaves_no_incomplete_file(unpack: Unpack, tmp_pa
     assert (tmp_path / "old").read_bytes() == b"old"
 
 
-def test_the_number_of_problems_that_are_kept_is_limited(unpack: Unpack, tmp_path: Path) -> None:
-    result = unpack(tmp_path, [*[file(b"../x")] * 1500, END])
-    assert (result.failures, len(result.problems)) == (1500, 1000)
-
-
 def headers_only(size: int) -> bytes:
     """Return pax headers of an entry, without the entry."""
     entry = Entry(b"x", Kind.FILE, attributes={b"user.%d" % size: b"a" * size})
@@ -203,12 +198,6 @@ def test_attributes_of_directories_in_each_other_are_limited(tmp_path: Path) -> 
     assert "its extended attributes were left out: too many" in messages
 
 
-def test_the_texts_of_problems_are_limited(unpack: Unpack, tmp_path: Path) -> None:
-    result = unpack(tmp_path, [*[file(b"../" + b"x/" * 100_000)] * 50, END])
-    assert result.failures == 50
-    assert 0 < len(result.problems) < 11
-
-
 def test_a_record_without_length_is_refused(unpack: Unpack, tmp_path: Path) -> None:
     header = encode(Entry(b"x", Kind.FILE, attributes={b"user.a": b"b"}))
     damaged = header.replace(b"25 SCHILY", b"00 SCHILY")
@@ -230,3 +219,10 @@ def test_names_of_waiting_directories_use_little_memory(
         (tmp_path / "b" / str(number)).mkdir()
     with pytest.raises(WrongStateError, match="with tar"):
         trees.pack(tmp_path)
+
+
+def test_the_problems_that_are_kept_are_limited(unpack: Unpack, tmp_path: Path) -> None:
+    result = unpack(tmp_path, [*[file(b"../x")] * 1500, END])
+    assert (result.failures, len(result.problems)) == (1500, 1000)
+    result = unpack(tmp_path, [*[file(b"../" + b"x" * 200_000)] * 20, END])
+    assert (result.failures, 0 < len(result.problems) < 11) == (20, True)

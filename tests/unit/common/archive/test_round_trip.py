@@ -126,17 +126,13 @@ def test_pipes_and_sockets_are_left_out_with_a_warning(tmp_path: Path) -> None:
     assert copy(tmp_path / "tree", tmp_path).files == 0
 
 
-@pytest.mark.parametrize("sparse", [False, True])
 @pytest.mark.parametrize("format_name", ["gnu", "pax"])
-def test_archives_of_tar_are_read(
-    tree: Path, tmp_path: Path, format_name: str, sparse: bool
-) -> None:
+def test_archives_of_tar_are_read(tree: Path, tmp_path: Path, format_name: str) -> None:
     with (tree / "sparse").open("wb") as file:
         for at in range(0, 40 * MIB, MIB):  # more areas than fit in one header
             file.seek(at)
             file.write(b"x")
-    command = ["tar", f"--format={format_name}", "-c", "-C", str(tree), "."]
-    command += ["--sparse"] if sparse else []
+    command = ["tar", f"--format={format_name}", "-c", "--sparse", "-C", str(tree), "."]
     data = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
     (tmp_path / "copy").mkdir()
     pieces = [data[at : at + 100_001] for at in range(0, len(data), 100_001)]
@@ -146,7 +142,7 @@ def test_archives_of_tar_are_read(
     for path, (mode, _, *rest) in copied.items():
         if path:  # an existing directory keeps its attributes
             assert (mode, *rest) == (original[path][0], *original[path][2:]), path
-    assert (tmp_path / "copy" / "sparse").stat().st_blocks * 512 < 40 * MIB or not sparse
+    assert (tmp_path / "copy" / "sparse").stat().st_blocks * 512 < 40 * MIB
 
 
 def test_tar_reads_the_archives(tree: Path, tmp_path: Path) -> None:

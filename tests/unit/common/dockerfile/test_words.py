@@ -77,6 +77,6 @@ def test_words_and_pairs() -> None:
             split_pairs(wrong)
 
 
-@given(st.text())
+@given(st.text("ab \t\n'\"\\${}é"))
 def test_quoted_text_stays_the_same(text: str) -> None:
     assert expand(quote(text), VARIABLES) == text

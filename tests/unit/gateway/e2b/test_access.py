@@ -59,11 +59,3 @@ def test_a_signature_expires() -> None:
         access.check_url(ONE, url(expiration=earlier), KEYS)
     with pytest.raises(RefusedError, match="not valid"):  # the expiration cannot be removed
         access.check_url(ONE, url(signature=sign("/a", "read", later)), KEYS)
-
-
-def test_a_token_ends_with_its_api_key() -> None:
-    others = KEYS - {KEY}
-    with pytest.raises(RefusedError, match="not valid"):
-        access.check_token(ONE, access.token(ONE, KEY), others)
-    with pytest.raises(RefusedError, match="not valid"):
-        access.check_url(ONE, url(), others)

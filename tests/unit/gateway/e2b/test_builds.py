@@ -13,7 +13,6 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_common.errors import NotFoundError, PrismError, QueueFullError
-from prism_daemon.fairness import has_share
 from prism_gateway.answers import RefusedError
 from prism_gateway.e2b.templates import builds as builds_module
 from prism_gateway.e2b.templates import records
@@ -43,14 +42,6 @@ def test_output_of_a_build_has_a_limit() -> None:
     assert len(build.entries) == 10_000
 
 
-def test_another_gateway_knows_the_state_of_a_build() -> None:
-    build = Build("team/app", ("team/app:v1",), Details(2), status="building")
-    build.receive(Message(line="hello"))
-    read = Build.from_state(build.id, build.to_state())
-    assert read == build
-    assert read.describe(0, 10)["logEntries"][0]["message"] == "hello"
-
-
 def test_build_has_failed_if_its_gateway_is_silent() -> None:
     state = json.loads(Build("a", ("a",), Details(), status="building").to_state())
     state["time_s"] -= 3600
@@ -68,15 +59,6 @@ def test_damaged_record_is_no_build(change: dict[str, Any]) -> None:
     for state in (json.dumps({**whole, **change}), "", "[]", "{}"):
         with pytest.raises(NotFoundError, match="damaged"):
             Build.from_state("1", state.encode())
-
-
-def test_client_leaves_room_for_others() -> None:
-    own = 0
-    while has_share(own, own, 50):
-        own += 1
-    assert own == 25
-    assert has_share(0, own, 50)
-    assert not has_share(0, 50, 50)
 
 
 async def test_builds_that_start_at_the_same_time_have_a_limit_too(

@@ -1,4 +1,4 @@
-"""The messages of the Connect protocol."""
+"""The messages of the Connect protocol, and the metadata of uploads."""
 
 import json
 from collections.abc import AsyncIterator
@@ -7,6 +7,8 @@ import pytest
 
 from prism_common.errors import InvalidArgumentError, NotFoundError
 from prism_gateway.e2b.envd import connect
+from prism_gateway.e2b.envd.metadata import parse_metadata
+from prism_gateway.hosts import Headers
 
 
 async def parts(data: bytes, size: int) -> AsyncIterator[bytes]:
@@ -54,3 +56,9 @@ def test_binary_data_may_have_either_alphabet() -> None:
         assert connect.get_bytes({"data": text}, "data") == data
     with pytest.raises(InvalidArgumentError):
         connect.get_bytes({"data": "a b"}, "data")
+
+
+@pytest.mark.parametrize(("name", "value"), [(b"", b"x"), (b"a", b"b\nc"), (b"a", "ü".encode())])
+def test_metadata_that_are_no_printable_ascii_are_refused(name: bytes, value: bytes) -> None:
+    with pytest.raises(InvalidArgumentError, match="printable"):
+        parse_metadata(Headers([(b"x-metadata-" + name, value)]))

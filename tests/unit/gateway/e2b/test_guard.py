@@ -3,10 +3,7 @@
 import asyncio
 from typing import Any
 
-import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
-
-pytest.importorskip("wsproto", reason="run `make install`, which adds the gateway's packages")
 
 from prism_common.errors import NotFoundError
 from prism_gateway.e2b.access import Access

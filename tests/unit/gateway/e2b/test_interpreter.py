@@ -51,7 +51,8 @@ class Cells:
 
     def run(self, code: str, **environment: str) -> list[Event]:
         """Return the events without times and the number at the end."""
-        *events, last = self.context.run(code, environment, lambda: True)
+        found = self.context.run(code, environment, lambda: True)
+        *events, last = (each for each in found if each["type"] != "keepalive")
         assert last["type"] in ("number_of_executions", "error")
         return [{k: v for k, v in each.items() if k != "timestamp"} for each in events]
 

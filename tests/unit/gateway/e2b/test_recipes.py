@@ -1,4 +1,4 @@
-"""Templates become Dockerfiles."""
+"""Templates become Dockerfiles, and their names those of images."""
 
 import json
 import subprocess
@@ -11,6 +11,7 @@ from prism_common.dockerfile.parser import parse
 from prism_common.errors import InvalidArgumentError
 from prism_gateway.e2b.templates import recipes
 from prism_gateway.e2b.templates.labels import LABEL, Details, TemplateImage, read_image
+from prism_gateway.e2b.templates.names import split_reference, to_image, without_tag
 from prism_gateway.e2b.templates.recipes import make_recipe
 
 HASH = "ab" * 32
@@ -87,3 +88,30 @@ def test_files_are_copied_as_docker_does(
     subprocess.run(["sh", "-c", recipes._COPY, "copy", *arguments], cwd=work, check=True)
     found = [str(each.relative_to(work)) for each in work.rglob("*") if each.is_file()]
     assert sorted(found) == expected
+
+
+@pytest.mark.parametrize(
+    ("template", "name", "image"),
+    [
+        ("app", "app", "docker.io/library/app:latest"),
+        ("app:default", "app", "docker.io/library/app:latest"),
+        ("team/app:v1", "team/app", "docker.io/team/app:v1"),
+        ("localhost:5000/app", "localhost:5000/app", "localhost:5000/app:latest"),
+    ],
+)
+def test_template_is_an_image(template: str, name: str, image: str) -> None:
+    assert without_tag(template) == name
+    assert to_image(template) == image
+
+
+def test_tag_replaces_that_of_the_name() -> None:
+    assert to_image("app:v1", "default") == to_image("app")
+    for tag in (":v2", "a b"):
+        with pytest.raises(InvalidArgumentError):
+            to_image("app:v1", tag)
+
+
+def test_reference_has_the_name_and_the_tag() -> None:
+    assert split_reference(to_image("team/app")) == ("team/app", "default")
+    assert split_reference(to_image("app", "v1")) == ("app", "v1")
+    assert split_reference(to_image("localhost:5000/app")) == ("", "")

@@ -3,17 +3,16 @@
 import base64
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from prism_common.errors import InvalidArgumentError
 from prism_common.names import validate_labels
-from prism_gateway.e2b.records import Record, metadata_labels, read_record, without_record
+from prism_gateway.e2b.records import Record, read_record, without_record
 
 TEXT = st.text(st.characters(codec="utf-8"), max_size=40)
 
 
-@settings(max_examples=200, deadline=None)
 @given(st.dictionaries(TEXT, TEXT, max_size=6))
 def test_all_metadata_can_be_read_again(metadata: dict[str, str]) -> None:
     record = Record(metadata, template="base", user="user", is_open=True)
@@ -32,10 +31,6 @@ def test_a_sandbox_can_have_another_host() -> None:
             Record(host=invalid).to_labels()
         text = base64.urlsafe_b64encode(invalid.encode()).decode().rstrip("=")
         assert read_record({"host.e2b/0": f"x{text}x"}).host == ""
-
-
-def test_ordinary_metadata_are_readable_labels() -> None:
-    assert metadata_labels({"user": "42", "text": "a b"}) == {"metadata.e2b/user": "42"}
 
 
 def test_too_many_metadata_are_refused() -> None:

@@ -23,6 +23,8 @@ async def test_a_removed_watch_leaves_no_error_in_the_log(
     monkeypatch.setattr(filesystem, "watch", watch)
     config = SimpleNamespace(project="team")
     call: Any = SimpleNamespace(sandbox="sb-1", connection=SimpleNamespace(config=config))
+    gc.collect()  # garbage of earlier tests may log, too
+    caplog.clear()
     watchers = Watchers()
     made = await watchers.create(call, {})
     assert (await watchers.fetch(call, made))["events"] == [{"name": "a"}]

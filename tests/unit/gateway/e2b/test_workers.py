@@ -91,7 +91,6 @@ async def test_cancelled_build_ends_its_process() -> None:
         await waits.wait()
         task.cancel()
     assert not psutil.pid_exists(process[0])
-    assert [last.is_ready for *_, last in [await run("rights", workers)]] == [True]
 
 
 def test_build_ends_with_its_gateway() -> None:

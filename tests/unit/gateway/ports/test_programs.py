@@ -7,8 +7,6 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("wsproto", reason="run `make install`, which adds the gateway's packages")
-
 from prism_gateway.answers import DisconnectedError, RefusedError, Scope
 from prism_gateway.ports import requests
 from prism_gateway.ports.programs import Pool, Program

@@ -8,8 +8,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-pytest.importorskip("wsproto", reason="run `make install`, which adds the gateway's packages")
-
 from prism_common.errors import UnauthenticatedError
 from prism_daemon.direct_ports import GREETING_BYTES, new_secret, prove
 from prism_gateway.answers import RefusedError, Scope

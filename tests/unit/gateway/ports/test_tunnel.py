@@ -12,8 +12,6 @@ import pytest_asyncio
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2_grpc
 
-pytest.importorskip("wsproto", reason="run `make install`, which adds the gateway's packages")
-
 from prism_client.aio.connection import Connection
 from prism_client.config import load_config
 from prism_common.errors import DeadlineError
@@ -102,17 +100,10 @@ async def start_agent(control: ControlNode, *, knows_secret: bool = True) -> asy
     return server
 
 
-async def test_one_permission_is_enough_for_many_connections(setup: Setup) -> None:
-    agent = await start_agent(setup.control)
-    assert await asyncio.gather(*(setup.read() for _ in range(5))) == [b"direct"] * 5
-    assert setup.control.calls == [True]
-    assert setup.ways == {"direct": 5}
-    agent.close()
-
-
-async def test_connections_end_with_the_call_that_allows_them(setup: Setup) -> None:
+async def test_one_call_allows_many_connections_which_end_with_it(setup: Setup) -> None:
     agent = await start_agent(setup.control)
     tunnel = await setup.open()
+    assert await asyncio.gather(*(setup.read() for _ in range(5))) == [b"direct"] * 5
     assert await tunnel.read() == b"direct"
     (call,) = setup.control.open_calls
     call.set()
@@ -130,15 +121,14 @@ async def test_an_earlier_agent_needs_no_second_call(setup: Setup) -> None:
 
 
 async def test_an_agent_behind_a_firewall_is_remembered(setup: Setup) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        setup.control.agent = "{}:{}".format(*free.getsockname())
-    for _ in range(2):
-        assert await setup.read() == b"control"
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))  # no other test can take this port
+        setup.control.agent = "{}:{}".format(*closed.getsockname())
+        assert [await setup.read() for _ in range(2)] == [b"control"] * 2
     assert setup.control.calls == [True, False, False]
     assert setup.ways == {"control": 2}
     agent = await start_agent(setup.control)
-    later = dict.fromkeys(setup.permissions._unreachable, 0.0)
-    setup.permissions._unreachable.update(later)
+    setup.permissions._unreachable.update(dict.fromkeys(setup.permissions._unreachable, 0.0))
     assert await setup.read() == b"direct"
     agent.close()
 

@@ -6,9 +6,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-
-pytest.importorskip("wsproto", reason="run `make install`, which adds the gateway's packages")
-
 from wsproto.utilities import generate_accept_token
 
 from prism_gateway.answers import RefusedError
