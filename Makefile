@@ -116,7 +116,8 @@ gvisor: install ## Install gVisor's runsc from Debian 13, and test it.
 deb: install-dev ## Build a Debian package in dist/.
 	@PYTHON=python deploy/package/build.sh dist
 
-clouds: install-dev ## Test the providers of node groups with simulated clouds and a real Ray.
+clouds: ## Test the providers of node groups with simulated clouds, and with a real Slurm and Ray.
+	@deploy/install.sh clouds
 	$(BIN)/python -m pip install -q --disable-pip-version-check --upgrade --target build/clouds \
 	  -c constraints.txt -r tests/clouds/requirements.txt
 	PYTHONPATH=build/clouds $(BIN)/python -m pytest tests/clouds

@@ -7,11 +7,8 @@ cd "$(dirname "$0")/.."
 
 kind=${1:-run}
 packages=""
-fuzzing=""
-if [ "$kind" = fuzz ]; then
-  fuzzing=yes
-  kind=dev
-fi
+purpose=$kind # `fuzz` and `clouds` need more than `dev`
+[ "$kind" = run ] || kind=dev
 
 need() { # need PACKAGE COMMAND…: adds the package to the list if the command fails.
   package=$1
@@ -124,7 +121,11 @@ if [ "$kind" = dev ]; then
   grep -q ubuntu /etc/os-release ||
     need chromium-headless-shell sh -c 'command -v chromium-headless-shell || command -v chromium'
 fi
-if [ -n "$fuzzing" ] && ! echo 'int LLVMFuzzerTestOneInput() { return 0; }' |
+if [ "$purpose" = clouds ]; then
+  need slurmctld test -x /usr/sbin/slurmctld
+  need slurmd test -x /usr/sbin/slurmd
+fi
+if [ "$purpose" = fuzz ] && ! echo 'int LLVMFuzzerTestOneInput() { return 0; }' |
   clang -x c -fsanitize=fuzzer,address -o /dev/null - 2>/dev/null
 then
   # libFuzzer and the sanitisers are in a package whose name has the version of clang.
@@ -193,6 +194,6 @@ if [ ! -x .venv/bin/python ] || [ "$(cat "$installed" 2>/dev/null)" != "$stamp" 
   echo "$stamp" >"$installed"
 fi
 # No test needs this package, which has 35 MB.
-if [ -n "$fuzzing" ] && ! .venv/bin/python -c 'import atheris' 2>/dev/null; then
+if [ "$purpose" = fuzz ] && ! .venv/bin/python -c 'import atheris' 2>/dev/null; then
   .venv/bin/python -m pip install -q --disable-pip-version-check --no-deps atheris==3.0.0
 fi

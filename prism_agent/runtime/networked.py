@@ -89,7 +89,8 @@ class NetworkedRuntime:
 
     async def delete(self, record: Record) -> None:
         """Kill a sandbox, then remove its network, and then its files."""
-        await self._inner.kill(record)
+        if record.device:
+            await self._inner.kill(record)
         await self._networks.remove(record)
         await self._inner.delete(record)
 

@@ -1,15 +1,17 @@
 """Starts sandboxes.
 
-The journal is written twice: before the runtime starts the sandbox, so that a later agent process
-finds whatever the runtime has created; and before the sandbox is reported as READY.
+The journal is written before the start, by the runtime when it has chosen a cgroup, and before the
+sandbox is reported as READY. docs/adr/0020-agent-journal.md says why each write is needed.
 """
 
 import logging
 import time
+from pathlib import Path
 
 from prism_agent.errors import StartError, first_exception
+from prism_agent.images.image import Image
 from prism_agent.reconciler.model import Phase
-from prism_agent.runtime.base import Runtime
+from prism_agent.runtime.base import RunningSandbox, Runtime
 from prism_agent.runtime.rootfs.disk import DISK
 from prism_agent.runtime.rootfs.snapshot_disk import SlowCopyError, copy_quickly
 from prism_agent.sandboxes import main_process, usage
@@ -46,73 +48,95 @@ class StartHandler:
             self._state.run_after_journal_write(self._start(handle, time.perf_counter()))
 
     async def _start(self, handle: SandboxHandle, began_s: float) -> None:
-        with tracing.sandbox_span("start sandbox", handle.record.sandbox_id):
-            await self._run(handle, began_s)
+        state, record = self._state, handle.record
+        with tracing.sandbox_span("start sandbox", record.sandbox_id):
+            is_running, failure = False, None
+            try:
+                is_running = await self._run(handle)
+            except* (StartError, PrismError, OSError) as group:
+                failure = first_exception(group)
+            if failure is not None:
+                await self._fail(handle, failure)
+            elif is_running:
+                # A restarted agent finds the running processes only by this record.
+                record.phase, record.phase_time_s = Phase.READY, time.time()
+                state.queue_record(record)
+                state.run_after_journal_write(self._finish(handle, began_s))
+            else:
+                state.perform(state.reconciler.image_missing(record.sandbox_id))
 
-    async def _run(self, handle: SandboxHandle, began_s: float) -> None:
-        record = handle.record
-        failure: BaseException | None = None
-        is_slow = False
-        try:
-            write_failure = self._state.journal.failure(record.sandbox_id)
-            if write_failure is not None:
-                raise write_failure
-            handle.start_position = self._state.journal.position
-            runtime = self._choose_runtime(handle)
-            record.runtime = runtime.name
-            # The sandbox needs a snapshot only until it has a copy of its disk.
-            disk = self._state.journal.directory(record.sandbox_id) / DISK
-            is_of_snapshot = handle.spec.image.startswith(SNAPSHOT)
-            is_copy = is_of_snapshot and not disk.exists()
-            digest, images = "" if is_copy else record.image, self._state.images
-            image = images.load(digest) if digest else images.find(handle.spec.image)
-            if image is None and not digest:
-                self._state.perform(self._state.reconciler.image_missing(record.sandbox_id))
-                return
+    async def _run(self, handle: SandboxHandle) -> bool:
+        """Start the processes of a sandbox. Return False if it must wait for its image first."""
+        state, record = self._state, handle.record
+        if (write_failure := state.journal.failure(record.sandbox_id)) is not None:
+            raise write_failure
+        handle.start_position = state.journal.position
+        runtime = self._choose_runtime(handle)
+        record.runtime = runtime.name
+        directory = state.journal.directory(record.sandbox_id)
+        # The sandbox needs a snapshot only until it has a copy of its disk.
+        is_copy = handle.spec.image.startswith(SNAPSHOT) and not (directory / DISK).exists()
+        image = self._choose_image(handle, is_copy)
+        if image is None:
+            return False
+        # Calls that read its files while it was stopped.
+        await handle.close_connections("the sandbox was started during the call; repeat it")
+        async with handle.freeze_lock:
+            if is_copy and not await self._copy_disk(handle, image, directory / DISK):
+                return False
+            running = handle.running = await self._launch(handle, runtime, image)
+        if running.control_socket is not None:
+            with tracing.span("connect to supervisor"):
+                await handle.execs.connect(running, time.time())
+            await main_process.start(handle, directory)
+        runtime.limit_cpu(record, handle.spec)
+        return True
+
+    def _choose_image(self, handle: SandboxHandle, is_copy: bool) -> Image | None:
+        """Return the image of a sandbox, and note it in the record; None: it must be pulled."""
+        record, reference, images = handle.record, handle.spec.image, self._state.images
+        if record.image and not is_copy:  # it has run before, and needs the same image again
+            image = images.load(record.image)
             if image is None:
-                name = without_owner(handle.spec.image)
-                raise StartError(f"image {name} was removed from this node")
-            # The disk can also be a copy from another node, which came like an image.
-            record.image = image.digest or (HOST_IMAGE if is_of_snapshot else record.image)
-            # Calls that read its files while it was stopped.
-            await handle.close_connections("the sandbox was started during the call; repeat it")
-            async with handle.freeze_lock:
-                if is_copy and image.disk is not None:
-                    # A later agent process must know the image that belongs to the disk.
-                    self._state.journal.write(record)
-                    with tracing.span("copy disk"):
-                        await copy_quickly(image.disk, disk, handle.spec)
-                    images.disk_copied(handle.spec.image)
-                secrets = self._state.secrets
-                await secrets.wait(handle.spec)
-                record.devices = self._choose_devices(handle)
-                devices = self._state.devices.edits(record.devices)
-                with tracing.span("launch"):
-                    handle.running = await runtime.start(
-                        record, handle.spec, image, secrets.files(handle.spec), devices
-                    )
-            handle.running.config, handle.running.devices = image.config, devices
-            if handle.running.control_socket is not None:
-                with tracing.span("connect to supervisor"):
-                    await handle.execs.connect(handle.running, time.time())
-                directory = self._state.journal.directory(record.sandbox_id)
-                await main_process.start(handle, directory)
-            runtime.limit_cpu(record, handle.spec)
-        except* SlowCopyError:
-            # The sandbox waits for the copy as for an image, and others can start.
-            is_slow = True
-        except* (StartError, PrismError, OSError) as group:
-            failure = first_exception(group)
-        if is_slow:
-            self._state.perform(self._state.reconciler.image_missing(record.sandbox_id))
-            return
-        if failure is not None:
-            await self._fail(handle, failure)
-            return
-        # A restarted agent finds the running processes only by this record.
-        record.phase, record.phase_time_s = Phase.READY, time.time()
-        self._state.queue_record(record)
-        self._state.run_after_journal_write(self._finish(handle, began_s))
+                raise StartError(f"image {without_owner(reference)} was removed from this node")
+        elif (image := images.find(reference)) is None:
+            return None
+        # The disk can also be a copy from another node, which came like an image.
+        is_of_snapshot = reference.startswith(SNAPSHOT)
+        record.image = image.digest or (HOST_IMAGE if is_of_snapshot else record.image)
+        return image
+
+    async def _copy_disk(self, handle: SandboxHandle, image: Image, disk: Path) -> bool:
+        """Copy the disk of a snapshot.
+
+        Returns:
+            False if that takes long. Then the sandbox waits for the copy as for an image, so that
+            others can start.
+        """
+        if image.disk is None:
+            return True
+        # A later agent process must know the image that belongs to the disk.
+        self._state.journal.write(handle.record)
+        try:
+            with tracing.span("copy disk"):
+                await copy_quickly(image.disk, disk, handle.spec)
+        except SlowCopyError:
+            return False
+        self._state.images.disk_copied(handle.spec.image)
+        return True
+
+    async def _launch(
+        self, handle: SandboxHandle, runtime: Runtime, image: Image
+    ) -> RunningSandbox:
+        """Let the runtime start a sandbox with its secrets and devices."""
+        record, spec, secrets = handle.record, handle.spec, self._state.secrets
+        await secrets.wait(spec)
+        record.devices = self._choose_devices(handle)
+        devices = self._state.devices.edits(record.devices)
+        with tracing.span("launch"):
+            running = await runtime.start(record, spec, image, secrets.files(spec), devices)
+        running.config, running.devices = image.config, devices
+        return running
 
     def _choose_runtime(self, handle: SandboxHandle) -> Runtime:
         working = self._state.working

@@ -24,7 +24,6 @@ from prism_agent.runtime.base import Runtime
 from prism_agent.sandboxes.expiry import ExpiryTimer
 from prism_agent.sandboxes.handle import SandboxHandle, build_report, parse_spec
 from prism_agent.sandboxes.reports import ReportQueue
-from prism_agent.sandboxes.work_queue import WorkQueue
 from prism_agent.secrets.store import SecretStore
 from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
@@ -86,7 +85,6 @@ class AgentState:
         self.changes = KeyedNotifier()
         #: The tasks of `SandboxManager.run`; None while it does not run.
         self.group: asyncio.TaskGroup | None = None
-        self._work_queue = WorkQueue(self._flush_now)
         self._reports = reports
         #: Monotonic time; None: neither a leader nor the data directory has given a lease.
         self._lease_until_s: float | None = None
@@ -103,7 +101,6 @@ class AgentState:
     def open(self, group: asyncio.TaskGroup) -> None:
         """Begin to run operations, as tasks of `group`."""
         self.group = group
-        self._work_queue.open(group)
         self.expiry.open()
 
     def close(self) -> None:
@@ -112,7 +109,6 @@ class AgentState:
         Sandboxes keep running. The next agent process continues from the journal.
         """
         self.group = None
-        self._work_queue.close()
         self.expiry.close()
         if self._scheduled_flush is not None:
             self._scheduled_flush.cancel()
@@ -294,21 +290,18 @@ class AgentState:
 
     def _schedule_flush(self) -> None:
         if self._scheduled_flush is None and self.group is not None:
-            self._scheduled_flush = asyncio.get_running_loop().call_soon(self._flush)
+            self._scheduled_flush = asyncio.get_running_loop().call_soon(self._flush, self.group)
 
-    def _flush_now(self) -> None:
-        """Flush without waiting for the next loop iteration: all queued operations have run."""
-        if self._scheduled_flush is not None:
-            self._scheduled_flush.cancel()
-            self._flush()
-
-    def _flush(self) -> None:
+    def _flush(self, group: asyncio.TaskGroup) -> None:
         """Write the journal batch, then begin the operations and queue the reports."""
         self._scheduled_flush = None
         self._write_journal()
         operations, self._after_write = self._after_write, []
         for operation in operations:
-            self._work_queue.add(operation)
+            try:
+                group.create_task(operation)
+            except RuntimeError:  # the group is ending; the next process continues from the journal
+                operation.close()
         to_report, self._to_report = self._to_report, {}
         for sandbox_id in to_report:
             self._queue_report(sandbox_id)

@@ -4,7 +4,7 @@ from tests.affected import ALWAYS, affected_tests
 
 
 def test_a_changed_module_needs_the_tests_of_its_folder_and_those_that_import_it() -> None:
-    tests = affected_tests({"prism_agent/sandboxes/work_queue.py"})
+    tests = affected_tests({"prism_agent/sandboxes/resize.py"})
     assert "tests/unit/agent/sandboxes" in tests
     assert not any(each.startswith("tests/unit/agent/sandboxes/") for each in tests)
     assert "tests/unit/control/raft" in affected_tests({"prism_control/raft/log.py"})

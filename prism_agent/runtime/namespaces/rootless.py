@@ -7,19 +7,14 @@ all sandboxes have the same range of ids, which the files of images have too.
 
 import os
 
-from prism.sandbox.v1 import sandbox_pb2
-
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.linux.user_namespace import owner_in_sandboxes
-from prism_agent.runtime.base import Usage
 from prism_agent.runtime.id_ranges import OnlyRange
 from prism_agent.runtime.launcher import LaunchDescriptors
-from prism_agent.runtime.namespaces.launched_runtime import LaunchedRuntime, Start
-from prism_agent.runtime.namespaces.runtime import NamespaceRuntime
+from prism_agent.runtime.namespaces.runtime import NamespaceRuntime, Start
 from prism_agent.runtime.rootfs.disk import DISK
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
-from prism_agent.storage.record import Record
 
 
 class RootlessRuntime(NamespaceRuntime):
@@ -30,8 +25,6 @@ class RootlessRuntime(NamespaceRuntime):
         journal: The records of all sandboxes.
         cgroups: The cgroups of the sandboxes; None if this machine has none that can be used.
     """
-
-    mounts_volumes = False
 
     def __init__(self, data: DataDirectory, journal: Journal, cgroups: Cgroups | None) -> None:
         super().__init__(data, journal, cgroups, OnlyRange())
@@ -54,11 +47,3 @@ class RootlessRuntime(NamespaceRuntime):
                     path.chmod(0o755)
                     os.chown(path, owner, owner)
         return f"directory={directory}"
-
-    async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
-        """Change the limits of the sandbox's cgroup."""
-        await LaunchedRuntime.resize(self, record, spec)
-
-    def usage(self, record: Record) -> Usage:
-        """Return the usage of the sandbox's cgroup."""
-        return LaunchedRuntime.usage(self, record)

@@ -7,41 +7,221 @@ sandbox, so the host has nothing to clean up when its processes end.
 
 import asyncio
 import contextlib
+import errno
+import logging
 import os
-from collections.abc import Iterator
-from dataclasses import replace
+import resource
+import select
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.devices.pool import launcher_settings
+from prism_agent import limits as agent_limits
+from prism_agent.devices.cdi import Edits
+from prism_agent.devices.pool import NO_EDITS, launcher_settings
+from prism_agent.errors import StartError
+from prism_agent.images.image import Image
+from prism_agent.linux import seccomp
+from prism_agent.linux.cgroups import Cgroups
+from prism_agent.linux.mounts import mount_points_below, unmount
+from prism_agent.linux.process import Process
 from prism_agent.paths import SUPERVISOR
-from prism_agent.runtime.base import Usage, cgroup_limits, limits_with_defaults, shared_memory_bytes
-from prism_agent.runtime.cgroup_runtime import START_LOG, used_disk_bytes
-from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
-from prism_agent.runtime.namespaces.launched_runtime import (
-    LaunchedRuntime,
-    Start,
-    open_files_max,
-    open_log,
+from prism_agent.runtime.base import (
+    RunningSandbox,
+    Usage,
+    cgroup_limits,
+    limits_with_defaults,
+    shared_memory_bytes,
 )
-from prism_agent.runtime.namespaces.preallocated import DEFAULT_DISK_BYTES
-from prism_agent.runtime.namespaces.sandbox_directory import resize_files
+from prism_agent.runtime.cgroup_runtime import START_LOG, CgroupRuntime, used_disk_bytes
+from prism_agent.runtime.id_ranges import IdRanges, OnlyRange
+from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
+from prism_agent.runtime.namespaces.preallocated import (
+    DEFAULT_DISK_BYTES,
+    DEFAULT_LIMITS,
+    PreallocatedResources,
+)
+from prism_agent.runtime.namespaces.sandbox_directory import CONTROL_SOCKET, resize_files
 from prism_agent.runtime.rootfs.disk import DISK
+from prism_agent.runtime.system_view import SystemView
+from prism_agent.storage.directory import DataDirectory
+from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
+from prism_agent.supervisor import output_store
+from prism_agent.supervisor.processes import find_supervisors, kill_supervisor
+
+logger = logging.getLogger(__name__)
+
+#: Name of the preallocated directory for the next sandbox, in the agent's data directory.
+NEXT: Final = "next"
 
 
-class NamespaceRuntime(LaunchedRuntime):
-    """Creates the namespaces and the root directory of each sandbox itself."""
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The parameters of a start.
 
-    mounts_volumes = True
+    Attributes:
+        record: The sandbox's record.
+        limits: The sandbox's limits, with defaults.
+        image: The sandbox's image.
+        has_cgroup: Whether the sandbox's cgroup exists already and has these limits.
+        volumes: The sandbox's volumes.
+        secrets: Paths and contents of its files with secrets.
+        devices: What it gets with its devices.
+    """
 
+    record: Record
+    limits: sandbox_pb2.Limits
+    image: Image
+    has_cgroup: bool
+    volumes: tuple[sandbox_pb2.VolumeMount, ...]
+    secrets: tuple[tuple[str, str], ...] = ()
+    devices: Edits = NO_EDITS
+
+    def __repr__(self) -> str:
+        """Return a text without secrets, because it can get into a log."""
+        return f"Start({self.record.sandbox_id!r})"
+
+
+class NamespaceRuntime(CgroupRuntime):
+    """Isolates sandboxes with Linux namespaces.
+
+    Args:
+        data: The agent's data directory.
+        journal: The records of all sandboxes.
+        cgroups: The cgroups of the sandboxes; None if this machine has none that can be used.
+        ids: The ids of all sandboxes, if they share them. Then they have no disks either.
+    """
+
+    name = "namespaces"
     #: Only root can read the program. So the kernel protects a process that executes it from the
     #: root of its own user namespace: it belongs to the host's root in /proc, and cannot be traced.
     _program_mode = 0o711
 
+    def __init__(
+        self,
+        data: DataDirectory,
+        journal: Journal,
+        cgroups: Cgroups | None,
+        ids: OnlyRange | None = None,
+    ) -> None:
+        used = (each.uid for each in journal.load()[0].values())
+        super().__init__(data, journal, cgroups, ids or IdRanges(data.path, used))
+        #: Whether sandboxes can have disks, volumes and files with secrets.
+        self._can_mount = ids is None
+        #: Resources for the next start.
+        self._preallocated = PreallocatedResources(
+            self._program, cgroups, data.path / NEXT, self._ids, None if ids else self._disks
+        )
+        self._system_view = SystemView(self._base / "sys", cgroups)
+
+    def _prepare(self) -> str:
+        self._filters = seccomp.build_filters()
+        self._system_view.prepare()
+        return super()._prepare()
+
     # ── start ──
 
+    async def start(
+        self,
+        record: Record,
+        spec: sandbox_pb2.SandboxSpec,
+        image: Image,
+        secrets: Sequence[tuple[str, str]] = (),
+        devices: Edits = NO_EDITS,
+    ) -> RunningSandbox:
+        """Start a sandbox."""
+        if secrets and not self._can_mount:
+            raise StartError("secrets as files need an agent that runs as root")
+        plan = self._plan(record, spec, image)
+        return await self._start(replace(plan, secrets=tuple(secrets), devices=devices))
+
+    def _plan(self, record: Record, spec: sandbox_pb2.SandboxSpec, image: Image) -> Start:
+        """Choose the sandbox's cgroup, and set it in the record.
+
+        Raises:
+            StartError: The sandbox has volumes, but this runtime cannot mount them.
+        """
+        if spec.volumes and not self._can_mount:
+            raise StartError("volumes need an agent that runs as root")
+        limits = limits_with_defaults(spec)
+        has_cgroup = False
+        if self._cgroups is None:
+            record.cgroup = ""
+        elif not record.cgroup:
+            preallocated = self._preallocated.take_cgroup()
+            record.cgroup = preallocated or record.sandbox_id
+            has_cgroup = bool(preallocated) and cgroup_limits(limits) == DEFAULT_LIMITS
+        record.boot_id = boot_id()
+        return Start(record, limits, image, has_cgroup, tuple(spec.volumes))
+
+    async def _start(self, start: Start) -> RunningSandbox:
+        record = start.record
+        loop = asyncio.get_running_loop()
+        launching = loop.run_in_executor(None, self._launch, start)
+        try:
+            pid = await asyncio.shield(launching)
+        except OSError as error:
+            raise StartError(str(error)) from None
+        except asyncio.CancelledError:
+            # The thread cannot be cancelled. Wait for it, so that the caller removes the sandbox
+            # only after everything was created.
+            await asyncio.wait({launching})
+            launching.exception()
+            raise
+        self._preallocated.refill()
+        try:
+            process = Process(pid)
+        except ProcessLookupError:
+            log = self.read_start_log(record)
+            raise StartError(f"the sandbox ended during its start: {log}") from None
+        record.pid, record.pid_start_ticks = pid, process.start_ticks
+        self._reap_soon(self._tag(record))
+        return self._running(record, process)
+
+    def _running(self, record: Record, process: Process) -> RunningSandbox:
+        directory = self._journal.directory(record.sandbox_id)
+        return RunningSandbox(process, directory / CONTROL_SOCKET)
+
+    def _launch(self, start: Start) -> int:
+        """Start a sandbox, and return the host pid of its first process. Blocking.
+
+        Raises:
+            OSError, StartError: The sandbox does not run.
+        """
+        # If no launcher is ready, a new one starts while this thread creates the files.
+        launcher = self._preallocated.take_launcher()
+        record = start.record
+        try:
+            # Write the record first: a restarted agent needs it to find the files and the cgroup.
+            self._journal.write(record)
+            info = self._create_and_launch(start, launcher)
+        except BaseException:
+            self._preallocated.stop_launcher(launcher)
+            raise
+        self._children[self._tag(record)] = launcher
+        try:
+            # Create files for the first exec while the supervisor starts, which takes some
+            # milliseconds. If the disk is full, the first exec reports it.
+            with contextlib.suppress(OSError):
+                output_store.prepare(self._journal.directory(record.sandbox_id) / "execs")
+            return int(_read_all(info))
+        except ValueError:
+            log = self.read_start_log(record)
+            raise StartError(f"the sandbox was not created: {log}") from None
+        finally:
+            os.close(info)
+
     def _create_and_launch(self, start: Start, launcher: Launcher) -> int:
+        """Create the sandbox's files, mounts and cgroup, and launch it.
+
+        Returns:
+            A pipe from which to read the pid of the sandbox's first process.
+        """
         record, limits = start.record, start.limits
         directory = self._journal.directory(record.sandbox_id)
         with LaunchDescriptors() as descriptors:
@@ -99,17 +279,153 @@ class NamespaceRuntime(LaunchedRuntime):
         yield f"argument={0 if self._cgroups else limits.processes_max}"
         yield f"argument={self._tag(record)}"
 
-    # ── running sandboxes ──
+    # ── adopt ──
+
+    async def adopt(self, record: Record) -> RunningSandbox | None:
+        """Find a running sandbox by the pid and start time of its first process."""
+        if not record.pid:
+            return None
+        try:
+            process = Process(record.pid, record.pid_start_ticks)
+        except (ProcessLookupError, OSError):
+            return None
+        return self._running(record, process)
+
+    # ── resize ──
 
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
         """Change the limits of the sandbox's cgroup. A new disk limit waits for the next start."""
-        await super().resize(record, spec)
-        directory = self._journal.directory(record.sandbox_id)
-        await asyncio.to_thread(resize_files, directory, limits_with_defaults(spec))
+        if self._cgroups is None or not record.cgroup:
+            text = "without cgroups, new limits apply only after a restart of the sandbox"
+            raise OSError(errno.EOPNOTSUPP, text)
+        self.limit_cpu(record, spec)  # first, because a memory limit can be refused
+        limits = limits_with_defaults(spec)
+        await asyncio.to_thread(self._cgroups.set_limits, record.cgroup, cgroup_limits(limits))
+        if self._can_mount:
+            directory = self._journal.directory(record.sandbox_id)
+            await asyncio.to_thread(resize_files, directory, limits)
+
+    # ── kill ──
+
+    def _kill_without_cgroup(self, record: Record) -> None:
+        tag = self._tag(record)
+        kill_supervisor(tag)
+        child = self._children.get(tag)
+        if child is not None:
+            # Right after the launch, the process does not have its tag yet, so `kill_supervisor`
+            # has not found it.
+            child.kill()
+            kill_supervisor(tag)
+
+    def _reap_soon(self, tag: str) -> None:
+        """Reap a launcher that is ending. Until then, it counts as a process of its sandbox."""
+        self._reap()
+        child = self._children.get(tag)
+        if child is None:
+            return
+        loop = asyncio.get_running_loop()
+        descriptor = os.pidfd_open(child.pid)
+
+        def reap() -> None:
+            loop.remove_reader(descriptor)
+            os.close(descriptor)
+            if child.has_ended() and self._children.get(tag) is child:
+                del self._children[tag]
+
+        loop.add_reader(descriptor, reap)
 
     def usage(self, record: Record) -> Usage:
-        """Return the usage of the sandbox's cgroup and disk."""
-        usage = super().usage(record)
-        with contextlib.suppress(OSError):
-            return replace(usage, disk_bytes=used_disk_bytes(record.pid))
-        return usage
+        """Return the usage of the sandbox's cgroup and disk, and its limit of open files."""
+        open_files, disk_bytes = 0, None
+        if record.pid:
+            with contextlib.suppress(OSError):
+                # Execs inherit the limit of the supervisor, which is at most that of the node.
+                open_files = resource.prlimit(record.pid, resource.RLIMIT_NOFILE)[1]
+            with contextlib.suppress(OSError):
+                disk_bytes = used_disk_bytes(record.pid) if self._can_mount else None
+        if self._cgroups is None or not record.cgroup:
+            return Usage(disk_bytes=disk_bytes, open_files_max=open_files)
+        usage = self._cgroups.usage(record.cgroup)
+        return Usage(
+            usage.memory_bytes,
+            max(0, usage.processes - 1),  # without the supervisor
+            usage.oom_kills,
+            usage.cpu_ns,
+            usage.memory_limit_bytes,
+            disk_bytes,
+            open_files,
+        )
+
+    # ── sweep ──
+
+    async def sweep(self, keep: set[str]) -> list[str]:
+        """Remove processes, cgroups and mounts that belong to no sandbox in `keep`.
+
+        This includes cgroups and mounts of the gVisor runtime.
+        """
+        return await asyncio.to_thread(self._sweep, keep)
+
+    def _sweep(self, keep: set[str]) -> list[str]:
+        removed: list[str] = []
+        for description, remove in self._leftovers(keep):
+            try:
+                remove()
+            except OSError as error:
+                # A process that hangs in the kernel must not prevent the agent from starting. The
+                # sweep of the next agent tries again.
+                logger.warning(
+                    "cannot remove a leftover of a sandbox",
+                    extra={"leftover": description, "error": str(error)},
+                )
+            else:
+                removed.append(description)
+        return removed
+
+    def _leftovers(self, keep: set[str]) -> Iterator[tuple[str, Callable[[], None]]]:
+        """Yield a description of each leftover, and a function that removes it. Processes first."""
+        records = self._journal.load()[0]
+        for pid, tag in find_supervisors(f"{self._node_id}/"):
+            if tag.partition("/")[2] not in keep:
+                yield f"process {pid} of {tag}", partial(kill_supervisor, tag)
+        if self._cgroups is not None:
+            used = {records[name].cgroup for name in keep if name in records}
+            unused = self._cgroups.names() - keep - used - self._preallocated.cgroups
+            for name in sorted(unused):
+                yield f"cgroup {name}", partial(self._cgroups.remove, name)
+        for path in mount_points_below(self._journal.path):
+            if path.relative_to(self._journal.path).parts[0] not in keep:
+                yield f"mount {path}", partial(unmount, path)
+
+    async def close(self) -> None:
+        """Remove unused resources, and give up the user ids if no sandbox is left."""
+        await self._preallocated.close()
+        await super().close()
+
+
+def open_files_max() -> int:
+    """Return the highest limit of open files that the kernel allows.
+
+    The supervisor needs it to give each exec the limit of the sandbox.
+    """
+    return int(Path("/proc/sys/fs/nr_open").read_text(encoding="ascii"))
+
+
+def open_log(path: Path) -> int:
+    """Return a descriptor of an empty file for writing."""
+    log = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    if os.fstat(log).st_size:
+        os.ftruncate(log, 0)
+    return log
+
+
+def _read_all(pipe: int) -> bytes:
+    """Read until the other end of a pipe is closed, or until the time limit of a start."""
+    content = b""
+    poll = select.poll()
+    poll.register(pipe, select.POLLIN)
+    while poll.poll(agent_limits.START_TIMEOUT_S * 1000):
+        data = os.read(pipe, 4096)
+        if not data:
+            break
+        content += data
+    return content

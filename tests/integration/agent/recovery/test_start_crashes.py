@@ -28,7 +28,7 @@ _PROGRAM: Final = """
 import itertools, os, signal, threading
 from prism_agent.linux import cgroups_v1, cgroups_v2, loop_device
 from prism_agent.runtime import launcher
-from prism_agent.runtime.namespaces import launched_runtime, preallocated
+from prism_agent.runtime.namespaces import preallocated, runtime
 from prism_agent.runtime.rootfs import disk
 from prism_agent.storage import journal
 sandbox, last = os.environ["CRASH_AT"].split(":")
@@ -48,15 +48,15 @@ for owner, name in (
     (journal.Journal, "write"), (preallocated.PreallocatedResources, "take_directory"),
     (disk.Disks, "create"), (loop_device, "attach"), (disk, "create_mount"),
     (cgroups_v1.CgroupsV1, "create"), (cgroups_v2.CgroupsV2, "create"),
-    (launcher.Launcher, "launch"), (launched_runtime, "_read_all"),
+    (launcher.Launcher, "launch"), (runtime, "_read_all"),
 ):
     watch(owner, name)
-launch = launched_runtime.LaunchedRuntime._launch
+launch = runtime.NamespaceRuntime._launch
 def start(self, start):
     thread.starts = start.record.sandbox_id == sandbox
     try: return launch(self, start)
     finally: thread.starts = False
-launched_runtime.LaunchedRuntime._launch = start
+runtime.NamespaceRuntime._launch = start
 from prism_agent.main import main
 main()
 """

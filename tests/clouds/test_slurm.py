@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 from prism.node.v1 import node_group_pb2 as pb
 
-from tests import node_groups, slurm
+from tests import node_groups
+from tests.clouds import slurm
 
 pytestmark = pytest.mark.skipif(bool(slurm.missing()), reason=slurm.missing() or "Slurm works")
 
