@@ -76,10 +76,10 @@ _VOLUME: Final = CommandGroup(
     "Create, show and remove volumes: directories that outlive sandboxes.",
     {
         "Commands": {
-            "create": Entry("Create a volume", "volume.commands"),
-            "ls": Entry("List the volumes", "volume.commands"),
-            "info": Entry("Show all about a volume", "volume.commands"),
-            "rm": Entry("Remove volumes and their files", "volume.commands"),
+            "create": Entry("Create a volume", "volume"),
+            "ls": Entry("List the volumes", "volume"),
+            "info": Entry("Show all about a volume", "volume"),
+            "rm": Entry("Remove volumes and their files", "volume"),
         }
     },
 )

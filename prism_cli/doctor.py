@@ -7,19 +7,24 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import typer
+from prism.cluster.v1 import cluster_pb2
+from prism.node.v1 import node_pb2
 
 from prism_cli.command import command
+from prism_cli.node.commands import list_nodes
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import EXIT_FAILED
-
-if TYPE_CHECKING:
-    from prism.node.v1 import node_pb2
+from prism_cli.terminal.output import Column, spinner, write_list
+from prism_client.sync.client import Client
+from prism_common.addresses import parse_address
+from prism_common.errors import PrismError
 
 Status = Literal["OK", "WARNING", "CRITICAL"]
 #: A program that does not end in this time counts as broken.
@@ -55,10 +60,6 @@ def doctor(settings: Settings) -> None:
     Checks isolation, resource limits, required programs and ports. The exit status is 1 if
     something is missing that an agent needs.
     """
-    from concurrent.futures import ThreadPoolExecutor
-
-    from prism_cli.terminal.output import Column, spinner, write_list
-
     # The API may take seconds to answer, or not to answer, and so do the test sandboxes.
     with spinner("checking this machine"), ThreadPoolExecutor(1) as thread:
         api = thread.submit(api_check, settings)
@@ -258,15 +259,8 @@ def runtime_checks(settings: Settings) -> Iterator[Check]:
         yield replace(check, message=f"{check.message}, as node {node.name} says")
 
 
-def _find_own_node(settings: Settings) -> "node_pb2.Node | None":
+def _find_own_node(settings: Settings) -> node_pb2.Node | None:
     """Return the connected node whose agent runs on this machine; None if there is none."""
-    from prism.node.v1 import node_pb2
-
-    from prism_cli.node.commands import list_nodes
-    from prism_client.sync.client import Client
-    from prism_common.addresses import parse_address
-    from prism_common.errors import PrismError
-
     if not any(_processes_of(_AGENT)):
         return None
     with suppress(PrismError), Client(_quick(settings).client_config()) as client:
@@ -326,11 +320,6 @@ def find_agent() -> str | None:
 
 def api_check(settings: Settings) -> Check:
     """Check whether the API answers and the cluster is healthy."""
-    from prism.cluster.v1 import cluster_pb2
-
-    from prism_client.sync.client import Client
-    from prism_common.errors import PrismError
-
     source = settings.client_config().address_source
     try:
         with Client(_quick(settings).client_config()) as client:
@@ -353,7 +342,7 @@ def _quick(settings: Settings) -> Settings:
 
 def _run(
     argv: list[str], timeout_s: float = _PROGRAM_TIMEOUT_S
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run a program without a shell. If it cannot run, the result has the error in stderr."""
     try:
         return subprocess.run(  # noqa: S603  (argv is ours, no shell)

@@ -2,18 +2,18 @@
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from prism.image.v1.image_pb2 import NodeFailure
+from prism.secret.v1 import secret_pb2
 
+from prism_cli.calls import call, remove_each
 from prism_cli.command import command
 from prism_cli.completion import complete_secret
 from prism_cli.settings import Settings
-
-if TYPE_CHECKING:
-    from prism.image.v1.image_pb2 import NodeFailure
-
-    from prism_client.sync.client import Client
+from prism_cli.terminal.output import Column, format_age, write_change, write_list
+from prism_client.sync.client import Client
 
 #: More than any secret that the cluster accepts.
 _CHARACTERS_MAX = 64 * 1024
@@ -73,19 +73,13 @@ def create(
     role admin. Users of the project can give the secret to their sandboxes. Programs there can read
     it, unless it is for hosts only (--host).
     """
-    from prism.secret.v1 import secret_pb2
-
-    from prism_cli.terminal.output import write_change
-    from prism_client.sync.client import Client
-
     value = _read(file)
     if hosts:  # the value becomes a part of a line
         value = value.removesuffix("\n").removesuffix("\r")
     request = secret_pb2.CreateSecretRequest(
         name=name, value=value, replace=replace, hosts=hosts, header=header
     )
-    with Client(settings.client_config()) as client:
-        stored = client.call(lambda stubs: stubs.secrets.CreateSecret, request)
+    stored = call(settings, lambda stubs: stubs.secrets.CreateSecret, request)
     write_change(settings.format, stored, stored.name)
 
 
@@ -111,15 +105,9 @@ def _read(file: Path | None) -> str:
 @command("ls", examples=["prismctl secret ls", "prismctl secret ls -o json"])
 def ls(settings: Settings) -> None:
     """List the secrets of the project, without their values."""
-    from prism.secret.v1 import secret_pb2
-
-    from prism_cli.terminal.output import Column, format_age, write_list
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        response = client.call(
-            lambda stubs: stubs.secrets.ListSecrets, secret_pb2.ListSecretsRequest()
-        )
+    response = call(
+        settings, lambda stubs: stubs.secrets.ListSecrets, secret_pb2.ListSecretsRequest()
+    )
     write_list(
         settings.format,
         response.secrets,
@@ -148,11 +136,8 @@ def rm(
     ],
 ) -> None:
     """Remove secrets. Those that a sandbox uses are kept."""
-    from prism.secret.v1 import secret_pb2
 
-    from prism_cli.failures import remove_each
-
-    def remove(client: "Client", name: str) -> tuple[bool, list["NodeFailure"]]:
+    def remove(client: Client, name: str) -> tuple[bool, list[NodeFailure]]:
         request = secret_pb2.DeleteSecretRequest(name=name)
         client.call(lambda stubs: stubs.secrets.DeleteSecret, request)
         return True, []

@@ -98,19 +98,6 @@ class ClientConfig:
             # The message names the flags of the daemons. The settings here have the same names.
             raise ClientError(error.message.replace("--tls-", "tls-")) from None
 
-    def use_for_process(self) -> None:
-        """Use the TLS files and the token, if there are any, for all channels of this process.
-
-        Raises:
-            ClientError: A file is missing or invalid.
-        """
-        from prism_common.rpc import channels, tls
-
-        identity = self.load_identity()
-        if identity is not None:
-            tls.use_identity(identity)
-        channels.use_metadata(self.metadata)
-
 
 def load_config(
     api: str | None = None,

@@ -35,7 +35,7 @@ _MODULES: Final = {
     "prism-agent": ("prism_agent.main",),
     "prism-gateway": ("prism_gateway.main", "prism_gateway.server"),
     "internet": ("dns.message", "dns.rrset"),
-    "prismctl": ("prism_cli.main", "prism_cli.app", "prism_cli.sandbox.listing"),
+    "prismctl": ("prism_cli.main", "prism_cli.app", "prism_cli.sandbox.exec"),
 }
 _MESSAGE_BYTES_MAX: Final = 1 << 20
 

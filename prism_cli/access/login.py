@@ -3,19 +3,22 @@
 import sys
 from dataclasses import replace
 from enum import Enum
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from prism.access.v1 import access_pb2, login_pb2
 
+from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.settings import Settings
+from prism_cli.terminal.errors import CliError
 from prism_cli.terminal.local import has_desktop
-
-if TYPE_CHECKING:
-    from prism.access.v1 import login_pb2
-
-    from prism_client.config import ClientConfig
-    from prism_client.sync.client import Client
+from prism_cli.terminal.output import Column, format_time, write_one
+from prism_client.config import ClientConfig
+from prism_client.credentials import Renewal, find_token, redirect_path, store_token
+from prism_client.enums import enum_name
+from prism_client.sync.client import Client
+from prism_common.errors import PrismError
 
 #: More than any token has.
 _TOKEN_CHARACTERS_MAX = 4096
@@ -58,8 +61,6 @@ def login(
     It is stored for the addresses in --api, or in PRISM_API or the context file, in
     ~/.config/prism/credentials.json. It is not sent to other addresses.
     """
-    from prism_client.sync.client import Client
-
     if way is None and not sys.stdin.isatty():
         way = Way.TOKEN
     config = settings.client_config("")
@@ -70,8 +71,6 @@ def login(
                 _log_in_with_provider(client, config, provider, way)
                 return
         if way is not None:
-            from prism_cli.terminal.errors import CliError
-
             raise CliError(
                 "this cluster has no identity provider: get a token from an operator, and run "
                 "prismctl login --with token"
@@ -86,8 +85,6 @@ def logout(settings: Settings) -> None:
     A token from your identity provider is also revoked. Others stay valid, because programs may
     use them: prismctl token rm.
     """
-    from prism_client.credentials import find_token, redirect_path, store_token
-
     config = settings.client_config("")
     token = find_token(config.addresses)
     store_token(config.addresses, "")
@@ -99,13 +96,7 @@ def logout(settings: Settings) -> None:
 @command("whoami", examples=["prismctl whoami", "prismctl whoami -o name"])
 def whoami(settings: Settings) -> None:
     """Show who you are for this cluster, your role, and how long your token is valid."""
-    from prism.access.v1 import access_pb2
-
-    from prism_cli.terminal.output import Column, format_time, write_one
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        me = client.call(lambda stubs: stubs.access.GetCaller, access_pb2.GetCallerRequest())
+    me = call(settings, lambda stubs: stubs.access.GetCaller, access_pb2.GetCallerRequest())
     columns = (
         Column("Name", lambda caller: caller.name or "(anybody: the cluster needs no tokens)"),
         Column("Role", lambda caller: _role_name(caller.role)),
@@ -115,13 +106,8 @@ def whoami(settings: Settings) -> None:
     write_one(settings.format, me, me.name, columns)
 
 
-def _end_login(config: "ClientConfig") -> None:
+def _end_login(config: ClientConfig) -> None:
     """Revoke the token of a login, if the cluster can be reached and still knows it."""
-    from prism.access.v1 import access_pb2
-
-    from prism_client.sync.client import Client
-    from prism_common.errors import PrismError
-
     config = replace(config, timeout_s=_END_TIMEOUT_S, connect_timeout_s=_END_CONNECT_S)
     try:
         with Client(config) as client:
@@ -133,22 +119,19 @@ def _end_login(config: "ClientConfig") -> None:
             )
 
 
-def _find_provider(client: "Client") -> "login_pb2.LoginProvider":
+def _find_provider(client: Client) -> login_pb2.LoginProvider:
     """Return the identity provider of the cluster; its name is empty if there is none."""
-    from prism.access.v1 import login_pb2
-
     request = login_pb2.GetLoginProviderRequest()
     return client.call(lambda stubs: stubs.logins.GetLoginProvider, request)
 
 
 def _log_in_with_provider(
-    client: "Client",
-    config: "ClientConfig",
-    provider: "login_pb2.LoginProvider",
+    client: Client,
+    config: ClientConfig,
+    provider: login_pb2.LoginProvider,
     way: Way | None,
 ) -> None:
     from prism_cli.access.provider import log_in_with_browser, log_in_with_code
-    from prism_client.credentials import Renewal, store_token
 
     if way is Way.BROWSER or (way is None and has_desktop()):
         done = log_in_with_browser(client, provider, config.project)
@@ -170,12 +153,6 @@ def _log_in_with_provider(
 
 
 def _log_in_with_token(settings: Settings) -> None:
-    from prism.access.v1 import access_pb2
-
-    from prism_cli.terminal.errors import CliError
-    from prism_client.credentials import store_token
-    from prism_client.sync.client import Client
-
     if sys.stdin.isatty():
         text = typer.prompt("Token", hide_input=True, err=True)
     else:
@@ -200,8 +177,4 @@ def _greet(name: str, role: int, project: str) -> None:
 
 
 def _role_name(role: int) -> str:
-    from prism.access.v1 import access_pb2
-
-    from prism_client.enums import enum_name
-
     return enum_name(access_pb2.Role.DESCRIPTOR, role).lower()

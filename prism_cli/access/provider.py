@@ -9,14 +9,13 @@ import threading
 import time
 import webbrowser
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import parse_qs, urlsplit
+
+from prism.access.v1 import login_pb2 as pb
 
 from prism_cli.terminal.errors import CliError
 from prism_client.sync.client import Client
-
-if TYPE_CHECKING:
-    from prism.access.v1 import login_pb2
 
 #: How long a person may take to log in.
 _WAIT_S: Final = 300.0
@@ -66,15 +65,13 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def log_in_with_browser(
-    client: Client, provider: "login_pb2.LoginProvider", project: str
-) -> "login_pb2.FinishLoginResponse":
+    client: Client, provider: pb.LoginProvider, project: str
+) -> pb.FinishLoginResponse:
     """Open the provider's page, and return the token after the login.
 
     Raises:
         CliError: The person has not logged in.
     """
-    from prism.access.v1 import login_pb2 as pb
-
     verifier, state = secrets.token_urlsafe(48), secrets.token_urlsafe(24)
     digest = hashlib.sha256(verifier.encode()).digest()
     challenge = base64.urlsafe_b64encode(digest).rstrip(b"=").decode()
@@ -111,14 +108,12 @@ def log_in_with_browser(
     )
 
 
-def log_in_with_code(client: Client, project: str) -> "login_pb2.FinishLoginResponse":
+def log_in_with_code(client: Client, project: str) -> pb.FinishLoginResponse:
     """Show a code that the person enters on another device, and return the token after that.
 
     Raises:
         CliError: The code has expired.
     """
-    from prism.access.v1 import login_pb2 as pb
-
     started = client.call(lambda stubs: stubs.logins.StartLogin, pb.StartLoginRequest())
     sys.stderr.write(f"Open {started.url}\nand enter the code {started.user_code}\n")
     request = pb.FinishLoginRequest(device_code=started.device_code, project=project)

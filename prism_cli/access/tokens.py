@@ -2,17 +2,26 @@
 
 import sys
 from enum import Enum
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from prism.access.v1 import access_pb2
 
+from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.completion import complete_token
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal import quantities
-
-if TYPE_CHECKING:
-    from prism.access.v1 import access_pb2
+from prism_cli.terminal.output import (
+    Column,
+    format_age,
+    format_time,
+    write_change,
+    write_lines,
+    write_list,
+)
+from prism_client.enums import enum_name
+from prism_client.sync.client import Client
 
 
 class RoleName(str, Enum):  # noqa: UP042  (typer lists the values of an Enum in the help)
@@ -64,10 +73,6 @@ def create(
     The first token of a cluster must have the role operator. From then on, every call needs a
     token, also yours: run `prismctl login`.
     """
-    from prism.access.v1 import access_pb2
-
-    from prism_client.sync.client import Client
-
     request = access_pb2.CreateTokenRequest(
         name=name, role=access_pb2.Role.Value(f"ROLE_{role.name}")
     )
@@ -90,12 +95,6 @@ def ls(settings: Settings) -> None:
 
     An operator sees those of all projects, or with `--project` those of one.
     """
-    from prism.access.v1 import access_pb2
-
-    from prism_cli.terminal.output import Column, format_age, format_time, write_list
-    from prism_client.enums import enum_name
-    from prism_client.sync.client import Client
-
     config = settings.client_config()
     with Client(config) as client:
         found = client.call(lambda stubs: stubs.access.ListTokens, access_pb2.ListTokensRequest())
@@ -122,45 +121,30 @@ def ls(settings: Settings) -> None:
 @command("rotate", examples=["prismctl token rotate ci", "prismctl token rotate ci --ttl 90d"])
 def rotate(settings: Settings, token: _Token, ttl: _Ttl = None) -> None:
     """Replace the secret of a token, and print the new one once. The old one is refused."""
-    from prism.access.v1 import access_pb2
-
-    from prism_client.sync.client import Client
-
     request = access_pb2.RotateTokenRequest(token=token)
     if ttl is not None:
         request.ttl.FromMilliseconds(int(ttl * 1000))
-    with Client(settings.client_config()) as client:
-        created = client.call(lambda stubs: stubs.access.RotateToken, request)
+    created = call(settings, lambda stubs: stubs.access.RotateToken, request)
     _write_secret(settings, created)
 
 
 @command("rm", examples=["prismctl token rm ci"])
 def rm(settings: Settings, token: _Token) -> None:
     """Revoke a token. All control nodes refuse it within a second."""
-    from prism.access.v1 import access_pb2
-
-    from prism_cli.terminal.output import write_lines
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        request = access_pb2.RevokeTokenRequest(token=token)
-        client.call(lambda stubs: stubs.access.RevokeToken, request)
+    request = access_pb2.RevokeTokenRequest(token=token)
+    call(settings, lambda stubs: stubs.access.RevokeToken, request)
     write_lines([token])
 
 
-def is_in_project(project: str, token: "access_pb2.Token") -> bool:
+def is_in_project(project: str, token: access_pb2.Token) -> bool:
     """Return whether a token belongs to a project; "" means all projects."""
-    from prism.access.v1 import access_pb2
-
     if not project:
         return True
     # Tokens of the default project name none, as those of operators.
     return token.role != access_pb2.ROLE_OPERATOR and (token.project or "default") == project
 
 
-def _write_secret(settings: Settings, created: "access_pb2.CreateTokenResponse") -> None:
-    from prism_cli.terminal.output import write_change
-
+def _write_secret(settings: Settings, created: access_pb2.CreateTokenResponse) -> None:
     write_change(settings.format, created, created.secret)
     if settings.format is Format.TABLE:
         sys.stderr.write("Keep this token: it is not shown again.\n")

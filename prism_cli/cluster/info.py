@@ -1,18 +1,22 @@
 """The commands `prismctl info` and `prismctl backup`."""
 
 import os
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Annotated
+from tempfile import NamedTemporaryFile
+from typing import IO, Annotated
 
 import typer
+from prism.cluster.v1 import cluster_pb2
 
+from prism_cli.calls import call
+from prism_cli.cluster.views import facts
 from prism_cli.command import command
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from prism_cli.terminal.output import write_facts
+from prism_client.sync.client import Client
 
 
 @command("info", examples=["prismctl info", "prismctl info -o json"])
@@ -21,17 +25,9 @@ def info(settings: Settings) -> None:
 
     This also works if the cluster has no leader.
     """
-    from prism.cluster.v1 import cluster_pb2
-
-    from prism_cli.cluster.views import facts
-    from prism_cli.terminal.output import Column, write_one
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        request = cluster_pb2.GetClusterRequest()
-        cluster = client.call(lambda stubs: stubs.cluster.GetCluster, request)
-    columns = [Column(title, lambda _, text=text: text) for title, text in facts(cluster)]  # type: ignore[misc]
-    write_one(settings.format, cluster, cluster.id, columns)
+    request = cluster_pb2.GetClusterRequest()
+    cluster = call(settings, lambda stubs: stubs.cluster.GetCluster, request)
+    write_facts(settings.format, cluster, cluster.id, facts(cluster))
 
 
 @command("backup", examples=["prismctl backup prism.backup"])
@@ -45,10 +41,6 @@ def backup(
     variables are included and may contain secrets, so only you can read the file. An existing
     file is replaced only if the backup succeeds.
     """
-    from prism.cluster.v1 import cluster_pb2
-
-    from prism_client.sync.client import Client
-
     size = 0
     with Client(settings.client_config()) as client, write_atomically(file) as output:
         request = cluster_pb2.BackupRequest()
@@ -58,7 +50,7 @@ def backup(
 
 
 @contextmanager
-def write_atomically(file: Path) -> "Iterator[IO[bytes]]":
+def write_atomically(file: Path) -> Iterator[IO[bytes]]:
     """Yield a temporary file that replaces `file` if the block succeeds.
 
     Only the owner can read it. Its name is unique, so concurrent backups do not mix.
@@ -66,8 +58,6 @@ def write_atomically(file: Path) -> "Iterator[IO[bytes]]":
     Raises:
         CliError: The file cannot be written.
     """
-    from tempfile import NamedTemporaryFile
-
     try:
         if file.exists() and not file.is_file():
             raise CliError(f"FILE: {file}: is not a regular file")

@@ -1,15 +1,16 @@
 """The commands of `prismctl peer`, for the control nodes that hold the replicated state."""
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from prism.cluster.v1 import cluster_pb2
 
+from prism_cli.calls import call
+from prism_cli.cluster.views import PEER_COLUMNS, PEER_FACTS
 from prism_cli.command import command
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError
-
-if TYPE_CHECKING:
-    from prism.cluster.v1 import cluster_pb2
+from prism_cli.terminal.output import write_change, write_list, write_one
 
 
 @command("ls", examples=["prismctl peer ls", "prismctl --api node2:8008 peer ls"])
@@ -18,9 +19,6 @@ def ls(settings: Settings) -> None:
 
     This also works if the cluster has no leader.
     """
-    from prism_cli.cluster.views import PEER_COLUMNS
-    from prism_cli.terminal.output import write_list
-
     peers = _list_peers(settings)
     write_list(settings.format, peers, PEER_COLUMNS, lambda peer: str(peer.name), by_name=True)
 
@@ -31,9 +29,6 @@ def info(
     peer: Annotated[str, typer.Argument(metavar="PEER", help="Name, id, or a unique prefix.")],
 ) -> None:
     """Show a control node."""
-    from prism_cli.cluster.views import PEER_FACTS
-    from prism_cli.terminal.output import write_one
-
     found = _find(_list_peers(settings), peer)
     write_one(settings.format, found, found.name, PEER_FACTS)
 
@@ -51,15 +46,8 @@ def add(
     the address of a member. Use this command if the new control node waits because it cannot reach
     that address. It first receives a copy of the state, and then becomes a voter.
     """
-    from prism.cluster.v1 import cluster_pb2
-
-    from prism_cli.cluster.views import PEER_FACTS
-    from prism_cli.terminal.output import write_one
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        request = cluster_pb2.AddPeerRequest(raft_address=address)
-        peer = client.call(lambda stubs: stubs.cluster.AddPeer, request)
+    request = cluster_pb2.AddPeerRequest(raft_address=address)
+    peer = call(settings, lambda stubs: stubs.cluster.AddPeer, request)
     write_one(settings.format, peer, peer.name, PEER_FACTS)
 
 
@@ -73,14 +61,8 @@ def rm(
     The node may be stopped, and it may be the leader. Afterwards, stop its prismd and delete its
     data directory.
     """
-    from prism.cluster.v1 import cluster_pb2
-
-    from prism_cli.terminal.output import write_change
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        request = cluster_pb2.RemovePeerRequest(peer=peer)
-        client.call(lambda stubs: stubs.cluster.RemovePeer, request)
+    request = cluster_pb2.RemovePeerRequest(peer=peer)
+    call(settings, lambda stubs: stubs.cluster.RemovePeer, request)
     write_change(settings.format, {"peer": peer}, peer)
 
 
@@ -96,30 +78,19 @@ def transfer_leader(
     ] = "",
 ) -> None:
     """Transfer leadership to another control node, for example before maintenance."""
-    from prism.cluster.v1 import cluster_pb2
-
-    from prism_cli.terminal.output import write_change
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        request = cluster_pb2.TransferLeadershipRequest(peer=peer)
-        answer = client.call(lambda stubs: stubs.cluster.TransferLeadership, request)
+    request = cluster_pb2.TransferLeadershipRequest(peer=peer)
+    answer = call(settings, lambda stubs: stubs.cluster.TransferLeadership, request)
     names = {one.id: one.name for one in _list_peers(settings)}
     name = names.get(answer.leader_id, answer.leader_id)
     write_change(settings.format, {"leader_id": answer.leader_id, "leader_name": name}, name)
 
 
-def _list_peers(settings: Settings) -> "list[cluster_pb2.Peer]":
-    from prism.cluster.v1 import cluster_pb2
-
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        request = cluster_pb2.ListPeersRequest()
-        return list(client.call(lambda stubs: stubs.cluster.ListPeers, request).peers)
+def _list_peers(settings: Settings) -> list[cluster_pb2.Peer]:
+    request = cluster_pb2.ListPeersRequest()
+    return list(call(settings, lambda stubs: stubs.cluster.ListPeers, request).peers)
 
 
-def _find(peers: "list[cluster_pb2.Peer]", text: str) -> "cluster_pb2.Peer":
+def _find(peers: list[cluster_pb2.Peer], text: str) -> cluster_pb2.Peer:
     for peer in peers:
         if text in (peer.id, peer.name):
             return peer

@@ -1,14 +1,23 @@
 """The commands of `prismctl region`."""
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
+from prism.region.v1 import region_pb2 as pb
 
+from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.settings import Settings
-
-if TYPE_CHECKING:
-    from prism.region.v1 import region_pb2
+from prism_cli.terminal.output import (
+    Column,
+    format_age,
+    format_time,
+    write_change,
+    write_facts,
+    write_lines,
+    write_list,
+)
+from prism_common.errors import NotFoundError, WrongStateError
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the region.")]
 
@@ -46,10 +55,6 @@ def join(
     Each cluster stays on its own: if the others cannot be reached, it goes on. Tokens and projects
     of each region work in all of them.
     """
-    from prism.region.v1 import region_pb2 as pb
-
-    from prism_cli.terminal.output import write_change
-
     parts = [part.strip() for part in addresses.split(",") if part.strip()]
     request = pb.JoinRegionRequest(name=name, api_addresses=parts, token=token, here=here)
     write_change(settings.format, _call(settings, "JoinRegion", request), name)
@@ -58,8 +63,6 @@ def join(
 @command("ls", examples=["prismctl region ls"])
 def ls(settings: Settings) -> None:
     """List the regions."""
-    from prism_cli.terminal.output import Column, write_list
-
     columns = [
         Column("NAME", lambda region: region.name),
         Column("STATE", _state),
@@ -77,9 +80,6 @@ def ls(settings: Settings) -> None:
 @command("info", examples=["prismctl region info west"])
 def info(settings: Settings, name: Name) -> None:
     """Show a region as this one knows it, also if it does not answer."""
-    from prism_cli.terminal.output import Column, format_time, write_one
-    from prism_common.errors import NotFoundError
-
     region = next((each for each in _list(settings) if each.name == name), None)
     if region is None:
         raise NotFoundError(f"there is no region {name!r}: see `prismctl region ls`")
@@ -100,8 +100,7 @@ def info(settings: Settings, name: Name) -> None:
         ("Tokens", tokens),
         ("API", ",".join(region.api_addresses)),
     ]
-    columns = [Column(title, lambda _, text=text: text) for title, text in lines]  # type: ignore[misc]
-    write_one(settings.format, region, name, columns)
+    write_facts(settings.format, region, name, lines)
 
 
 @command("leave", examples=["prismctl region leave", "prismctl --region west region leave"])
@@ -110,8 +109,6 @@ def leave(settings: Settings) -> None:
 
     It keeps the projects of the other regions, but their tokens do not work here any more.
     """
-    from prism_common.errors import WrongStateError
-
     own = next((each for each in _list(settings) if each.is_here), None)
     if own is None:
         raise WrongStateError("this cluster is no region")
@@ -125,23 +122,15 @@ def rm(settings: Settings, name: Name) -> None:
 
 
 def _remove(settings: Settings, name: str) -> None:
-    from prism.region.v1 import region_pb2 as pb
-
-    from prism_cli.terminal.output import write_lines
-
     _call(settings, "RemoveRegion", pb.RemoveRegionRequest(name=name))
     write_lines([name])
 
 
-def _list(settings: Settings) -> "list[region_pb2.Region]":
-    from prism.region.v1 import region_pb2 as pb
-
+def _list(settings: Settings) -> list[pb.Region]:
     return list(_call(settings, "ListRegions", pb.ListRegionsRequest()).regions)
 
 
-def _state(region: "region_pb2.Region") -> str:
-    from prism_cli.terminal.output import format_age
-
+def _state(region: pb.Region) -> str:
     if region.is_here:
         return "HERE"
     if not region.problem:
@@ -151,13 +140,10 @@ def _state(region: "region_pb2.Region") -> str:
     return "SILENT"
 
 
-def _round_trip(region: "region_pb2.Region") -> str:
+def _round_trip(region: pb.Region) -> str:
     milliseconds = region.round_trip.ToNanoseconds() / 1e6
     return f"{milliseconds:.0f} ms" if milliseconds else "-"
 
 
 def _call(settings: Settings, method: str, request: Any) -> Any:
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        return client.call(lambda stubs: getattr(stubs.regions, method), request)
+    return call(settings, lambda stubs: getattr(stubs.regions, method), request)

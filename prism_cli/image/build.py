@@ -3,19 +3,20 @@
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from prism_cli.command import command
+from prism_cli.image.views import name_of
 from prism_cli.sandbox import options
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
-
-if TYPE_CHECKING:
-    from prism_client.aio.building.build import BuildOptions
-    from prism_client.aio.options import SandboxOptions
-
+from prism_cli.terminal.output import write_change
+from prism_client.aio.building.build import BuildOptions, build_image
+from prism_client.aio.options import SandboxOptions
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
 
 _Directory = Annotated[
     Path,
@@ -99,11 +100,6 @@ def build(
     commands reach no network. The image is on the node of the last sandbox. To send it to all
     nodes: prismctl image export IMAGE - | prismctl image import -
     """
-    from prism_cli.image.views import name_of
-    from prism_cli.terminal.output import write_change
-    from prism_client.aio.building.build import build_image
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
 
     def show(text: str) -> None:
         sys.stderr.write(text)

@@ -1,19 +1,35 @@
 """The commands of `prismctl image`."""
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Final
+import contextlib
+import os
+import stat
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import IO, Annotated, Final
 
 import typer
+from prism.image.v1 import image_pb2
+from prism.image.v1.image_pb2 import NodeFailure
 
+from prism_cli.calls import as_error, call, fail_if_any, remove_each
 from prism_cli.command import command
 from prism_cli.completion import complete_image, complete_node
+from prism_cli.image.views import COLUMNS, facts, name_of
 from prism_cli.settings import Format, Settings
-
-if TYPE_CHECKING:
-    from prism.image.v1.image_pb2 import NodeFailure
-
-    from prism_client.sync.client import Client
-
+from prism_cli.terminal.output import (
+    as_data,
+    write_change,
+    write_data,
+    write_facts,
+    write_lines,
+    write_list,
+)
+from prism_cli.terminal.progress import progress
+from prism_client.aio.images import import_image, list_images, pull_image
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import iterate, run
+from prism_common.image_names import SNAPSHOT
 
 #: Limit for the removal of an image. Its files may be many.
 REMOVE_TIMEOUT_S: Final = 120.0
@@ -79,15 +95,7 @@ def pull_on_nodes(
     settings: Settings, image: str, node: str, *, all_nodes: bool, shared: bool = False
 ) -> None:
     """Pull an image or snapshot://NAME, and show the progress and the result."""
-    from prism.image.v1 import image_pb2
-
-    from prism_cli.failures import as_error, fail_if_any
     from prism_cli.image.progress import show_pull
-    from prism_cli.terminal.output import write_change
-    from prism_client.aio.images import pull_image
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import iterate
-    from prism_common.image_names import SNAPSHOT
 
     if node and all_nodes:
         raise typer.BadParameter("cannot be combined with --node", param_hint="'--all-nodes'")
@@ -122,13 +130,6 @@ def ls(
     ] = "",
 ) -> None:
     """List the images with their sizes and nodes."""
-    from prism_cli.failures import as_error, fail_if_any
-    from prism_cli.image.views import COLUMNS, name_of
-    from prism_cli.terminal.output import write_list
-    from prism_client.aio.images import list_images
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-
     with Client(settings.client_config()) as client:
         images, failures = run(list_images(client.connection, node))
     write_list(
@@ -148,18 +149,10 @@ def ls(
 )
 def info(settings: Settings, image: Image) -> None:
     """Show an image with its command, user, environment and nodes."""
-    from prism.image.v1 import image_pb2
-
-    from prism_cli.image.views import facts, name_of
-    from prism_cli.terminal.output import Column, write_one
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        found = client.call(
-            lambda stubs: stubs.images.GetImage, image_pb2.GetImageRequest(image=image)
-        )
-    columns = [Column(title, lambda _, text=text: text) for title, text in facts(found)]  # type: ignore[misc]
-    write_one(settings.format, found, name_of(found), columns)
+    found = call(
+        settings, lambda stubs: stubs.images.GetImage, image_pb2.GetImageRequest(image=image)
+    )
+    write_facts(settings.format, found, name_of(found), facts(found))
 
 
 @command(
@@ -193,11 +186,8 @@ def rm(
     ] = False,
 ) -> None:
     """Remove images from all nodes. An image that sandboxes or snapshots use stays on all nodes."""
-    from prism.image.v1 import image_pb2
 
-    from prism_cli.failures import remove_each
-
-    def remove(client: "Client", image: str) -> tuple[bool, Sequence["NodeFailure"]]:
+    def remove(client: Client, image: str) -> tuple[bool, Sequence[NodeFailure]]:
         request = image_pb2.RemoveImageRequest(image=image, node=node, shared=shared)
         timeout_s = max(client.connection.timeout_s, REMOVE_TIMEOUT_S)
         response = client.call(lambda stubs: stubs.images.RemoveImage, request, timeout_s)
@@ -260,17 +250,8 @@ def import_(
         raise typer.BadParameter("the image has a name already: leave out --name")
     if rootfs and not image and not name:
         raise typer.BadParameter("--rootfs needs a name for the image: add it after the file")
-    from prism_cli.failures import as_error, fail_if_any
-    from prism_cli.image.archive_file import open_archive
-    from prism_cli.image.views import name_of
-    from prism_cli.terminal.output import write_data, write_lines
-    from prism_cli.terminal.progress import progress
-    from prism_client.aio.images import import_image
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-
     with (
-        open_archive(file) as (archive, size),
+        _open_archive(file) as (archive, size),
         Client(settings.client_config()) as client,
         progress(f"sending {file}" if file != "-" else "sending", size, "bytes") as advance,
     ):
@@ -283,7 +264,29 @@ def import_(
     if settings.format in (Format.TABLE, Format.NAME):
         write_lines(name_of(image) for image in response.images)
     else:
-        from prism_cli.terminal.output import as_data
-
         write_data(settings.format, [as_data(image) for image in response.images])
     fail_if_any(settings, [as_error(failure) for failure in response.failures])
+
+
+@contextlib.contextmanager
+def _open_archive(path: str) -> Iterator[tuple[IO[bytes], int | None]]:
+    """Open a file, and yield it with its size; None if the size is not known.
+
+    Args:
+        path: The file; `-` is standard input.
+
+    Raises:
+        BadParameter: The file cannot be read.
+    """
+    if path == "-":
+        if sys.stdin.isatty():
+            raise typer.BadParameter("standard input is a terminal", param_hint="'FILE'")
+        yield sys.stdin.buffer, None
+        return
+    try:
+        file = Path(path).open("rb")  # noqa: SIM115  (closed below)
+    except OSError as error:
+        raise typer.BadParameter(f"{path}: {error.strerror}", param_hint="'FILE'") from None
+    with file:
+        status = os.fstat(file.fileno())
+        yield file, status.st_size if stat.S_ISREG(status.st_mode) else None

@@ -2,16 +2,22 @@
 
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
+from prism.image.v1 import image_pb2
+from prism.image.v1.image_pb2 import NodeFailure
+from prism.volume.v1 import volume_pb2
+
+from prism_cli.calls import remove_each
 from prism_cli.command import command
 from prism_cli.image.commands import REMOVE_TIMEOUT_S
 from prism_cli.settings import Settings
-
-if TYPE_CHECKING:
-    from prism.image.v1.image_pb2 import NodeFailure
-
-    from prism_client.sync.client import Client
+from prism_cli.terminal.quantities import format_bytes
+from prism_client.aio.building.cache_volumes import PREFIX
+from prism_client.aio.images import list_images
+from prism_client.aio.volumes import list_volumes
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
+from prism_common.image_names import BUILD_CACHE
 
 
 @command("prune", examples=["prismctl image prune"])
@@ -21,18 +27,6 @@ def prune(settings: Settings) -> None:
     What a build uses now stays. The next builds take longer. `prismctl image ls` and `prismctl
     volume ls` show the size of the cache, whose names contain build-cache.
     """
-    from prism.image.v1 import image_pb2
-    from prism.volume.v1 import volume_pb2
-
-    from prism_cli.failures import remove_each
-    from prism_cli.terminal.quantities import format_bytes
-    from prism_client.aio.building.cache_volumes import PREFIX
-    from prism_client.aio.images import list_images
-    from prism_client.aio.volumes import list_volumes
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-    from prism_common.image_names import BUILD_CACHE
-
     with Client(settings.client_config()) as client:
         images, _ = run(list_images(client.connection))
         volumes = run(list_volumes(client.connection))
@@ -50,7 +44,7 @@ def prune(settings: Settings) -> None:
     }
     removed_bytes = 0
 
-    def remove(client: "Client", name: str) -> tuple[bool, Sequence["NodeFailure"]]:
+    def remove(client: Client, name: str) -> tuple[bool, Sequence[NodeFailure]]:
         nonlocal removed_bytes
         if name in kept_volumes:
             request = volume_pb2.DeleteVolumeRequest(name=name)

@@ -2,16 +2,19 @@
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from prism.image.v1 import image_pb2
 
+from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.completion import complete_registry
+from prism_cli.image.docker_config import read_logins
 from prism_cli.settings import Settings
-
-if TYPE_CHECKING:
-    from prism.image.v1 import image_pb2
+from prism_cli.terminal.output import Column, format_age, write_change, write_lines, write_list
+from prism_client.sync.client import Client
+from prism_common.image_names import parse_registry
 
 #: More than any password that the cluster accepts.
 _PASSWORD_CHARACTERS_MAX = 64 * 1024
@@ -63,10 +66,6 @@ def login(
     In another project, this needs the role admin. The credentials are only for this project, which
     pulls and pushes with them.
     """
-    from prism_cli.image.docker_config import read_logins
-    from prism_cli.terminal.output import write_change
-    from prism_client.sync.client import Client
-
     if file is not None and (username or password_stdin):
         raise typer.BadParameter(
             "cannot be combined with --username and --password-stdin", param_hint="'--file'"
@@ -81,12 +80,8 @@ def login(
             write_change(settings.format, stored, stored.registry)
 
 
-def _read_login(registry: str, username: str, password_stdin: bool) -> "image_pb2.LoginRequest":
+def _read_login(registry: str, username: str, password_stdin: bool) -> image_pb2.LoginRequest:
     """Return the credentials from the options, standard input or prompts."""
-    from prism.image.v1 import image_pb2
-
-    from prism_common.image_names import parse_registry
-
     registry = parse_registry(registry, "REGISTRY")
     if password_stdin:
         if not username:
@@ -118,17 +113,10 @@ def logout(
 
     Those of the project `default` are for all projects; only operators can remove them.
     """
-    from prism.image.v1 import image_pb2
-
-    from prism_cli.terminal.output import write_lines
-    from prism_client.sync.client import Client
-    from prism_common.image_names import parse_registry
-
     registry = parse_registry(registry, "REGISTRY")
-    with Client(settings.client_config()) as client:
-        client.call(
-            lambda stubs: stubs.registries.Logout, image_pb2.LogoutRequest(registry=registry)
-        )
+    call(
+        settings, lambda stubs: stubs.registries.Logout, image_pb2.LogoutRequest(registry=registry)
+    )
     write_lines([registry])
 
 
@@ -138,15 +126,9 @@ def logins(settings: Settings) -> None:
 
     Those of the project come first. The others are for all projects.
     """
-    from prism.image.v1 import image_pb2
-
-    from prism_cli.terminal.output import Column, format_age, write_list
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        response = client.call(
-            lambda stubs: stubs.registries.ListLogins, image_pb2.ListLoginsRequest()
-        )
+    response = call(
+        settings, lambda stubs: stubs.registries.ListLogins, image_pb2.ListLoginsRequest()
+    )
     write_list(
         settings.format,
         response.logins,

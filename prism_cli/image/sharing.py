@@ -9,8 +9,14 @@ import typer
 from prism_cli.command import command
 from prism_cli.completion import complete_node
 from prism_cli.image.commands import Image
+from prism_cli.image.views import name_of
 from prism_cli.sandbox.options import Name
 from prism_cli.settings import Settings
+from prism_cli.terminal.output import spinner, write_change
+from prism_cli.terminal.progress import progress
+from prism_client.aio.images import commit_sandbox, export_image, push_image
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import iterate, run
 
 _Node = Annotated[
     str,
@@ -57,12 +63,6 @@ def commit(
     The image is on the node of the sandbox, where new sandboxes with it are placed. To send it to
     all nodes: prismctl image export IMAGE - | prismctl image import -
     """
-    from prism_cli.image.views import name_of
-    from prism_cli.terminal.output import spinner, write_change
-    from prism_client.aio.images import commit_sandbox
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-
     with Client(settings.client_config()) as client, spinner(f"making the image {image}"):
         found = run(commit_sandbox(client.connection, name, image, changes or ()))
     write_change(settings.format, found, name_of(found))
@@ -85,11 +85,6 @@ def export(
     node: _Node = "",
 ) -> None:
     """Write an image into a file for docker load, podman load and prismctl image import."""
-    from prism_cli.terminal.progress import progress
-    from prism_client.aio.images import export_image
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import iterate
-
     if file == "-" and sys.stdout.isatty():
         raise typer.BadParameter("standard output is a terminal", param_hint="'FILE'")
     draft = Path(f"{file}.part")
@@ -139,11 +134,6 @@ def push(
     The node uses the project's credentials of prismctl image login, which must allow to push. For
     operators, it also uses those of the project `default`.
     """
-    from prism_cli.terminal.output import spinner, write_change
-    from prism_client.aio.images import push_image
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-
     with Client(settings.client_config()) as client, spinner(f"pushing {target or image}"):
         pushed = run(push_image(client.connection, image, target, node))
     write_change(settings.format, pushed, pushed.target)

@@ -6,7 +6,7 @@ from typing import Final
 from google.protobuf.timestamp_pb2 import Timestamp
 from prism.image.v1 import image_pb2 as pb
 
-from prism_cli.terminal.output import Column, format_age, format_time
+from prism_cli.terminal.output import Column, format_age, format_time, listed
 from prism_cli.terminal.quantities import format_bytes
 from prism_common.image_names import short_name
 
@@ -44,12 +44,9 @@ COLUMNS: Final = (
 def facts(image: pb.Image) -> list[tuple[str, str]]:
     """Return the lines of `image info` as titles and texts. An empty title continues a list."""
     config = image.config
-    lines = [("" if number else "Image", name) for number, name in enumerate(image.references)]
+    lines = listed("Image", image.references)
     lines += [("Digest", image.digest), ("Size", format_bytes(image.size_bytes))]
-    lines += [
-        ("" if number else "Shared with all projects", name)
-        for number, name in enumerate(image.shared_references)
-    ]
+    lines += listed("Shared with all projects", image.shared_references)
     command = shlex.join([*config.entrypoint, *config.command])
     lines += [
         ("Command", command or "none"),
@@ -61,7 +58,7 @@ def facts(image: pb.Image) -> list[tuple[str, str]]:
         ("Volumes", sorted(config.volumes)),
         ("Nodes", [_describe_copy(copy) for copy in image.copies]),
     ):
-        lines += [("" if number else title, text) for number, text in enumerate(texts)]
+        lines += listed(title, texts)
     return lines
 
 

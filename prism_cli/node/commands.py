@@ -1,18 +1,35 @@
 """The commands of `prismctl node`."""
 
-from typing import TYPE_CHECKING, Annotated, Any, Final
+import sys
+import time
+from collections.abc import Iterator
+from operator import itemgetter
+from typing import Annotated, Any, Final
 
 import typer
+from prism.node.v1 import node_pb2
 
+from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.completion import complete_node
+from prism_cli.node.draining import describe, sandboxes_to_delete, wait_until_empty
+from prism_cli.node.views import COLUMNS, SHORTAGE_COLUMN, TOP_COLUMNS, ask_all, facts, health_facts
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal import quantities
-
-if TYPE_CHECKING:
-    from prism.node.v1 import node_pb2
-
-    from prism_client.sync.client import Client
+from prism_cli.terminal.errors import print_message
+from prism_cli.terminal.output import (
+    message_to_dict,
+    name_order,
+    write_change,
+    write_facts,
+    write_list,
+    write_rounds,
+)
+from prism_client.aio.options import to_duration
+from prism_client.failures import Deadline
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
+from prism_common.errors import PrismError
 
 _EVERY_S_DEFAULT: Final = 2.0
 
@@ -31,10 +48,6 @@ def ls(settings: Settings) -> None:
     node offers for them. `(16x)` means that the node offers 16 times what it has, because most
     sandboxes use far less than their limits. For the real usage: prismctl node top
     """
-    from prism_cli.node.views import COLUMNS, SHORTAGE_COLUMN
-    from prism_cli.terminal.output import write_list
-    from prism_client.sync.client import Client
-
     with Client(settings.client_config()) as client:
         nodes = list_nodes(client)
     write_list(
@@ -53,13 +66,6 @@ def info(settings: Settings, node: Node) -> None:
 
     NODE can be a name, an id, or a unique prefix of either.
     """
-    from prism.node.v1 import node_pb2
-
-    from prism_cli.node.views import facts, health_facts
-    from prism_cli.terminal.output import Column, write_one
-    from prism_client.sync.client import Client
-    from prism_common.errors import PrismError
-
     lines: list[tuple[str, str]] = []
     with Client(settings.client_config()) as client:
         found = client.call(lambda stubs: stubs.nodes.GetNode, node_pb2.GetNodeRequest(node=node))
@@ -71,8 +77,7 @@ def info(settings: Settings, node: Node) -> None:
                 lines += health_facts(health)
             except PrismError as error:
                 lines.append(("Health", f"unknown: {error.message}"))
-    columns = [Column(title, lambda _, text=text: text) for title, text in lines]  # type: ignore[misc]
-    write_one(settings.format, found, found.name, columns)
+    write_facts(settings.format, found, found.name, lines)
 
 
 @command(
@@ -93,54 +98,28 @@ def top(
     ] = None,
 ) -> None:
     """Show the current CPU, memory and disk usage of all nodes."""
-    import sys
-    import time
 
-    from prism_cli.node.views import TOP_COLUMNS
-    from prism_cli.terminal.output import console, rich_table, write_list, write_record
-    from prism_client.sync.client import Client
+    def rounds(client: Client) -> Iterator[list[dict[str, Any]]]:
+        while True:
+            yield measure(client)
+            time.sleep(every or _EVERY_S_DEFAULT)
 
-    every_s = every or _EVERY_S_DEFAULT
     with Client(settings.client_config()) as client:
-        if not watch:
-            measured = measure(client)
-            write_list(settings.format, measured, TOP_COLUMNS, _name_of_measurement, by_name=True)
-            return
-        if settings.format is not Format.TABLE or not sys.stdout.isatty():
-            while True:
-                measured = measure(client)
-                if settings.format is Format.TABLE:
-                    write_list(
-                        settings.format, measured, TOP_COLUMNS, _name_of_measurement, by_name=True
-                    )
-                    sys.stdout.flush()
-                else:
-                    for one in measured:
-                        write_record(settings.format, one, _name_of_measurement(one))
-                time.sleep(every_s)
-        from rich.live import Live
-
-        with Live(console=console(), auto_refresh=False) as live:
-            while True:
-                live.update(rich_table(measure(client), TOP_COLUMNS), refresh=True)
-                time.sleep(every_s)
+        if watch:
+            write_rounds(settings.format, rounds(client), TOP_COLUMNS, itemgetter("node_name"))
+        else:
+            write_list(settings.format, measure(client), TOP_COLUMNS, itemgetter("node_name"))
 
 
-def list_nodes(client: "Client") -> "list[node_pb2.Node]":
+def list_nodes(client: Client) -> list[node_pb2.Node]:
     """Return all nodes of the cluster."""
-    from prism.node.v1 import node_pb2
-
     pages = client.pages(lambda stubs: stubs.nodes.ListNodes, node_pb2.ListNodesRequest())
     return [node for page in pages for node in page.nodes]
 
 
-def measure(client: "Client") -> list[dict[str, Any]]:
+def measure(client: Client) -> list[dict[str, Any]]:
     """Return the current usage of every node. If a node does not answer, its entry has an error."""
-    from prism_cli.node.views import ask_all
-    from prism_cli.terminal.output import message_to_dict
-    from prism_client.sync.event_loop import run
-
-    nodes = list_nodes(client)
+    nodes = sorted(list_nodes(client), key=lambda node: name_order(node.name))
     measured = []
     for node, answer in zip(nodes, run(ask_all(client.connection, nodes)), strict=True):
         data: dict[str, Any] = {"node_name": node.name, "node_id": node.id, "error": None}
@@ -152,35 +131,19 @@ def measure(client: "Client") -> list[dict[str, Any]]:
     return measured
 
 
-def _name_of_measurement(measured: dict[str, Any]) -> str:
-    return str(measured["node_name"])
-
-
 @command("cordon", examples=["prismctl node cordon agent-1"])
 def cordon(settings: Settings, node: Node) -> None:
     """Stop placing new sandboxes on a node. Its running sandboxes are not affected."""
-    from prism.node.v1 import node_pb2
-
-    from prism_cli.terminal.output import write_change
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        request = node_pb2.CordonNodeRequest(node=node)
-        found = client.call(lambda stubs: stubs.nodes.CordonNode, request)
+    request = node_pb2.CordonNodeRequest(node=node)
+    found = call(settings, lambda stubs: stubs.nodes.CordonNode, request)
     write_change(settings.format, found, found.name)
 
 
 @command("uncordon", examples=["prismctl node uncordon agent-1"])
 def uncordon(settings: Settings, node: Node) -> None:
     """Allow new sandboxes on a node again. This also cancels a drain."""
-    from prism.node.v1 import node_pb2
-
-    from prism_cli.terminal.output import write_change
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        request = node_pb2.UncordonNodeRequest(node=node)
-        found = client.call(lambda stubs: stubs.nodes.UncordonNode, request)
+    request = node_pb2.UncordonNodeRequest(node=node)
+    found = call(settings, lambda stubs: stubs.nodes.UncordonNode, request)
     write_change(settings.format, found, found.name)
 
 
@@ -213,17 +176,6 @@ def drain(
     The node gets no new sandboxes. Sandboxes with `--on-node-loss reschedule` are placed on other
     nodes. All others keep running until the deadline, and are then removed.
     """
-    import sys
-
-    from prism.node.v1 import node_pb2
-
-    from prism_cli.node.draining import describe, sandboxes_to_delete, wait_until_empty
-    from prism_cli.terminal.errors import print_message
-    from prism_cli.terminal.output import write_change
-    from prism_client.aio.options import to_duration
-    from prism_client.failures import Deadline
-    from prism_client.sync.client import Client
-
     with Client(settings.client_config()) as client:
         if not deadline and (names := sandboxes_to_delete(client, node)):
             if deadline is None and sys.stdin.isatty() and sys.stderr.isatty():
@@ -246,10 +198,5 @@ def rm(settings: Settings, node: Node) -> None:
     Its sandboxes stay LOST; to delete them: prismctl rm. If the node does come back, it registers
     again, and its sandboxes continue.
     """
-    from prism.node.v1 import node_pb2
-
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        request = node_pb2.DeleteNodeRequest(node=node)
-        client.call(lambda stubs: stubs.nodes.DeleteNode, request)
+    request = node_pb2.DeleteNodeRequest(node=node)
+    call(settings, lambda stubs: stubs.nodes.DeleteNode, request)

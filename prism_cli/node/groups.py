@@ -1,15 +1,16 @@
 """The commands of `prismctl group`."""
 
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
+from prism.node.v1 import node_group_pb2 as pb
 
+from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
-
-if TYPE_CHECKING:
-    from prism.node.v1 import node_group_pb2
+from prism_cli.terminal.output import Column, format_age, write_facts, write_list
+from prism_client.enums import enum_name
 
 #: Latest decisions that `info` shows; the API has more.
 _DECISIONS_SHOWN: Final = 10
@@ -100,8 +101,6 @@ def create(
     When the others have room for what runs on a node, the node takes no new sandboxes, and is
     stopped when the last one has ended.
     """
-    from prism.node.v1 import node_group_pb2 as pb
-
     group = pb.NodeGroup(name=name, provider=provider, nodes_max=maximum)
     _set(group, None, minimum, option, idle, start_timeout, price, schedule)
     _write(settings, _call(settings, "CreateNodeGroup", pb.CreateNodeGroupRequest(group=group)))
@@ -132,8 +131,6 @@ def change(
     ] = None,
 ) -> None:
     """Change a node group. What you do not give stays as it is."""
-    from prism.node.v1 import node_group_pb2 as pb
-
     group = _call(settings, "GetNodeGroup", pb.GetNodeGroupRequest(name=name))
     for key in remove_option or ():
         group.options.pop(key, None)
@@ -144,10 +141,6 @@ def change(
 @command("ls", examples=["prismctl group ls"])
 def ls(settings: Settings) -> None:
     """List the node groups."""
-    from prism.node.v1 import node_group_pb2 as pb
-
-    from prism_cli.terminal.output import Column, format_age, write_list
-
     columns = [
         Column("NAME", lambda group: group.name),
         Column("PROVIDER", lambda group: group.provider),
@@ -165,21 +158,17 @@ def ls(settings: Settings) -> None:
 @command("info", examples=["prismctl group info cpu"])
 def info(settings: Settings, name: Name) -> None:
     """Show a node group with its nodes."""
-    from prism.node.v1 import node_group_pb2 as pb
-
     _write(settings, _call(settings, "GetNodeGroup", pb.GetNodeGroupRequest(name=name)))
 
 
 @command("rm", examples=["prismctl group set cpu --min 0 --max 0 && prismctl group rm cpu"])
 def rm(settings: Settings, name: Name) -> None:
     """Remove a node group that has no nodes any more."""
-    from prism.node.v1 import node_group_pb2 as pb
-
     _call(settings, "DeleteNodeGroup", pb.DeleteNodeGroupRequest(name=name))
 
 
 def _set(
-    group: "node_group_pb2.NodeGroup",
+    group: pb.NodeGroup,
     maximum: int | None,
     minimum: int | None,
     option: list[str] | None,
@@ -207,16 +196,11 @@ def _set(
 
 
 def _call(settings: Settings, method: str, request: Any) -> Any:
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        return client.call(lambda stubs: getattr(stubs.node_groups, method), request)
+    return call(settings, lambda stubs: getattr(stubs.node_groups, method), request)
 
 
-def _count(group: "node_group_pb2.NodeGroup") -> str:
+def _count(group: pb.NodeGroup) -> str:
     """Return how many nodes run, and what the others do."""
-    from prism.node.v1 import node_group_pb2 as pb
-
     running = starting = leaving = 0
     for each in group.instances:
         if each.state != pb.INSTANCE_STATE_WANTED:
@@ -229,12 +213,7 @@ def _count(group: "node_group_pb2.NodeGroup") -> str:
     return ", ".join([str(running), *(f"{count} {what}" for count, what in others if count)])
 
 
-def _write(settings: Settings, group: "node_group_pb2.NodeGroup") -> None:
-    from prism.node.v1 import node_group_pb2 as pb
-
-    from prism_cli.terminal.output import Column, format_age, write_one
-    from prism_client.enums import enum_name
-
+def _write(settings: Settings, group: pb.NodeGroup) -> None:
     start = group.start_duration.ToTimedelta().total_seconds()
     lines = [
         ("Group", group.name),
@@ -244,7 +223,7 @@ def _write(settings: Settings, group: "node_group_pb2.NodeGroup") -> None:
         ("Price", f"{group.price} an hour" if group.price else ""),
         ("Leave after", f"{group.idle.ToTimedelta().total_seconds():g} s without need"),
         ("Schedules", "; ".join(group.schedules)),
-        ("A start takes", start and f"about {start:.0f} s"),
+        ("A start takes", f"about {start:.0f} s" if start else ""),
         ("Problem", group.problem),
         ("Cannot grow", group.limit),
     ]
@@ -257,5 +236,4 @@ def _write(settings: Settings, group: "node_group_pb2.NodeGroup") -> None:
     for note in decided[-_DECISIONS_SHOWN:]:
         text = "; ".join(note.decisions)
         lines.append((f"{format_age(note.time)} ago", f"{text} ({note.waiting} waiting)"))
-    columns = [Column(title, lambda _, text=text: text) for title, text in lines if text]  # type: ignore[misc]
-    write_one(settings.format, group, group.name, columns)
+    write_facts(settings.format, group, group.name, [line for line in lines if line[1]])

@@ -8,7 +8,7 @@ import grpc
 from prism.node.v1 import node_pb2 as pb
 
 from prism_cli.sandbox.views import runtime_name
-from prism_cli.terminal.output import Column, format_age, format_time
+from prism_cli.terminal.output import Column, format_age, format_time, listed
 from prism_cli.terminal.quantities import format_bytes, format_cpu
 from prism_client.aio.connection import Connection
 from prism_client.enums import enum_name
@@ -109,9 +109,7 @@ def facts(node: pb.Node) -> list[tuple[str, str]]:
         lines.append(("Networks", "ready" if node.egress.ready else f"none: {node.egress.message}"))
     if node.images:
         lines.append(("Images", ", ".join(("host", *node.images))))
-    for position, key in enumerate(sorted(node.labels)):
-        lines.append(("" if position else "Labels", f"{key}={node.labels[key]}"))
-    return lines
+    return lines + listed("Labels", (f"{key}={node.labels[key]}" for key in sorted(node.labels)))
 
 
 def health_facts(health: pb.GetHealthResponse) -> list[tuple[str, str]]:

@@ -1,17 +1,22 @@
 """The commands of `prismctl project`."""
 
+import uuid
 from enum import Enum
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from prism.project.v1 import project_pb2
 
+from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.completion import complete_project
 from prism_cli.project.quota import takes_quota
+from prism_cli.project.usage import DAY, USAGE_COLUMNS, add_up, fetch, thirty_days_ago, write_csv
+from prism_cli.project.views import COLUMNS, facts
 from prism_cli.settings import Format, Settings
-
-if TYPE_CHECKING:
-    from prism.project.v1 import project_pb2
+from prism_cli.terminal.errors import print_message
+from prism_cli.terminal.output import write_change, write_facts, write_lines, write_list
+from prism_client.sync.client import Client
 
 
 class FileFormat(str, Enum):  # noqa: UP042  (typer lists the values of an Enum in the help)
@@ -77,19 +82,12 @@ _Placement = Annotated[
 def create(
     settings: Settings,
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the new project.")],
-    quota: "project_pb2.Quota",
+    quota: project_pb2.Quota,
     weight: _Weight = None,
     regions: _Regions = "",
     placement: _Placement = None,
 ) -> None:
     """Create a project. Without options, it has no limits."""
-    import uuid
-
-    from prism.project.v1 import project_pb2
-
-    from prism_cli.terminal.output import write_change
-    from prism_client.sync.client import Client
-
     request = project_pb2.CreateProjectRequest(
         request_id=str(uuid.uuid4()),
         name=name,
@@ -98,8 +96,7 @@ def create(
         regions=regions,
         placement=placement.value if placement else "",
     )
-    with Client(settings.client_config()) as client:
-        project = client.call(lambda stubs: stubs.projects.CreateProject, request)
+    project = call(settings, lambda stubs: stubs.projects.CreateProject, request)
     write_change(settings.format, project, project.name)
 
 
@@ -115,17 +112,12 @@ def create(
 def update(
     settings: Settings,
     name: _Name,
-    quota: "project_pb2.Quota",
+    quota: project_pb2.Quota,
     weight: _Weight = None,
     regions: _Regions = "",
     placement: _Placement = None,
 ) -> None:
     """Change limits of a project. Existing sandboxes are not affected, even above a new limit."""
-    from prism.project.v1 import project_pb2
-
-    from prism_cli.terminal.output import write_change
-    from prism_client.sync.client import Client
-
     request = project_pb2.UpdateProjectRequest(
         name=name,
         quota=quota,
@@ -133,12 +125,9 @@ def update(
         regions=regions,
         placement=placement.value if placement else "",
     )
-    with Client(settings.client_config()) as client:
-        project = client.call(lambda stubs: stubs.projects.UpdateProject, request)
+    project = call(settings, lambda stubs: stubs.projects.UpdateProject, request)
     write_change(settings.format, project, project.name)
     if others := project.independent_regions:
-        from prism_cli.terminal.errors import print_message
-
         print_message(
             f"this has no effect in {', '.join(others)}, where the project has settings of its "
             f"own: repeat the command with --region {others[0]}"
@@ -148,12 +137,6 @@ def update(
 @command("ls", examples=["prismctl project ls", "prismctl project ls -o json"])
 def ls(settings: Settings) -> None:
     """List the projects with what they use of their limits."""
-    from prism.project.v1 import project_pb2
-
-    from prism_cli.project.views import COLUMNS
-    from prism_cli.terminal.output import write_list
-    from prism_client.sync.client import Client
-
     request = project_pb2.ListProjectsRequest()
     with Client(settings.client_config()) as client:
         pages = client.pages(lambda stubs: stubs.projects.ListProjects, request)
@@ -164,30 +147,16 @@ def ls(settings: Settings) -> None:
 @command("info", examples=["prismctl project info evals"])
 def info(settings: Settings, name: _Name) -> None:
     """Show a project with its limits and what its sandboxes use of them."""
-    from prism.project.v1 import project_pb2
-
-    from prism_cli.project.views import facts
-    from prism_cli.terminal.output import Column, write_one
-    from prism_client.sync.client import Client
-
     request = project_pb2.GetProjectRequest(name=name)
-    with Client(settings.client_config()) as client:
-        project = client.call(lambda stubs: stubs.projects.GetProject, request)
-    columns = [Column(title, lambda _, text=text: text) for title, text in facts(project)]  # type: ignore[misc]
-    write_one(settings.format, project, project.name, columns)
+    project = call(settings, lambda stubs: stubs.projects.GetProject, request)
+    write_facts(settings.format, project, project.name, facts(project))
 
 
 @command("rm", examples=["prismctl project rm evals"])
 def rm(settings: Settings, name: _Name) -> None:
     """Delete a project and its tokens. It must not have any sandboxes."""
-    from prism.project.v1 import project_pb2
-
-    from prism_cli.terminal.output import write_lines
-    from prism_client.sync.client import Client
-
     request = project_pb2.DeleteProjectRequest(name=name)
-    with Client(settings.client_config()) as client:
-        client.call(lambda stubs: stubs.projects.DeleteProject, request)
+    call(settings, lambda stubs: stubs.projects.DeleteProject, request)
     write_lines([name])
 
 
@@ -222,16 +191,12 @@ def usage(
     Days begin at 00:00 UTC. The cluster knows the last 400 days, up to about two minutes ago.
     Operators see all projects, and others their own.
     """
-    from prism_cli.project.usage import COLUMNS, DAY, add_up, fetch, thirty_days_ago, write_csv
-    from prism_cli.terminal.output import write_list
-    from prism_client.sync.client import Client
-
     with Client(settings.client_config()) as client:
         rows = add_up(fetch(client, first_day or thirty_days_ago(), last_day), daily=daily)
     if file_format is FileFormat.CSV:
         write_csv(rows, daily=daily)
         return
     output = Format.JSON if file_format is FileFormat.JSON else settings.format
-    columns = (DAY, *COLUMNS) if daily else COLUMNS
+    columns = (DAY, *USAGE_COLUMNS) if daily else USAGE_COLUMNS
     empty = "No sandbox has used anything in this time. The last two minutes are not counted yet."
     write_list(output, rows, columns, lambda one: str(one["project"]), empty)

@@ -3,14 +3,12 @@
 import inspect
 from collections.abc import Callable
 from functools import wraps
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
+from prism.project.v1 import project_pb2
 
 from prism_cli.terminal import quantities
-
-if TYPE_CHECKING:
-    from prism.project.v1 import project_pb2
 
 
 def _parse_cpu(text: str) -> int:
@@ -67,10 +65,8 @@ def _new_quota(
     creates_per_second: Annotated[
         int | None, _count("--creates-per-second", "Sandboxes that can be created per second")
     ] = None,
-) -> "project_pb2.Quota":
+) -> project_pb2.Quota:
     """Return the limits that a user gives. The other limits are not set."""
-    from prism.project.v1 import project_pb2
-
     return project_pb2.Quota(
         sandboxes=sandboxes,
         cpu_millicores=cpu,

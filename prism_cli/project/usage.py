@@ -4,14 +4,12 @@ import csv
 import sys
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from prism.project.v1 import project_pb2 as pb
 
 from prism_cli.terminal.output import Column
-
-if TYPE_CHECKING:
-    from prism_client.sync.client import Client
+from prism_client.sync.client import Client
 
 #: The sums, in the order of the columns. The names are those of `DayUsage`.
 _SUMS: Final = tuple(pb.DayUsage.DESCRIPTOR.fields_by_name)[2:]
@@ -21,7 +19,7 @@ def _hours(seconds: float) -> str:
     return f"{seconds / 3600:.1f}" if seconds >= 36_000 else f"{seconds / 3600:.2f}"
 
 
-COLUMNS: Final = (
+USAGE_COLUMNS: Final = (
     Column("PROJECT", lambda one: one["project"]),
     Column("STARTS", lambda one: str(one["starts"])),
     Column("SANDBOX HOURS", lambda one: _hours(one["run_seconds"])),
@@ -37,7 +35,7 @@ def thirty_days_ago() -> str:
     return (datetime.now(UTC).date() - timedelta(30)).isoformat()
 
 
-def fetch(client: "Client", first_day: str, last_day: str) -> Iterable[pb.DayUsage]:
+def fetch(client: Client, first_day: str, last_day: str) -> Iterable[pb.DayUsage]:
     """Yield what all projects that the caller may see have used, by day."""
     request = pb.ListUsageRequest(first_day=first_day, last_day=last_day)
     for page in client.pages(lambda stubs: stubs.projects.ListUsage, request):

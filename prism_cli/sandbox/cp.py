@@ -3,16 +3,21 @@
 import sys
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
 from prism_cli.command import command
 from prism_cli.completion import complete_location
 from prism_cli.settings import Format, Settings
-
-if TYPE_CHECKING:
-    from prism_client.aio.copying import Copier, CopyResult, OnProgress
+from prism_cli.terminal.errors import EXIT_FAILED, print_failures, print_message
+from prism_cli.terminal.output import write_all, write_data
+from prism_cli.terminal.progress import progress
+from prism_client.aio.copying import Copier, CopyResult, OnProgress
+from prism_client.errors import UnreachableError
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
+from prism_common.errors import PrismError
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,8 +116,6 @@ def cp(
         raise typer.BadParameter(
             "- writes a tar archive to standard output, which is a terminal: add > FILE or | tar x"
         )
-    from prism_cli.terminal.progress import progress
-
     what = sources[0] if len(sources) == 1 else f"{len(sources)} sources"
     with progress(f"copying {what} to {destination}", None, "bytes") as advance:
         result = _copy_all(settings, source_locations, target, archive, advance)
@@ -140,14 +143,8 @@ def _copy_all(
     sources: list[Location],
     destination: Location,
     keep_owners: bool,
-    on_progress: "OnProgress",
-) -> "CopyResult":
-    from prism_client.aio.copying import Copier, CopyResult
-    from prism_client.errors import UnreachableError
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-    from prism_common.errors import PrismError
-
+    on_progress: OnProgress,
+) -> CopyResult:
     with Client(settings.client_config()) as client:
         copier = Copier(client.connection, run, on_progress, keep_owners=keep_owners)
         if len(sources) == 1:
@@ -164,9 +161,7 @@ def _copy_all(
         return total
 
 
-def _copy(copier: "Copier", source: Location, destination: Location) -> "CopyResult":
-    from prism_cli.terminal.output import write_all
-
+def _copy(copier: Copier, source: Location, destination: Location) -> CopyResult:
     if source.sandbox and destination.sandbox:
         return copier.copy_between(
             source.sandbox, source.path, destination.sandbox, destination.path
@@ -180,7 +175,7 @@ def _copy(copier: "Copier", source: Location, destination: Location) -> "CopyRes
     return copier.download(source.sandbox, source.path, destination.path)
 
 
-def _write_result(settings: Settings, result: "CopyResult", *, is_stdout_used: bool) -> None:
+def _write_result(settings: Settings, result: CopyResult, *, is_stdout_used: bool) -> None:
     """Write numbers as JSON or YAML, warnings and errors. Exit with status 1 if there were errors.
 
     Args:
@@ -189,9 +184,6 @@ def _write_result(settings: Settings, result: "CopyResult", *, is_stdout_used: b
         is_stdout_used: Whether an archive was written to standard output, where nothing else may
             be.
     """
-    from prism_cli.terminal.errors import EXIT_FAILED, print_failures, print_message
-    from prism_cli.terminal.output import write_data
-
     if settings.format in (Format.JSON, Format.YAML) and not is_stdout_used:
         write_data(
             settings.format,

@@ -1,27 +1,38 @@
 """`prismctl exec`, `attach`, `execs` and `run`."""
 
 import os
+import shlex
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
+from prism.sandbox.v1 import sandbox_pb2
 
+from prism_cli.calls import call
 from prism_cli.command import CommandLine, command
 from prism_cli.completion import complete_exec
 from prism_cli.sandbox import options
+from prism_cli.sandbox.attached_exec import AttachedExec, explain_output_only, run_attached
+from prism_cli.sandbox.create.request import create_sandbox, make_request
+from prism_cli.sandbox.lifecycle import remove_sandbox
 from prism_cli.sandbox.options import Name
+from prism_cli.sandbox.results import show_progress
+from prism_cli.sandbox.views import describe_status
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
+from prism_cli.terminal.errors import CliError, SignalExitError, print_message
+from prism_cli.terminal.local import LocalTerminal
+from prism_cli.terminal.output import Column, format_age, spinner, write_change, write_list
+from prism_client.aio.options import new_request_id, to_duration
+from prism_client.aio.watching import READY, starts_now, wait_until
+from prism_client.failures import had_no_effect, may_have_had_effect
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run as run_async
+from prism_common.errors import PrismError
 from prism_common.limits import DISCONNECT_GRACE_S
-
-if TYPE_CHECKING:
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_cli.terminal.local import LocalTerminal
-    from prism_client.sync.client import Client
 
 #: If prismctl is killed, the cluster removes the sandbox of `run` when it was idle for this time.
 _ABANDONED_S: Final = 60.0
@@ -129,12 +140,6 @@ def exec_(
     Ctrl-C and SIGTERM are sent to the command. Ctrl-\ ends prismctl and leaves the command running.
     With -it, all keys are sent to the command, except Ctrl-P Ctrl-Q, which leaves it running.
     """
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_cli.sandbox.attached_exec import AttachedExec, run_attached
-    from prism_cli.terminal.output import write_change
-    from prism_client.sync.client import Client
-
     if detach and interactive:
         raise typer.BadParameter("a detached command gets no input", param_hint="'-i'")
     if detach and on_disconnect is OnDisconnectChoice.KILL:
@@ -164,9 +169,6 @@ def shell(settings: Settings, name: Name, cwd: Cwd = "", user: User = "") -> Non
 
     Ctrl-P Ctrl-Q ends prismctl and leaves the shell running.
     """
-    from prism_cli.sandbox.attached_exec import AttachedExec, run_attached
-    from prism_client.sync.client import Client
-
     if not os.isatty(0):
         raise typer.BadParameter(
             "standard input is not a terminal; to run a script from a pipe: "
@@ -220,13 +222,6 @@ def attach(
     Ctrl-C ends prismctl and leaves the command running. With -i, Ctrl-C is sent to the command.
     With -it, all keys are sent to the command, except Ctrl-P Ctrl-Q, which leaves it running.
     """
-    from prism_cli.sandbox.attached_exec import (
-        AttachedExec,
-        explain_output_only,
-        run_attached,
-    )
-    from prism_client.sync.client import Client
-
     terminal = local_terminal(tty)
     with Client(settings.client_config()) as client:
         if not interactive:
@@ -256,17 +251,8 @@ def execs(
     ] = False,
 ) -> None:
     """List the commands of a sandbox, including those that have ended."""
-    import shlex
-
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_cli.sandbox.views import describe_status
-    from prism_cli.terminal.output import Column, format_age, write_list
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        request = sandbox_pb2.ListExecsRequest(sandbox=name, with_helpers=with_all)
-        reply = client.call(lambda stubs: stubs.sandboxes.ListExecs, request)
+    request = sandbox_pb2.ListExecsRequest(sandbox=name, with_helpers=with_all)
+    reply = call(settings, lambda stubs: stubs.sandboxes.ListExecs, request)
     write_list(
         settings.format,
         reply.execs,
@@ -320,15 +306,10 @@ def kill(
     Without EXEC_ID, this is the image's own command. The sandbox and its other commands go on; to
     end them all: prismctl stop. With --signal, send another signal.
     """
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_client.sync.client import Client
-
     request = sandbox_pb2.SignalExecRequest(
         sandbox=name, exec_id=exec_id, signal=signal_number or signal.SIGKILL
     )
-    with Client(settings.client_config()) as client:
-        client.call(lambda stubs: stubs.sandboxes.SignalExec, request)
+    call(settings, lambda stubs: stubs.sandboxes.SignalExec, request)
 
 
 @command(
@@ -383,8 +364,6 @@ def run(
     The sandbox is also removed if the command fails or is interrupted. prismctl ends with the exit
     status of the command.
     """
-    from prism_cli.sandbox.create.request import make_request
-
     if not argv and image == "host":
         raise typer.BadParameter(
             "name a command, or choose an image that has one of its own: --image IMAGE",
@@ -423,19 +402,11 @@ def run(
 
 def _run_in_new(
     settings: Settings,
-    request: "sandbox_pb2.CreateSandboxRequest",
-    start: "sandbox_pb2.ExecStart",
-    terminal: "LocalTerminal | None",
+    request: sandbox_pb2.CreateSandboxRequest,
+    start: sandbox_pb2.ExecStart,
+    terminal: LocalTerminal | None,
 ) -> int:
     """Create a sandbox, run one command in it, remove it, and return the exit status."""
-    from prism_cli.sandbox.attached_exec import AttachedExec, run_attached
-    from prism_cli.sandbox.create.request import create_sandbox
-    from prism_cli.sandbox.results import show_progress
-    from prism_cli.terminal.output import spinner
-    from prism_client.aio.watching import READY, starts_now, wait_until
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run as run_async
-
     with Client(settings.client_config()) as client, remove_at_end(client, request) as created:
         with spinner("creating a sandbox") as show:
             sandbox = create_sandbox(client, request)
@@ -460,8 +431,8 @@ def _run_in_new(
 
 @contextmanager
 def remove_at_end(
-    client: "Client", request: "sandbox_pb2.CreateSandboxRequest"
-) -> "Iterator[sandbox_pb2.Sandbox]":
+    client: Client, request: sandbox_pb2.CreateSandboxRequest
+) -> Iterator[sandbox_pb2.Sandbox]:
     """Remove the sandbox that the block creates, even if its creation has no known result.
 
     In that case the request is sent again. The request id makes the server return the sandbox that
@@ -474,14 +445,6 @@ def remove_at_end(
     Yields:
         A message into which the block copies the new sandbox.
     """
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_cli.sandbox.create.request import create_sandbox
-    from prism_cli.sandbox.lifecycle import remove_sandbox
-    from prism_cli.terminal.errors import CliError, SignalExitError, print_message
-    from prism_client.failures import had_no_effect, may_have_had_effect
-    from prism_common.errors import PrismError
-
     sandbox = sandbox_pb2.Sandbox()
     is_outcome_unknown = False
     try:
@@ -512,14 +475,12 @@ def remove_at_end(
                 print_message(f"a new sandbox may exist ({why}); prismctl ls lists it last")
 
 
-def local_terminal(tty: bool) -> "LocalTerminal | None":
+def local_terminal(tty: bool) -> LocalTerminal | None:
     """Return the terminal on standard input if `tty` is set, else None.
 
     Raises:
         BadParameter: Standard input is not a terminal.
     """
-    from prism_cli.terminal.local import LocalTerminal
-
     if not tty:
         return None
     if not os.isatty(0):
@@ -539,13 +500,8 @@ def make_start(
     cwd: str,
     user: str,
     exec_timeout: float | None,
-) -> "sandbox_pb2.ExecStart":
+) -> sandbox_pb2.ExecStart:
     """Return the request to start a command; the caller sets the sandbox."""
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_cli.terminal.local import LocalTerminal
-    from prism_client.aio.options import new_request_id, to_duration
-
     rows, columns = LocalTerminal().size()
     variables = quantities.parse_pairs(env, "--env", "MODE=test")
     if tty:

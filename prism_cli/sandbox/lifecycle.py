@@ -1,21 +1,34 @@
 """`prismctl start`, `stop`, `pause`, `resume` and `rm`: for one or several sandboxes."""
 
+import sys
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_cli.command import command
 from prism_cli.completion import complete_sandbox
 from prism_cli.sandbox.options import Names, Selector, Wait
+from prism_cli.sandbox.results import (
+    send_all,
+    show_progress,
+    write_changes,
+    write_results,
+    write_results_at_end,
+)
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
-
-if TYPE_CHECKING:
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_client.sync.client import Client
-
+from prism_cli.terminal.errors import EXIT_FAILED, print_failures, print_message
+from prism_cli.terminal.output import spinner
+from prism_client.aio.batches import delete_sandboxes
+from prism_client.aio.options import new_request_id, to_duration
+from prism_client.aio.regions import describe_silence, full_name, list_everywhere
+from prism_client.aio.watching import list_sandboxes, wait_until
+from prism_client.errors import UnreachableError
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
+from prism_common.errors import PrismError
 
 # ── Changes of state ─────────────────────────────────────────────────────────────────────────────
 
@@ -24,7 +37,7 @@ def _change_state(
     settings: Settings,
     names: list[str],
     activity: str,
-    send: "Callable[[Client, str], sandbox_pb2.Sandbox]",
+    send: Callable[[Client, str], sandbox_pb2.Sandbox],
     wanted: str,
     *,
     wait: bool,
@@ -46,16 +59,6 @@ def _change_state(
         starting_from: End states that the sandboxes leave, as for `wait_until`.
         extra_time_s: Added to the limit for the wait, such as a grace period.
     """
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_cli.sandbox.results import show_progress, write_changes
-    from prism_cli.terminal.output import spinner
-    from prism_client.aio.watching import wait_until
-    from prism_client.errors import UnreachableError
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-    from prism_common.errors import PrismError
-
     state = sandbox_pb2.SandboxState.Value(f"SANDBOX_STATE_{wanted}")
     changed: dict[str, sandbox_pb2.Sandbox] = {}
     failures: list[tuple[str, PrismError]] = []
@@ -91,11 +94,8 @@ def _change_state(
 @command("start", examples=["prismctl start web", "prismctl start web api"])
 def start(settings: Settings, names: Names, wait: Wait = True) -> None:
     """Start stopped sandboxes again, with the files that they had."""
-    from prism.sandbox.v1 import sandbox_pb2
 
-    from prism_client.aio.options import new_request_id
-
-    def send(client: "Client", name: str) -> sandbox_pb2.Sandbox:
+    def send(client: Client, name: str) -> sandbox_pb2.Sandbox:
         request = sandbox_pb2.StartSandboxRequest(sandbox=name, request_id=new_request_id())
         return client.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
 
@@ -122,11 +122,8 @@ def stop(
     wait: Wait = True,
 ) -> None:
     """Stop sandboxes: end all their processes, and keep their files."""
-    from prism.sandbox.v1 import sandbox_pb2
 
-    from prism_client.aio.options import new_request_id, to_duration
-
-    def send(client: "Client", name: str) -> sandbox_pb2.Sandbox:
+    def send(client: Client, name: str) -> sandbox_pb2.Sandbox:
         request = sandbox_pb2.StopSandboxRequest(
             sandbox=name, request_id=new_request_id(), grace_period=to_duration(grace)
         )
@@ -141,11 +138,8 @@ def stop(
 @command("pause", examples=["prismctl sandbox pause web", "prismctl sandbox pause web api"])
 def pause(settings: Settings, names: Names, wait: Wait = True) -> None:
     """Pause sandboxes: their processes are frozen, keep their memory and use no CPU time."""
-    from prism.sandbox.v1 import sandbox_pb2
 
-    from prism_client.aio.options import new_request_id
-
-    def send(client: "Client", name: str) -> sandbox_pb2.Sandbox:
+    def send(client: Client, name: str) -> sandbox_pb2.Sandbox:
         request = sandbox_pb2.PauseSandboxRequest(sandbox=name, request_id=new_request_id())
         return client.call(lambda stubs: stubs.sandboxes.PauseSandbox, request)
 
@@ -155,11 +149,8 @@ def pause(settings: Settings, names: Names, wait: Wait = True) -> None:
 @command("resume", examples=["prismctl sandbox resume web", "prismctl sandbox resume web api"])
 def resume(settings: Settings, names: Names, wait: Wait = True) -> None:
     """Continue the processes of paused sandboxes."""
-    from prism.sandbox.v1 import sandbox_pb2
 
-    from prism_client.aio.options import new_request_id
-
-    def send(client: "Client", name: str) -> sandbox_pb2.Sandbox:
+    def send(client: Client, name: str) -> sandbox_pb2.Sandbox:
         request = sandbox_pb2.ResumeSandboxRequest(sandbox=name, request_id=new_request_id())
         return client.call(lambda stubs: stubs.sandboxes.ResumeSandbox, request)
 
@@ -231,14 +222,6 @@ def _find(
     settings: Settings, labels: dict[str, str], all_regions: bool
 ) -> tuple[list[tuple[str, str]], bool]:
     """Return the sandboxes as `_remove` takes them, and whether all regions have answered."""
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_cli.terminal.errors import print_message
-    from prism_client.aio.regions import describe_silence, full_name, list_everywhere
-    from prism_client.aio.watching import list_sandboxes
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-
     with Client(settings.client_config()) as client:
         request = sandbox_pb2.ListSandboxesRequest(label_selector=labels)
         if all_regions:
@@ -254,8 +237,6 @@ def _find(
 
 
 def _confirm(count: int) -> None:
-    import sys
-
     if not sys.stdin.isatty():
         raise typer.BadParameter(
             f"this removes {count} sandboxes and needs a confirmation, but standard input is not a "
@@ -274,12 +255,6 @@ def _remove(settings: Settings, chosen: list[tuple[str, str]], *, force: bool, w
         force: Whether to kill the processes without a grace period.
         wait: Whether to wait until the sandboxes are removed.
     """
-    from prism_cli.sandbox.results import send_all, write_results, write_results_at_end
-    from prism_cli.terminal.errors import EXIT_FAILED, print_failures
-    from prism_cli.terminal.output import spinner
-    from prism_client.aio.batches import delete_sandboxes
-    from prism_client.sync.client import Client
-
     client = Client(settings.client_config())
     if len(chosen) == 1:
         ((name, reference),) = chosen
@@ -304,19 +279,13 @@ def _remove(settings: Settings, chosen: list[tuple[str, str]], *, force: bool, w
         raise typer.Exit(EXIT_FAILED)
 
 
-def remove_sandbox(
-    client: "Client", name: str, *, force: bool, wait: bool
-) -> "sandbox_pb2.Sandbox":
+def remove_sandbox(client: Client, name: str, *, force: bool, wait: bool) -> sandbox_pb2.Sandbox:
     """Remove one sandbox; with `wait`, return when nothing is left of it."""
     request = _delete_request(name, force=force, wait=wait)
     return client.call(lambda stubs: stubs.sandboxes.DeleteSandbox, request)
 
 
-def _delete_request(name: str, *, force: bool, wait: bool) -> "sandbox_pb2.DeleteSandboxRequest":
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_client.aio.options import new_request_id
-
+def _delete_request(name: str, *, force: bool, wait: bool) -> sandbox_pb2.DeleteSandboxRequest:
     return sandbox_pb2.DeleteSandboxRequest(
         sandbox=name, request_id=new_request_id(), force=force, wait=wait
     )

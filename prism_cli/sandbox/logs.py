@@ -3,18 +3,20 @@
 import codecs
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_cli.command import command
 from prism_cli.completion import complete_exec
 from prism_cli.sandbox.options import Name
 from prism_cli.settings import Format, Settings
+from prism_cli.terminal.output import as_data, write_all, write_record
 from prism_cli.terminal.quantities import parse_since
-
-if TYPE_CHECKING:
-    from prism.sandbox.v1 import sandbox_pb2
+from prism_client.aio.streams.logs import stream_logs
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import iterate
 
 
 @command(
@@ -76,12 +78,6 @@ def logs(
     Standard output and standard error of the commands go to the same streams of prismctl. With -o
     json or yaml, each piece of output is a record with its exec, stream, time and data.
     """
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_client.aio.streams.logs import stream_logs
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import iterate
-
     request = sandbox_pb2.StreamLogsRequest(
         sandbox=name, follow=follow, exec_id=exec_id, tail_lines=tail
     )
@@ -96,20 +92,16 @@ def logs(
             write(piece)
 
 
-def _write(timestamper: "Timestamper | None", piece: "sandbox_pb2.StreamLogsResponse") -> None:
+def _write(timestamper: "Timestamper | None", piece: sandbox_pb2.StreamLogsResponse) -> None:
     """Write a piece of output unchanged, to the same stream as the command did."""
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_cli.terminal.output import write_all
-
     data = piece.data if timestamper is None else timestamper.add_times(piece)
     write_all(2 if piece.stream == sandbox_pb2.OUTPUT_STREAM_STDERR else 1, data)
 
 
 def _write_record(
     output: Format,
-    decoders: "dict[tuple[str, int], codecs.IncrementalDecoder]",
-    piece: "sandbox_pb2.StreamLogsResponse",
+    decoders: dict[tuple[str, int], codecs.IncrementalDecoder],
+    piece: sandbox_pb2.StreamLogsResponse,
 ) -> None:
     """Write a piece of output as a record. A character that it cuts is in the next record.
 
@@ -118,8 +110,6 @@ def _write_record(
         decoders: The decoders of all streams so far, by exec and stream.
         piece: The piece of output.
     """
-    from prism_cli.terminal.output import as_data, write_record
-
     key = (piece.exec_id, piece.stream)
     if key not in decoders:
         decoders[key] = codecs.getincrementaldecoder("utf-8")("replace")
@@ -135,7 +125,7 @@ class Timestamper:
         #: By stream: the exec that has written the last, incomplete line.
         self._incomplete: dict[int, str] = {}
 
-    def add_times(self, piece: "sandbox_pb2.StreamLogsResponse") -> bytes:
+    def add_times(self, piece: sandbox_pb2.StreamLogsResponse) -> bytes:
         """Return the data of a piece with times, and with a newline before it if needed."""
         if not piece.data:
             return b""
@@ -150,6 +140,6 @@ class Timestamper:
         return (b"\n" if unfinished and not continues_line else b"") + time + text
 
     @staticmethod
-    def _time(piece: "sandbox_pb2.StreamLogsResponse") -> bytes:
+    def _time(piece: sandbox_pb2.StreamLogsResponse) -> bytes:
         time = piece.time.ToDatetime()
         return f"{time:%Y-%m-%dT%H:%M:%S.%f}Z ".encode()

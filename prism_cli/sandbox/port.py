@@ -1,21 +1,29 @@
 """`prismctl sandbox port` and `url`."""
 
+import asyncio
 import re
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.command import command
 from prism_cli.sandbox.options import Name
+from prism_cli.sandbox.port_forwarding import forward_ports
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal import quantities
+from prism_cli.terminal.errors import format_error, print_message
+from prism_cli.terminal.output import write_data, write_lines
+from prism_client.aio.connection import Connection
+from prism_client.aio.forwarding import PortForwarder, create_url
+from prism_client.aio.sandbox import find_sandbox
+from prism_client.ports import wakes
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
+from prism_common.errors import PrismError, WrongStateError
 from prism_common.names import shorten
-
-if TYPE_CHECKING:
-    from prism.sandbox.v1 import sandbox_pb2 as pb
-
-    from prism_client.aio.connection import Connection
+from prism_common.regions import tag_of_region, tag_of_sandbox
 
 _PORT_MAX = 65_535
 _PORTS_MAX = 64
@@ -72,8 +80,6 @@ def port(
     ::1 if nothing listens there. The sandbox needs no network for this. While a connection is open,
     the sandbox does not count as idle.
     """
-    from prism_cli.sandbox.port_forwarding import forward_ports
-
     wanted = list(dict.fromkeys(parse_ports(each) for each in ports))
     if len(wanted) > _PORTS_MAX:
         raise typer.BadParameter(f"{len(wanted)} ports are too many; the limit is {_PORTS_MAX}")
@@ -119,13 +125,6 @@ def url(
 
     If no program listens on the port yet, a message on standard error says so.
     """
-    from prism_cli.terminal.errors import print_message
-    from prism_cli.terminal.output import write_data, write_lines
-    from prism_client.aio.forwarding import create_url
-    from prism_client.aio.sandbox import find_sandbox
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-
     with Client(settings.client_config()) as client:
         connection, sandbox = run(find_sandbox(client.connection, name))
         made = run(create_url(connection, sandbox, port, ttl, public))
@@ -138,19 +137,11 @@ def url(
             print_message(problem)
 
 
-async def _find_problem(connection: "Connection", sandbox: "pb.Sandbox", port: int) -> str:
+async def _find_problem(connection: Connection, sandbox: pb.Sandbox, port: int) -> str:
     """Return why the URL of a port does not work yet, with the next step; empty: nothing is known.
 
     The URL is valid in any case, so this does not wait long for a busy node.
     """
-    import asyncio
-
-    from prism_cli.terminal.errors import format_error
-    from prism_client.aio.forwarding import PortForwarder
-    from prism_client.ports import wakes
-    from prism_common.errors import PrismError, WrongStateError
-    from prism_common.regions import tag_of_region, tag_of_sandbox
-
     region = connection.region
     if region and tag_of_sandbox(sandbox.id) != tag_of_region(region):
         return (

@@ -1,26 +1,26 @@
 """`prismctl ls` and `info`."""
 
 from enum import Enum
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
+from prism.sandbox.v1 import sandbox_pb2
 
+from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.completion import complete_node
 from prism_cli.sandbox.options import AllRegions, Name, Selector, Stale
+from prism_cli.sandbox.views import consistency, facts
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal import quantities
+from prism_cli.terminal.output import Column, write_facts, write_lines, write_one, write_table
+from prism_client.enums import state_name
+from prism_client.sync.client import Client
+from prism_common.errors import PrismError
 
-if TYPE_CHECKING:
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_client.sync.client import Client
-
-#: The same names as in the proto, which is not loaded for the help.
-STATES: Final = (
-    "PENDING", "SCHEDULED", "STARTING", "READY", "PAUSED", "STOPPING", "STOPPED", "FAILED",
-    "LOST", "DELETING", "DELETED", "QUEUED",
-)  # fmt: skip
+STATES: Final = [
+    name.removeprefix("SANDBOX_STATE_") for name in sandbox_pb2.SandboxState.keys()[1:]
+]
 
 
 class SortKey(str, Enum):  # noqa: UP042
@@ -92,7 +92,6 @@ def ls(
 ) -> None:
     """List sandboxes with their state and node."""
     from prism_cli.sandbox.listing import Listing
-    from prism_client.sync.client import Client
 
     if watch and stale:
         raise typer.BadParameter("--watch needs a leader", param_hint="'--stale'")
@@ -114,12 +113,6 @@ def info(settings: Settings, name: Name, stale: Stale = False) -> None:
     For a pending sandbox, this also shows why nodes refuse it. NAME can be a name, an id, or a
     unique prefix of either.
     """
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_cli.sandbox.views import consistency, facts
-    from prism_cli.terminal.output import Column, write_one
-    from prism_client.sync.client import Client
-
     with Client(settings.client_config()) as client:
         request = sandbox_pb2.GetSandboxRequest(
             sandbox=name, with_usage=True, consistency=consistency(stale)
@@ -127,8 +120,7 @@ def info(settings: Settings, name: Name, stale: Stale = False) -> None:
         sandbox = client.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
         main = _find_main(client, sandbox) if settings.format is Format.TABLE else None
     lines = facts(sandbox, main)
-    columns = [Column(title, lambda _, text=text: text) for title, text in lines]  # type: ignore[misc]
-    write_one(settings.format, sandbox, sandbox.name, columns)
+    write_facts(settings.format, sandbox, sandbox.name, lines)
 
 
 @command(
@@ -137,15 +129,8 @@ def info(settings: Settings, name: Name, stale: Stale = False) -> None:
 )
 def explain(settings: Settings, name: Name) -> None:
     """Say what a sandbox waits for and when it may start, or why it is on its node."""
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_cli.terminal.output import Column, write_lines, write_one, write_table
-    from prism_client.enums import state_name
-    from prism_client.sync.client import Client
-
-    with Client(settings.client_config()) as client:
-        request = sandbox_pb2.GetSandboxRequest(sandbox=name, with_explanation=True)
-        sandbox = client.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+    request = sandbox_pb2.GetSandboxRequest(sandbox=name, with_explanation=True)
+    sandbox = call(settings, lambda stubs: stubs.sandboxes.GetSandbox, request)
     if settings.format is not Format.TABLE:
         write_one(settings.format, sandbox, sandbox.name, [])
         return
@@ -159,12 +144,8 @@ def explain(settings: Settings, name: Name) -> None:
         write_table(sandbox.placement, columns)
 
 
-def _find_main(client: "Client", sandbox: "sandbox_pb2.Sandbox") -> "sandbox_pb2.ExecInfo | None":
+def _find_main(client: Client, sandbox: sandbox_pb2.Sandbox) -> sandbox_pb2.ExecInfo | None:
     """Return the exec of the image's own command; None if there is none, or it is not known."""
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_common.errors import PrismError
-
     if not sandbox.spec.HasField("main_process"):
         return None
     request = sandbox_pb2.GetExecRequest(sandbox=sandbox.id, exec_id="main")

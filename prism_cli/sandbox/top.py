@@ -1,20 +1,21 @@
 """`prismctl sandbox top`."""
 
-from collections.abc import Iterable
 from enum import Enum
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from operator import attrgetter
+from typing import Annotated, Final
 
 import typer
 
 from prism_cli.command import command
 from prism_cli.completion import complete_sandbox
 from prism_cli.sandbox.options import AllRegions, Selector
-from prism_cli.settings import Format, Settings
+from prism_cli.sandbox.usage import COLUMNS, Meter
+from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
+from prism_cli.terminal.output import write_list, write_rounds
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import iterate, run
 from prism_common.regions import tag_of_sandbox
-
-if TYPE_CHECKING:
-    from prism_cli.sandbox.usage import Measured
 
 _EVERY_S_DEFAULT: Final = 2.0
 
@@ -71,51 +72,15 @@ def top(
 
     The CPU usage is the average over one second, or with --watch since the previous measurement.
     """
-    from prism_cli.sandbox.usage import Meter
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import iterate, run
-
     labels = quantities.parse_selector(selector)
     # An id is enough to name a sandbox of any region.
     all_regions = all_regions or bool(names and all(map(tag_of_sandbox, names)))
     with Client(settings.client_config()) as client:
         meter = Meter(client.connection, names or [], labels, sort.value, all_regions=all_regions)
         if watch:
-            _watch(settings, iterate(meter.watch(every or _EVERY_S_DEFAULT)))
+            rounds = iterate(meter.watch(every or _EVERY_S_DEFAULT))
+            write_rounds(settings.format, rounds, COLUMNS, attrgetter("name"))
         else:
-            _write(settings, run(meter.measure()))
+            found = run(meter.measure())
+            write_list(settings.format, found, COLUMNS, attrgetter("name"), "no sandbox is running")
             meter.raise_missing()
-
-
-def _write(settings: Settings, measurements: "list[Measured]") -> None:
-    from prism_cli.sandbox.usage import COLUMNS
-    from prism_cli.terminal.output import write_list
-
-    items: list[Any] = list(measurements)
-    if settings.format in (Format.JSON, Format.YAML):
-        items = [each.as_data() for each in measurements]
-    write_list(
-        settings.format, items, COLUMNS, lambda each: str(each.name), empty="no sandbox is running"
-    )
-
-
-def _watch(settings: Settings, rounds: "Iterable[list[Measured]]") -> None:
-    import sys
-
-    from prism_cli.sandbox.usage import COLUMNS
-    from prism_cli.terminal.output import console, rich_table, write_record
-
-    if settings.format is not Format.TABLE or not sys.stdout.isatty():
-        for measurements in rounds:
-            if settings.format is Format.TABLE:
-                _write(settings, measurements)
-                sys.stdout.flush()
-            else:
-                for each in measurements:
-                    write_record(settings.format, each.as_data(), each.name)
-        return
-    from rich.live import Live
-
-    with Live(console=console(), auto_refresh=False) as live:
-        for measurements in rounds:
-            live.update(rich_table(measurements, COLUMNS), refresh=True)

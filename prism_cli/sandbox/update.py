@@ -1,17 +1,21 @@
 """`prismctl sandbox update`."""
 
-from typing import TYPE_CHECKING, Annotated, Any
+import time
+from typing import Annotated, Any
 
 import typer
+from google.protobuf.timestamp_pb2 import Timestamp
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_cli.command import command
-from prism_cli.sandbox.options import Allow, AllowDns, Names
+from prism_cli.sandbox.options import Allow, AllowDns, Names, make_network
+from prism_cli.sandbox.results import write_changes
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
-
-if TYPE_CHECKING:
-    from google.protobuf.timestamp_pb2 import Timestamp
-
+from prism_client.aio.options import new_request_id
+from prism_client.errors import UnreachableError
+from prism_client.sync.client import Client
+from prism_common.errors import PrismError
 
 _Cpu = Annotated[
     int | None,
@@ -128,10 +132,6 @@ def update(
     New network rules replace all earlier ones, and end the connections of the sandbox. It must have
     been created with --allow, --allow-dns or --network egress.
     """
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_cli.sandbox.options import make_network
-
     limits = sandbox_pb2.Limits(
         cpu_millicores=cpu or 0,
         memory_bytes=memory or 0,
@@ -160,11 +160,7 @@ def update(
     _update(settings, names, changes)
 
 
-def _time_from_now(seconds: float) -> "Timestamp":
-    import time
-
-    from google.protobuf.timestamp_pb2 import Timestamp
-
+def _time_from_now(seconds: float) -> Timestamp:
     timestamp = Timestamp()
     timestamp.FromNanoseconds(time.time_ns() + round(seconds * 1e9))
     return timestamp
@@ -172,14 +168,6 @@ def _time_from_now(seconds: float) -> "Timestamp":
 
 def _update(settings: Settings, names: list[str], changes: dict[str, Any]) -> None:
     """Send the changes for each sandbox, and write the results."""
-    from prism.sandbox.v1 import sandbox_pb2
-
-    from prism_cli.sandbox.results import write_changes
-    from prism_client.aio.options import new_request_id
-    from prism_client.errors import UnreachableError
-    from prism_client.sync.client import Client
-    from prism_common.errors import PrismError
-
     updated: list[sandbox_pb2.Sandbox] = []
     failures: list[tuple[str, PrismError]] = []
     with Client(settings.client_config()) as client:

@@ -11,13 +11,13 @@ from prism.region.v1.region_pb2 import Region
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.terminal.errors import print_message
-from prism_cli.terminal.output import Column, format_age, format_time, name_order
+from prism_cli.terminal.output import Column, format_age, format_time, listed, name_order
 from prism_cli.terminal.quantities import format_bytes, format_cpu, format_duration
 from prism_client.aio.regions import describe_silence
 from prism_client.aio.watching import PULLING_IMAGE
 from prism_client.enums import state_name
 from prism_client.quantities import PRIORITIES
-from prism_client.spec_texts import describe_mount, describe_secret
+from prism_client.spec_texts import describe_mount, describe_network, describe_secret
 from prism_common.image_names import forked_from
 
 #: The fake runtime is marked wherever it is shown, because it isolates nothing.
@@ -152,20 +152,15 @@ def facts(sandbox: pb.Sandbox, main: pb.ExecInfo | None = None) -> list[tuple[st
         ("Environment", spec.env),
         ("Node selector", spec.node_selector),
     ):
-        for position, key in enumerate(sorted(pairs)):
-            lines.append(("" if position else title, f"{key}={_value(pairs[key])}"))
-    for position, mount in enumerate(spec.volumes):
-        lines.append(("" if position else "Volumes", describe_mount(mount)))
+        lines += listed(title, (f"{key}={_value(pairs[key])}" for key in sorted(pairs)))
+    lines += listed("Volumes", map(describe_mount, spec.volumes))
     for position, use in enumerate(spec.secrets):
         hosts = f" (only for {', '.join(use.hosts)})" if use.hosts else ""
         lines.append(("" if position else "Secrets", describe_secret(use) + hosts))
     if spec.devices:
         lines.append(("Devices", ", ".join(f"{spec.devices[k]} {k}" for k in sorted(spec.devices))))
     if spec.network.mode == pb.NETWORK_MODE_EGRESS:
-        from prism_client.spec_texts import describe_network
-
-        for position, line in enumerate(describe_network(spec.network)):
-            lines.append(("" if position else "Allowed network", line))
+        lines += listed("Allowed network", describe_network(spec.network))
     elif not spec.network.HasField("private"):
         lines.append(("Network", "none"))
     if spec.on_node_loss == pb.ON_NODE_LOSS_RESCHEDULE:
@@ -204,13 +199,8 @@ def _placement(sandbox: pb.Sandbox) -> list[tuple[str, str]]:
         return []
     if not sandbox.placement:
         return [("Waits for", "a node; see prismctl node ls")]
-    return [
-        (
-            "" if position else "Waits for",
-            f"{refusal.node_name or refusal.node_id}: {refusal.reason}",
-        )
-        for position, refusal in enumerate(sandbox.placement)
-    ]
+    refusals = (f"{each.node_name or each.node_id}: {each.reason}" for each in sandbox.placement)
+    return listed("Waits for", refusals)
 
 
 def _limits(limits: pb.Limits, in_force: pb.Limits) -> str:

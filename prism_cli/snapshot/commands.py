@@ -1,31 +1,27 @@
 """The commands of `prismctl snapshot`."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from prism.image.v1.image_pb2 import NodeFailure
 
+from prism_cli.calls import as_error, fail_if_any, remove_each
 from prism_cli.command import command
 from prism_cli.completion import complete_snapshot
 from prism_cli.image.commands import AllNodes, PullNode, pull_on_nodes
 from prism_cli.settings import Settings
-
-if TYPE_CHECKING:
-    from prism.image.v1.image_pb2 import NodeFailure
-
-    from prism_client.sync.client import Client
+from prism_cli.snapshot.views import COLUMNS, facts
+from prism_cli.terminal.output import write_facts, write_list
+from prism_client.aio.images import delete_snapshot, get_snapshot, list_snapshots
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
+from prism_common.image_names import SNAPSHOT
 
 
 @command("ls", examples=["prismctl snapshot ls", "prismctl snapshot ls -o json"])
 def ls(settings: Settings) -> None:
     """List the snapshots with their sizes and nodes."""
-    from prism_cli.failures import as_error, fail_if_any
-    from prism_cli.snapshot.views import COLUMNS
-    from prism_cli.terminal.output import write_list
-    from prism_client.aio.images import list_snapshots
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-
     with Client(settings.client_config()) as client:
         snapshots, failures = run(list_snapshots(client.connection))
     write_list(
@@ -52,16 +48,9 @@ def info(
     ],
 ) -> None:
     """Show a snapshot with its sandbox, image, limits and nodes."""
-    from prism_cli.snapshot.views import facts
-    from prism_cli.terminal.output import Column, write_one
-    from prism_client.aio.images import get_snapshot
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-
     with Client(settings.client_config()) as client:
         found = run(get_snapshot(client.connection, name))
-    columns = [Column(title, lambda _, text=text: text) for title, text in facts(found)]  # type: ignore[misc]
-    write_one(settings.format, found, found.name, columns)
+    write_facts(settings.format, found, found.name, facts(found))
 
 
 @command(
@@ -81,8 +70,6 @@ def pull(
 
     This is optional: when you create a sandbox, its node gets the snapshot if necessary.
     """
-    from prism_common.image_names import SNAPSHOT
-
     pull_on_nodes(settings, SNAPSHOT + name, node, all_nodes=all_nodes)
 
 
@@ -99,11 +86,8 @@ def rm(
     ],
 ) -> None:
     """Remove snapshots from all nodes. Sandboxes that were started from them are not affected."""
-    from prism_cli.failures import remove_each
-    from prism_client.aio.images import delete_snapshot
-    from prism_client.sync.event_loop import run
 
-    def remove(client: "Client", name: str) -> tuple[bool, Sequence["NodeFailure"]]:
+    def remove(client: Client, name: str) -> tuple[bool, Sequence[NodeFailure]]:
         return True, run(delete_snapshot(client.connection, name)).failures
 
     remove_each(settings, names, remove)

@@ -1,12 +1,22 @@
 """`prismctl sandbox snapshot` and `prismctl sandbox fork`."""
 
+import contextlib
 from typing import Annotated
 
 import typer
 
 from prism_cli.command import command
 from prism_cli.sandbox import options
+from prism_cli.sandbox.create.request import make_request
+from prism_cli.sandbox.create.start import create_many, numbered_requests
 from prism_cli.settings import Settings
+from prism_cli.terminal.output import spinner, write_change
+from prism_client.aio.images import apply_snapshot, create_snapshot, delete_snapshot
+from prism_client.aio.options import new_request_id
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
+from prism_common.errors import PrismError
+from prism_common.names import validate_labels, validate_name
 
 
 @command(
@@ -32,12 +42,6 @@ def snapshot(
     `sandbox create --from` starts a new sandbox from it. Running programs are not saved: the
     snapshot has what a power failure would leave, with all files that were written before.
     """
-    from prism_cli.terminal.output import spinner, write_change
-    from prism_client.aio.images import create_snapshot
-    from prism_client.aio.options import new_request_id
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-
     with Client(settings.client_config()) as client, spinner("saving the disk"):
         saved = run(create_snapshot(client.connection, name, new_request_id(), snapshot_name))
     write_change(settings.format, saved, saved.name)
@@ -82,9 +86,6 @@ def fork(
     They have the limits, environment, labels and network access of the original, unless options
     say otherwise. Running programs are not copied.
     """
-    from prism_cli.sandbox.create.request import make_request
-    from prism_cli.snapshot.fork import fork_sandbox
-
     request = make_request(
         name=new_name,
         cpu=cpu,
@@ -96,4 +97,17 @@ def fork(
         allow=allow,
         allow_dns=allow_dns,
     )
-    fork_sandbox(settings, name, request, count)
+    # The server would find these errors only after the snapshot, which takes long.
+    if request.name:
+        validate_name(request.name, "name")
+    validate_labels(dict(request.spec.labels), "spec.labels")
+    with Client(settings.client_config()) as client:
+        snapshot = run(create_snapshot(client.connection, name, request.request_id, uses=count))
+        try:
+            apply_snapshot(snapshot, request.spec)
+            requests = numbered_requests(request, count) if count > 1 else [request]
+            create_many(settings, requests, wait=True)
+        finally:
+            # If this fails, or a sandbox still waits for its start, the node removes it later.
+            with contextlib.suppress(PrismError):
+                run(delete_snapshot(client.connection, snapshot.name))

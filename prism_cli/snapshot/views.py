@@ -4,7 +4,7 @@ from typing import Final
 
 from prism.snapshot.v1 import snapshot_pb2 as pb
 
-from prism_cli.terminal.output import Column, format_age, format_time
+from prism_cli.terminal.output import Column, format_age, format_time, listed
 from prism_cli.terminal.quantities import format_bytes
 
 COLUMNS: Final = (
@@ -44,7 +44,7 @@ def facts(snapshot: pb.Snapshot) -> list[tuple[str, str]]:
         ("Nodes", [copy.node_name for copy in snapshot.copies]),
         ("Registry", _registry_lines(snapshot)),
     ):
-        lines += [("" if number else title, text) for number, text in enumerate(texts)]
+        lines += listed(title, texts)
     return lines
 
 

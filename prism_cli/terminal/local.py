@@ -15,6 +15,7 @@ _DETACH_SECOND: Final = b"\x11"
 #: Rows and columns of a terminal that does not know its size.
 _SIZE_DEFAULT: Final = (24, 80)
 _CELLS_MAX: Final = 65_535
+_STDIN: Final = 0
 
 
 #: Programs that read a script from standard input if they have no arguments.
@@ -33,10 +34,9 @@ def misses_input(argv: list[str]) -> bool:
 
 
 class LocalTerminal:
-    """A local terminal."""
+    """The terminal on standard input."""
 
-    def __init__(self, descriptor: int = 0) -> None:
-        self._descriptor = descriptor
+    def __init__(self) -> None:
         #: The settings before raw mode; None if the terminal is not raw.
         self._before: list[int | list[bytes | int]] | None = None
 
@@ -48,7 +48,7 @@ class LocalTerminal:
     def size(self) -> tuple[int, int]:
         """Return rows and columns, each from 1 to 65535."""
         try:
-            found = os.get_terminal_size(self._descriptor)
+            found = os.get_terminal_size(_STDIN)
         except OSError:
             return _SIZE_DEFAULT
         rows = found.lines or _SIZE_DEFAULT[0]
@@ -62,14 +62,14 @@ class LocalTerminal:
         """
         with suppress(termios.error):  # the terminal is gone, and SIGHUP arrives
             if self._before is None:
-                self._before = termios.tcgetattr(self._descriptor)
-            tty.setraw(self._descriptor, termios.TCSADRAIN)
+                self._before = termios.tcgetattr(_STDIN)
+            tty.setraw(_STDIN, termios.TCSADRAIN)
 
     def restore(self) -> None:
         """Restore the settings from before raw mode, if the terminal is raw."""
         if self._before is not None:
             with suppress(termios.error):
-                termios.tcsetattr(self._descriptor, termios.TCSADRAIN, self._before)
+                termios.tcsetattr(_STDIN, termios.TCSADRAIN, self._before)
             self._before = None
 
 

@@ -167,12 +167,20 @@ def name_order(name: str) -> list[tuple[int, str]]:
 
 def write_one(output: Format, item: Any, name: str, columns: Sequence[Column]) -> None:
     """Write one result; the format TABLE has a line for each column."""
+    write_facts(output, item, name, [(column.title, column.value(item)) for column in columns])
+
+
+def write_facts(output: Format, item: Any, name: str, lines: Sequence[tuple[str, str]]) -> None:
+    """Write one result; the format TABLE has these titles and texts."""
     if output is Format.TABLE:
-        write_fields([(column.title, column.value(item)) for column in columns])
-    elif output is Format.NAME:
-        write_lines([name])
+        write_fields(lines)
     else:
-        write_data(output, as_data(item))
+        write_change(output, item, name)
+
+
+def listed(title: str, texts: Iterable[str]) -> list[tuple[str, str]]:
+    """Return lines for `write_facts`, of which only the first has the title."""
+    return [("" if number else title, text) for number, text in enumerate(texts)]
 
 
 def write_change(output: Format, item: Any, name: str) -> None:
@@ -184,8 +192,10 @@ def write_change(output: Format, item: Any, name: str) -> None:
 
 
 def as_data(item: Any) -> Any:
-    """Return a message as data for JSON and YAML; other data stays as it is."""
-    return message_to_dict(item) if isinstance(item, Message) else item
+    """Return a message, or an object with `as_data`, as data for JSON and YAML."""
+    if isinstance(item, Message):
+        return message_to_dict(item)
+    return item.as_data() if hasattr(item, "as_data") else item
 
 
 def _is_unicode() -> bool:
@@ -344,3 +354,26 @@ def spinner(text: str) -> Iterator[Callable[[str], None]]:
         return
     with console(stderr=True).status(printable(text)) as status:
         yield lambda new: status.update(printable(new))
+
+
+def write_rounds(
+    output: Format,
+    rounds: Iterable[Sequence[Any]],
+    columns: Sequence[Column],
+    name: Callable[[Any], str],
+) -> None:
+    """Write one list of measurements after the other. On a terminal, each replaces the last."""
+    if output is Format.TABLE and sys.stdout.isatty():
+        from rich.live import Live
+
+        with Live(console=console(), auto_refresh=False) as live:
+            for items in rounds:
+                live.update(rich_table(items, columns), refresh=True)
+        return
+    for items in rounds:
+        if output is Format.TABLE:
+            write_table(items, columns)
+            sys.stdout.flush()
+        else:
+            for item in items:
+                write_record(output, item, name(item))

@@ -29,16 +29,8 @@ CHANNEL_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
 )
 
 
-_metadata: tuple[tuple[str, str], ...] = ()
-
 #: Metadata that the calls of a client get in addition to those of its connection.
 additional: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("additional", default=())
-
-
-def use_metadata(metadata: tuple[tuple[str, str], ...]) -> None:
-    """Send metadata, such as a token, with each call of the channels that this process opens."""
-    global _metadata
-    _metadata = metadata
 
 
 class ChannelWithMetadata(grpc.aio.Channel):
@@ -103,13 +95,6 @@ class ChannelWithMetadata(grpc.aio.Channel):
         await self._channel.channel_ready()
 
 
-def with_metadata(
-    channel: grpc.aio.Channel, metadata: tuple[tuple[str, str], ...]
-) -> grpc.aio.Channel:
-    """Return a channel that sends this metadata with each call."""
-    return ChannelWithMetadata(channel, metadata) if metadata else channel
-
-
 def open_channel(
     address: str,
     role: PeerRole = PeerRole.CONTROL,
@@ -126,9 +111,9 @@ def open_channel(
     """
     credentials = tls.channel_credentials()
     if credentials is None:
-        return with_metadata(grpc.aio.insecure_channel(address, options=options), _metadata)
+        return grpc.aio.insecure_channel(address, options=options)
     secured = (*options, tls.target_name_option(role, node))
-    return with_metadata(grpc.aio.secure_channel(address, credentials, options=secured), _metadata)
+    return grpc.aio.secure_channel(address, credentials, options=secured)
 
 
 class ChannelPool:

@@ -152,13 +152,8 @@ def set_identity(role: PeerRole, files: CertificateFiles) -> None:
     Raises:
         StartupError: A file cannot be read, or peers would refuse the certificate for this role.
     """
-    use_identity(Identity(role, files))
-
-
-def use_identity(identity: Identity) -> None:
-    """Enable TLS for this process."""
     global _identity
-    _identity = identity
+    _identity = Identity(role, files)
 
 
 def current_identity() -> Identity | None:

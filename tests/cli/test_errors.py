@@ -347,7 +347,9 @@ def test_a_signal_decides_the_exit_status_whatever_it_interrupts(
     assert end.value.exit_code == 128 + signal.SIGHUP
 
 
-@pytest.mark.parametrize(("module", "status"), [("prism_cli.app", -signal.SIGINT), ("grpc", 130)])
+@pytest.mark.parametrize(
+    ("module", "status"), [("prism_cli.app", -signal.SIGINT), ("prism_cli.sandbox.listing", 130)]
+)
 def test_ctrl_c_during_an_import_prints_no_traceback(
     environment: dict[str, str], module: str, status: int
 ) -> None:

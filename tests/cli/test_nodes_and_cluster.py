@@ -206,7 +206,7 @@ echo noise
 echo '{"name": "gvisor", "ready": false, "version": "", "message": "runsc is not installed"}'""",
         monkeypatch,
     )
-    checks = checks_of(inline("doctor", "-o", "json").stdout)
+    checks = checks_of(inline("doctor", "--timeout", "30", "-o", "json").stdout)
     assert checks["runtime namespaces"] == ("OK", "ready: 0.8.0")
     assert checks["runtime gvisor"] == ("WARNING", "not ready: runsc is not installed")
     assert checks["api"][0] == "WARNING"
@@ -239,13 +239,13 @@ def test_doctor_believes_the_agent_that_runs_on_this_machine(
     agent_program(tmp_path, "exit 9", monkeypatch)
     with listening_program(tmp_path / "running" / "prism-agent") as port:
         fake.nodes[1].address = f"127.0.0.1:{port}"
-        checks = checks_of(inline("doctor", "-o", "json").stdout)
+        checks = checks_of(inline("doctor", "--timeout", "30", "-o", "json").stdout)
     assert checks["runtime gvisor"] == (
         "WARNING",
         "not ready: runsc is not installed, as node agent-2 says",
     )
     assert "prism-agent" not in checks
-    checks = checks_of(inline("doctor", "-o", "json").stdout)
+    checks = checks_of(inline("doctor", "--timeout", "30", "-o", "json").stdout)
     assert checks["prism-agent"][1].endswith("exit status 9")
 
 

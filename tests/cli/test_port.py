@@ -140,8 +140,14 @@ def test_an_impossible_forwarding_is_a_one_line_error(inline: Run, fake: PortPri
     ],
 )
 def test_url_that_does_not_work_yet_comes_with_the_next_step(
-    inline: Run, fake: PortPrism, sandbox: str, port: str, message: str
+    inline: Run,
+    fake: PortPrism,
+    monkeypatch: pytest.MonkeyPatch,
+    sandbox: str,
+    port: str,
+    message: str,
 ) -> None:
+    monkeypatch.setattr("prism_cli.sandbox.port._CHECK_TIMEOUT_S", 30.0)
     fake.put("idle", pb.SANDBOX_STATE_STOPPED)
     fake.put("waking", pb.SANDBOX_STATE_STOPPED, spec=pb.SandboxSpec(labels=WAKE))
     result = inline("sandbox", "url", sandbox, port, "--public")

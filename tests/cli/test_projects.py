@@ -55,7 +55,7 @@ def test_sums_of_projects_are_exact(capsys: pytest.CaptureFixture[str]) -> None:
         ("b", 6, 5400.003),
     ]
     assert rows[1]["memory_byte_seconds"] == 3 << 62  # more than 64 bits
-    write_list(Format.TABLE, rows, usage.COLUMNS, str)
+    write_list(Format.TABLE, rows, usage.USAGE_COLUMNS, str)
     table = capsys.readouterr().out.splitlines()
     assert table[1].split() == ["a", "2", "0.00", "0.50", "1.00", "0.00"]
 

@@ -18,10 +18,10 @@ from rich.console import Console
 from prism_cli import completion
 from prism_cli.app import app
 from prism_cli.groups import CommandGroup
-from prism_cli.sandbox.show import STATES
 from prism_cli.sandbox.views import COLUMNS
 from prism_cli.terminal import output, quantities
 from prism_client.aio.models import FileInfo
+from tests import forks
 from tests.cli.conftest import Run
 from tests.cli.fake_prism import FakePrism
 
@@ -76,11 +76,6 @@ def test_a_wrong_command_is_explained(words: str, meant: str) -> None:
     assert f"No such command '{word}'. Did you mean '{meant}'?" in result.output
 
 
-def test_states_are_those_of_the_proto() -> None:
-    known = [name.removeprefix("SANDBOX_STATE_") for name in pb.SandboxState.keys()[1:]]
-    assert list(STATES) == known
-
-
 @pytest.mark.parametrize(
     ("words", "unwanted"),
     [
@@ -105,25 +100,31 @@ def test_completion_prints_a_script(inline: Run, shell: str) -> None:
     assert f"_PRISMCTL_COMPLETE=complete_{shell}".encode() in inline("completion", shell).stdout
 
 
-def test_arguments_are_completed(cli: Run, fake: FakePrism) -> None:
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("ls --state re", "ready"),
+        ("sandbox attach web ex", "ex-1"),
+        ("logs web --exec ex", "ex-1"),
+        ("--api = 127.0.0.1 : PORT rm w", "web"),  # as Bash splits it
+        ("cp we", "web:"),
+        ("sandbox sn", "snapshot"),
+        ("--api 127.0.0.1:1 sandbox info w", ""),
+    ],
+)
+def test_arguments_are_completed(
+    inline: Run, fake: FakePrism, environment: dict[str, str], line: str, expected: str
+) -> None:
     fake.put("web", pb.SANDBOX_STATE_READY)
-    cli("exec", "web", "exit", "0")
-    for words, expected in (
-        (["ls", "--state", "re"], b"ready"),
-        (["sandbox", "attach", "web", "ex"], b"ex-1"),
-        (["logs", "web", "--exec", "ex"], b"ex-1"),
-        (["--api", "=", "127.0.0.1", ":", str(fake.port), "rm", "w"], b"web"),
-        (["cp", "we"], b"web:"),
-        (["sandbox", "sn"], b"snapshot"),
-        (["--api", "127.0.0.1:1", "sandbox", "info", "w"], b""),
-    ):
-        env = {
-            "_PRISMCTL_COMPLETE": "complete_bash",
-            "COMP_WORDS": "\n".join(["prismctl", *words]),
-            "COMP_CWORD": str(len(words)),
-        }
-        result = cli(env=env)
-        assert (result.stdout.strip(), result.stderr) == (expected, b""), words
+    inline("exec", "web", "exit", "0")
+    words = ["prismctl", *line.replace("PORT", str(fake.port)).split()]
+    asked = {"COMP_WORDS": "\n".join(words), "COMP_CWORD": str(len(words) - 1)}
+    asked["_PRISMCTL_COMPLETE"] = "complete_bash"
+    # A busy machine may need more than the second that a user waits for an answer.
+    patience = f"import prism_cli.completion as c; c._TIMEOUT_S = {30 if expected else 0.05}"
+    program = f"{patience}; from prism_cli.main import main; main()"
+    result = forks.run("prismctl", ["-c", program], environment | asked)
+    assert (result.stdout.decode().strip(), result.stderr) == (expected, b"")
 
 
 def test_paths_in_sandboxes_are_completed(monkeypatch: pytest.MonkeyPatch) -> None:

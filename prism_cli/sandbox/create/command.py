@@ -7,7 +7,16 @@ import typer
 
 from prism_cli.command import CommandLine, command
 from prism_cli.sandbox import options
+from prism_cli.sandbox.create.request import make_request
+from prism_cli.sandbox.create.start import (
+    create_many,
+    create_one,
+    numbered_requests,
+    refuse_options_beside_file,
+    start_from_snapshots,
+)
 from prism_cli.sandbox.options import OnNodeLossChoice, OnPreemptionChoice
+from prism_cli.sandbox.results import write_result
 from prism_cli.settings import Settings
 
 
@@ -146,7 +155,6 @@ def _create_services(
 ) -> None:
     """Create the services of a compose file. `others` are options that cannot be used with it."""
     from prism_cli.sandbox.create.compose import create_services
-    from prism_cli.sandbox.create.start import refuse_options_beside_file
 
     shared = {key: given.pop(key) for key in ("name", "label", "ttl", "idle_timeout")}
     refuse_options_beside_file({**given, **others}, "--compose")
@@ -155,13 +163,7 @@ def _create_services(
 
 def _create_from_file(settings: Settings, file: str, wait: bool, given: dict[str, Any]) -> None:
     """Create the sandboxes of a file. `given` are the other options; most cannot be used."""
-    from prism_cli.sandbox.create.request import make_request
     from prism_cli.sandbox.create.spec_file import read_specs
-    from prism_cli.sandbox.create.start import (
-        create_many,
-        refuse_options_beside_file,
-        start_from_snapshots,
-    )
 
     waits_for_node = given.pop("wait_for_node")
     refuse_options_beside_file(given)
@@ -182,15 +184,6 @@ def _create(
     wait: bool,
 ) -> None:
     """Create one sandbox, or `count` equal ones; `group` are options for these."""
-    from prism_cli.sandbox.create.request import make_request
-    from prism_cli.sandbox.create.start import (
-        create_many,
-        create_one,
-        numbered_requests,
-        start_from_snapshots,
-    )
-    from prism_cli.sandbox.results import write_result
-
     if from_snapshot and given["image"] != "host":
         raise typer.BadParameter("cannot be combined with --image", param_hint="'--from'")
     request = make_request(**given)

@@ -151,7 +151,7 @@ class Received(Generic[Item]):
 
 
 async def with_keepalive(
-    receive: Callable[[], Awaitable[Item]], interval_s: float = INTERVAL_S
+    receive: Callable[[], Awaitable[Item]],
 ) -> AsyncIterator[Received[Item] | None]:
     """Yield what `receive` returns, again and again; None when it takes longer than the interval.
 
@@ -161,7 +161,7 @@ async def with_keepalive(
     try:
         while True:
             receiving = receiving or asyncio.gather(receive())
-            done, _ = await asyncio.wait((receiving,), timeout=interval_s)
+            done, _ = await asyncio.wait((receiving,), timeout=INTERVAL_S)
             if not done:
                 yield None
                 continue

@@ -378,9 +378,13 @@ def test_pages_are_accessible(page: Page, sandbox: Sandbox) -> None:
         page.goto(f"/#/{path}")
         page.locator("h1").first.wait_for()
         page.locator(".loading").wait_for(state="detached")
-        for colours in ("light", "dark"):
+        for colours, rules in (("light", {}), ("dark", {"runOnly": ["color-contrast"]})):
             page.emulate_media(color_scheme=colours)  # type: ignore[arg-type]
-            found = Axe().run(page).response["violations"]
+            found = (
+                Axe()
+                .run(page, options={"resultTypes": ["violations"], **rules})
+                .response["violations"]
+            )
             serious = [each for each in found if each["impact"] in ("serious", "critical")]
             assert serious == [], f"#/{path} in {colours} colours: {json.dumps(serious)}"
 

@@ -1,18 +1,30 @@
-"""Reports failures of commands that concern several objects or nodes."""
+"""Calls the cluster for commands, and reports failures of several objects or nodes."""
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
 
 import typer
 from google.rpc import error_details_pb2, status_pb2
+from grpc.aio import UnaryUnaryMultiCallable
 from prism.image.v1 import image_pb2 as pb
 
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import EXIT_FAILED, print_failures
 from prism_cli.terminal.output import write_lines
-from prism_client.sync.client import Client
+from prism_client.aio.connection import Stubs
+from prism_client.sync.client import Client, Request, Response
 from prism_common.errors import PrismError
 from prism_common.rpc.status import DOMAIN, RemoteError
+
+
+def call(
+    settings: Settings,
+    method: "Callable[[Stubs], UnaryUnaryMultiCallable[Request, Response]]",
+    request: Request,
+) -> Response:
+    """Connect to the cluster for a single call."""
+    with Client(settings.client_config()) as client:
+        return client.call(method, request)
 
 
 def as_error(failure: pb.NodeFailure) -> tuple[str, PrismError]:

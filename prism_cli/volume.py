@@ -1,19 +1,65 @@
 """The commands of `prismctl volume`."""
 
 import contextlib
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated, Final
 
 import typer
+from prism.image.v1.image_pb2 import NodeFailure
+from prism.volume.v1 import volume_pb2 as pb
 
+from prism_cli.calls import call, remove_each
 from prism_cli.command import command
 from prism_cli.completion import complete_volume
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
+from prism_cli.terminal.errors import print_message
+from prism_cli.terminal.output import (
+    Column,
+    format_age,
+    format_time,
+    write_change,
+    write_list,
+    write_one,
+)
+from prism_cli.terminal.quantities import format_bytes
+from prism_client.aio.volumes import list_volumes
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run
+from prism_common.errors import NotFoundError
 
-if TYPE_CHECKING:
-    from prism.image.v1.image_pb2 import NodeFailure
 
-    from prism_client.sync.client import Client
+def _node(volume: pb.Volume) -> str:
+    return volume.node_name or "-"
+
+
+def _sandboxes(volume: pb.Volume) -> str:
+    others = volume.sandbox_count - len(volume.sandboxes)
+    names = ", ".join(volume.sandboxes) or "-"
+    return f"{names} and {others} more" if others else names
+
+
+def _used(volume: pb.Volume) -> str:
+    return format_bytes(volume.used_bytes) if volume.HasField("used_bytes") else "-"
+
+
+COLUMNS: Final = (
+    Column("NAME", lambda volume: volume.name),
+    Column("USED", _used),
+    Column("SIZE", lambda volume: format_bytes(volume.size_bytes)),
+    Column("NODE", _node),
+    Column("SANDBOXES", lambda volume: str(volume.sandbox_count)),
+    Column("AGE", lambda volume: format_age(volume.create_time)),
+)
+DETAILS: Final = (
+    Column("Volume", lambda volume: volume.name),
+    Column("Id", lambda volume: volume.id),
+    Column("Size", lambda volume: format_bytes(volume.size_bytes)),
+    Column("Used", _used),
+    Column("Shared", lambda volume: "yes" if volume.shared else "no"),
+    Column("Node", lambda volume: volume.node_name or "that of the next sandbox with the volume"),
+    Column("Created", lambda volume: format_time(volume.create_time)),
+    Column("Used by", _sandboxes),
+)
 
 
 @command(
@@ -51,18 +97,11 @@ def create(
 
     A volume with the same name and size stays as it is, and a message says so.
     """
-    from prism.volume.v1 import volume_pb2
-
-    from prism_cli.terminal.errors import print_message
-    from prism_cli.terminal.output import write_change
-    from prism_client.sync.client import Client
-    from prism_common.errors import NotFoundError
-
-    request = volume_pb2.CreateVolumeRequest(name=name, size_bytes=size or 0, shared=shared)
+    request = pb.CreateVolumeRequest(name=name, size_bytes=size or 0, shared=shared)
     with Client(settings.client_config()) as client:
         known_id = ""
         with contextlib.suppress(NotFoundError):
-            known = volume_pb2.GetVolumeRequest(name=name)
+            known = pb.GetVolumeRequest(name=name)
             known_id = client.call(lambda stubs: stubs.volumes.GetVolume, known).id
         created = client.call(lambda stubs: stubs.volumes.CreateVolume, request)
     if created.id == known_id:
@@ -73,12 +112,6 @@ def create(
 @command("ls", examples=["prismctl volume ls", "prismctl volume ls -o json"])
 def ls(settings: Settings) -> None:
     """List the volumes with their sizes, nodes and sandboxes."""
-    from prism_cli.terminal.output import write_list
-    from prism_cli.volume.views import COLUMNS
-    from prism_client.aio.volumes import list_volumes
-    from prism_client.sync.client import Client
-    from prism_client.sync.event_loop import run
-
     with Client(settings.client_config()) as client:
         volumes = run(list_volumes(client.connection))
     write_list(
@@ -104,15 +137,8 @@ def info(
     ],
 ) -> None:
     """Show a volume with its size, its node, and the sandboxes that use it."""
-    from prism.volume.v1 import volume_pb2
-
-    from prism_cli.terminal.output import write_one
-    from prism_cli.volume.views import DETAILS
-    from prism_client.sync.client import Client
-
-    request = volume_pb2.GetVolumeRequest(name=name)
-    with Client(settings.client_config()) as client:
-        found = client.call(lambda stubs: stubs.volumes.GetVolume, request)
+    request = pb.GetVolumeRequest(name=name)
+    found = call(settings, lambda stubs: stubs.volumes.GetVolume, request)
     write_one(settings.format, found, found.name, DETAILS)
 
 
@@ -129,12 +155,9 @@ def rm(
     ],
 ) -> None:
     """Remove volumes with their files. Volumes that a sandbox uses are kept."""
-    from prism.volume.v1 import volume_pb2
 
-    from prism_cli.failures import remove_each
-
-    def remove(client: "Client", name: str) -> tuple[bool, list["NodeFailure"]]:
-        request = volume_pb2.DeleteVolumeRequest(name=name)
+    def remove(client: Client, name: str) -> tuple[bool, list[NodeFailure]]:
+        request = pb.DeleteVolumeRequest(name=name)
         client.call(lambda stubs: stubs.volumes.DeleteVolume, request)
         return True, []
 

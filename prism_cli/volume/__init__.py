@@ -1,1 +1,0 @@
-"""`prismctl volume`: directories that outlive sandboxes."""
