@@ -37,8 +37,7 @@ from prism_gateway.metrics import GatewayMetrics
 from prism_gateway.pages import ConsolePages
 from prism_gateway.ports import paths
 from prism_gateway.ports.entry import is_page
-from prism_gateway.ports.problem_page import send_port_problem
-from prism_gateway.ports.proxy import PortProxy
+from prism_gateway.ports.proxy import PortProxy, send_port_problem
 from prism_gateway.rest.access import check_host
 from prism_gateway.rest.service import RestApi
 

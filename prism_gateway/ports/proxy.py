@@ -13,6 +13,7 @@ from prism_gateway.answers import (
     Scope,
     Send,
     send_answer,
+    send_problem_page,
 )
 from prism_gateway.cluster import Cluster
 from prism_gateway.hosts import SandboxPort
@@ -46,6 +47,27 @@ _REASONS: Final = {
     "SANDBOX_GONE": "The sandbox was not found",
     "SANDBOX_LOST": "The sandbox was not found",
 }
+#: What a person sees if a port cannot be opened. It needs no other file, because the page can
+#: belong to the host of a port.
+_PROBLEM_PAGE: Final = """<!doctype html>
+<html lang="en">
+  <head>
+    <meta charset="utf-8">
+    <meta name="viewport" content="width=device-width">
+    <title>This port cannot be opened</title>
+    <style>
+      :root {{ color-scheme: light dark }}
+      body {{ font: 1rem/1.5 system-ui, sans-serif; max-width: 38rem; margin: 4rem auto }}
+      p::first-letter {{ text-transform: uppercase }}
+    </style>
+  </head>
+  <body>
+    <h1>This port cannot be opened</h1>
+    <p>{message}</p>
+  </body>
+</html>
+"""
+_POLICY: Final = b"default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'"
 
 
 class PortProxy:
@@ -194,3 +216,8 @@ class PortProxy:
 def _can_repeat(scope: Scope) -> bool:
     """Return whether a request may be sent again if the program does not answer."""
     return scope["type"] == "http" and scope["method"] in ("GET", "HEAD") and not has_body(scope)
+
+
+async def send_port_problem(send: Send, error: PrismError) -> None:
+    """Answer a browser with an error."""
+    await send_problem_page(send, error, _PROBLEM_PAGE, _POLICY)

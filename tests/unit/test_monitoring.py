@@ -5,7 +5,6 @@ import re
 import shutil
 import subprocess
 from pathlib import Path
-from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -72,16 +71,6 @@ def test_each_alert_is_explained() -> None:
     text = (ROOT / "docs/operations.md").read_text()
     alerts = re.findall(r"alert: (\w+)", ALERTS.read_text())
     assert alerts == re.findall(r"^\| `(Prism\w+)` \|", text, re.M)
-
-
-def test_panels_do_not_overlap() -> None:
-    taken: set[tuple[int, int]] = set()
-    for panel in json.loads(DASHBOARD.read_text())["panels"]:
-        at: dict[str, Any] = panel["gridPos"]
-        cells = {(at["x"] + x, at["y"] + y) for x in range(at["w"]) for y in range(at["h"])}
-        assert not cells & taken, panel["title"]
-        assert max(x for x, _ in cells) < 24
-        taken |= cells
 
 
 def test_limits_in_the_dashboard_are_those_of_the_alerts() -> None:

@@ -23,10 +23,11 @@ from prism_common.errors import (
 from prism_common.limits import MIB
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.envd.connect import with_keepalive
-from prism_gateway.e2b.envd.metadata import read_metadata
 from prism_gateway.e2b.envd.owners import make_directories
 from prism_gateway.e2b.fields import format_time, get_text
 
+#: Metadata of a file are its extended attributes `user.e2b.KEY`.
+METADATA: Final = "e2b."
 _Message = Mapping[str, Any]
 #: Entries that a recursive listing returns at most, as a single directory can have.
 _ENTRIES_MAX: Final = 10_000
@@ -207,3 +208,12 @@ async def _follow_links(call: SandboxCall, info: pb.FileInfo) -> pb.FileInfo:
         except (NotFoundError, WrongStateError, InvalidArgumentError):
             return pb.FileInfo(path=target, type=pb.FILE_TYPE_SYMLINK)
     return info
+
+
+def read_metadata(attributes: Mapping[str, str]) -> dict[str, str]:
+    """Return the metadata that the extended attributes of a file contain."""
+    return {
+        name.removeprefix(METADATA): value
+        for name, value in attributes.items()
+        if name.startswith(METADATA)
+    }

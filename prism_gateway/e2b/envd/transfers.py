@@ -15,9 +15,10 @@ from prism_client.aio.models import CommandTimeoutError
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_common.errors import InvalidArgumentError, WrongStateError
 from prism_common.limits import CHUNK_BYTES_MAX, KIB, MIB
+from prism_common.names import shorten
 from prism_gateway.answers import Receive, RefusedError, Send, read_chunks, send_answer
 from prism_gateway.e2b.envd.call import SandboxCall
-from prism_gateway.e2b.envd.metadata import parse_metadata, to_attributes
+from prism_gateway.e2b.envd.filesystem import METADATA
 from prism_gateway.e2b.envd.owners import give_to_user, make_directories, may_write
 from prism_gateway.e2b.file_streams import FileWriter, send_file
 from prism_gateway.hosts import Headers
@@ -31,6 +32,7 @@ _FIELDS_BYTES_MAX: Final = 1 * MIB
 #: Files of the kernel must be smaller.
 _KERNEL_FILE_BYTES_MAX: Final = 512 * KIB
 _KERNEL_FILE_TIMEOUT_S: Final = 10.0
+_METADATA_HEADER: Final = "x-metadata-"
 
 
 async def download(call: SandboxCall, path: str, receive: Receive, send: Send) -> None:
@@ -118,7 +120,7 @@ class _Writer:
             sandbox=self._call.sandbox,
             path=path,
             user="" if self._is_foreign else self._call.user,
-            attributes=to_attributes(self._metadata),
+            attributes={METADATA + key: value for key, value in self._metadata.items()},
         )
         self._writer = await FileWriter.open(self._call.connection, first)
 
@@ -274,3 +276,20 @@ async def _unpack(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         raise InvalidArgumentError("the body is not valid gzip") from None
     if not unpacker.eof:
         raise InvalidArgumentError("the gzip data are incomplete")
+
+
+def parse_metadata(headers: Headers) -> dict[str, str]:
+    """Return the metadata that the headers of an upload contain.
+
+    Raises:
+        InvalidArgumentError: A key or a value is not valid.
+    """
+    names = [name for name in headers.names() if name.startswith(_METADATA_HEADER)]
+    metadata = {name.removeprefix(_METADATA_HEADER): headers.get(name) for name in names}
+    for key, value in metadata.items():
+        text = key + value
+        if not key or not text.isascii() or not text.isprintable():
+            raise InvalidArgumentError(
+                f"{_METADATA_HEADER}{shorten(key)}: the key and the value must be printable ASCII"
+            )
+    return metadata

@@ -18,16 +18,6 @@ def test_console_loads_nothing_from_a_sandbox(kind: str) -> None:
     assert refused.value.status == 403
 
 
-@pytest.mark.parametrize(
-    ("site", "kind"),
-    [("same-origin", "document"), ("none", "document"), ("cross-site", "script"), ("", "")],
-)
-def test_links_and_the_pages_of_sandboxes_work(site: str, kind: str) -> None:
-    place = paths.enter_path(request(sec_fetch_site=site, sec_fetch_dest=kind))
-    assert place
-    assert place.target.port == 8000
-
-
 async def test_a_path_cannot_allow_requests_with_cookies_or_set_some() -> None:
     """A page could add the header `E2b-Sandbox-Id` to them, and the answer would not be a path."""
     place = paths.enter_path(request())

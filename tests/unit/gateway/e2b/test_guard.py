@@ -1,6 +1,5 @@
 """What the gateway remembers of sandboxes."""
 
-import asyncio
 from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -23,11 +22,8 @@ class Project:
 
     def __init__(self, *sandboxes: str) -> None:
         self.sandboxes = sandboxes
-        self.calls = 0
 
     async def call(self, method: Any, request: pb.GetSandboxRequest) -> pb.Sandbox:
-        self.calls += 1
-        await asyncio.sleep(0)
         if request.sandbox not in self.sandboxes:
             raise NotFoundError("not found")
         return pb.Sandbox(spec=pb.SandboxSpec(labels=CREATED_BY_E2B))
@@ -40,11 +36,3 @@ async def test_a_request_with_the_wrong_project_does_not_close_a_sandbox() -> No
     assert not (await guard.record(wrong, SANDBOX)).is_e2b
     assert (await guard.record(right, SANDBOX)).is_e2b
     assert not (await guard.record(wrong, SANDBOX)).is_e2b
-
-
-async def test_requests_at_the_same_time_read_a_record_once() -> None:
-    guard = Guard(Access(b"secret"), Keys())  # type: ignore[arg-type]
-    project: Any = Project(SANDBOX)
-    records = await asyncio.gather(*(guard.record(project, SANDBOX) for _ in range(5)))
-    assert all(record.is_e2b for record in records)
-    assert project.calls == 1

@@ -29,7 +29,7 @@ class ControlNode(sandbox_pb2_grpc.SandboxServiceServicer):
     """Allows direct connections, or forwards data to a program that says "control"."""
 
     def __init__(self) -> None:
-        #: Address of the agent; empty: the agent knows no direct connections.
+        #: Address of the agent; empty: it is in another region.
         self.agent = ""
         #: For each call, whether it asked for direct connections.
         self.calls: list[bool] = []
@@ -114,7 +114,7 @@ async def test_one_call_allows_many_connections_which_end_with_it(setup: Setup) 
     agent.close()
 
 
-async def test_an_earlier_agent_needs_no_second_call(setup: Setup) -> None:
+async def test_a_control_node_that_forwards_the_data_needs_no_second_call(setup: Setup) -> None:
     assert await setup.read() == b"control"
     assert setup.control.calls == [True]
     assert setup.ways == {"control": 1}
