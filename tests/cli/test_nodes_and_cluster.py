@@ -284,3 +284,16 @@ def test_doctor_fails_if_no_runtime_works_or_the_given_api_does_not_answer(
     checks = checks_of(result.stdout)
     assert (result.returncode, checks[check][0], checks["api"][0]) == (1, "CRITICAL", "CRITICAL")
     assert checks[check][1].endswith(problem)
+
+
+@pytest.mark.parametrize(("writable", "status"), [("/user/cgroup.procs", "OK"), ("", "WARNING")])
+def test_doctor_warns_if_cgroups_v2_are_not_writable(
+    monkeypatch: pytest.MonkeyPatch, writable: str, status: str
+) -> None:
+    files = {
+        "/sys/fs/cgroup/cgroup.controllers": "cpu memory pids",
+        "/proc/self/cgroup": "0::/user\n",
+    }
+    monkeypatch.setattr(doctor, "_read", lambda path: files.get(path, ""))
+    monkeypatch.setattr(os, "access", lambda path, mode: path == f"/sys/fs/cgroup{writable}")
+    assert doctor._cgroup_check().status == status

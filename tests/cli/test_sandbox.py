@@ -157,6 +157,7 @@ def test_ls_filters_and_sorts(inline: Run, fake: FakePrism) -> None:
     assert inline("ls", "-o", "name", "--sort", "age").stdout == b"c\na\nb\n"
     assert inline("ls", "-o", "name", "--state", "ready").stdout == b"c\nb\n"
     assert inline("-o", "yaml", "ls", "-o", "name").stdout == b"c\na\nb\n"  # the last one wins
+    assert inline("ls", "--state", "odd").returncode == 2
     inline("ls", "--label", "team=x", "--node", "agent-1")
     last = fake.requests("ListSandboxes")[-1]
     assert (dict(last.label_selector), last.node) == ({"team": "x"}, "agent-1")

@@ -21,6 +21,7 @@ from prism_cli.groups import CommandGroup
 from prism_cli.sandbox.views import COLUMNS
 from prism_cli.terminal import output, quantities
 from prism_client.aio.models import FileInfo
+from prism_common import __version__
 from tests import forks
 from tests.cli.conftest import Run
 from tests.cli.fake_prism import FakePrism
@@ -43,6 +44,7 @@ def test_every_command_has_help_with_examples_and_one_line_in_the_list() -> None
     def help_of(words: tuple[str, ...]) -> str:
         return CliRunner().invoke(app, [*words, "--help"], terminal_width=80).output
 
+    assert CliRunner().invoke(app, ["--version"]).output == f"prismctl {__version__}\n"
     commands = list(walk(app))
     assert {(name,) for name in SHORT} < set(commands)
     lists = {group: help_of(group) for group in {words[:-1] for words in commands}}

@@ -86,6 +86,7 @@ async def test_result_has_the_output_and_the_exit_status() -> None:
         await sandbox.run(["exit", "3"], check=True)
     assert not result.is_truncated
     # A limit keeps the end of each stream.
+    assert (await sandbox.run(["count"], output_limit=4)).stdout == "4\n5\n"
     result = await sandbox.run(["both"], output_limit=4)
     assert (result.stdout_bytes, result.stderr_bytes) == (b" \xff\0\n", b"err\n")
     assert result.is_truncated
@@ -234,6 +235,7 @@ def test_wrong_arguments_are_named(prism: Prism) -> None:
         (lambda: web.forward(80000).__enter__(), InvalidArgumentError, "from 1 to 65535"),
         (lambda: web.start("ls", on_disconnect="stop"), InvalidArgumentError, '"keep" or "kill"'),
         (lambda: web.start(["cat"]).write("lost"), ClientError, "stdin=True"),
+        (lambda: web.start(["cat"]).communicate("lost"), ClientError, "stdin=True"),
     ]
     for call, kind, message in calls:
         with pytest.raises(kind, match=message):

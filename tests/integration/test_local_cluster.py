@@ -115,6 +115,11 @@ def test_each_control_node_serves_files_and_limits(cluster: LocalCluster, tmp_pa
     assert (full.returncode, "no space is left in the sandbox" in full.stderr) == (1, True)
     cluster.ctl(1, "sandbox", "update", "copies", "--cpu", "600m")
     assert "/600m" in cluster.ctl(2, "sandbox", "top", "copies")
+    with Prism(cluster.api(2)) as prism:
+        files, data = prism.connect("copies").files, (tree / "data").read_bytes()
+        files.write("new/directory/data", data)
+        files.download("new/directory/data", tmp_path / "by-sdk")
+    assert (tmp_path / "by-sdk").read_bytes() == data
     cluster.ctl(0, "stop", "copies")
     cluster.ctl(1, "cp", "copies:0", str(tmp_path / "kept"))
     assert shape(tmp_path / "kept") == shape(tree)

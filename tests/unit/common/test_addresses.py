@@ -1,8 +1,11 @@
+import socket
+from unittest.mock import Mock
+
 import pytest
 
 from prism_common.addresses import Address, parse_address
 from prism_common.errors import InvalidArgumentError, StartupError
-from prism_daemon.listening import require_loopback
+from prism_daemon.listening import check_port_free, require_loopback
 
 
 @pytest.mark.parametrize(
@@ -59,3 +62,9 @@ def test_remote_access_needs_tls_or_insecure() -> None:
     require_loopback(Address("0.0.0.0", 1), "--api", allow_remote=True)
     with pytest.raises(StartupError, match="--insecure"):
         require_loopback(Address("0.0.0.0", 1), "--api", allow_remote=False)
+
+
+def test_unknown_host_is_refused_and_names_the_flag(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=socket.gaierror))
+    with pytest.raises(StartupError, match="--api: cannot resolve"):
+        check_port_free(Address("no-such-host.invalid", 1), "--api")
