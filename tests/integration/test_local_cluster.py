@@ -165,13 +165,23 @@ def test_up_refuses_other_ports_and_ports_in_use(cluster: LocalCluster, tmp_path
         assert problem in refused.stderr
 
 
+@pytest.fixture
+def cordoned(cluster: LocalCluster) -> Iterator[None]:
+    """New sandboxes wait for a node."""
+    for name in ("agent1", "agent2"):
+        cluster.ctl(0, "node", "cordon", name)
+    yield
+    for name in ("agent1", "agent2"):
+        cluster.ctl(0, "node", "uncordon", name)
+
+
+@pytest.mark.usefixtures("cordoned")
 async def test_waiting_exec_fails_when_its_sandbox_is_deleted(cluster: LocalCluster) -> None:
     async with open_channel(cluster.api(2)) as channel:
         stub: sandbox_pb2_grpc.SandboxServiceAsyncStub = sandbox_pb2_grpc.SandboxServiceStub(
             channel
         )
-        request = sandbox_pb2.CreateSandboxRequest(wait_for_node=True)
-        request.spec.node_selector["never"] = "there"
+        request = sandbox_pb2.CreateSandboxRequest()
         sandbox = await stub.CreateSandbox(request, timeout=TIMEOUT_S)
         while not sandbox.message:  # The scheduler sets the reason after the create returns.
             sandbox = await stub.GetSandbox(
@@ -181,7 +191,7 @@ async def test_waiting_exec_fails_when_its_sandbox_is_deleted(cluster: LocalClus
         for call, wait_ready in ((early, True), (plain, False)):
             start = sandbox_pb2.ExecStart(sandbox=sandbox.id, argv=["true"], wait_ready=wait_ready)
             await call.write(sandbox_pb2.ExecRequest(start=start))
-        assert "is PENDING (no node can run it" in await plain.details()
+        assert "is PENDING (waiting for a node" in await plain.details()
         assert not early.done()
         await stub.DeleteSandbox(
             sandbox_pb2.DeleteSandboxRequest(sandbox=sandbox.id, force=True, wait=True),
