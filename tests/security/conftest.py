@@ -2,7 +2,6 @@
 
 from tests.integration.agent.conftest import (
     control_plane,
-    gvisor_agent,
     internet,
     internet_agent,
     needs_sandboxes,
@@ -11,7 +10,6 @@ from tests.integration.agent.conftest import (
 
 __all__ = [
     "control_plane",
-    "gvisor_agent",
     "internet",
     "internet_agent",
     "needs_sandboxes",

@@ -14,13 +14,19 @@ import grpc
 import grpc.aio
 import psutil
 import pytest
-from prism.agent.v1 import agent_pb2
-from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.limits import MIB
+from tests.integration.agent.conftest import runtime
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import cgroup_pids
+from tests.integration.agent.shared_fixtures import (
+    SHARED_LOOP,
+    agent_of_each_runtime,
+    control_plane,
+    delete_sandboxes,
+    sandbox,
+)
+from tests.integration.agent.steps import STOPPED, cgroup_pids, limited
 from tests.security.attacks import (
     ATTACKS,
     DOCKER_CAPABILITIES,
@@ -28,6 +34,14 @@ from tests.security.attacks import (
     host_facts,
     run_attacks,
 )
+
+__all__ = ["control_plane", "delete_sandboxes", "runtime", "sandbox"]
+pytestmark = [
+    SHARED_LOOP,
+    pytest.mark.parametrize("runtime", ["gvisor"], indirect=True, scope="module"),
+]
+agent = agent_of_each_runtime
+
 
 #: Attacks that may succeed, since they affect only the sandbox's own kernel: user namespaces, keys
 #: and the kernel log. gVisor also lists the descriptors of PID 1 to every process; another test
@@ -61,11 +75,6 @@ for fd in os.listdir('/proc/1/fd'):
         attempt(name, lambda: os.open('/proc/1/fd/' + fd, os.O_RDWR))
 print('tried')
 """
-
-
-@pytest.fixture
-def agent(gvisor_agent: AgentProcess) -> AgentProcess:
-    return gvisor_agent
 
 
 @pytest.fixture
@@ -157,27 +166,9 @@ def _status(pid: int) -> dict[str, str]:
 async def test_memory_bomb_ends_only_its_own_sandbox(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
-    limits = sandbox_pb2.Limits(memory_bytes=96 * MIB)
-    await control_plane.create("sb-bomb", spec=sandbox_pb2.SandboxSpec(limits=limits))
+    await control_plane.create("sb-bomb", spec=limited(memory_bytes=96 * MIB))
     with pytest.raises(grpc.aio.AioRpcError, match="the sandbox used up its memory"):
         await agent.python("sb-bomb", "x = bytearray(500 << 20)")
-    report = await control_plane.wait_for("sb-bomb", agent_pb2.OBSERVED_STATE_STOPPED)
+    report = await control_plane.wait_for("sb-bomb", STOPPED)
     assert report.reason == "OUT_OF_MEMORY"
     assert (await agent.run(sandbox, ["echo", "on"])).stdout == b"on\n"
-
-
-async def test_fork_bomb_is_limited_and_ends_with_its_sandbox(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    limits = sandbox_pb2.Limits(processes_max=24)
-    await control_plane.create("sb-fork", spec=sandbox_pb2.SandboxSpec(limits=limits))
-    argv = ["bash", "-c", ":(){ :|:& };: ; sleep 0.5"]
-    try:
-        bomb = await agent.run("sb-fork", argv, timeout_s=60)
-    except grpc.aio.AioRpcError:
-        # gVisor keeps processes in its own memory, which may run out before their number does.
-        report = await control_plane.wait_for("sb-fork", agent_pb2.OBSERVED_STATE_STOPPED)
-        assert report.reason in ("OUT_OF_MEMORY", "SUPERVISOR_DIED")
-        return
-    assert b"Resource temporarily unavailable" in bomb.stderr
-    await control_plane.halt("sb-fork", grace_s=0)

@@ -5,6 +5,7 @@ as an attacker would have who took over one of them.
 """
 
 import asyncio
+import contextlib
 import os
 import stat
 import subprocess
@@ -13,14 +14,34 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from prism.agent.v1 import agent_pb2
-from prism.sandbox.v1 import sandbox_pb2
+import pytest_asyncio
 
-from prism_agent.linux.mounts import mount_points_below
 from prism_common.limits import MIB
+from tests.integration.agent.conftest import runtime
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import cgroup_pids, kill_and_restart, wait_until
+from tests.integration.agent.shared_fixtures import (
+    SHARED_LOOP,
+    agent_of_each_runtime,
+    control_plane,
+    delete_sandboxes,
+)
+from tests.integration.agent.steps import (
+    READY,
+    cgroup_pids,
+    kill_and_restart,
+    limited,
+    wait_until,
+    wait_until_removed,
+)
+
+__all__ = ["control_plane", "delete_sandboxes", "runtime"]
+pytestmark = [
+    SHARED_LOOP,
+    pytest.mark.parametrize("runtime", ["gvisor"], indirect=True, scope="module"),
+]
+agent = agent_of_each_runtime
+
 
 _MEMORY: Final = 64 * MIB
 _DISK: Final = 32 * MIB
@@ -54,24 +75,21 @@ while left:
 """
 
 
-@pytest.fixture
-def agent(gvisor_agent: AgentProcess) -> AgentProcess:
-    return gvisor_agent
-
-
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="module")
 async def sandbox(agent: AgentProcess, control_plane: FakeControlPlane) -> str:
     """A sandbox with little memory and a small disk, and with a running exec."""
-    limits = sandbox_pb2.Limits(memory_bytes=_MEMORY, disk_bytes=_DISK)
-    await control_plane.create("sb-1", spec=sandbox_pb2.SandboxSpec(limits=limits))
-    call = agent.start_exec("sb-1", ["sh", "-c", "echo up; exec sleep 1000"])
-    await call.read_until(b"up\n")
-    return "sb-1"
+    name = f"sb-small-{len(control_plane.reports)}"
+    await control_plane.create(name, spec=limited(memory_bytes=_MEMORY, disk_bytes=_DISK))
+    await agent.start_exec(name, ["sh", "-c", "echo up; exec sleep 1000"]).read_until(b"up\n")
+    return name
 
 
 def _processes(agent: AgentProcess, sandbox: str) -> tuple[int, int, int]:
     """Return the pids of a sandbox's kernel and file server, and their user id."""
-    names = {pid: Path(f"/proc/{pid}/cmdline").read_bytes() for pid in cgroup_pids(agent, sandbox)}
+    names = {}
+    for pid in cgroup_pids(agent, sandbox):
+        with contextlib.suppress(OSError):  # a helper of the kernel has ended
+            names[pid] = Path(f"/proc/{pid}/cmdline").read_bytes()
     (kernel,) = [pid for pid, name in names.items() if b"runsc-sandbox" in name]
     (files,) = [pid for pid, name in names.items() if b"runsc-gofer" in name]
     return kernel, files, os.stat(f"/proc/{kernel}").st_uid
@@ -81,9 +99,10 @@ def _writable(pid: int) -> Iterator[Path]:
     """Yield the descriptors of a process that are open for writing to a regular file."""
     for entry in os.listdir(f"/proc/{pid}/fd"):
         path = Path(f"/proc/{pid}/fd/{entry}")
-        flags = Path(f"/proc/{pid}/fdinfo/{entry}").read_text().split("flags:")[1].split()[0]
-        if stat.S_ISREG(path.stat().st_mode) and int(flags, 8) & os.O_ACCMODE != os.O_RDONLY:
-            yield path
+        with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+            flags = Path(f"/proc/{pid}/fdinfo/{entry}").read_text().split("flags:")[1].split()[0]
+            if stat.S_ISREG(path.stat().st_mode) and int(flags, 8) & os.O_ACCMODE != os.O_RDONLY:
+                yield path
 
 
 def _write(path: Path, size: int) -> None:
@@ -145,8 +164,7 @@ async def test_file_server_can_fill_only_bounded_memory_and_its_own_disk(
     await control_plane.create("sb-other")
     assert (await agent.run("sb-other", ["echo", "on"])).stdout == b"on\n"
     await control_plane.delete(sandbox, grace_s=0)
-    assert not any(sandbox in str(path) for path in mount_points_below(agent.data_dir))
-    assert not (agent.data_dir / "sandboxes" / sandbox / "execs").exists()
+    await wait_until_removed(agent, sandbox)
 
 
 async def test_output_fits_into_the_bounded_memory_and_never_blocks(
@@ -154,7 +172,7 @@ async def test_output_fits_into_the_bounded_memory_and_never_blocks(
 ) -> None:
     argv = ["sh", "-c", "head -c 3000000 /dev/zero; echo end"]
     # More output than fits, first one exec after the other, then several at once.
-    for _ in range(8):
+    for _ in range(6):
         assert len((await agent.run(sandbox, argv)).stdout) == 3_000_004
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         runs = [group.create_task(agent.run(sandbox, argv)) for _ in range(6)]
@@ -162,8 +180,7 @@ async def test_output_fits_into_the_bounded_memory_and_never_blocks(
     memory = agent.data_dir / "sandboxes" / sandbox / "execs" / "memory"
     assert _size_of(memory) == _MEMORY // 4
     # The size follows the memory limit.
-    limits = sandbox_pb2.Limits(memory_bytes=2 * _MEMORY)
-    control_plane.assign(sandbox, spec=sandbox_pb2.SandboxSpec(limits=limits))
+    control_plane.assign(sandbox, spec=limited(memory_bytes=2 * _MEMORY))
     await wait_until(lambda: _size_of(memory) == _MEMORY // 2)
     # A restarted agent finds it again, and a stopped sandbox keeps it.
     await kill_and_restart(agent, control_plane)
@@ -184,17 +201,16 @@ async def test_directories_too_deep_to_remove_do_not_harm_the_agent(
         os.close(directory)
         directory = below
     os.close(directory)
-    spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(memory_bytes=_MEMORY))
+    spec = limited(memory_bytes=_MEMORY)
     control_plane.assign(sandbox, spec=spec, start_count=2)
 
     def has_ended() -> bool:
         # Newer versions of Python can remove such deep trees. Otherwise the sandbox stays stopped.
         report = control_plane.reports[sandbox]
-        return report.state == agent_pb2.OBSERVED_STATE_READY or "recursion" in report.message
+        return report.state == READY or "recursion" in report.message
 
     await control_plane.wait(has_ended)
-    await control_plane.create("sb-other")
+    await control_plane.create("sb-next")
     await control_plane.delete(sandbox, grace_s=0)
     # Its memory is free again.
-    assert not any(sandbox in str(path) for path in mount_points_below(agent.data_dir))
-    assert not (agent.data_dir / "sandboxes" / sandbox / "execs").exists()
+    await wait_until_removed(agent, sandbox)

@@ -3,23 +3,20 @@
 import asyncio
 import contextlib
 import os
-import stat
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import psutil
 import pytest
 from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
-from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux import cgroup_mounts
 from prism_common.limits import MIB
 from tests.integration.agent.conftest import running
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import kill_and_restart, wait_until
+from tests.integration.agent.steps import PAUSED, READY, kill_and_restart, limited, wait_until
 from tests.integration.agent.unprivileged import (
     UID,
     agent_without_ids,
@@ -29,37 +26,6 @@ from tests.integration.agent.unprivileged import (
     why_no_rootless_agent,
     why_no_unprivileged_user,
 )
-
-READY = agent_pb2.OBSERVED_STATE_READY
-
-
-@pytest.fixture
-async def agent(
-    needs_sandboxes: None, control_plane: FakeControlPlane, tmp_path: Path
-) -> AsyncIterator[AgentProcess]:
-    """An agent of an unprivileged user; of the tests' own user if that is not root."""
-    if os.geteuid() != 0:
-        own = AgentProcess(tmp_path / "data", control_plane.address, "--on-exit=delete")
-        async with running(own):
-            yield own
-        return
-    if reason := await asyncio.to_thread(why_no_rootless_agent):
-        pytest.skip(reason)
-    with home() as directory:
-        process = rootless_agent(directory, control_plane.address, "--on-exit=delete")
-        async with running(process):
-            yield process
-    await wait_until(lambda: not processes())
-
-
-async def test_health_names_the_limits_that_are_not_enforced(agent: AgentProcess) -> None:
-    health = await agent.node.GetHealth(node_pb2.GetHealthRequest())
-    (check,) = [each for each in health.checks if each.name == "cgroup"]
-    assert check.status == node_pb2.HEALTH_STATUS_WARNING
-    assert "memory and CPU of sandboxes are not limited" in check.message
-    assert "run the agent as root, or in a delegated cgroup" in check.message
-    assert health.status != node_pb2.HEALTH_STATUS_OK
-
 
 _FORKS = """
 import os, time
@@ -76,58 +42,37 @@ os.kill(-1, 9)
 """
 
 
-async def test_number_of_processes_is_limited_without_cgroups(
-    agent: AgentProcess, control_plane: FakeControlPlane
+async def test_without_cgroups_sandboxes_are_separate_and_missing_limits_are_named(
+    needs_sandboxes: None, control_plane: FakeControlPlane
 ) -> None:
-    spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(processes_max=40))
-    await control_plane.create("sb-1", spec=spec)
-    result = await agent.python("sb-1", _FORKS)
-    count, _, why = result.stdout.decode().strip().partition(" ")
-    assert why == "Resource temporarily unavailable"
-    assert 1 <= int(count) <= 40
-    assert (await agent.run("sb-1", ["echo", "lives"])).stdout == b"lives\n"
+    await asyncio.to_thread(_needs_two_users)
+    with home() as directory:
+        allowed = ("prlimit", "--nofile=4096:4096")  # the default of many systems
+        agent = rootless_agent(directory, control_plane.address, "--on-exit=delete", prefix=allowed)
+        async with running(agent):
+            health = await agent.node.GetHealth(node_pb2.GetHealthRequest())
+            (check,) = [each for each in health.checks if each.name == "cgroup"]
+            assert check.status == node_pb2.HEALTH_STATUS_WARNING
+            assert "memory and CPU of sandboxes are not limited" in check.message
+            assert agent.data_dir.stat().st_mode & 0o077 == 0
 
+            await control_plane.create("sb-other")
+            call = agent.start_exec("sb-other", ["sh", "-c", "echo up; read x"], stdin=True)
+            await call.read_until(b"up\n")
+            await control_plane.create("sb-1", spec=limited(processes_max=40))
+            assert await agent.sh("sb-1", "ulimit -Hn") == "4096"
+            count, _, why = (await agent.python("sb-1", _FORKS)).stdout.decode().partition(" ")
+            assert (1 <= int(count) <= 40, why) == (True, "Resource temporarily unavailable\n")
+            # That program has killed all that it could. All sandboxes have the same users on the
+            # host, so only their namespaces separate them.
+            await call.send(stdin=b"go\n")
+            assert (await call.result()).code == 0
 
-async def test_pause_is_refused_with_a_reason(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_PAUSED)
-
-    def refused() -> bool:
-        return control_plane.reports[sandbox].reason == "PAUSE_FAILED"
-
-    async with control_plane.changed:
-        await control_plane.changed.wait_for(refused)
-    assert control_plane.reports[sandbox].state == READY
-    assert "cgroup" in control_plane.reports[sandbox].message
-    assert (await agent.run(sandbox, ["echo", "lives"])).stdout == b"lives\n"
-
-
-async def test_sandboxes_of_one_user_cannot_signal_each_other(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    """All sandboxes have the same users on the host. Only their namespaces separate them."""
-    await control_plane.create("sb-other")
-    call = agent.start_exec("sb-other", ["sh", "-c", "echo up; exec sleep 60"])
-    await call.read_until(b"up\n")
-    owners = {
-        uid
-        for name in (sandbox, "sb-other")
-        for pid in agent.supervised(name)
-        for uid in psutil.Process(pid).uids()
-    }
-    assert len(owners) == 1
-    assert not owners & {0, psutil.Process(agent.pid).uids().real}
-    await agent.run(sandbox, ["sh", "-c", "kill -9 -1"])
-    look = "until pidof sleep; do sleep 0.05; done"
-    assert (await agent.run("sb-other", ["sh", "-c", look], timeout_s=20)).code == 0
-    assert agent.alive
-    call.cancel()
-
-
-async def test_data_directory_is_closed_to_other_users(agent: AgentProcess, sandbox: str) -> None:
-    mode = stat.S_IMODE(os.stat(agent.data_dir).st_mode)
-    assert mode & 0o077 == 0
+            control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_PAUSED)
+            await control_plane.wait(lambda: control_plane.reports["sb-1"].reason == "PAUSE_FAILED")
+            assert "cgroup" in control_plane.reports["sb-1"].message
+            assert await agent.sh("sb-1", "echo lives") == "lives"
+    await wait_until(lambda: not processes())
 
 
 @contextmanager
@@ -191,13 +136,12 @@ async def _limits_and_pauses(agent: AgentProcess, control_plane: FakeControlPlan
     health = await agent.node.GetHealth(node_pb2.GetHealthRequest())
     (check,) = [each for each in health.checks if each.name == "cgroup"]
     assert check.status == node_pb2.HEALTH_STATUS_OK, check.message
-    limits = sandbox_pb2.Limits(memory_bytes=256 * MIB)
-    await control_plane.create("sb-1", spec=sandbox_pb2.SandboxSpec(limits=limits))
+    await control_plane.create("sb-1", spec=limited(memory_bytes=256 * MIB))
     result = await agent.python("sb-1", _ALLOCATE)
     assert result.exit is not None
     assert (result.stdout, result.exit.reason) == (b"", "OUT_OF_MEMORY")
     control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_PAUSED)
-    await control_plane.wait_for("sb-1", agent_pb2.OBSERVED_STATE_PAUSED)
+    await control_plane.wait_for("sb-1", PAUSED)
 
 
 async def test_delegated_v1_cgroups_limit_and_pause(
@@ -228,22 +172,6 @@ async def test_delegated_v2_cgroup_serves_a_restarted_agent_too(
             result = await agent.python("sb-1", _ALLOCATE)
             assert result.exit is not None
             assert result.exit.reason == "OUT_OF_MEMORY"
-
-
-async def test_agent_works_with_the_default_limit_of_open_files(
-    control_plane: FakeControlPlane,
-) -> None:
-    await asyncio.to_thread(_needs_two_users)
-    allowed = ("prlimit", "--nofile=4096:4096")
-    with home() as directory:
-        agent = rootless_agent(directory, control_plane.address, "--on-exit=delete", prefix=allowed)
-        await agent.start()
-        try:
-            await control_plane.create("sb-1")
-            # The agent cannot give sandboxes more than it has.
-            assert (await agent.run("sb-1", ["sh", "-c", "ulimit -Hn"])).stdout == b"4096\n"
-        finally:
-            await agent.end()
 
 
 async def test_agent_of_a_user_without_subordinate_ids_says_what_is_missing(

@@ -3,6 +3,7 @@
 Each `why_no_…` function returns why this machine cannot run some tests, or "" if it can.
 """
 
+import functools
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -32,9 +33,11 @@ def why_no_sandboxes() -> str:
     return user_namespace.problem()
 
 
+@functools.cache
 def why_no_cgroups() -> str:
     """Return why the agent cannot use cgroups here."""
-    groups, problem = cgroup_discovery.find_on_this_machine("test-cgroups")
+    # With the same name, another process of pytest could remove the cgroup during this check.
+    groups, problem = cgroup_discovery.find_on_this_machine(f"test-cgroups-{os.getpid()}")
     if groups is None:
         return problem
     groups.close()

@@ -218,6 +218,10 @@ class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
             raise AssertionError(f"{sandbox_id}: {self.reports.get(sandbox_id)}") from None
         return self.reports[sandbox_id]
 
+    def registered(self) -> dict[str, int]:
+        """Return the state of each sandbox in the last registration."""
+        return {each.sandbox_id: each.state for each in self.registrations[-1].sandboxes}
+
     async def wait_for_registrations(self, count: int) -> None:
         """Wait until agents have registered `count` times since the start."""
         await self.wait(lambda: len(self.registrations) >= count)

@@ -264,6 +264,11 @@ class AgentProcess:
             await call.send(stdin_eof={})
         return await call.result()
 
+    async def sh(self, sandbox_id: str, script: str, **fields: Any) -> str:
+        """Run a shell script; return its output and then its errors, without outer white space."""
+        result = await self.run(sandbox_id, ["sh", "-c", script], **fields)
+        return (result.stdout + result.stderr).decode().strip()
+
     async def python(self, sandbox_id: str, program: str, **fields: Any) -> Result:
         """Run a Python program and wait for its end."""
         return await self.run(sandbox_id, ["python3", "-c", program], **fields)
@@ -285,6 +290,7 @@ class ExecCall:
     def __init__(self, call: Any, first: Any) -> None:
         self._call = call
         self._first: Any = first
+        self._request_type = type(first)
         self.so_far = Result()
 
     async def _begin(self) -> None:
@@ -294,21 +300,7 @@ class ExecCall:
 
     async def send(self, **fields: Any) -> None:
         await self._begin()
-        if "stdin_eof" in fields:
-            request = sandbox_pb2.ExecRequest()
-            request.stdin_eof.SetInParent()
-        else:
-            request = sandbox_pb2.ExecRequest(**fields)
-        await self._call.write(request)
-
-    async def send_attach(self, **fields: Any) -> None:
-        await self._begin()
-        request = sandbox_pb2.AttachExecRequest()
-        if fields.pop("stdin_eof", False):
-            request.stdin_eof.SetInParent()
-        for name, value in fields.items():
-            setattr(request, name, value)
-        await self._call.write(request)
+        await self._call.write(self._request_type(**fields))
 
     async def __aiter__(self) -> AsyncIterator[sandbox_pb2.ExecResponse]:
         await self._begin()

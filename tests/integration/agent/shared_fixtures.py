@@ -18,6 +18,8 @@ from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.steps import DELETED
 
 SHARED_LOOP = pytest.mark.asyncio(loop_scope="module")
+#: Marks a test of code that all runtimes share. At the end of its file, it needs no further agent.
+one_runtime = pytest.mark.parametrize("runtime", ["namespaces"], indirect=True, scope="module")
 _numbers = itertools.count(1)
 
 

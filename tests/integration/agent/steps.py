@@ -2,13 +2,19 @@
 
 import asyncio
 import contextlib
+import os
 import signal
-from collections.abc import Callable
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
+import grpc.aio
+import pytest
 from prism.agent.v1 import agent_pb2
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux.mounts import mount_points_below
+from prism_common.rpc.status import RemoteError, from_rpc_error
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 
@@ -24,6 +30,18 @@ async def wait_until(condition: Callable[[], bool], timeout_s: float = 60) -> No
     async with asyncio.timeout(timeout_s):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
+
+
+async def failure(call: Awaitable[object]) -> RemoteError:
+    """Return the error of a call that must fail."""
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await call
+    return from_rpc_error(caught.value)
+
+
+def limited(**limits: int) -> sandbox_pb2.SandboxSpec:
+    """Return the spec of a sandbox with these limits."""
+    return sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(**limits))
 
 
 async def kill_and_restart(agent: AgentProcess, control_plane: FakeControlPlane) -> None:
@@ -51,6 +69,24 @@ async def outlast_lease(control_plane: FakeControlPlane) -> None:
     missing = 1.5 * control_plane.lease_s / control_plane.heartbeat_s
     count = len(control_plane.heartbeats) + missing
     await wait_until(lambda: len(control_plane.heartbeats) > count)
+
+
+@contextlib.asynccontextmanager
+async def answering(agent: AgentProcess, sandbox: str, limit_s: float) -> AsyncIterator[None]:
+    """Run commands in a sandbox during the block, and check that none takes too long."""
+    delays_s = []
+
+    async def use() -> None:
+        while True:
+            began_s = time.monotonic()
+            assert (await agent.run(sandbox, ["true"])).code == 0
+            delays_s.append(time.monotonic() - began_s)
+
+    async with asyncio.TaskGroup() as group:
+        using = group.create_task(use())
+        yield
+        using.cancel()
+    assert max(delays_s) < limit_s
 
 
 # ── what a sandbox has on the host ──
@@ -85,3 +121,19 @@ async def wait_until_removed(agent: AgentProcess, sandbox_id: str) -> None:
 def cgroup_pids(agent: AgentProcess, sandbox: str) -> list[int]:
     """Return the host's pids of all processes in a sandbox's cgroups."""
     return sorted({int(pid) for each in agent.cgroups(sandbox) for pid in each.split()[1:]})
+
+
+def kill_all(pids: list[int]) -> None:
+    """Kill the processes of a sandbox. Some end by themselves when the first one does."""
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+def open_files(pid: int | str = "self") -> set[str]:
+    """Return what the descriptors of a process lead to."""
+    found = set()
+    for name in os.listdir(f"/proc/{pid}/fd"):
+        with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+            found.add(os.readlink(f"/proc/{pid}/fd/{name}"))
+    return found

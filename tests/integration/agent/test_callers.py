@@ -2,13 +2,10 @@
 
 import asyncio
 import os
-from pathlib import Path
 
 import grpc
 import pytest
 
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.control.tokens import call, methods
 
@@ -29,13 +26,9 @@ def _reasons(address: str, user: int) -> dict[str, str]:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="connects as another user")
-async def test_other_users_of_the_machine_cannot_call_an_agent(
-    control_plane: FakeControlPlane, tmp_path: Path
-) -> None:
-    agent = AgentProcess(tmp_path / "data", control_plane.address, "--runtime=fake")
-    async with running(agent) as process:
-        refused = await asyncio.to_thread(_reasons, process.address, NOBODY)
-        allowed = await asyncio.to_thread(_reasons, process.address, 0)
+async def test_other_users_of_the_machine_cannot_call_an_agent(fake_agent: AgentProcess) -> None:
+    refused = await asyncio.to_thread(_reasons, fake_agent.address, NOBODY)
+    allowed = await asyncio.to_thread(_reasons, fake_agent.address, 0)
     services = {path for path in refused if path.startswith("/prism.")}
     assert "/prism.agent.v1.AgentService/Exec" in services
     assert {refused[path] for path in services} == {"PERMISSION_DENIED"}

@@ -70,30 +70,31 @@ async def start(control_plane: FakeControlPlane, name: str, count: int = 1) -> N
     await control_plane.create(name, spec=sandbox_pb2.SandboxSpec(devices={KIND: count}))
 
 
-async def run(agent: AgentProcess, sandbox: str, command: str, user: str = "") -> str:
-    result = await agent.run(sandbox, ["sh", "-c", f"exec 2>&1; {command}"], user=user)
-    return result.stdout.decode().strip()
-
-
-async def test_a_sandbox_gets_all_that_its_device_needs(
-    agent: AgentProcess, control_plane: FakeControlPlane
+async def test_a_sandbox_gets_all_that_its_device_needs_and_a_new_file_adds_devices(
+    agent: AgentProcess, control_plane: FakeControlPlane, tmp_path: Path
 ) -> None:
     assert dict(control_plane.registrations[-1].capacity.devices) == {KIND: 2}
     await start(control_plane, "a")
-    assert await run(agent, "a", "ls /dev/test; stat -c '%a %u %g' /dev/test/*") == (
+    assert await agent.sh("a", "ls /dev/test; stat -c '%a %u %g' /dev/test/*") == (
         "full0\n660 0 4321"
     )
-    assert "I/O error" in await run(agent, "a", "echo 1 > /dev/test/full0")
-    assert "I/O error" in await run(agent, "a", "echo 1 > /dev/test/full0", "1000:4321")
-    assert "Permission denied" in await run(agent, "a", "echo 1 > /dev/test/full0", "1000:1000")
-    assert await run(agent, "a", "cat /opt/test/data/file; echo; echo $TEST_DEVICES") == (
+    assert "I/O error" in await agent.sh("a", "echo 1 > /dev/test/full0")
+    assert "I/O error" in await agent.sh("a", "echo 1 > /dev/test/full0", user="1000:4321")
+    assert "Permission denied" in await agent.sh("a", "echo 1 > /dev/test/full0", user="1000:1000")
+    assert await agent.sh("a", "cat /opt/test/data/file; echo; echo $TEST_DEVICES") == (
         "of the host\nvoid"
     )
-    assert "Read-only" in await run(agent, "a", "echo 1 > /opt/test/data/file")
-    assert await run(agent, "a", "readlink /opt/a/b") == "data"
-    assert "/opt/test/libz" in await run(agent, "a", "ldconfig -p")
+    assert "Read-only" in await agent.sh("a", "echo 1 > /opt/test/data/file")
+    assert await agent.sh("a", "readlink /opt/a/b") == "data"
+    assert "/opt/test/libz" in await agent.sh("a", "ldconfig -p")
     await control_plane.create("plain")
-    assert "No such file" in await run(agent, "plain", "ls /dev/test")
+    assert "No such file" in await agent.sh("plain", "ls /dev/test")
+
+    described = {"kind": "test.local/other", "devices": [{"name": "0"}]}
+    (tmp_path / "cdi" / "other.json").write_text(json.dumps(described))
+    offered = {KIND: 2, "test.local/other": 1}
+    await control_plane.wait(lambda: control_plane.registrations[-1].capacity.devices == offered)
+    assert control_plane.registered()["a"] == READY
 
 
 async def test_no_two_sandboxes_have_the_same_device(
@@ -103,30 +104,17 @@ async def test_no_two_sandboxes_have_the_same_device(
     await control_plane.halt("a")
     await kill_and_restart(agent, control_plane)
     await start(control_plane, "b")
-    assert await run(agent, "b", "ls /dev/test") == "full0"  # which "a" had
+    assert await agent.sh("b", "ls /dev/test") == "full0"  # which "a" had
     await start(control_plane, "e")
-    assert await run(agent, "e", "ls /dev/test") == "full1"
+    assert await agent.sh("e", "ls /dev/test") == "full1"
     control_plane.assign("c", spec=sandbox_pb2.SandboxSpec(devices={KIND: 1}))
     await control_plane.wait_for("c", FAILED)
     assert control_plane.reports["c"].message == f"the sandbox needs 1 {KIND}, but 0 are free"
     await kill_and_restart(agent, control_plane)
-    assert await run(agent, "b", "ls /dev/test; echo $TEST_DEVICES") == "full0\nvoid"
+    assert await agent.sh("b", "ls /dev/test; echo $TEST_DEVICES") == "full0\nvoid"
     await control_plane.delete("b", grace_s=0)
     await control_plane.start_again("a")
-    assert await run(agent, "a", "ls /dev/test") == "full0"
-
-
-async def test_a_new_file_changes_what_the_node_offers(
-    agent: AgentProcess, control_plane: FakeControlPlane, tmp_path: Path
-) -> None:
-    await start(control_plane, "a")
-    pid = agent.pid
-    described = {"kind": "test.local/other", "devices": [{"name": "0"}]}
-    (tmp_path / "cdi" / "other.json").write_text(json.dumps(described))
-    await control_plane.wait_for_registrations(2)
-    offered = control_plane.registrations[-1].capacity.devices
-    assert dict(offered) == {KIND: 2, "test.local/other": 1}
-    assert (agent.pid, control_plane.reports["a"].state) == (pid, READY)
+    assert await agent.sh("a", "ls /dev/test") == "full0"
 
 
 async def test_an_agent_without_root_gives_devices_that_its_user_can_use(
@@ -140,6 +128,6 @@ async def test_an_agent_without_root_gives_devices_that_its_user_can_use(
         flags = ("--on-exit=delete", f"--cdi-spec-dir={directory}")
         async with running(rootless_agent(directory, control_plane.address, *flags)) as agent:
             await start(control_plane, "a")
-            assert "I/O error" in await run(agent, "a", "echo 1 > /dev/test/full0")
-            assert "I/O error" in await run(agent, "a", "echo 1 > /dev/test/full0", "1000:1000")
-            assert "/opt/test/libz" in await run(agent, "a", "ldconfig -p")
+            assert "I/O error" in await agent.sh("a", "echo 1 > /dev/test/full0")
+            assert "I/O error" in await agent.sh("a", "echo 1 > /dev/test/full0", user="1000:1000")
+            assert "/opt/test/libz" in await agent.sh("a", "ldconfig -p")

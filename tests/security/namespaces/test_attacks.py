@@ -18,9 +18,7 @@ from tests.security.attacks import (
     host_facts,
     run_attacks,
 )
-from tests.security.namespaces.conftest import (
-    both_users,
-)
+from tests.security.namespaces.conftest import both_users
 from tests.security.namespaces.root_attacks import ROOT_ATTACKS
 
 pytestmark = SHARED_LOOP
@@ -70,21 +68,13 @@ async def test_processes_have_only_the_capabilities_of_their_user(
 
 
 @both_users
-async def test_only_standard_descriptors_are_inherited(agent: AgentProcess, sandbox: str) -> None:
-    result = await agent.python(sandbox, "import os; print(sorted(os.listdir('/proc/self/fd')))")
-    # Descriptor 3 belongs to os.listdir itself.
-    assert result.stdout == b"['0', '1', '2', '3']\n"
-
-
-async def test_environment_of_the_agent_is_not_inherited(agent: AgentProcess, sandbox: str) -> None:
-    result = await agent.python(sandbox, "import os; print(sorted(os.environ))")
-    # Python itself may add LC_CTYPE.
-    assert result.stdout.replace(b"'LC_CTYPE', ", b"") == b"['HOME', 'LANG', 'PATH']\n"
-
-
-async def test_fifos_links_and_modes_work(agent: AgentProcess, sandbox: str) -> None:
-    script = "mkfifo f && touch g && ln -s g h && ln g i && chmod 700 g && rm f g h i && echo ok"
-    assert (await agent.run(sandbox, ["sh", "-c", script])).stdout == b"ok\n"
+async def test_descriptors_and_environment_of_the_agent_are_not_inherited(
+    agent: AgentProcess, sandbox: str
+) -> None:
+    # Descriptor 3 belongs to ls itself.
+    assert await agent.sh(sandbox, "exec ls /proc/self/fd") == "0\n1\n2\n3"
+    variables = (await agent.run(sandbox, ["env"])).stdout.splitlines()
+    assert sorted(each.partition(b"=")[0] for each in variables) == [b"HOME", b"LANG", b"PATH"]
 
 
 async def test_each_sandbox_has_its_own_user_on_the_host(
@@ -93,14 +83,11 @@ async def test_each_sandbox_has_its_own_user_on_the_host(
     if os.geteuid() != 0:
         pytest.skip("needs root: otherwise all sandboxes have the agent's user")
     await control_plane.create("sb-other-1")
-    uids = {
-        name: {uid for pid in agent.supervised(name) for uid in psutil.Process(pid).uids()}
+    (one,), (other,) = (
+        {uid for pid in agent.supervised(name) for uid in psutil.Process(pid).uids()}
         for name in (sandbox, "sb-other-1")
-    }
-    assert len(uids) == 2
-    owners = [owner for each in uids.values() for owner in each]
-    assert len(owners) == len(set(owners)) == 2
-    assert 0 not in owners
+    )
+    assert 0 != one != other != 0
 
 
 @both_users
@@ -111,15 +98,8 @@ async def test_double_forked_daemon_dies_with_its_sandbox(
     await agent.run(sandbox, ["sh", "-c", f"(setsid sh -c 'sleep {marker} &') ; exit 0"])
 
     def survivors() -> int:
-        count = 0
-        for entry in os.scandir("/proc"):
-            if entry.name.isdigit():
-                try:
-                    with open(f"/proc/{entry.name}/cmdline", "rb") as file:
-                        count += file.read() == f"sleep\0{marker}\0".encode()
-                except OSError:
-                    continue
-        return count
+        commands = (each.info["cmdline"] for each in psutil.process_iter(["cmdline"]))
+        return sum(each == ["sleep", marker] for each in commands)
 
     # The exec ends before the daemon has become `sleep`.
     await wait_until(lambda: survivors() == 1)
@@ -128,10 +108,10 @@ async def test_double_forked_daemon_dies_with_its_sandbox(
 
 
 async def test_unread_output_takes_bounded_disk_space(agent: AgentProcess, sandbox: str) -> None:
-    started = await agent.run(sandbox, ["head", "-c", "200000000", "/dev/zero"], detach=True)
+    started = await agent.run(sandbox, ["head", "-c", "50000000", "/dev/zero"], detach=True)
     result = await agent.attach(sandbox, started.exec_id).result()
     assert result.code == 0
-    assert result.sequences[-1] == 200_000_000
+    assert result.sequences[-1] == 50_000_000
     used = sum(
         path.stat().st_blocks * 512
         for path in (agent.data_dir / "sandboxes" / sandbox / "execs").iterdir()

@@ -5,13 +5,13 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.limits import MIB
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.file_calls import names, remove, write
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
+from tests.integration.agent.steps import limited
 from tests.security.namespaces.conftest import needs_root
 
 pytestmark = [SHARED_LOOP, needs_root]
@@ -21,8 +21,7 @@ _SIZE: Final = 16 * MIB
 
 async def start_small(control_plane: FakeControlPlane, name: str) -> str:
     """Start a sandbox with a small disk."""
-    limits = sandbox_pb2.Limits(disk_bytes=_SIZE)
-    await control_plane.create(name, spec=sandbox_pb2.SandboxSpec(limits=limits))
+    await control_plane.create(name, spec=limited(disk_bytes=_SIZE))
     return name
 
 
@@ -116,3 +115,28 @@ async def test_changes_of_system_files_stay_in_the_sandbox(
     other = await start_small(control_plane, "sb-untouched")
     assert (await agent.run(other, ["/usr/bin/env", "id", "-u"])).stdout == b"0\n"
     assert "/usr/bin/tats" not in await names(agent, other, "/usr/bin")
+
+
+#: The launcher has fewer descriptors open.
+_DESCRIPTORS: Final = range(3, 32)
+
+
+def written_files(agent: AgentProcess) -> list[Path]:
+    """Return the files of the host with names that the launcher writes in a sandbox's /etc."""
+    names = ("hosts", "hostname", "resolv.conf")
+    places = (Path("/usr"), agent.data_dir, *(agent.data_dir / "image").iterdir())
+    return [place / name for place in places for name in names if (place / name).exists()]
+
+
+async def test_links_to_descriptors_of_the_launcher_lead_nowhere(
+    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
+) -> None:
+    """Code of an earlier run must not redirect what the launcher does at the next start."""
+    before = written_files(agent)
+    for count, number in enumerate(_DESCRIPTORS, 2):
+        replace = f"rm -rf /etc.old; mv /etc /etc.old; ln -s /proc/self/fd/{number} /etc"
+        result = await agent.run(sandbox, ["sh", "-c", replace], user="0")
+        assert result.code == 0, result.stderr
+        await control_plane.halt(sandbox)
+        await control_plane.start_again(sandbox, start_count=count)
+    assert written_files(agent) == before

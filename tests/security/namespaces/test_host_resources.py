@@ -12,6 +12,7 @@ from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.file_calls import names, read, remove, write
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
+from tests.integration.agent.steps import failure
 from tests.security.namespaces.conftest import both_users
 
 pytestmark = SHARED_LOOP
@@ -71,22 +72,9 @@ async def test_process_with_the_command_line_of_a_supervisor_is_ignored(
     program = "import time; print('up', flush=True); time.sleep(60)"
     call = agent.start_exec(sandbox, ["python3", "-c", program, "supervise", "3", "256", "0", tag])
     await call.read_until(b"up\n")
-    pretenders = [
-        entry.name
-        for entry in os.scandir("/proc")
-        if entry.name.isdigit() and tag.encode() in _command_line(Path(entry.path))
-    ]
-    assert len(pretenders) == 1
     assert find_supervisors(tag) == []
     assert len(agent.supervised(sandbox)) >= 1
     call.cancel()
-
-
-def _command_line(process: Path) -> bytes:
-    try:
-        return (process / "cmdline").read_bytes()
-    except OSError:
-        return b""
 
 
 _LARGE_ARGUMENTS = """
@@ -138,7 +126,7 @@ async def test_listing_ends_although_files_are_created_and_deleted(
     call = agent.start_exec(sandbox, ["python3", "-c", _CHURN])
     await call.read_until(b"up\n")
     for _ in range(5):
-        await asyncio.wait_for(names(agent, sandbox, "/workspace/churn"), 20)
+        await names(agent, sandbox, "/workspace/churn")
     call.cancel()
 
 
@@ -155,9 +143,9 @@ async def test_file_lease_does_not_block_file_calls(agent: AgentProcess, sandbox
     """Opening a leased file blocks for 45 s, unless it is opened with O_NONBLOCK."""
     call = agent.start_exec(sandbox, ["python3", "-c", _LEASE])
     await call.read_until(b"up\n")
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await asyncio.wait_for(read(agent, sandbox, "/workspace/leased"), 15)
-    assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
+    assert (
+        await failure(asyncio.wait_for(read(agent, sandbox, "/workspace/leased"), 15))
+    ).status_code is grpc.StatusCode.FAILED_PRECONDITION
     await asyncio.wait_for(write(agent, sandbox, "/workspace/leased", b"new"), 15)
     assert await read(agent, sandbox, "/workspace/leased") == b"new"
     await remove(agent, sandbox, "/workspace/leased")

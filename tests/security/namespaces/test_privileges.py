@@ -60,25 +60,13 @@ async def test_set_uid_programs_and_file_capabilities_give_only_rights_of_the_sa
     refused = await agent.run(sandbox, ["/usr/local/bin/effective", "-c", ""], user="sandbox")
     assert (refused.code, b"Operation not permitted" in refused.stderr) == (126, True)
 
-
-async def test_root_by_a_set_uid_program_has_the_ids_of_its_sandbox(
-    agent: AgentProcess, sandbox: str
-) -> None:
-    await agent.python(sandbox, _INSTALL)
+    # On the host, such a root has the ids of its sandbox.
     program = "import os, time; os.setuid(0); print('up', flush=True); time.sleep(60)"
     call = agent.start_exec(sandbox, ["/usr/local/bin/set-uid", "-c", program], user="sandbox")
     await call.read_until(b"up\n")
-    root = agent.records()[sandbox].uid
-    uids = {each.uids().real for each in psutil.process_iter() if "set-uid" in _command(each)}
-    assert uids == {root}
+    (process,) = psutil.Process(max(agent.supervised(sandbox))).children()
+    assert process.uids().real == agent.records()[sandbox].uid
     call.cancel()
-
-
-def _command(process: psutil.Process) -> str:
-    try:
-        return " ".join(process.cmdline()[:1])
-    except psutil.Error:
-        return ""
 
 
 _DROP: Final = """

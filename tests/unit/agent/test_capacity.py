@@ -11,7 +11,6 @@ from prism_agent.capacity import (
     CapacityFlags,
     memory_limits,
     memory_shortage,
-    sandbox_memory_bytes,
     shortage,
 )
 from prism_agent.linux.cgroups import Cgroups
@@ -54,6 +53,7 @@ def test_node_offers_room_for_many_idle_sandboxes_with_default_limits(
     )
     offered = capacity.capacity(CapacityFlags(), tmp_path)
     assert offered.cpu_millicores == 4000
+    assert 28 * GIB < offered.memory_bytes < 30 * GIB  # the rest is for the system
     fitting = (
         offered.memory_bytes * limits.RESERVED_MEMORY_DIVISOR // limits.MEMORY_BYTES_DEFAULT,
         offered.disk_bytes // limits.DISK_BYTES_DEFAULT,
@@ -64,12 +64,6 @@ def test_node_offers_room_for_many_idle_sandboxes_with_default_limits(
     offered = capacity.capacity(flags, tmp_path)
     assert (offered.cpu_millicores, offered.memory_bytes) == (1000, GIB)
     assert (offered.disk_bytes, offered.slots) == (2 * GIB, 3)
-
-
-def test_sandboxes_leave_memory_for_the_system() -> None:
-    assert sandbox_memory_bytes(100 * GIB) == 90 * GIB
-    assert sandbox_memory_bytes(4 * GIB) == 3.5 * GIB
-    assert sandbox_memory_bytes(1 * GIB) == 0.75 * GIB
 
 
 @pytest.mark.parametrize(

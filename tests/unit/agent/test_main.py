@@ -72,12 +72,9 @@ def test_sizes_cpu_and_labels_are_parsed() -> None:
         parse_cpu("257", "--cpu")
 
 
-def test_purge_of_a_missing_directory_succeeds(tmp_path: Path) -> None:
-    assert settings.run(command, ["--purge", f"--data-dir={tmp_path / 'none'}"]) == 0
-
-
 def test_purge_removes_mounts(tmp_path: Path) -> None:
     """Otherwise `make down` could not delete the data directory."""
+    assert settings.run(command, ["--purge", f"--data-dir={tmp_path / 'none'}"]) == 0
     if os.geteuid() != 0:
         pytest.skip("needs root")
     directory = tmp_path / "data/images/storage/overlay/compat123/lower-mapped"

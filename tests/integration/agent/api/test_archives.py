@@ -8,19 +8,15 @@ from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
 
-import grpc
-import grpc.aio
-import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.archive.entry import END, Entry, Kind, encode, padding
 from prism_common.archive.unpack import Owners
-from prism_common.rpc.status import from_rpc_error
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.file_calls import names
-from tests.integration.agent.process import AgentProcess
+from tests.integration.agent.process import SPARE_FDS, AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import wait_until
+from tests.integration.agent.steps import failure, limited, wait_until
 from tests.unit.common.archive.test_attributes import ACCESS, CAPABILITIES, CAPABILITY, acl
 from tests.unit.common.archive.trees import pack, shape, unpack
 
@@ -46,12 +42,6 @@ async def read(
     return [each.data for each in responses], [one for each in responses for one in each.problems]
 
 
-async def failure(call: Any) -> str:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call
-    return from_rpc_error(caught.value).message
-
-
 def make_node_modules(root: Path) -> None:
     """Create what npm and pnpm create: many small packages, with symbolic and hard links."""
     for number in range(40):
@@ -72,7 +62,7 @@ async def test_virtual_environment_and_node_modules_survive_a_round_trip(
     agent: AgentProcess, sandbox: str, tmp_path: Path
 ) -> None:
     tree = tmp_path / "tree"
-    await asyncio.to_thread(venv.create, tree / "venv", symlinks=True, with_pip=True)
+    venv.create(tree / "venv", symlinks=True)
     make_node_modules(tree)
     (tree / "venv" / "include").chmod(0o555)
     data = [part.data for part in pack(tree)]
@@ -166,8 +156,8 @@ async def test_links_do_not_lead_out_of_the_directory_or_the_sandbox(
     assert await names(agent, sandbox, "/srv/other") == []
     assert os.listdir(tmp_path / "host") == []
     for path in ("/srv/to/host", "/srv/to/proc", "/proc/self/root", "/proc"):
-        assert await failure(write(agent, sandbox, path, files))
-        assert await failure(read(agent, sandbox, path))
+        await failure(write(agent, sandbox, path, files))
+        await failure(read(agent, sandbox, path))
     _, problems = await read(agent, sandbox, "/srv/to")
     assert problems == []
 
@@ -187,7 +177,7 @@ async def test_errors_of_archives(agent: AgentProcess, sandbox: str) -> None:
         (read(agent, sandbox, "/srv/f/.", b""), "a file, not a directory"),
     ]
     for call, words in cases:
-        assert words in await failure(call)
+        assert words in (await failure(call)).message
 
 
 async def test_cancelled_archive_leaves_no_incomplete_file(
@@ -218,12 +208,11 @@ async def test_cancelled_archive_leaves_no_incomplete_file(
 async def test_archive_that_fills_the_disk_fails_and_leaves_no_incomplete_file(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(disk_bytes=32 << 20))
-    await control_plane.create("sb-small", spec=spec)
+    await control_plane.create("sb-small", spec=limited(disk_bytes=32 << 20))
     size = 40 << 20
     pieces = [bytes(1 << 20)] * 40
     data = [encode(Entry(b"big", Kind.FILE, size=size)), *pieces, padding(size), END]
-    assert "no space" in await failure(write(agent, "sb-small", "/srv", data))
+    assert "no space" in (await failure(write(agent, "sb-small", "/srv", data))).message
     assert await names(agent, "sb-small", "/srv") == []
 
 
@@ -238,7 +227,7 @@ async def test_archive_calls_leak_no_descriptors(agent: AgentProcess, sandbox: s
         call = agent.stub.ReadArchive(sandbox_pb2.ReadArchiveRequest(sandbox=sandbox, path=b"/usr"))
         await call.read()
         call.cancel()
-    await wait_until(lambda: count() <= before + 4)
+    await wait_until(lambda: count() <= before + SPARE_FDS)
 
 
 async def test_archive_of_a_whole_system_may_have_directories_for_the_kernel(

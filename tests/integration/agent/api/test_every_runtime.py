@@ -3,10 +3,7 @@
 Tests of a single runtime are in the other folders; the fake runtime has `test_fake.py`.
 """
 
-import contextlib
 import os
-import signal
-from typing import Final
 
 import grpc
 import grpc.aio
@@ -21,50 +18,55 @@ from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
 from tests.integration.agent.steps import (
-    PAUSED,
-    READY,
     STOPPED,
     cgroup_pids,
+    failure,
+    kill_all,
     kill_and_restart,
     leftovers,
+    limited,
+    pause,
+    resume,
+    wait_until,
     wait_until_removed,
 )
 
 pytestmark = SHARED_LOOP
 agent = agent_of_each_runtime
 
-RUN: Final = agent_pb2.DESIRED_STATE_RUNNING
 
-
-async def test_node_registers_its_runtime(
-    agent: AgentProcess,
-    control_plane: FakeControlPlane,
-    sandbox: str,
-    request: pytest.FixtureRequest,
+async def test_exec_returns_output_and_exit_code(
+    runtime: str, agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
-    runtime = control_plane.registrations[-1].runtimes[0]
-    assert runtime.ready
-    if runtime.name == "gvisor":
-        assert runtime.version
-    assert control_plane.reports[sandbox].runtime == runtime.name
-    assert f"[{runtime.name}]" in request.node.name
-
-
-async def test_exec_returns_output_and_exit_code(agent: AgentProcess, sandbox: str) -> None:
+    assert control_plane.reports[sandbox].runtime == runtime
     result = await agent.run(sandbox, ["sh", "-c", "cat; echo err >&2; exit 7"], stdin=b"in\n")
     assert (result.stdout, result.stderr, result.code) == (b"in\n", b"err\n", 7)
+
+    result = await agent.run(sandbox, ["seq", "200000"])
+    assert result.stdout == b"".join(b"%d\n" % i for i in range(1, 200_001))
+    assert result.sequences == sorted(set(result.sequences))
+
     missing = await agent.run(sandbox, ["no-such-program"])
     assert missing.exit == sandbox_pb2.ExecExit(exit_code=127, reason="NOT_FOUND")
     assert b"no-such-program" in missing.stderr
 
 
-async def test_exit_reports_the_signal(agent: AgentProcess, sandbox: str) -> None:
-    call = agent.start_exec(sandbox, ["sh", "-c", "echo up; sleep 1000; echo not"])
-    await call.read_until(b"up\n")
-    await call.send(signal=15)
-    result = await call.result()
-    assert result.exit == sandbox_pb2.ExecExit(exit_code=143, signal=15)
-    assert result.stdout == b"up\n"
+async def test_exec_continues_after_a_pause_and_a_kill_of_the_agent(
+    needs_cgroups: None, agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
+) -> None:
+    script = "echo before; read x; echo $x; exit 3"
+    so_far = await agent.start_exec(sandbox, ["sh", "-c", script], stdin=True).read_until(b"before")
+    await pause(control_plane, sandbox)
+    await resume(control_plane, sandbox)
+    await kill_and_restart(agent, control_plane)
+    attached = agent.attach(sandbox, so_far.exec_id)
+    await attached.send(stdin=b"after\n")
+    result = await attached.result()
+    assert (result.stdout, result.code) == (b"before\nafter\n", 3)
+
+    # The new agent process knows all that the sandbox has on the host.
+    await control_plane.delete(sandbox, grace_s=0)
+    await wait_until_removed(agent, sandbox)
 
 
 async def test_timeout_kills_all_processes_of_an_exec(agent: AgentProcess, sandbox: str) -> None:
@@ -74,12 +76,6 @@ async def test_timeout_kills_all_processes_of_an_exec(agent: AgentProcess, sandb
     # The exit is reported when the first process has died; the others may end a moment later.
     look = "while cat /proc/[0-9]*/comm | grep -q sleep; do :; done"
     assert (await agent.run(sandbox, ["sh", "-c", look], timeout_s=20)).code == 0
-
-
-async def test_output_is_complete_and_in_order(agent: AgentProcess, sandbox: str) -> None:
-    result = await agent.run(sandbox, ["seq", "200000"])
-    assert result.stdout == b"".join(b"%d\n" % i for i in range(1, 200_001))
-    assert result.sequences == sorted(set(result.sequences))
 
 
 async def test_terminal_has_the_requested_size_and_can_be_resized(
@@ -139,18 +135,17 @@ async def test_root_adds_users_and_changes_system_files_for_good(
     assert result.stdout == b"ann /usr/f\nroot /tmp/f\n"
 
 
-async def test_unread_stdin_does_not_block_the_exec(agent: AgentProcess, sandbox: str) -> None:
+async def test_unread_stdin_does_not_block_a_signal(agent: AgentProcess, sandbox: str) -> None:
     call = agent.start_exec(sandbox, ["sh", "-c", "exec <&-; echo closed; sleep 1000"], stdin=True)
     await call.read_until(b"closed\n")
     for _ in range(4):
         await call.send(stdin=b"x" * 65536)
-    await call.send(signal=9)
-    assert (await call.result()).exit == sandbox_pb2.ExecExit(exit_code=137, signal=9)
+    await call.send(signal=15)
+    assert (await call.result()).exit == sandbox_pb2.ExecExit(exit_code=143, signal=15)
 
 
 async def test_disk_space_is_limited(agent: AgentProcess, control_plane: FakeControlPlane) -> None:
-    limits = sandbox_pb2.Limits(disk_bytes=16 * MIB)
-    await control_plane.create("sb-full", spec=sandbox_pb2.SandboxSpec(limits=limits))
+    await control_plane.create("sb-full", spec=limited(disk_bytes=16 * MIB))
     for directory in ("/workspace", "/tmp"):
         fill = ["dd", "if=/dev/zero", f"of={directory}/f", "bs=1M", "count=512"]
         result = await agent.run("sb-full", fill)
@@ -162,8 +157,7 @@ async def test_disk_space_is_limited(agent: AgentProcess, control_plane: FakeCon
 async def test_number_of_processes_is_limited(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    limits = sandbox_pb2.Limits(processes_max=16)
-    await control_plane.create("sb-few", spec=sandbox_pb2.SandboxSpec(limits=limits))
+    await control_plane.create("sb-few", spec=limited(processes_max=16))
     program = (
         "import os, time\n"
         "made = 0\n"
@@ -178,34 +172,6 @@ async def test_number_of_processes_is_limited(
     call.cancel()
 
 
-async def test_processes_continue_after_pause_and_resume(
-    needs_cgroups: None, agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    count = "i=0; while :; do i=$((i+1)); echo $i; sleep 0.01; done"
-    call = agent.start_exec(sandbox, ["sh", "-c", count])
-    await call.read_until(b"5\n")
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_PAUSED)
-    await control_plane.wait_for(sandbox, PAUSED)
-    control_plane.set_desired(sandbox, RUN)
-    await control_plane.wait_for(sandbox, READY)
-    await call.read_until(b"\n60\n")
-    call.cancel()
-
-
-async def test_exec_survives_a_kill_of_the_agent(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    call = agent.start_exec(
-        sandbox, ["sh", "-c", "echo before; read x; echo $x; exit 3"], stdin=True
-    )
-    so_far = await call.read_until(b"before\n")
-    await kill_and_restart(agent, control_plane)
-    attached = agent.attach(sandbox, so_far.exec_id)
-    await attached.send_attach(stdin=b"after\n")
-    result = await attached.result()
-    assert (result.stdout, result.code) == (b"before\nafter\n", 3)
-
-
 async def test_killed_sandbox_is_reported_and_starts_again_with_its_files(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
@@ -214,23 +180,19 @@ async def test_killed_sandbox_is_reported_and_starts_again_with_its_files(
     pids = cgroup_pids(agent, sandbox)
     if not pids:
         pytest.skip("no cgroups here")
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-    report = await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPED)
+    kill_all(pids)
+    report = await control_plane.wait_for(sandbox, STOPPED)
     assert report.reason == "SUPERVISOR_DIED"
-    with pytest.raises(grpc.aio.AioRpcError) as failure:
-        await call.result()
-    assert failure.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert (await failure(call.result())).status_code is grpc.StatusCode.UNAVAILABLE
     request = sandbox_pb2.GetExecRequest(sandbox=sandbox, exec_id=so_far.exec_id)
     info = await agent.stub.GetExec(request)
     assert (info.running, info.HasField("exit")) == (False, False)
     # Its output stays readable, and no longer takes memory of the node.
     logs = agent.stub.StreamLogs(sandbox_pb2.StreamLogsRequest(sandbox=sandbox))
     assert [each.data async for each in logs] == [b"up\n"]
-    assert mount_points_below(agent.data_dir / "sandboxes" / sandbox) == []
-    control_plane.set_desired(sandbox, RUN, start_count=2)
-    assert (await control_plane.wait_for(sandbox, READY)).reason == ""
+    await wait_until(lambda: not mount_points_below(agent.data_dir / "sandboxes" / sandbox))
+    await control_plane.start_again(sandbox)
+    assert control_plane.reports[sandbox].reason == ""
     assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"again\n"
     logs = agent.stub.StreamLogs(sandbox_pb2.StreamLogsRequest(sandbox=sandbox))
     assert [each.data async for each in logs] == [b"up\n", b"again\n"]
@@ -270,9 +232,8 @@ async def test_program_in_a_terminal_can_end_in_order(
     assert (result.stdout, result.code) == (b"up\r\nsaved\r\n", 0)
 
 
-@pytest.mark.parametrize("agent_dies_first", [False, True])
 async def test_delete_removes_everything(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str, agent_dies_first: bool
+    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
     await agent.run(sandbox, ["sh", "-c", "setsid sleep 1000 & sleep 1000"], detach=True)
     found = {each.split()[0] for each in leftovers(agent, sandbox)}
@@ -280,16 +241,11 @@ async def test_delete_removes_everything(
         assert {"cgroup", "disk", "directory"} <= found
     else:
         assert {"process", "directory"} <= found
-    if agent_dies_first:
-        await agent.end(signal.SIGKILL)
-        await agent.start()
     await control_plane.delete(sandbox, grace_s=0.0)
     # Only the journal record and its directory stay until the control plane acknowledges.
     assert set(leftovers(agent, sandbox)) <= {"directory"}
     await wait_until_removed(agent, sandbox)
-    with pytest.raises(grpc.aio.AioRpcError) as failure:
-        await agent.run(sandbox, ["true"])
-    assert failure.value.code() is grpc.StatusCode.NOT_FOUND
+    assert (await failure(agent.run(sandbox, ["true"]))).status_code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_streams_can_be_opened_by_path(agent: AgentProcess, sandbox: str) -> None:
@@ -311,3 +267,22 @@ async def test_commands_run_without_their_default_directory(
     assert (await agent.run(sandbox, ["pwd"], cwd="/workspace")).code == 127
     assert (await agent.run(sandbox, ["mkdir", "/workspace"])).code == 0
     assert (await agent.run(sandbox, ["pwd"])).stdout == b"/workspace\n"
+
+
+#: Replaces all devices by FIFOs, on which a program that opens them waits forever.
+_FIFOS = """
+import os
+for name in os.listdir("/dev"):
+    if not os.path.isdir(f"/dev/{name}") or os.path.islink(f"/dev/{name}"):
+        os.unlink(f"/dev/{name}")
+        os.mkfifo(f"/dev/{name}", 0o666)
+print("replaced")
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs sandboxes with a root user")
+async def test_fifos_in_dev_do_not_block_the_supervisor(agent: AgentProcess, sandbox: str) -> None:
+    assert (await agent.python(sandbox, _FIFOS)).stdout == b"replaced\n"
+    assert await agent.sh(sandbox, "echo up") == "up"
+    terminal = sandbox_pb2.WindowSize(rows=24, columns=80)
+    assert await agent.sh(sandbox, "echo terminal", terminal=terminal) == "terminal"

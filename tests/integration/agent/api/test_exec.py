@@ -4,38 +4,38 @@ What holds for every runtime is tested in `test_every_runtime.py`.
 """
 
 import asyncio
+import time
 from typing import Any
 
 import grpc
 import grpc.aio
-import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_common.rpc.status import from_rpc_error
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
+from tests.integration.agent.steps import failure, limited
 
 pytestmark = SHARED_LOOP
 
 
-async def test_argv_is_not_interpreted_by_a_shell(agent: AgentProcess, sandbox: str) -> None:
-    result = await agent.run(sandbox, ["echo", "$HOME", "a b", "*", ";", "ünï"])
-    assert result.stdout == "$HOME a b * ; ünï\n".encode()
-
-
-async def test_exec_has_its_env_cwd_and_hostname(agent: AgentProcess, sandbox: str) -> None:
-    result = await agent.run(
-        sandbox, ["sh", "-c", "echo $A-$B; pwd; hostname"], env={"A": "1", "B": "x y"}, cwd="/tmp"
-    )
-    assert result.stdout == f"1-x y\n/tmp\n{sandbox}\n".encode()
-
-
-async def test_default_directory_is_the_writable_workspace(
+async def test_exec_has_its_arguments_environment_directory_and_input(
     agent: AgentProcess, sandbox: str
 ) -> None:
-    result = await agent.run(sandbox, ["sh", "-c", "pwd; echo x > f; cat f; id -u"])
-    assert result.stdout == b"/workspace\nx\n0\n"
+    result = await agent.run(sandbox, ["echo", "$HOME", "a b", "*", ";", "ünï"])
+    assert result.stdout == "$HOME a b * ; ünï\n".encode()
+    shown = await agent.sh(sandbox, "echo $A-$B; pwd", env={"A": "1", "B": "x y"}, cwd="/tmp")
+    assert shown == "1-x y\n/tmp"
+    # By default, the input is empty.
+    assert await agent.sh(sandbox, "cat; pwd; id -u; hostname") == f"/workspace\n0\n{sandbox}"
+    data = bytes(range(256)) * 1000
+    assert (await agent.run(sandbox, ["cat"], stdin=data)).stdout == data
+
+
+async def test_a_tilde_is_the_home_directory_of_the_user(agent: AgentProcess, sandbox: str) -> None:
+    await agent.sh(sandbox, "mkdir /root/a '~a'")
+    for cwd, directory in (("~", "/root"), ("~/a", "/root/a"), ("~a", "/workspace/~a")):
+        assert await agent.sh(sandbox, "pwd", cwd=cwd) == directory
 
 
 async def test_command_can_be_as_long_as_linux_allows(agent: AgentProcess, sandbox: str) -> None:
@@ -44,16 +44,6 @@ async def test_command_can_be_as_long_as_linux_allows(agent: AgentProcess, sandb
     assert many.stdout == b"150001 150002\n"
     large = await agent.run(sandbox, ["python3", "-c", count, *["x" * 131_071] * 15])
     assert large.stdout == b"16 1966067\n"
-
-
-async def test_stdin_arrives_complete(agent: AgentProcess, sandbox: str) -> None:
-    data = bytes(range(256)) * 1000
-    result = await agent.run(sandbox, ["cat"], stdin=data)
-    assert (result.stdout, result.code) == (data, 0)
-
-
-async def test_stdin_is_empty_by_default(agent: AgentProcess, sandbox: str) -> None:
-    assert (await agent.run(sandbox, ["cat"])).stdout == b""
 
 
 async def test_file_that_is_not_executable_exits_with_126(
@@ -85,41 +75,34 @@ async def test_signal_exec_reaches_the_programs_signal_handler(
 async def test_exit_is_reported_while_a_background_child_holds_stdout(
     agent: AgentProcess, sandbox: str
 ) -> None:
-    async with asyncio.timeout(30):
-        result = await agent.run(sandbox, ["sh", "-c", "sleep 1000 & echo done; exit 3"])
+    result = await agent.run(sandbox, ["sh", "-c", "sleep 1000 & echo done; exit 3"])
     assert (result.stdout, result.code) == (b"done\n", 3)
 
 
-async def test_large_output_is_complete_and_numbered(agent: AgentProcess, sandbox: str) -> None:
-    size = 40_000_000
-    result = await agent.run(sandbox, ["sh", "-c", f"head -c {size} /dev/zero; echo e >&2"])
-    assert (len(result.stdout), result.stderr, result.code) == (size, b"e\n", 0)
-    assert result.sequences == sorted(result.sequences)
-    assert result.sequences[-1] == size + 2
-
-
-async def test_slow_client_slows_the_process(agent: AgentProcess, sandbox: str) -> None:
-    program = (
-        "import sys\n"
-        "n = 0\n"
-        "while n < 100 << 20:\n"
-        "  sys.stdout.buffer.write(b'x' * 65536); n += 65536\n"
-        "  open('/workspace/n', 'w').write(str(n))\n"
-    )
-    call = agent.start_exec(sandbox, ["python3", "-c", program])
-    so_far = await call.read_until(b"x")
-    previous = -1
-    async with asyncio.timeout(20):
-        while True:
-            written = int((await agent.run(sandbox, ["cat", "/workspace/n"])).stdout or b"0")
-            if written == previous and written > 1 << 20:
-                break
-            previous = written
-            await agent.run(sandbox, ["sleep", "0.3"])
+async def test_slow_client_slows_the_process_and_gets_all_output(
+    agent: AgentProcess, sandbox: str
+) -> None:
+    size = 80 << 20
+    call = agent.start_exec(sandbox, ["sh", "-c", f"echo up; head -c {size} /dev/zero"])
+    so_far = await call.read_until(b"up\n")
+    request = sandbox_pb2.GetExecRequest(sandbox=sandbox, exec_id=so_far.exec_id)
+    previous = 0
+    while (written := (await agent.stub.GetExec(request)).sequence) != previous:
+        previous = written
+        await asyncio.sleep(0.3)  # the time in which a process that can write would go on
     assert written < 60 << 20
-    assert so_far.exit is None
     result = await call.result()
-    assert (len(result.stdout), result.code) == (100 << 20, 0)
+    assert (len(result.stdout), result.sequences[-1], result.code) == (size + 3, size + 3, 0)
+
+
+async def test_limit_of_the_output_rate_slows_the_process(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    await control_plane.create("sb-rate", spec=limited(output_bytes_per_second=500_000))
+    began_s = time.monotonic()
+    result = await agent.run("sb-rate", ["head", "-c", "300000", "/dev/zero"])
+    assert len(result.stdout) == 300_000
+    assert time.monotonic() - began_s > 0.4  # the first 64 KiB pass at once
 
 
 async def test_same_request_id_runs_once_and_attaches(agent: AgentProcess, sandbox: str) -> None:
@@ -129,43 +112,30 @@ async def test_same_request_id_runs_once_and_attaches(agent: AgentProcess, sandb
     assert first.exec_id == second.exec_id
     assert second.stdout == b"hello\n"
     assert (await agent.run(sandbox, ["cat", "/workspace/runs"])).stdout == b"x\n"
-    with pytest.raises(grpc.aio.AioRpcError) as failure:
-        await agent.run(sandbox, ["true"], request_id="r1")
-    assert from_rpc_error(failure.value).reason == "REQUEST_ID_REUSED"
+    assert (
+        await failure(agent.run(sandbox, ["true"], request_id="r1"))
+    ).reason == "REQUEST_ID_REUSED"
 
 
 async def test_detached_exec_continues_and_is_listed(agent: AgentProcess, sandbox: str) -> None:
-    started = await agent.run(
-        sandbox,
-        ["sh", "-c", "echo first; read x < /workspace/f; exit 4"],
-        detach=True,
-        cwd="/workspace",
-    )
+    started = await agent.run(sandbox, ["sh", "-c", "echo first; exit 4"], detach=True)
     assert started.exit is None
-    attached = agent.attach(sandbox, started.exec_id)
-    info = await agent.stub.GetExec(
-        sandbox_pb2.GetExecRequest(sandbox=sandbox, exec_id=started.exec_id)
-    )
-    assert info.argv[0] == "sh"
-    result = await attached.result()
-    assert result.stdout == b"first\n"
-    listed = await agent.stub.ListExecs(sandbox_pb2.ListExecsRequest(sandbox=sandbox))
-    assert [each.exec_id for each in listed.execs] == [started.exec_id]
-    assert not listed.execs[0].running
-    assert listed.execs[0].exit.exit_code == result.code
-    assert listed.execs[0].sequence > 0
+    assert (await agent.attach(sandbox, started.exec_id).result()).stdout == b"first\n"
+    (info,) = (await agent.stub.ListExecs(sandbox_pb2.ListExecsRequest(sandbox=sandbox))).execs
+    assert (info.exec_id, info.argv[0], info.running) == (started.exec_id, "sh", False)
+    assert (info.exit.exit_code, info.sequence) == (4, 6)
 
 
-async def test_attach_replays_after_a_sequence_number(agent: AgentProcess, sandbox: str) -> None:
+async def test_second_client_gets_the_output_after_a_sequence_number(
+    agent: AgentProcess, sandbox: str
+) -> None:
     call = agent.start_exec(sandbox, ["sh", "-c", "echo 12345; cat"], stdin=True)
     so_far = await call.read_until(b"12345\n")
-    call.cancel()
     attached = agent.attach(sandbox, so_far.exec_id, after_sequence=3)
-    await attached.read_until(b"45\n")
-    await attached.send_attach(stdin=b"more")
-    await attached.send_attach(stdin_eof=True)
-    result = await attached.result()
-    assert (result.stdout, result.code) == (b"45\nmore", 0)
+    await attached.send(stdin=b"more")
+    await attached.send(stdin_eof={})
+    assert (await attached.result()).stdout == b"45\nmore"
+    assert (await call.result()).stdout == b"12345\nmore"
 
 
 async def test_numbered_input_is_passed_on_once(agent: AgentProcess, sandbox: str) -> None:
@@ -176,29 +146,16 @@ async def test_numbered_input_is_passed_on_once(agent: AgentProcess, sandbox: st
     attached = agent.attach(sandbox, so_far.exec_id)
     started = await anext(aiter(attached))
     assert started.started.stdin_sequence == 4
-    await attached.send_attach(stdin=b"one two ", stdin_sequence=8)
-    await attached.send_attach(stdin=b"two ", stdin_sequence=8)
-    await attached.send_attach(stdin=b"not numbered ")
-    await attached.send_attach(stdin=b"three", stdin_sequence=13)
-    await attached.send_attach(stdin_eof=True)
+    await attached.send(stdin=b"one two ", stdin_sequence=8)
+    await attached.send(stdin=b"two ", stdin_sequence=8)
+    await attached.send(stdin=b"not numbered ")
+    await attached.send(stdin=b"three", stdin_sequence=13)
+    await attached.send(stdin_eof={})
     assert (await attached.result()).stdout == b"one two not numbered three"
 
     gap = agent.start_exec(sandbox, ["cat"], stdin=True)
     await gap.send(stdin=b"late", stdin_sequence=100)
-    with pytest.raises(grpc.RpcError) as caught:
-        await gap.result()
-    assert from_rpc_error(caught.value).field == "stdin_sequence"
-
-
-async def test_two_clients_receive_the_same_output(agent: AgentProcess, sandbox: str) -> None:
-    call = agent.start_exec(sandbox, ["sh", "-c", "echo up; read x; seq 1 20000"], stdin=True)
-    so_far = await call.read_until(b"up\n")
-    other = agent.attach(sandbox, so_far.exec_id)
-    await other.read_until(b"up\n")
-    await call.send(stdin=b"go\n")
-    first, second = await asyncio.gather(call.result(), other.result())
-    assert first.stdout == second.stdout
-    assert first.code == second.code == 0
+    assert (await failure(gap.result())).field == "stdin_sequence"
 
 
 async def test_logs_contain_the_output_of_execs(agent: AgentProcess, sandbox: str) -> None:
@@ -216,9 +173,9 @@ async def test_logs_contain_the_output_of_execs(agent: AgentProcess, sandbox: st
     request.exec_id = first.exec_id
     assert [piece.data async for piece in agent.stub.StreamLogs(request)] == [b"one\n"]
     request.exec_id = "main"
-    with pytest.raises(grpc.aio.AioRpcError) as failure:
-        await agent.stub.StreamLogs(request).read()
-    assert failure.value.code() is grpc.StatusCode.NOT_FOUND
+    assert (
+        await failure(agent.stub.StreamLogs(request).read())
+    ).status_code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_commands_of_tools_are_hidden_unless_they_are_asked_for(
@@ -249,52 +206,36 @@ async def test_watch_reports_commands_that_start_and_end(agent: AgentProcess, sa
     watch.cancel()
 
 
-@pytest.mark.parametrize(
-    ("fields", "code"),
-    [
-        ({"argv": []}, grpc.StatusCode.INVALID_ARGUMENT),
-        ({"argv": ["a\0b"]}, grpc.StatusCode.INVALID_ARGUMENT),
-        ({"argv": ["true"], "cwd": "a\0b"}, grpc.StatusCode.INVALID_ARGUMENT),
-        ({"argv": ["true"], "env": {"A=B": "x"}}, grpc.StatusCode.INVALID_ARGUMENT),
-        ({"argv": ["x" * 131_072]}, grpc.StatusCode.INVALID_ARGUMENT),
-        ({"argv": ["x" * 131_000] * 17}, grpc.StatusCode.INVALID_ARGUMENT),
-        ({"argv": ["true"], "user": "nobody-here"}, grpc.StatusCode.INVALID_ARGUMENT),
-        ({"argv": ["true"], "on_disconnect": 99}, grpc.StatusCode.INVALID_ARGUMENT),
-        (
-            {"argv": ["true"], "detach": True, "on_disconnect": sandbox_pb2.ON_DISCONNECT_KILL},
-            grpc.StatusCode.INVALID_ARGUMENT,
-        ),
-        (
-            {"argv": ["true"], "terminal": sandbox_pb2.WindowSize(rows=0, columns=80)},
-            grpc.StatusCode.INVALID_ARGUMENT,
-        ),
-    ],
-)
-async def test_invalid_exec_is_refused(
-    agent: AgentProcess, sandbox: str, fields: dict[str, object], code: grpc.StatusCode
-) -> None:
-    with pytest.raises(grpc.aio.AioRpcError) as failure:
-        await agent.run(sandbox, **fields)  # type: ignore[arg-type]
-    assert failure.value.code() == code
+async def test_invalid_requests_are_refused(agent: AgentProcess, sandbox: str) -> None:
+    invalid: list[dict[str, Any]] = [
+        {"argv": []},
+        {"argv": ["a\0b"]},
+        {"argv": ["x" * 131_072]},
+        {"argv": ["x" * 131_000] * 17},
+        {"cwd": "a\0b"},
+        {"env": {"A=B": "x"}},
+        {"user": "nobody-here"},
+        {"on_disconnect": 99},
+        {"detach": True, "on_disconnect": sandbox_pb2.ON_DISCONNECT_KILL},
+        {"terminal": sandbox_pb2.WindowSize(rows=0, columns=80)},
+    ]
+    for fields in invalid:
+        error = await failure(agent.run(sandbox, **{"argv": ["true"], **fields}))
+        assert error.status_code is grpc.StatusCode.INVALID_ARGUMENT, fields
 
-
-async def test_unknown_sandbox_is_not_found(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    with pytest.raises(grpc.aio.AioRpcError) as failure:
-        await agent.run("sb-none", ["true"])
-    assert failure.value.code() == grpc.StatusCode.NOT_FOUND
+    for count in (0, 101):
+        ids = [f"sb-{number}" for number in range(count)]
+        request = sandbox_pb2.MeasureSandboxesRequest(sandbox_ids=ids, with_history=True)
+        assert (await failure(agent.stub.MeasureSandboxes(request))).field == "with_history"
 
 
 async def test_exec_with_wait_ready_waits_for_its_sandbox(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    await control_plane.wait_for_registrations(1)
     early = agent.start_exec("sb-early", ["echo", "here"], stdin=True, wait_ready=True)
     await early.send(stdin_eof={})
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await agent.run("sb-early", ["true"])  # the same connection, so this request arrives second
-    assert refused.value.code() == grpc.StatusCode.NOT_FOUND
+    # The same connection, so this request arrives second.
+    assert (await failure(agent.run("sb-early", ["true"]))).reason == "NOT_FOUND"
     control_plane.assign("sb-early")
     assert (await early.result()).stdout == b"here\n"
 
@@ -305,8 +246,8 @@ async def test_exec_with_wait_ready_waits_for_the_next_generation(
     await control_plane.halt(sandbox)
     early = agent.start_exec(sandbox, ["echo", "here"], stdin=True, wait_ready=True)
     await early.send(stdin_eof={})
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await agent.run(sandbox, ["true"])
-    assert refused.value.code() == grpc.StatusCode.FAILED_PRECONDITION
+    assert (
+        await failure(agent.run(sandbox, ["true"]))
+    ).status_code is grpc.StatusCode.FAILED_PRECONDITION
     control_plane.assign(sandbox, generation=2)
     assert (await early.result()).stdout == b"here\n"

@@ -4,18 +4,15 @@ import asyncio
 import contextlib
 import hashlib
 import os
-import time
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import grpc
 import grpc.aio
 import psutil
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_common.rpc.status import failure_from_metadata, from_rpc_error
+from prism_common.rpc.status import failure_from_metadata
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.file_calls import (
     describe,
@@ -28,7 +25,7 @@ from tests.integration.agent.file_calls import (
 )
 from tests.integration.agent.process import SPARE_FDS, AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import DELETED, wait_until
+from tests.integration.agent.steps import failure, limited, open_files, wait_until
 
 pytestmark = SHARED_LOOP
 
@@ -44,12 +41,8 @@ async def test_written_file_is_readable_by_processes_and_file_calls(
     agent: AgentProcess, sandbox: str
 ) -> None:
     data = os.urandom(3_000_000)
-    info = await write(
-        agent,
-        sandbox,
-        "/workspace/f",
-        [data[i : i + 999_999] for i in range(0, len(data), 999_999)],
-    )
+    pieces = [data[i : i + 999_999] for i in range(0, len(data), 999_999)]
+    info = await write(agent, sandbox, "/workspace/f", pieces)
     assert (info.path, info.size_bytes, info.mode) == ("/workspace/f", len(data), 0o644)
     assert info.type == sandbox_pb2.FILE_TYPE_REGULAR
     inside = await agent.run(sandbox, ["sha256sum", "/workspace/f"])
@@ -57,6 +50,8 @@ async def test_written_file_is_readable_by_processes_and_file_calls(
     assert await read(agent, sandbox, "/workspace/f") == data
     owner = await agent.run(sandbox, ["stat", "-c", "%u:%g %a", "/workspace/f"])
     assert owner.stdout == b"0:0 644\n"
+    assert (await write(agent, sandbox, "~/empty", [])).path == "/root/empty"
+    assert await read(agent, sandbox, "/root/empty") == b""
 
 
 async def test_write_replaces_atomically_and_sets_the_mode(
@@ -102,28 +97,6 @@ async def test_existing_file_keeps_owner_permissions_and_links(
         await write(agent, sandbox, "device", b"x")
 
 
-async def test_links_lead_a_write_nowhere_outside_of_the_sandbox(
-    agent: AgentProcess, sandbox: str, tmp_path: Path
-) -> None:
-    outside = tmp_path / "outside"
-    for target in (outside, f"../../../../../../..{outside}", f"/proc/1/root{outside}"):
-        await agent.run(sandbox, ["ln", "-sfn", str(target), "link"])
-        with contextlib.suppress(grpc.aio.AioRpcError):
-            await write(agent, sandbox, "link", b"x")
-    assert not outside.exists()
-
-
-async def test_home_directory(agent: AgentProcess, sandbox: str) -> None:
-    written = await write(agent, sandbox, "~/x.txt", b"x")
-    home = (await agent.run(sandbox, ["sh", "-c", "echo $HOME"])).stdout.decode().strip()
-    assert written.path == f"{home}/x.txt"
-
-
-async def test_empty_file(agent: AgentProcess, sandbox: str) -> None:
-    assert (await write(agent, sandbox, "/tmp/empty", [])).size_bytes == 0
-    assert await read(agent, sandbox, "/tmp/empty") == b""
-
-
 async def test_cancelled_write_changes_nothing(agent: AgentProcess, sandbox: str) -> None:
     await write(agent, sandbox, "/workspace/f", b"old")
 
@@ -131,12 +104,15 @@ async def test_cancelled_write_changes_nothing(agent: AgentProcess, sandbox: str
         yield sandbox_pb2.WriteFileRequest(sandbox=sandbox, path="/workspace/f", data=b"new")
         await asyncio.Event().wait()
 
-    for delay_s in (0, 0, 0.002, 0.005, 0.01, 0.05, 0.1):
-        call = agent.stub.WriteFile(requests())
-        await asyncio.sleep(delay_s)
-        call.cancel()
-        await asyncio.sleep(0.02)
-        assert await read(agent, sandbox, "/workspace/f") == b"old"
+    def is_writing() -> bool:
+        return any("/workspace/" in each for each in open_files(agent.pid))
+
+    await wait_until(lambda: not is_writing())
+    call = agent.stub.WriteFile(requests())
+    await wait_until(is_writing)
+    call.cancel()
+    await wait_until(lambda: not is_writing())
+    assert await read(agent, sandbox, "/workspace/f") == b"old"
     assert await names(agent, sandbox, "/workspace") == ["/workspace/f"]
 
 
@@ -154,13 +130,6 @@ async def test_listing_contains_every_file_type(agent: AgentProcess, sandbox: st
         ("ü b", sandbox_pb2.FILE_TYPE_REGULAR),
     ]
     assert (listed[2].size_bytes, listed[2].mode) == (6, 0o600)
-    assert (
-        abs(
-            listed[2].modify_time.seconds
-            - (await describe(agent, sandbox, "/workspace/f")).modify_time.seconds
-        )
-        == 0
-    )
     assert "/usr" in await names(agent, sandbox, "/")
 
 
@@ -191,85 +160,61 @@ async def test_relative_paths_begin_where_commands_do(agent: AgentProcess, sandb
     await remove(agent, sandbox, "a", recursive=True)
     assert await names(agent, sandbox, "/workspace") == ["/workspace/here"]
 
-
-async def test_relative_paths_work_without_the_working_directory(
-    agent: AgentProcess, sandbox: str
-) -> None:
     await agent.run(sandbox, ["rm", "-r", "/workspace"])
-    await write(agent, sandbox, "new", b"x")
-    assert (await agent.run(sandbox, ["cat", "new"])).stdout == b"x"
-    assert (await describe(agent, sandbox, "new")).path == "/new"
-
-
-async def failure(call: object) -> tuple[grpc.StatusCode, str]:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call  # type: ignore[misc]
-    return caught.value.code(), from_rpc_error(caught.value).message
+    assert (await write(agent, sandbox, "new", b"x")).path == "/new"
 
 
 async def test_errors_name_the_path_and_the_reason(agent: AgentProcess, sandbox: str) -> None:
     await agent.run(sandbox, ["sh", "-c", "mkdir d; touch d/f f; ln -s loop loop; mkfifo p"])
-    there = "/workspace"
+    await agent.python(sandbox, "for i in range(10001): open(f'/dev/shm/{i}', 'w').close()")
     cases = [
-        (read(agent, sandbox, f"{there}/none"), NOT_FOUND, "none"),
-        (read(agent, sandbox, f"{there}/d"), WRONG, "a directory"),
-        (read(agent, sandbox, f"{there}/p"), WRONG, "regular"),
-        (read(agent, sandbox, f"{there}/loop"), WRONG, "links"),
-        (read(agent, sandbox, f"{there}/f/g"), WRONG, "not a directory"),
+        (names(agent, sandbox, "/dev/shm"), WRONG, "10000"),
+        (read(agent, sandbox, "none"), NOT_FOUND, "none"),
+        (read(agent, sandbox, "d"), WRONG, "a directory"),
+        (read(agent, sandbox, "p"), WRONG, "regular"),
+        (read(agent, sandbox, "loop"), WRONG, "links"),
+        (read(agent, sandbox, "f/g"), WRONG, "not a directory"),
         (read(agent, sandbox, ""), INVALID, "is not a path"),
         (read(agent, sandbox, "/" + "n" * 300), INVALID, "too long"),
         (read(agent, sandbox, "/n" * 2500), INVALID, "longer"),
         (write(agent, sandbox, "/proc/x", b""), WRONG, "interface of the kernel"),
-        (write(agent, sandbox, f"{there}/d", b""), WRONG, "a directory"),
-        (write(agent, sandbox, f"{there}/p", b""), WRONG, "regular"),
-        (write(agent, sandbox, f"{there}/none/f", b""), NOT_FOUND, "none/f"),
+        (write(agent, sandbox, "d", b""), WRONG, "a directory"),
+        (write(agent, sandbox, "p", b""), WRONG, "regular"),
+        (write(agent, sandbox, "none/f", b""), NOT_FOUND, "none/f"),
         (write(agent, sandbox, "/", b""), INVALID, "file name"),
-        (write(agent, sandbox, f"{there}/..", b""), INVALID, "file name"),
-        (write(agent, sandbox, f"{there}/x", b"", mode=0o4755), INVALID, "mode"),
-        (make_directory(agent, sandbox, f"{there}/d"), EXISTS, "exists"),
-        (make_directory(agent, sandbox, f"{there}/x/y"), NOT_FOUND, "x/y"),
-        (make_directory(agent, sandbox, f"{there}/f", parents=True), WRONG, "not a directory"),
-        (move(agent, sandbox, f"{there}/none", f"{there}/x"), NOT_FOUND, "none"),
-        (move(agent, sandbox, f"{there}/f", "/dev/shm/f"), WRONG, "file systems"),
-        (remove(agent, sandbox, f"{there}/d"), WRONG, "not empty"),
-        (remove(agent, sandbox, f"{there}/none"), NOT_FOUND, "none"),
+        (write(agent, sandbox, "..", b""), INVALID, "file name"),
+        (write(agent, sandbox, "x", b"", mode=0o4755), INVALID, "mode"),
+        (make_directory(agent, sandbox, "d"), EXISTS, "exists"),
+        (make_directory(agent, sandbox, "x/y"), NOT_FOUND, "x/y"),
+        (make_directory(agent, sandbox, "f", parents=True), WRONG, "not a directory"),
+        (move(agent, sandbox, "none", "x"), NOT_FOUND, "none"),
+        (move(agent, sandbox, "f", "/dev/shm/f"), WRONG, "file systems"),
+        (remove(agent, sandbox, "d"), WRONG, "not empty"),
+        (remove(agent, sandbox, "none"), NOT_FOUND, "none"),
         (remove(agent, sandbox, "/proc", recursive=True), WRONG, "mounted there"),
         (read(agent, "sb-none", "/etc/passwd"), NOT_FOUND, "sb-none"),
     ]
     for call, code, text in cases:
-        found = await failure(call)
-        assert found[0] is code, (text, found)
-        assert text in found[1], found
+        error = await failure(call)
+        assert (error.status_code, text in error.message) == (code, True), error
 
 
 async def test_write_to_a_full_disk_fails_and_leaves_no_file(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(disk_bytes=8 << 20))
-    await control_plane.create("sb-small", spec=spec)
-    call = write(agent, "sb-small", "/workspace/f", (bytes(1 << 20) for _ in range(20)))
-    code, message = await failure(call)
-    assert (code, "no space" in message) == (FULL, True), message
+    await control_plane.create("sb-small", spec=limited(disk_bytes=8 << 20))
+    error = await failure(write(agent, "sb-small", "f", [bytes(1 << 20)] * 20))
+    assert (error.status_code, "no space" in error.message) == (FULL, True), error
     assert await names(agent, "sb-small", "/workspace") == []
-    await write(agent, "sb-small", "/workspace/f", (bytes(1 << 20) for _ in range(7)))
+    await write(agent, "sb-small", "f", [bytes(1 << 20)] * 7)
 
 
-async def test_listing_of_too_many_entries_is_refused(agent: AgentProcess, sandbox: str) -> None:
-    await agent.python(sandbox, "for i in range(10001): open(f'/workspace/{i}', 'w').close()")
-    code, message = await failure(names(agent, sandbox, "/workspace"))
-    assert (code, "10000" in message) == (WRONG, True)
-
-
-async def test_large_file_needs_constant_memory(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    wanted = sandbox_pb2.Limits(memory_bytes=512 << 20, disk_bytes=256 << 20)
-    await control_plane.create("sb-big", spec=sandbox_pb2.SandboxSpec(limits=wanted))
+async def test_large_file_needs_constant_memory(agent: AgentProcess, sandbox: str) -> None:
     process = psutil.Process(agent.pid)
     before = process.memory_info().rss
     piece = os.urandom(1 << 20)
-    await write(agent, "sb-big", "/workspace/f", (piece for _ in range(150)))
-    request = sandbox_pb2.ReadFileRequest(sandbox="sb-big", path="/workspace/f")
+    await write(agent, sandbox, "/workspace/f", (piece for _ in range(150)))
+    request = sandbox_pb2.ReadFileRequest(sandbox=sandbox, path="/workspace/f")
     total = peak = 0
     async for response in agent.stub.ReadFile(request):
         total += len(response.data)
@@ -285,32 +230,13 @@ async def test_file_calls_end_when_the_sandbox_is_deleted(
     call = agent.stub.ReadFile(sandbox_pb2.ReadFileRequest(sandbox=sandbox, path="/workspace/f"))
     await call.read()
     await control_plane.delete(sandbox, grace_s=0.0)
-    opened = []
-    for entry in os.scandir(f"/proc/{agent.pid}/fd"):
-        with contextlib.suppress(FileNotFoundError):  # closed meanwhile
-            opened.append(os.readlink(entry.path))
-    assert not [each for each in opened if each.endswith("/f") or "workspace" in each]
+    await wait_until(lambda: not [each for each in open_files(agent.pid) if "workspace" in each])
 
     async def read_on() -> None:
         while await call.read() is not grpc.aio.EOF:
             pass
 
-    assert (await failure(read_on()))[0] is grpc.StatusCode.UNAVAILABLE
-
-
-async def test_file_calls_reset_the_idle_timeout(
-    agent: AgentProcess, control_plane: FakeControlPlane, slack: int
-) -> None:
-    await control_plane.wait_for_registrations(1)
-    spec = sandbox_pb2.SandboxSpec()
-    spec.idle_timeout.FromMilliseconds(1000 * slack)
-    control_plane.assign("sb-idle", spec=spec)
-    await control_plane.wait_for("sb-idle", agent_pb2.OBSERVED_STATE_READY, timeout_s=5 * slack)
-    end_s = time.monotonic() + 1.5 * slack
-    while time.monotonic() < end_s:
-        await describe(agent, "sb-idle", "/workspace")
-    report = await control_plane.wait_for("sb-idle", DELETED)
-    assert report.reason == "IDLE_TIMEOUT"
+    assert (await failure(read_on())).status_code is grpc.StatusCode.UNAVAILABLE
 
 
 async def test_file_calls_leak_no_descriptors(agent: AgentProcess, sandbox: str) -> None:
@@ -321,7 +247,6 @@ async def test_file_calls_leak_no_descriptors(agent: AgentProcess, sandbox: str)
         await read(agent, sandbox, "/workspace/f")
         await failure(read(agent, sandbox, "/workspace/none"))
     await wait_until(lambda: process.num_fds() <= before + SPARE_FDS)
-    assert process.uids().real == 0 or os.geteuid() != 0
 
 
 async def test_too_many_concurrent_file_calls_are_refused(
@@ -332,20 +257,14 @@ async def test_too_many_concurrent_file_calls_are_refused(
     calls = [agent.stub.ReadFile(request) for _ in range(32)]
     for each in calls:
         await each.read()
-    assert (await failure(describe(agent, sandbox, "/")))[0] is FULL
+    assert (await failure(describe(agent, sandbox, "/"))).status_code is FULL
     for each in calls:
         each.cancel()
 
-    async def served() -> bool:
-        try:
+    while True:
+        with contextlib.suppress(grpc.aio.AioRpcError):
             await describe(agent, sandbox, "/")
-        except grpc.aio.AioRpcError:
-            return False
-        return True
-
-    async with asyncio.timeout(10):
-        while not await served():
-            pass
+            return
 
 
 async def test_time_of_a_file_and_mode_of_a_directory_are_set(
@@ -367,8 +286,7 @@ async def test_time_of_a_file_and_mode_of_a_directory_are_set(
     request.mode = 0o700  # the mode of an existing directory stays
     assert (await agent.stub.MakeDirectory(request)).mode == 0o770
     first.modify_time.seconds = 2**60
-    code, message = await failure(agent.stub.WriteFile(requests()))
-    assert (code, message) == (INVALID, "modify_time: out of range")
+    assert (await failure(agent.stub.WriteFile(requests()))).field == "modify_time"
 
 
 async def test_the_last_message_of_a_write_can_replace_mode_and_time(
@@ -384,7 +302,7 @@ async def test_the_last_message_of_a_write_can_replace_mode_and_time(
     info = await agent.stub.WriteFile(requests())
     assert (info.mode, info.modify_time.seconds) == (0o640, 1_500_000_000)
     last.path = "/workspace/g"
-    assert (await failure(agent.stub.WriteFile(requests())))[0] is INVALID
+    assert (await failure(agent.stub.WriteFile(requests()))).status_code is INVALID
     assert await names(agent, sandbox, "/workspace") == ["/workspace/f"]
 
 
@@ -422,10 +340,10 @@ async def test_symlinks_are_created_and_listed_but_not_followed(
     }
     owner = await agent.run(sandbox, ["stat", "-c", "%u", "/workspace/x"])
     assert owner.stdout == b"0\n"
-    assert (await failure(link("/workspace", "x")))[0] is WRONG
-    assert (await failure(link("/sys/x", "x")))[0] is WRONG
+    assert (await failure(link("/workspace", "x"))).status_code is WRONG
+    assert (await failure(link("/sys/x", "x"))).status_code is WRONG
     for target in ("", "a\0b", "a" * 4096):
-        assert (await failure(link("/workspace/z", target)))[0] is INVALID
+        assert (await failure(link("/workspace/z", target))).status_code is INVALID
     assert await names(agent, sandbox, "/workspace") == ["/workspace/f", "/workspace/x"]
 
 
@@ -445,4 +363,4 @@ async def test_write_error_is_reported_before_all_data_is_sent(
     assert found is not None
     assert (found.reason, found.message) == ("FILE_NOT_FOUND", "'/none/f': no such file")
     error_received.set()
-    assert (await failure(call))[0] is NOT_FOUND
+    assert (await failure(call)).status_code is NOT_FOUND

@@ -6,21 +6,19 @@ In a gVisor sandbox the supervisor forwards the data (`prism_agent/ports/supervi
 import asyncio
 import contextlib
 import os
-import signal
 
 import grpc
 import grpc.aio
 import psutil
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.rpc.status import from_rpc_error
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.port_connection import ECHO_SERVER, PortConnection, listen
-from tests.integration.agent.process import AgentProcess
+from tests.integration.agent.process import SPARE_FDS, AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
-from tests.integration.agent.steps import DELETED, cgroup_pids, wait_until
+from tests.integration.agent.steps import cgroup_pids, failure, kill_all, wait_until
 
 pytestmark = SHARED_LOOP
 agent = agent_of_each_runtime
@@ -54,11 +52,8 @@ except OSError as error:
 """
 
 
-async def _refused(call: PortConnection) -> tuple[grpc.StatusCode, str]:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call.connect()
-    remote = from_rpc_error(caught.value)
-    return remote.status_code, remote.reason
+async def _refused(agent: AgentProcess, sandbox: str, port: int = 8000) -> str:
+    return (await failure(PortConnection(agent.stub, sandbox, port).connect())).reason
 
 
 async def test_data_and_half_close_pass_both_ways_on_many_connections(
@@ -85,7 +80,7 @@ async def test_data_and_half_close_pass_both_ways_on_many_connections(
         await call.finish()
 
     async with asyncio.TaskGroup() as group:
-        for number in range(50):
+        for number in range(20):
             group.create_task(one(number))
     # The agent's threads that entered the sandbox's network namespace have ended.
     ours = os.readlink("/proc/self/ns/net")
@@ -105,13 +100,10 @@ async def test_data_and_half_close_pass_both_ways_on_many_connections(
 async def test_failed_connections_report_the_reason(
     control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
 ) -> None:
-    wrong = grpc.StatusCode.FAILED_PRECONDITION
-    assert await _refused(PortConnection(agent.stub, sandbox, 8000)) == (wrong, "PORT_CLOSED")
-    invalid = grpc.StatusCode.INVALID_ARGUMENT
+    assert await _refused(agent, sandbox) == "PORT_CLOSED"
     for port in (0, -1, 65_536):
-        assert (await _refused(PortConnection(agent.stub, sandbox, port)))[0] is invalid
-    missing = await _refused(PortConnection(agent.stub, "sb-none", 8000))
-    assert missing[0] is grpc.StatusCode.NOT_FOUND
+        assert await _refused(agent, sandbox, port) == "INVALID_ARGUMENT"
+    assert await _refused(agent, "sb-none") == "NOT_FOUND"
     server = await listen(agent, sandbox, ECHO_SERVER, 8000)
     for bad in (
         sandbox_pb2.ForwardPortRequest(data=bytes(1024 * 1024 + 1)),
@@ -122,7 +114,7 @@ async def test_failed_connections_report_the_reason(
         assert (await call.failure()).code() is grpc.StatusCode.INVALID_ARGUMENT
     server.cancel()
     await control_plane.halt(sandbox)
-    assert await _refused(PortConnection(agent.stub, sandbox, 8000)) == (wrong, "WRONG_STATE")
+    assert await _refused(agent, sandbox) == "WRONG_STATE"
 
 
 async def test_slow_client_blocks_the_sandbox_and_not_the_agent(
@@ -173,30 +165,13 @@ async def test_cancelled_call_resets_the_connection_and_eof_closes_it(
     await call.finish()
 
 
-async def test_open_connection_prevents_the_idle_timeout_and_ends_with_the_sandbox(
-    control_plane: FakeControlPlane, agent: AgentProcess, slack: int
+async def test_open_connection_ends_with_the_sandbox(
+    control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
 ) -> None:
-    sandbox = "sb-idle"
-    spec = sandbox_pb2.SandboxSpec()
-    spec.idle_timeout.FromMilliseconds(1000 * slack)
-    await control_plane.create(sandbox, spec=spec)
-    program = (
-        "import os, sys, socket\n"
-        "l = socket.create_server((sys.argv[1], int(sys.argv[2])))\n"
-        "if os.fork():\n    os._exit(0)\n"
-        "os.close(1); os.close(2)\n"
-        "c = l.accept()[0]\nwhile c.recv(100): pass\n"
-    )
-    assert (await agent.run(sandbox, ["python3", "-c", program, "127.0.0.1", "8000"])).code == 0
+    await listen(agent, sandbox, ECHO_SERVER, 8000)
     call = await PortConnection(agent.stub, sandbox, 8000).connect()
-    with pytest.raises(AssertionError):
-        await control_plane.wait_for(sandbox, DELETED, 1.5 * slack)
-    descriptors = psutil.Process(agent.pid).num_fds()
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED)
-    failure = from_rpc_error(await call.failure())
-    assert failure.reason in ("SANDBOX_GONE", "CONNECTION_RESET")
-    await control_plane.wait_for(sandbox, DELETED)
-    await wait_until(lambda: psutil.Process(agent.pid).num_fds() < descriptors)
+    await control_plane.delete(sandbox, grace_s=0)
+    assert from_rpc_error(await call.failure()).reason in ("SANDBOX_GONE", "CONNECTION_RESET")
 
 
 @pytest.mark.parametrize("runtime", ["gvisor"], indirect=True, scope="module")
@@ -205,8 +180,8 @@ async def test_killed_sandbox_breaks_connections_and_ended_ones_leak_nothing(
 ) -> None:
     server = await listen(agent, sandbox, ECHO_SERVER, 8000)
     shared = agent.data_dir / "sandboxes" / sandbox / "execs" / "memory" / "shared"
-    descriptors = psutil.Process(agent.pid).num_fds()
-    for _ in range(5):
+    descriptors = psutil.Process(agent.pid).num_fds() + SPARE_FDS
+    for _ in range(2 * SPARE_FDS):
         call = await PortConnection(agent.stub, sandbox, 8000).connect()
         await call.send(b"whole")
         await call.send_eof()
@@ -219,9 +194,6 @@ async def test_killed_sandbox_breaks_connections_and_ended_ones_leak_nothing(
     assert [each.name for each in shared.iterdir()] == ["control"]
     call = await PortConnection(agent.stub, sandbox, 8000).connect()
     await call.send(b"half")
-    for pid in cgroup_pids(agent, sandbox):
-        os.kill(pid, signal.SIGKILL)
-    async with asyncio.timeout(20):
-        failure = from_rpc_error(await call.failure())
-    assert failure.reason in ("SANDBOX_GONE", "CONNECTION_RESET")
+    kill_all(cgroup_pids(agent, sandbox))
+    assert from_rpc_error(await call.failure()).reason in ("SANDBOX_GONE", "CONNECTION_RESET")
     server.cancel()

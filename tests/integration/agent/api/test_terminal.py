@@ -4,16 +4,13 @@ import asyncio
 import os
 from pathlib import Path
 
-import grpc
-import grpc.aio
 import psutil
-import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import SPARE_FDS, AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import kill_and_restart, wait_until
+from tests.integration.agent.steps import failure, kill_and_restart, wait_until
 
 pytestmark = SHARED_LOOP
 
@@ -26,6 +23,8 @@ async def test_stdin_stdout_and_stderr_are_a_terminal(agent: AgentProcess, sandb
     result = await agent.run(sandbox, ["sh", "-c", script], terminal=SIZE)
     assert result.stdout == b"/dev/pts/0\r\n31 97\r\nall\r\nerr\r\nxterm-256color\r\n"
     assert (result.stderr, result.code) == (b"", 0)
+    result = await agent.run(sandbox, ["no-such-program"], terminal=SIZE)
+    assert (b"no-such-program" in result.stdout, result.code) == (True, 127)
 
 
 async def test_input_is_echoed_and_ctrl_c_interrupts(agent: AgentProcess, sandbox: str) -> None:
@@ -41,23 +40,11 @@ async def test_input_is_echoed_and_ctrl_c_interrupts(agent: AgentProcess, sandbo
     assert result.code == 3
 
 
-@pytest.mark.parametrize(
-    ("fields", "code"),
-    [
-        ({"terminal": SIZE}, grpc.StatusCode.INVALID_ARGUMENT),
-        ({}, grpc.StatusCode.FAILED_PRECONDITION),
-    ],
-)
-async def test_invalid_resize_is_refused(
-    agent: AgentProcess, sandbox: str, fields: dict[str, object], code: grpc.StatusCode
-) -> None:
-    call = agent.start_exec(sandbox, ["sh", "-c", "echo up; sleep 1000"], **fields)
-    await call.read_until(b"up")
-    rows = 0 if fields else 5
-    await call.send(resize=sandbox_pb2.WindowSize(rows=rows, columns=5))
-    with pytest.raises(grpc.aio.AioRpcError) as failure:
-        await call.result()
-    assert failure.value.code() is code
+async def test_invalid_resize_is_refused(agent: AgentProcess, sandbox: str) -> None:
+    for terminal, rows, reason in ((SIZE, 0, "INVALID_ARGUMENT"), (None, 5, "NO_TERMINAL")):
+        call = agent.start_exec(sandbox, ["sleep", "1000"], terminal=terminal)
+        await call.send(resize=sandbox_pb2.WindowSize(rows=rows, columns=5))
+        assert (await failure(call.result())).reason == reason
 
 
 async def test_all_output_is_received_before_the_exit(agent: AgentProcess, sandbox: str) -> None:
@@ -65,12 +52,6 @@ async def test_all_output_is_received_before_the_exit(agent: AgentProcess, sandb
         result = await agent.run(sandbox, ["seq", "1", "3000"], terminal=SIZE)
         assert result.stdout == b"".join(b"%d\r\n" % i for i in range(1, 3001))
         assert result.exit == sandbox_pb2.ExecExit(exit_code=0)
-
-
-async def test_end_of_input_ends_a_program_that_reads(agent: AgentProcess, sandbox: str) -> None:
-    result = await agent.run(sandbox, ["cat"], terminal=SIZE, stdin=b"line\n")
-    assert result.stdout.endswith(b"line\r\nline\r\n")
-    assert result.code == 0
 
 
 async def test_job_control_works(agent: AgentProcess, sandbox: str) -> None:
@@ -93,10 +74,7 @@ async def test_background_processes_get_sighup_when_the_exec_ends(
     script = f"{left} while [ ! -e up ]; do sleep 0.01; done"
     result = await agent.run(sandbox, ["bash", "-c", script], terminal=SIZE)
     assert result.code == 0
-    found = b""
-    async with asyncio.timeout(10):
-        while found != b"hup\n":
-            found = (await agent.run(sandbox, ["cat", "hup"])).stdout
+    assert await agent.sh(sandbox, "until [ -s hup ]; do sleep 0.01; done; cat hup") == "hup"
 
 
 async def test_program_that_closes_its_terminal_continues(
@@ -105,14 +83,6 @@ async def test_program_that_closes_its_terminal_continues(
     script = "exec </dev/null >/dev/null 2>&1; sleep 0.3; echo alive >/dev/tty; exit 6"
     result = await agent.run(sandbox, ["sh", "-c", script], terminal=SIZE)
     assert (result.stdout, result.code) == (b"alive\r\n", 6)
-
-
-async def test_unknown_program_is_reported_on_the_terminal(
-    agent: AgentProcess, sandbox: str
-) -> None:
-    result = await agent.run(sandbox, ["no-such-program"], terminal=SIZE)
-    assert result.exit == sandbox_pb2.ExecExit(exit_code=127, reason="NOT_FOUND")
-    assert b"no-such-program" in result.stdout
 
 
 async def test_terminal_survives_a_kill_of_the_agent(
@@ -126,10 +96,8 @@ async def test_terminal_survives_a_kill_of_the_agent(
     so_far = await call.read_until(b"31 97\r\n")
     await kill_and_restart(agent, control_plane)
     attached = agent.attach(sandbox, so_far.exec_id)
-    await attached.send_attach(stdin=b"")
-    request = sandbox_pb2.AttachExecRequest(resize=sandbox_pb2.WindowSize(rows=7, columns=8))
-    await attached._call.write(request)
-    await attached.send_attach(stdin=b"hello\n")
+    await attached.send(resize=sandbox_pb2.WindowSize(rows=7, columns=8))
+    await attached.send(stdin=b"hello\n")
     result = await attached.result()
     assert result.stdout == b"up\r\n31 97\r\nhello\r\ngot hello\r\n7 8\r\n"
     assert result.code == 9
@@ -147,7 +115,7 @@ async def test_ended_terminals_leak_no_descriptors_and_use_no_cpu(
     for _ in range(30):
         await agent.run(sandbox, ["cat"], terminal=SIZE, stdin=b"x\n")
     await wait_until(lambda: process.num_fds() <= before + SPARE_FDS)
-    assert (await agent.run(sandbox, ["ls", "/dev/pts"])).stdout == b"ptmx\n"
+    await agent.sh(sandbox, 'until [ "$(ls /dev/pts)" = ptmx ]; do sleep 0.01; done')
     used_s = sum(psutil.Process(supervisor).cpu_times()[:2])
     await asyncio.sleep(0.5)  # the time in which a busy loop would use CPU time
     assert sum(psutil.Process(supervisor).cpu_times()[:2]) - used_s < 0.1

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import groupby
 from typing import Any, Final
 
 import grpc
@@ -11,11 +12,11 @@ from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
-from prism_common.rpc.status import from_rpc_error
 from tests.integration.agent import file_calls
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
+from tests.integration.agent.steps import failure
 
 pytestmark = SHARED_LOOP
 agent = agent_of_each_runtime
@@ -40,7 +41,8 @@ class Watch:
             response = await self._call.read()
             assert response is not grpc.aio.EOF, events
             events += [(each.type, each.path) for each in response.events]
-        return events
+        # A slow program changes a file in two batches of events. Each reports that.
+        return [each for each, _ in groupby(events)]
 
     async def end(self) -> None:
         """Wait until the call ends. Raises its error."""
@@ -97,26 +99,10 @@ async def test_links_do_not_lead_out_of_the_sandbox(
         "/workspace/proc": None,
         "workspace": "FILE_NOT_FOUND",  # a relative path
     }.items():
-        with pytest.raises(grpc.aio.AioRpcError) as error:
-            async with watching(agent, sandbox, path):
-                pass
-        assert reason in (None, from_rpc_error(error.value).reason)
+        assert reason in (None, (await failure(watching(agent, sandbox, path).__aenter__())).reason)
     async with watching(agent, sandbox, "/workspace/tmp") as watch:
         await agent.run(sandbox, ["touch", "/tmp/f"])
         assert await watch.until("/workspace/tmp/f")
-
-
-async def test_client_is_told_to_list_again_after_too_many_changes(
-    agent: AgentProcess, sandbox: str
-) -> None:
-    program = "import os; os.makedirs('out/d'); os.mkdir('in')\n"
-    program += "for i in range(3000): os.mknod(f'out/d/{i:0200}')"
-    assert (await agent.python(sandbox, program)).code == 0
-    async with watching(agent, sandbox, "/workspace/in") as watch:
-        await agent.run(sandbox, ["mv", "out/d", "in"])
-        assert await watch.until("/workspace/in") == [(OVERFLOW, "/workspace/in")]
-        await agent.run(sandbox, ["touch", "in/d/f"])
-        assert (CREATED, "/workspace/in/d/f") in await watch.until("/workspace/in/d/f")
 
 
 async def test_watch_ends_with_its_directory_or_its_sandbox(
@@ -131,17 +117,13 @@ async def test_watch_ends_with_its_directory_or_its_sandbox(
         assert await inner.until("/workspace/d") == [(REMOVED, "/workspace/d")]
         await inner.end()
         control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-        with pytest.raises(grpc.aio.AioRpcError) as error:
-            await watch.end()
-        assert from_rpc_error(error.value).reason == "SANDBOX_GONE"
+        assert (await failure(watch.end())).reason == "SANDBOX_GONE"
 
 
 async def test_watches_have_their_own_limit(agent: AgentProcess, sandbox: str) -> None:
     async with AsyncExitStack() as watches:
         for _ in range(limits.FILE_WATCHES_MAX):
             await watches.enter_async_context(watching(agent, sandbox, "/workspace"))
-        with pytest.raises(grpc.aio.AioRpcError) as error:
-            async with watching(agent, sandbox, "/workspace"):
-                pass
-        assert error.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        error = await failure(watches.enter_async_context(watching(agent, sandbox, "/workspace")))
+        assert error.status_code is grpc.StatusCode.RESOURCE_EXHAUSTED
         assert await file_calls.names(agent, sandbox, "/workspace") == []

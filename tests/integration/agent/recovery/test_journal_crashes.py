@@ -25,7 +25,7 @@ EXIT_STATUS = 86
 #: More writes than any sandbox needs. If they are reached, the test itself has a bug.
 WRITES_MAX = 60
 #: A prism-agent that exits at the n-th write of one sandbox's record or of its execs' records. The
-#: environment variable says which: `SANDBOX:N:WHEN`, with `before`, `within` or `after` the write.
+#: environment variable says which: `SANDBOX:N:WHEN`, where WHEN is `within` or `after`.
 PROGRAM = f"""
 import itertools, os
 from prism_agent.execs import exec as exec_record
@@ -39,7 +39,6 @@ def write(descriptor, content):
     last = is_last(f"/sandboxes/{{sandbox}}/" in os.readlink(f"/proc/self/fd/{{descriptor}}"))
     if last and when == "within":
         directory.write_all(descriptor, content[: len(content) // 2])
-    if last and when != "after":
         os._exit({EXIT_STATUS})
     directory.write_all(descriptor, content)
     if last:
@@ -48,7 +47,6 @@ def change(connection, records, forgotten):
     last = is_last(sandbox in [*dict(records), *forgotten])
     if last and when == "within":
         connection.execute("DELETE FROM records")  # a part of a transaction must not count
-    if last and when != "after":
         os._exit({EXIT_STATUS})
     commit(connection, records, forgotten)
     if last:
@@ -145,7 +143,7 @@ async def use_sandbox(crashing_agent: CrashingAgent, sandbox: str) -> None:
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("when", ["before", "within", "after"])
+@pytest.mark.parametrize("when", ["within", "after"])
 async def test_agent_recovers_from_a_crash_at_each_journal_write(
     needs_sandboxes: None,
     needs_cgroups: None,

@@ -1,6 +1,11 @@
-"""A node whose sandboxes want more memory than it has."""
+"""A node whose sandboxes want more memory than it has.
+
+Swap space belongs to the whole machine, and would change the results of the other tests here. So
+the test of swap space is in this file too, whose tests run one after the other.
+"""
 
 import asyncio
+import hashlib
 import os
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -12,12 +17,13 @@ import grpc.aio
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.linux import zram
 from prism_agent.linux.cgroup_mounts import read_mounts
 from prism_common.limits import GIB, MIB
 from tests.integration.agent.conftest import running
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import STOPPED, pause
+from tests.integration.agent.steps import STOPPED, answering, limited, pause, wait_until
 
 #: Takes memory in steps of 8 MiB, and holds it.
 _PROGRAM: Final = """
@@ -71,8 +77,9 @@ async def small_agent(
     small_machine: tuple[str, ...],
     control_plane: FakeControlPlane,
     tmp_path: Path,
+    request: pytest.FixtureRequest,
 ) -> AsyncIterator[AgentProcess]:
-    flags = ("--runtime=namespaces", "--on-exit=delete")
+    flags = ("--runtime=namespaces", "--on-exit=delete", getattr(request, "param", "--zram=false"))
     process = AgentProcess(tmp_path / "data", control_plane.address, *flags, prefix=small_machine)
     async with running(process):
         await control_plane.wait_for_registrations(1)
@@ -140,39 +147,15 @@ async def test_agent_answers_while_twenty_sandboxes_want_1_gib_each_of_a_node_wi
         for name, priority in [("important", 1), *((f"other-{i}", 0) for i in range(19))]
     }
     await control_plane.create("quiet")
-    delays_s = []
-
-    async def use_agent() -> None:
-        while True:
-            began_s = time.monotonic()
-            assert (await small_agent.run("quiet", ["true"])).code == 0
-            delays_s.append(time.monotonic() - began_s)
-
-    async with asyncio.TaskGroup() as group:
-        using = group.create_task(use_agent())
-        ends = dict(
-            zip(hogs, await asyncio.gather(*(each.fill() for each in hogs.values())), strict=True)
-        )
-        using.cancel()
+    async with answering(small_agent, "quiet", 2 * slack):
+        results = await asyncio.gather(*(each.fill() for each in hogs.values()))
+    ends = dict(zip(hogs, results, strict=True))
     assert ends.pop("important") == ""
     # The node keeps 512 MiB for itself, so there is no room for a second one.
     assert [name for name, end in ends.items() if "its node ran out of memory" not in end] == []
-    assert max(delays_s) < 2 * slack
 
 
-async def test_paused_sandbox_can_be_stopped_for_its_memory(
-    small_agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    paused = await Hog.begin(small_agent, control_plane, "paused", 400, priority=-1)
-    assert await paused.fill() == ""
-    await pause(control_plane, "paused")
-    running = await Hog.begin(small_agent, control_plane, "running", 480)
-    assert await running.fill() == ""
-    report = await control_plane.wait_for("paused", STOPPED)
-    assert report.reason == "NODE_MEMORY_PRESSURE"
-
-
-async def test_command_of_an_image_runs_again_after_its_sandbox_was_stopped(
+async def test_paused_sandbox_is_stopped_for_its_memory_and_its_command_runs_again(
     small_agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
     command = sandbox_pb2.MainProcess(args=["python3", "-c", _PROGRAM, "400"])
@@ -180,6 +163,7 @@ async def test_command_of_an_image_runs_again_after_its_sandbox_was_stopped(
         "web", spec=sandbox_pb2.SandboxSpec(main_process=command, priority=-1)
     )
     await small_agent.attach("web", "main").read_until(b"full")
+    await pause(control_plane, "web")
     other = await Hog.begin(small_agent, control_plane, "other", 480)
     assert await other.fill() == ""
     report = await control_plane.wait_for("web", STOPPED)
@@ -187,3 +171,71 @@ async def test_command_of_an_image_runs_again_after_its_sandbox_was_stopped(
     await control_plane.halt("other")
     await control_plane.start_again("web")
     await small_agent.attach("web", "main").read_until(b"full")
+
+
+_SWAPS: Final = Path("/proc/swaps")
+#: 300 MiB of text.
+_TEXT: Final = "(b'%d ' % i * 500 for i in range(105_000))"
+#: Holds the text in memory, and answers each line with its digest.
+_HOLD_TEXT: Final = f"""
+import hashlib, sys
+held = list({_TEXT})
+print("full", flush=True)
+for line in sys.stdin:
+    digest = hashlib.sha256()
+    for each in held:
+        digest.update(each)
+    print(digest.hexdigest(), flush=True)
+"""
+
+
+@pytest.fixture
+def free_device() -> Iterator[None]:
+    """The machine has no swap space, and a zram device that is free before and after the test."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    device = Path("/sys/block/zram0")
+    if not device.exists() or (device / "disksize").read_text().strip() != "0":
+        pytest.skip("needs a free zram device: modprobe zram")
+    if len(_SWAPS.read_text().splitlines()) > 1:
+        pytest.skip("the machine has swap space")
+    yield
+    try:
+        assert "zram0" not in _SWAPS.read_text()
+        assert (device / "disksize").read_text().strip() == "0"
+    finally:
+        zram.remove_swap(of_all=True)
+
+
+def swapped_mib() -> int:
+    return int(_SWAPS.read_text().splitlines()[1].split()[3]) >> 10
+
+
+@pytest.mark.parametrize("memory_bytes", [512 * MIB])
+@pytest.mark.parametrize("small_agent", ["--zram"], indirect=True)
+async def test_idle_sandbox_makes_room_loses_nothing_and_answers_at_once(
+    free_device: None, small_agent: AgentProcess, control_plane: FakeControlPlane, slack: int
+) -> None:
+    assert "zram0" in _SWAPS.read_text()
+    # A program that reaches the limit of its own sandbox does not go on in swap space.
+    await control_plane.create("small", spec=limited(memory_bytes=64 * MIB))
+    assert (await small_agent.python("small", "b'x' * (100 << 20)")).exit.reason == "OUT_OF_MEMORY"
+    await control_plane.delete("small", grace_s=0)
+
+    await control_plane.create("idle")
+    waiting = small_agent.start_exec("idle", ["python3", "-c", _HOLD_TEXT], stdin=True)
+    await waiting.read_until(b"full")
+    await wait_until(lambda: swapped_mib() > 250)
+    # Together they need more than the node has.
+    assert await (await Hog.begin(small_agent, control_plane, "other", 300)).fill() == ""
+    began_s = time.monotonic()
+    assert (await small_agent.run("idle", ["true"])).code == 0
+    assert time.monotonic() - began_s < 0.5 * slack
+    # The other one waits too now.
+    await wait_until(lambda: swapped_mib() > 550)
+    await waiting.send(stdin=b"\n")
+    digest = hashlib.sha256()
+    for each in eval(_TEXT):
+        digest.update(each)
+    await waiting.read_until(digest.hexdigest().encode())
+    assert [name for name, report in control_plane.reports.items() if report.reason] == []

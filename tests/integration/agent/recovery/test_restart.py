@@ -1,228 +1,150 @@
 """Kill and restart the agent: its sandboxes, their execs and all output survive."""
 
-import contextlib
 import os
 import signal
 import time
 from pathlib import Path
+from typing import Final
 
 import grpc
 import grpc.aio
+import psutil
 import pytest
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
+from prism.snapshot.v1 import snapshot_pb2 as pb
 
 from prism_agent import limits
 from prism_agent.linux import cgroup_discovery, cgroups
+from prism_agent.storage.journal import Journal
+from tests.integration.agent.conftest import running
 from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
+from tests.integration.agent.process import MAIN, AgentProcess
 from tests.integration.agent.steps import (
     DELETED,
+    FAILED,
     READY,
     STOPPED,
+    failure,
+    kill_all,
     kill_and_restart,
-    leftovers,
     outlast_lease,
+    pause,
+    resume,
     wait_until,
     wait_until_removed,
 )
 
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="without root, sandboxes have no disks")
 
-async def test_running_exec_survives_kill_of_the_agent(
+
+async def test_execs_survive_a_kill_of_the_agent_and_none_runs_twice(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
-    script = "for i in $(seq 1 2000); do echo line $i; done; read x; echo $x; seq 1 50000; exit 9"
-    call = agent.start_exec(sandbox, ["sh", "-c", script], stdin=True, request_id="once")
-    so_far = await call.read_until(b"line 2000\n")
-    await kill_and_restart(agent, control_plane)
-    registered = {each.sandbox_id: each.state for each in control_plane.registrations[-1].sandboxes}
-    assert registered == {sandbox: READY}
-    attached = agent.attach(sandbox, so_far.exec_id, after_sequence=so_far.sequences[-1])
-    await attached.send_attach(stdin=b"hello\n")
-    result = await attached.result()
-    expected = b"hello\n" + b"".join(b"%d\n" % i for i in range(1, 50001))
-    assert result.stdout == expected
-    assert result.exit == sandbox_pb2.ExecExit(exit_code=9)
-    whole = await agent.attach(sandbox, so_far.exec_id).result()
-    assert whole.stdout == so_far.stdout + expected
-    # Without input: the call may end before the client could send some.
-    again = agent.start_exec(sandbox, ["sh", "-c", script], stdin=True, request_id="once")
-    repeated = await again.result()
-    assert repeated.exec_id == so_far.exec_id
-
-
-async def test_repeated_request_does_not_run_again_after_its_output_was_lost(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    command = ["sh", "-c", "echo x >> /workspace/runs"]
-    assert (await agent.run(sandbox, command, request_id="once")).code == 0
+    count = ["sh", "-c", "echo x >> /workspace/runs"]
+    assert (await agent.run(sandbox, count, request_id="lost")).code == 0
     execs = agent.data_dir / "sandboxes" / sandbox / "execs"
     # The agent deletes output only after it has recorded the exit as settled.
     await wait_until(lambda: b'"settled":true' in (execs / "1.json").read_bytes())
-    assert await agent.end(signal.SIGKILL) == -signal.SIGKILL
+    command = ["sh", "-c", "echo before; read x; echo $x; seq 50000; exit 9"]
+    call = agent.start_exec(sandbox, command, stdin=True, request_id="once")
+    so_far = await call.read_until(b"before\n")
+
+    await agent.end(signal.SIGKILL)
     (execs / "1.ring").unlink()
     await agent.start()
     await control_plane.wait_for_registrations(2)
-    with pytest.raises(grpc.aio.AioRpcError) as failure:
-        await agent.run(sandbox, command, request_id="once")
-    assert failure.value.code() is grpc.StatusCode.NOT_FOUND
-    assert (await agent.run(sandbox, ["cat", "/workspace/runs"])).stdout == b"x\n"
+    assert control_plane.registered() == {sandbox: READY}
+
+    attached = agent.attach(sandbox, so_far.exec_id, after_sequence=so_far.sequences[-1])
+    await attached.send(stdin=b"hello\n")
+    result = await attached.result()
+    expected = b"hello\n" + b"".join(b"%d\n" % i for i in range(1, 50001))
+    assert (result.stdout, result.code) == (expected, 9)
+    repeated = await agent.start_exec(sandbox, command, stdin=True, request_id="once").result()
+    assert (repeated.exec_id, repeated.stdout) == (so_far.exec_id, b"before\n" + expected)
+
+    assert (await failure(agent.run(sandbox, count, request_id="lost"))).reason == "NOT_FOUND"
+    assert await agent.sh(sandbox, "cat runs") == "x"
 
 
-async def test_exit_while_the_agent_is_down_is_reported(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
+async def test_next_agent_reports_what_happened_while_none_was_running(
+    needs_sandboxes: None, control_plane: FakeControlPlane, tmp_path: Path, slack: int
 ) -> None:
-    call = agent.start_exec(
-        sandbox, ["sh", "-c", "echo up; read x < /workspace/go; echo $x; exit 3"]
-    )
-    await agent.run(sandbox, ["mkfifo", "/workspace/go"])
-    so_far = await call.read_until(b"")
-    started = await agent.run(sandbox, ["sh", "-c", "sleep 0.3; echo late; exit 6"], detach=True)
-    await agent.end(signal.SIGKILL)
-    assert agent.supervised(sandbox)
-    await wait_until(lambda: "sleep" not in process_names(agent, sandbox))
-    await agent.start()
-    await control_plane.wait_for_registrations(2)
-    result = await agent.attach(sandbox, started.exec_id).result()
-    assert (result.stdout, result.code) == (b"late\n", 6)
-    del so_far
+    agent = AgentProcess(tmp_path / "data", control_plane.address, "--runtime=namespaces")
+    async with running(agent):
+        execs = {}
+        for name in ("sb-exits", "sb-dies", "sb-unassigned"):
+            await control_plane.create(name)
+            argv = ["sh", "-c", "sleep 1000; echo late; exit 6"]
+            execs[name] = (await agent.run(name, argv, detach=True)).exec_id
+        await control_plane.create("sb-ttl")
+        expire_time = control_plane.assign("sb-ttl", ttl_s=2 * slack).expire_time
+        await wait_until(lambda: agent.records()["sb-ttl"].wanted.expire_time_s > 0)
+        assert await agent.end() == 0  # by default, the sandboxes keep running
 
+        supervisor = psutil.Process(max(agent.supervised("sb-exits")))
+        await wait_until(lambda: len(supervisor.children(recursive=True)) == 2)
+        supervisor.children()[0].children()[0].terminate()
+        await wait_until(lambda: not supervisor.children())
+        kill_all(agent.supervised("sb-dies"))
+        await wait_until(lambda: not agent.supervised("sb-dies"))
+        del control_plane.assignments["sb-unassigned"]
+        await wait_until(lambda: time.time_ns() > expire_time.ToNanoseconds())
+        await agent.start()
 
-def process_names(agent: AgentProcess, sandbox_id: str) -> list[str]:
-    groups, _ = cgroup_discovery.find_on_this_machine(agent.node_id)
-    if groups is None:
-        pytest.skip("no cgroups here")
-    names = []
-    for pid in groups.pids(agent.records()[sandbox_id].cgroup):
-        try:
-            with open(f"/proc/{pid}/comm", encoding="utf-8") as file:
-                names.append(file.read().strip())
-        except OSError:
-            continue
-    return names
-
-
-async def test_clean_shutdown_keeps_sandboxes(
-    control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
-) -> None:
-    await agent.end(signal.SIGKILL)
-    keeper = AgentProcess(agent.data_dir, control_plane.address)
-    await keeper.start()
-    await control_plane.wait_for_registrations(2)
-    assert await keeper.end(signal.SIGTERM) == 0
-    assert agent.supervised(sandbox)
-    await agent.start()
-    await control_plane.wait_for_registrations(3)
-    assert (await agent.run(sandbox, ["echo", "on"])).stdout == b"on\n"
-
-
-async def test_death_while_the_agent_is_down_is_reported(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    started = await agent.run(sandbox, ["sleep", "1000"], detach=True)
-    await agent.end(signal.SIGKILL)
-    for pid in agent.supervised(sandbox):
-        with contextlib.suppress(ProcessLookupError):  # ended together with the previous one
-            os.kill(pid, signal.SIGKILL)
-    await agent.start()
-    report = await control_plane.wait_for(sandbox, STOPPED)
-    assert report.reason == "PROCESS_LOST"
-    info = await agent.stub.GetExec(
-        sandbox_pb2.GetExecRequest(sandbox=sandbox, exec_id=started.exec_id)
-    )
-    assert not info.running
-    assert not info.HasField("exit")
-    with pytest.raises(grpc.aio.AioRpcError) as failure:
-        await agent.attach(sandbox, started.exec_id).result()
-    assert failure.value.code() == grpc.StatusCode.UNAVAILABLE
-
-
-async def test_sandbox_that_expired_while_the_agent_was_down_is_deleted(
-    agent: AgentProcess, control_plane: FakeControlPlane, slack: int
-) -> None:
-    await control_plane.wait_for_registrations(1)
-    expire_time = control_plane.assign("sb-ttl", ttl_s=2 * slack).expire_time
-    await control_plane.wait_for("sb-ttl", READY, timeout_s=2 * slack)
-    await agent.end(signal.SIGKILL)
-    await wait_until(lambda: time.time_ns() > expire_time.ToNanoseconds())
-    await agent.start()
-    report = await control_plane.wait_for("sb-ttl", DELETED)
-    assert report.reason == "TTL_EXPIRED"
-    await wait_until_removed(agent, "sb-ttl")
+        result = await agent.attach("sb-exits", execs["sb-exits"]).result()
+        assert (result.stdout, result.code) == (b"late\n", 6)
+        assert (await control_plane.wait_for("sb-dies", STOPPED)).reason == "PROCESS_LOST"
+        error = await failure(agent.attach("sb-dies", execs["sb-dies"]).result())
+        assert error.status_code is grpc.StatusCode.UNAVAILABLE
+        for name, reason in (("sb-ttl", "TTL_EXPIRED"), ("sb-unassigned", "NOT_ASSIGNED")):
+            assert (await control_plane.wait_for(name, DELETED)).reason == reason
+            await wait_until_removed(agent, name)
 
 
 async def test_agent_removes_leftovers_when_it_starts(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
+    needs_cgroups: None, agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
     await agent.end(signal.SIGKILL)
     (agent.data_dir / "journal").unlink()
     groups, _ = cgroup_discovery.find_on_this_machine(agent.node_id)
-    if groups is not None:
-        groups.create("sb-unknown", cgroups.CgroupLimits(2**24, 8, 100))
+    groups.create("sb-unknown", cgroups.CgroupLimits(2**24, 8, 100))
     control_plane.assignments.clear()
     await agent.start()
     await wait_until_removed(agent, sandbox)
     await wait_until_removed(agent, "sb-unknown")
-    assert "removed a leftover" in agent.log.read_text()
 
 
-async def test_second_agent_on_a_data_directory_is_refused(
-    agent: AgentProcess, control_plane: FakeControlPlane
+async def test_lease_ends_only_sandboxes_that_may_be_rescheduled(
+    needs_cgroups: None, control_plane: FakeControlPlane, tmp_path: Path, slack: int
 ) -> None:
-    second = AgentProcess(agent.data_dir, control_plane.address)
-    with pytest.raises(AssertionError, match="is in use by another prism-agent"):
-        await second.start()
-    assert await second.end() == 1
-
-
-async def test_agent_follows_a_redirect_to_the_leader(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    await control_plane.wait_for_registrations(1)
-    other = FakeControlPlane()
-    other.term = 2
-    await other.start()
-    control_plane.leader = other.address
-    await agent.end()
-    await agent.start()
-    await other.wait_for_registrations(1)
-    other.assign("sb-2")
-    await other.wait_for("sb-2", READY)
-    # The agent does not obey a leader of an older term.
-    await other.stop()
-    control_plane.leader = None
-    before = len(control_plane.registrations)
-    await control_plane.wait_for_registrations(before + 1)
-    assert control_plane.registrations[-1].term == 2
-    assert (await agent.run("sb-2", ["echo", "on"])).stdout == b"on\n"
-    control_plane.term = 3
-    await control_plane.wait_for("sb-2", DELETED)
-
-
-async def test_lease_ends_a_sandbox_while_the_agent_is_down(
-    agent: AgentProcess, control_plane: FakeControlPlane, slack: int
-) -> None:
-    """The supervisor inside a sandbox ends it when the lease expires, without the agent."""
-    await control_plane.wait_for_registrations(1)
     control_plane.lease_s = 2.0 * slack
-    await kill_and_restart(agent, control_plane)
     moves = sandbox_pb2.SandboxSpec(on_node_loss=sandbox_pb2.ON_NODE_LOSS_RESCHEDULE)
-    control_plane.assign("sb-move", spec=moves)
-    control_plane.assign("sb-stay")
-    for each in ("sb-move", "sb-stay"):
-        await control_plane.wait_for(each, READY)
-        await agent.run(each, ["sleep", "1000"], detach=True)
-    await outlast_lease(control_plane)
-    assert agent.supervised("sb-move")
-    began_s = time.monotonic()
-    await agent.end(signal.SIGKILL)
-    await wait_until(lambda: not agent.supervised("sb-move"))
-    assert time.monotonic() - began_s < control_plane.lease_s + limits.LEASE_GRACE_S + 8 * slack
-    assert agent.supervised("sb-stay")
-    await agent.start()
-    await control_plane.wait_for_registrations(3)
-    registered = {each.sandbox_id: each.state for each in control_plane.registrations[-1].sandboxes}
-    assert registered == {"sb-move": STOPPED, "sb-stay": READY}
+    agent = AgentProcess(tmp_path / "data", control_plane.address, "--runtime=namespaces")
+    async with running(agent):
+        await control_plane.create("sb-stays")
+        for name in ("sb-moves", "sb-paused"):
+            await control_plane.create(name, spec=moves)
+        # The agent renews their leases, also that of a sandbox that cannot read its messages.
+        await pause(control_plane, "sb-paused")
+        await outlast_lease(control_plane)
+        await resume(control_plane, "sb-paused")
+        for name in ("sb-moves", "sb-paused"):
+            assert await agent.sh(name, "sleep 0.1; echo on") == "on"
+
+        # Without an agent, the supervisor ends the sandbox.
+        await agent.end(signal.SIGKILL)
+        limit_s = control_plane.lease_s + limits.LEASE_GRACE_S + 8 * slack
+        await wait_until(lambda: not agent.supervised("sb-moves"), limit_s)
+        await agent.start()
+        await control_plane.wait_for("sb-moves", STOPPED)
+
+        # Without answers of the leader, the agent does.
+        await control_plane.create("sb-later", spec=moves)
+        control_plane.acknowledges = False
+        assert (await control_plane.wait_for("sb-later", FAILED)).reason == "LEASE_EXPIRED"
+        assert await agent.sh("sb-stays", "echo on") == "on"
 
 
 async def test_corrupt_journal_record_costs_only_its_sandbox_and_is_reported(
@@ -240,10 +162,8 @@ async def test_corrupt_journal_record_costs_only_its_sandbox_and_is_reported(
     # The leader removes assignments of sandboxes that an agent has lost.
     control_plane.assignments.pop("sb-corrupt")
     await kill_and_restart(agent, control_plane)
-    registered = {each.sandbox_id: each.state for each in control_plane.registrations[-1].sandboxes}
-    assert registered == {sandbox: READY, "sb-last": READY}
-    left = leftovers(agent, "sb-corrupt")
-    assert [each for each in left if "mount" not in each or "sb-corrupt" in each] == []
+    assert control_plane.registered() == {sandbox: READY, "sb-last": READY}
+    await wait_until_removed(agent, "sb-corrupt")
     health = await agent.node.GetHealth(node_pb2.GetHealthRequest())
     (check,) = [each for each in health.checks if each.name == "journal"]
     assert check.status == node_pb2.HEALTH_STATUS_WARNING
@@ -251,12 +171,11 @@ async def test_corrupt_journal_record_costs_only_its_sandbox_and_is_reported(
     assert (await agent.run(sandbox, ["echo", "x"])).stdout == b"x\n"
 
 
+@needs_root
 async def test_files_survive_the_restart_of_an_agent_with_private_mounts(
     control_plane: FakeControlPlane, tmp_path: Path
 ) -> None:
     """Systemd gives a service private mounts for PrivateTmp= and ProtectSystem=."""
-    if os.geteuid() != 0:
-        pytest.skip("without root no files outlive a stop")
     agent = AgentProcess(
         tmp_path / "data", control_plane.address, "--runtime=namespaces", "--on-exit=delete",
         prefix=("unshare", "--mount", "--propagation=private"),
@@ -268,11 +187,83 @@ async def test_files_survive_the_restart_of_an_agent_with_private_mounts(
         await agent.run(name, ["sh", "-c", "echo kept > f"])
     await control_plane.halt("sb-2")
     await kill_and_restart(agent, control_plane)
-    registered = {each.sandbox_id: each.state for each in control_plane.registrations[-1].sandboxes}
-    assert registered == {"sb-1": READY, "sb-2": STOPPED}
+    assert control_plane.registered() == {"sb-1": READY, "sb-2": STOPPED}
     await control_plane.halt("sb-1")
     for name in ("sb-1", "sb-2"):
         await control_plane.start_again(name)
         assert (await agent.run(name, ["cat", "f"])).stdout == b"kept\n"
     assert await agent.end() == 0
     assert "not outlive" not in agent.log.read_text()
+
+
+async def reboot(agent: AgentProcess, control_plane: FakeControlPlane) -> None:
+    """Kill all processes, and start the agent as if the machine had booted again."""
+    await agent.end(signal.SIGKILL)
+    records = agent.records()
+    for name in records:
+        kill_all(agent.supervised(name))
+        await wait_until(lambda name=name: not agent.supervised(name))
+    journal = Journal(agent.data_dir / "sandboxes")
+    for record in records.values():
+        record.boot_id = "an-earlier-boot"
+        journal.write(record)
+    journal.close()
+    count = len(control_plane.registrations)
+    await agent.start()
+    await control_plane.wait_for_registrations(count + 1)
+
+
+@needs_root
+async def test_sandboxes_keep_their_files_over_a_reboot(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    names = ("sb-ran", "sb-stopped", "sb-always")
+    stays = sandbox_pb2.SandboxSpec()
+    restarts = sandbox_pb2.SandboxSpec(on_node_loss=sandbox_pb2.ON_NODE_LOSS_RESCHEDULE)
+    for name in names:
+        await control_plane.create(name, spec=restarts if name == "sb-always" else stays)
+        await agent.run(name, ["sh", "-c", f"echo {name} > /root/kept; sync"])
+    await control_plane.halt("sb-stopped")
+    await reboot(agent, control_plane)
+    registered = {each.sandbox_id: each for each in control_plane.registrations[-1].sandboxes}
+    ran, stopped = registered["sb-ran"], registered["sb-stopped"]
+    assert (ran.state, ran.reason) == (STOPPED, "NODE_REBOOTED")
+    assert (stopped.state, stopped.reason) == (STOPPED, "")
+    await control_plane.wait_for("sb-always", READY)
+    for name in ("sb-ran", "sb-stopped"):
+        await control_plane.start_again(name)
+    for name in names:
+        assert (await agent.run(name, ["cat", "/root/kept"])).stdout.decode() == f"{name}\n"
+
+
+#: An agent that kills itself when it has copied half of a disk, while the disk is frozen.
+_KILLED: Final = """
+import os, signal
+from prism_agent.snapshots import store
+def copy_half(source, target, on_part):
+    target.write_bytes(b"half")
+    os.kill(os.getpid(), signal.SIGKILL)
+store.copy_disk = copy_half
+from prism_agent.main import main
+main()
+"""
+
+
+@needs_root
+async def test_next_agent_lets_the_sandbox_write_again_after_half_a_snapshot(
+    control_plane: FakeControlPlane, tmp_path: Path
+) -> None:
+    agent = AgentProcess(tmp_path / "data", control_plane.address, "--runtime=namespaces")
+    agent.program = _KILLED
+    async with running(agent):
+        await control_plane.create("sb-1")
+        with pytest.raises(grpc.aio.AioRpcError):
+            await agent.snapshots.CreateSnapshot(pb.CreateSnapshotRequest(sandbox="sb-1", name="x"))
+        await agent.wait()
+        assert len(os.listdir(tmp_path / "data/snapshots")) == 1
+        agent.program = MAIN
+        await agent.start()
+        result = await agent.run("sb-1", ["sh", "-c", "echo x > /file && sync && cat /file"])
+        assert result.stdout == b"x\n"
+        assert os.listdir(tmp_path / "data/snapshots") == []
+        await agent.snapshots.CreateSnapshot(pb.CreateSnapshotRequest(sandbox="sb-1", name="x"))

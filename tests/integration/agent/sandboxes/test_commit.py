@@ -4,17 +4,16 @@ import os
 from pathlib import Path
 from typing import Any
 
-import grpc.aio
 import pytest
 from prism.image.v1 import image_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.images import skopeo
-from prism_common.rpc.status import RemoteError, from_rpc_error
 from tests.image_builder import busybox_image, directory, file, layer
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
+from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime, one_runtime
+from tests.integration.agent.steps import failure
 from tests.registry import Registry
 
 agent = agent_of_each_runtime
@@ -45,12 +44,6 @@ async def start(control: FakeControlPlane, name: str, image: str, **spec: Any) -
 async def commit(agent: AgentProcess, sandbox: str, image: str, *changes: str) -> pb.Image:
     request = pb.CommitSandboxRequest(sandbox=sandbox, image=image, changes=changes)
     return await agent.images.CommitSandbox(request, timeout=60)
-
-
-async def failure(call: Any) -> RemoteError:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call
-    return from_rpc_error(caught.value)
 
 
 @pytest.fixture
@@ -85,6 +78,7 @@ async def test_new_sandbox_has_the_files_and_settings_of_the_image(
     assert (await agent.run("sb-new", ["id", "-u"])).stdout == b"1000\n"
 
 
+@one_runtime
 async def test_stopped_sandbox_becomes_an_image_with_all_layers(
     control_plane: FakeControlPlane, agent: AgentProcess, base: str, registry: Registry
 ) -> None:
@@ -104,6 +98,7 @@ async def test_stopped_sandbox_becomes_an_image_with_all_layers(
     assert (await agent.run("sb-3", ["ls", "/srv"])).stdout == b"two\n"
 
 
+@one_runtime
 async def test_what_cannot_become_an_image_is_refused_with_the_next_step(
     control_plane: FakeControlPlane, agent: AgentProcess, base: str, sandbox: str
 ) -> None:

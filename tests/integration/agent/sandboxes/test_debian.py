@@ -10,10 +10,10 @@ from prism_gateway.e2b.templates.recipes import _ADD_USER
 from tests.image_builder import debian_image
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.sandboxes.test_main_process import agent, control, pytestmark
+from tests.integration.agent.sandboxes.test_main_process import pytestmark
 from tests.registry import Registry
 
-__all__ = ["agent", "control", "pytestmark"]
+__all__ = ["pytestmark"]
 
 #: Shell commands, run in this order, and their output.
 _COMMANDS: Final = (
@@ -35,10 +35,10 @@ _COMMANDS: Final = (
 
 @pytest.mark.timeout(300)  # The first test of a machine that uses this image builds it.
 async def test_users_rights_and_devices(
-    agent: AgentProcess, control: FakeControlPlane, registry: Registry
+    agent: AgentProcess, control_plane: FakeControlPlane, registry: Registry
 ) -> None:
     image = registry.push(debian_image(), "agent/debian:1")
-    await control.create("sb-1", spec=sandbox_pb2.SandboxSpec(image=image))
+    await control_plane.create("sb-1", spec=sandbox_pb2.SandboxSpec(image=image))
     for command, output in _COMMANDS:
         result = await agent.run("sb-1", ["bash", "-c", command])
         shown = (result.stdout.decode().strip(), result.stderr.decode())

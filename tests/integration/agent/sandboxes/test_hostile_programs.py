@@ -13,6 +13,7 @@ from prism_common.limits import MIB
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess, ExecCall
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
+from tests.integration.agent.steps import limited
 
 pytestmark = [SHARED_LOOP, pytest.mark.usefixtures("needs_cgroups")]
 
@@ -29,10 +30,8 @@ async def begin(
 ) -> str:
     """Start a sandbox; return its id."""
     sandbox = f"sb-hostile-{next(_numbers)}"
-    limits = sandbox_pb2.Limits(
-        cpu_millicores=500, memory_bytes=memory_bytes, processes_max=processes_max
-    )
-    await control_plane.create(sandbox, spec=sandbox_pb2.SandboxSpec(limits=limits))
+    spec = limited(cpu_millicores=500, memory_bytes=memory_bytes, processes_max=processes_max)
+    await control_plane.create(sandbox, spec=spec)
     return sandbox
 
 
@@ -104,8 +103,12 @@ async def test_exec_that_ran_out_of_memory_leaves_no_processes(
     sandbox = await begin(control_plane)
     script = "sleep 1000 & exec python3 -c 'bytearray(400 << 20)'"
     killed = await agent.run(sandbox, ["sh", "-c", script])
-    assert killed.exit.reason == "OUT_OF_MEMORY"
+    assert killed.exit == sandbox_pb2.ExecExit(exit_code=137, signal=9, reason="OUT_OF_MEMORY")
     await until_processes_are(agent, sandbox, 0)
+    # The sandbox lives, and the next kill has another cause.
+    call = agent.start_exec(sandbox, ["sleep", "100"])
+    await call.send(signal=9)
+    assert (await call.result()).exit == sandbox_pb2.ExecExit(exit_code=137, signal=9)
 
 
 async def test_time_limit_ends_processes_that_left_the_session(

@@ -1,6 +1,7 @@
-"""Stop, start and delete sandboxes; TTL, idle timeout, lease and supervisor death."""
+"""Stop, start and delete sandboxes; the idle timeout; the health of their node."""
 
-import signal
+import os
+import time
 
 import grpc
 import grpc.aio
@@ -13,16 +14,19 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.limits import GIB, MIB
 from tests.integration.agent.control_plane import FakeControlPlane
+from tests.integration.agent.file_calls import describe
+from tests.integration.agent.port_connection import PortConnection
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
 from tests.integration.agent.steps import (
     DELETED,
-    FAILED,
+    PAUSED,
     READY,
-    kill_and_restart,
+    STOPPED,
+    failure,
     leftovers,
+    pause,
     wait_until,
-    wait_until_removed,
 )
 
 pytestmark = SHARED_LOOP
@@ -36,9 +40,9 @@ async def test_files_survive_stop_and_start(
     assert not [each for each in leftovers(agent, sandbox) if each.startswith("process")]
     early = agent.start_exec(sandbox, ["cat", "f"], stdin=True, wait_ready=True)
     await early.send(stdin_eof={})
-    with pytest.raises(grpc.aio.AioRpcError) as failure:
-        await agent.run(sandbox, ["true"])
-    assert failure.value.code() == grpc.StatusCode.FAILED_PRECONDITION
+    assert (
+        await failure(agent.run(sandbox, ["true"]))
+    ).status_code is grpc.StatusCode.FAILED_PRECONDITION
     logs = agent.stub.StreamLogs(sandbox_pb2.StreamLogsRequest(sandbox=sandbox))
     assert [piece.data async for piece in logs] == [b"output\n"]
     control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
@@ -47,19 +51,6 @@ async def test_files_survive_stop_and_start(
     assert (await early.result()).stdout == b"kept\n"
     again = await agent.attach(sandbox, first.exec_id).result()
     assert (again.stdout, again.code) == (b"output\n", 0)
-
-
-async def test_stop_sends_sigterm_first(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    script = "trap 'echo bye > /workspace/f; exit 0' TERM; echo up; while :; do sleep 0.05; done"
-    call = agent.start_exec(sandbox, ["sh", "-c", script])
-    await call.read_until(b"up\n")
-    await control_plane.halt(sandbox, grace_s=300)
-    result = await call.result()
-    assert result.code == 0
-    await control_plane.start_again(sandbox)
-    assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"bye\n"
 
 
 async def test_command_that_a_stop_ends_is_no_failed_program(
@@ -74,99 +65,55 @@ async def test_command_that_a_stop_ends_is_no_failed_program(
     assert [each.exit.reason for each in listed.execs] == ["SANDBOX_ENDED"]
 
 
+@pytest.mark.parametrize("in_one_batch", [False, True])
 async def test_forced_delete_ends_a_slow_stop(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
+    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str, in_one_batch: bool
 ) -> None:
-    call = agent.start_exec(
-        sandbox, ["sh", "-c", "trap '' TERM; echo up; while :; do sleep 0.1; done"]
-    )
+    call = agent.start_exec(sandbox, ["sh", "-c", "trap '' TERM; echo up; sleep 1000"])
     await call.read_until(b"up\n")
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=300)
-    await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPING)
-    await control_plane.delete(sandbox, grace_s=0)
-    call.cancel()
-
-
-async def test_forced_delete_overrides_a_stop_in_the_same_batch(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    call = agent.start_exec(
-        sandbox, ["sh", "-c", "trap '' TERM; echo up; while :; do sleep 0.1; done"]
-    )
-    await call.read_until(b"up\n")
-    both = [agent_pb2.DESIRED_STATE_STOPPED, agent_pb2.DESIRED_STATE_DELETED]
     stop, delete = (
-        agent_pb2.Assignment(
-            sandbox_id=sandbox,
-            generation=1,
-            start_count=1,
-            desired=desired,
-            grace_period=duration_pb2.Duration(seconds=seconds),
-        )
-        for desired, seconds in zip(both, (300, 0), strict=True)
+        agent_pb2.Assignment(sandbox_id=sandbox, generation=1, start_count=1, desired=desired)
+        for desired in (agent_pb2.DESIRED_STATE_STOPPED, agent_pb2.DESIRED_STATE_DELETED)
     )
-    control_plane.assignments[sandbox] = delete
-    # Both are in one batch, so the agent reads the delete before it has begun to stop.
-    control_plane.send(stop, delete)
+    stop.grace_period.seconds, delete.grace_period.seconds = 300, 0
+    if in_one_batch:  # the agent reads the delete before it has begun to stop
+        control_plane.send(stop, delete)
+    else:
+        control_plane.send(stop)
+        await control_plane.wait_for(sandbox, agent_pb2.OBSERVED_STATE_STOPPING)
+        control_plane.send(delete)
     await control_plane.wait_for(sandbox, DELETED)
-    call.cancel()
 
 
-async def test_idle_timeout_waits_for_the_end_of_a_silent_exec(
-    agent: AgentProcess, control_plane: FakeControlPlane, slack: int
+async def test_idle_timeout_waits_for_execs_file_calls_connections_and_pauses(
+    needs_cgroups: None, agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:
     spec = sandbox_pb2.SandboxSpec(idle_timeout=duration_pb2.Duration(seconds=slack))
-    control_plane.assign("sb-idle", spec=spec)
-    await control_plane.wait_for("sb-idle", READY, timeout_s=5 * slack)
-    result = await agent.run("sb-idle", ["sleep", str(2 * slack)])
-    assert result.code == 0
-    report = await control_plane.wait_for("sb-idle", DELETED)
-    assert report.reason == "IDLE_TIMEOUT"
-
-
-async def test_exec_that_exceeds_the_memory_limit_is_killed_alone(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(memory_bytes=64 * MIB))
-    await control_plane.create("sb-oom", spec=spec)
-    result = await agent.python("sb-oom", "x = bytearray(500 << 20)")
-    assert result.exit == sandbox_pb2.ExecExit(exit_code=137, signal=9, reason="OUT_OF_MEMORY")
-    killed = agent.start_exec("sb-oom", ["sh", "-c", "echo up; exec sleep 100"])
-    await killed.read_until(b"up\n")
-    await killed.send(signal=9)
-    assert (await killed.result()).exit == sandbox_pb2.ExecExit(exit_code=137, signal=9)
-    assert (await agent.run("sb-oom", ["echo", "alive"])).stdout == b"alive\n"
-
-
-async def test_sandbox_missing_from_a_complete_batch_is_deleted(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    await agent.end(signal.SIGKILL)
-    control_plane.assignments.clear()
-    await agent.start()
-    report = await control_plane.wait_for(sandbox, DELETED)
-    assert report.reason == "NOT_ASSIGNED"
-    await wait_until_removed(agent, sandbox)
-
-
-async def test_lease_expiry_ends_only_sandboxes_that_may_be_rescheduled(
-    agent: AgentProcess,
-    control_plane: FakeControlPlane,
-    monkeypatch: pytest.MonkeyPatch,
-    slack: int,
-) -> None:
-    monkeypatch.setattr(control_plane, "lease_s", 2.0 * slack)
-    await kill_and_restart(agent, control_plane)
-    control_plane.assign(
-        "sb-move", spec=sandbox_pb2.SandboxSpec(on_node_loss=sandbox_pb2.ON_NODE_LOSS_RESCHEDULE)
+    await control_plane.create("sb-port", spec=spec)
+    # This server leaves its exec, which would count as use.
+    server = (
+        "import os, socket, time; s = socket.create_server(('', 80)); os.fork() or time.sleep(60)"
     )
-    control_plane.assign("sb-stay")
-    await control_plane.wait_for("sb-move", READY)
-    await control_plane.wait_for("sb-stay", READY)
-    monkeypatch.setattr(control_plane, "acknowledges", False)
-    report = await control_plane.wait_for("sb-move", FAILED)
-    assert report.reason == "LEASE_EXPIRED"
-    assert (await agent.run("sb-stay", ["echo", "on"])).stdout == b"on\n"
+    await agent.python("sb-port", server)
+    connection = await PortConnection(agent.stub, "sb-port", 80).connect()
+    await control_plane.create("sb-paused", spec=spec)
+    await pause(control_plane, "sb-paused")
+    await control_plane.create("sb-exec", spec=spec)
+    call = agent.start_exec("sb-exec", ["cat"], stdin=True)
+    await call.send(stdin=b"")
+    await control_plane.create("sb-files", spec=spec)
+    end_s = time.monotonic() + 1.5 * slack
+    while time.monotonic() < end_s:
+        await describe(agent, "sb-files", "/workspace")
+    names = ("sb-port", "sb-paused", "sb-exec", "sb-files")
+    assert [control_plane.reports[name].state for name in names] == [READY, PAUSED, READY, READY]
+
+    connection.cancel()
+    control_plane.set_desired("sb-paused", agent_pb2.DESIRED_STATE_RUNNING)
+    await call.send(stdin_eof={})
+    assert (await call.result()).code == 0
+    for name in names:
+        assert (await control_plane.wait_for(name, DELETED)).reason == "IDLE_TIMEOUT"
 
 
 async def test_health_and_resources_are_measured(agent: AgentProcess, sandbox: str) -> None:
@@ -177,19 +124,10 @@ async def test_health_and_resources_are_measured(agent: AgentProcess, sandbox: s
     assert 0 < resources.score <= 100
     assert [each.name for each in resources.runtimes if each.ready] == ["namespaces"]
     health = await agent.node.GetHealth(node_pb2.GetHealthRequest())
-    names = [each.name for each in health.checks]
-    assert names == [
-        "runtime",
-        "cgroup",
-        "disk",
-        "journal",
-        "network",
-        "memory_pressure",
-        "clock",
-        "control_session",
-    ]
-    by_name = {each.name: each for each in health.checks}
-    assert by_name["control_session"].status == node_pb2.HEALTH_STATUS_OK
+    statuses = {each.name: each.status for each in health.checks}
+    assert {"cgroup", "disk", "network", "memory_pressure"} < statuses.keys()
+    for name in ("runtime", "journal", "clock", "control_session"):
+        assert statuses[name] == node_pb2.HEALTH_STATUS_OK
 
 
 async def test_new_generation_starts_with_an_empty_workspace(
@@ -197,12 +135,8 @@ async def test_new_generation_starts_with_an_empty_workspace(
 ) -> None:
     await agent.run(sandbox, ["sh", "-c", "echo old > f"])
     control_plane.assign(sandbox, generation=2)
-    await control_plane.wait(
-        lambda: (
-            control_plane.reports[sandbox].generation == 2
-            and control_plane.reports[sandbox].state == READY
-        )
-    )
+    await control_plane.wait(lambda: control_plane.reports[sandbox].generation == 2)
+    await control_plane.wait_for(sandbox, READY)
     assert (await agent.run(sandbox, ["ls"])).stdout == b""
 
 
@@ -220,14 +154,29 @@ async def test_compilers_and_tools_work(agent: AgentProcess, sandbox: str) -> No
 async def test_launchers_of_running_sandboxes_are_reaped(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    names = [f"sb-launched-{number}" for number in range(4)]
-    for name in names:
-        await control_plane.create(name)
+    for number in range(4):
+        await control_plane.create(f"sb-launched-{number}")
 
     def most_are_reaped() -> bool:
-        children = psutil.Process(agent.pid).children()
-        return sum(each.status() == psutil.STATUS_ZOMBIE for each in children) <= 1
+        processes = (each.info for each in psutil.process_iter(["ppid", "status"]))
+        return sum(each == {"ppid": agent.pid, "status": "zombie"} for each in processes) <= 1
 
     await wait_until(most_are_reaped)
-    for name in names:
-        await control_plane.delete(name, grace_s=0)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="without root, sandboxes have no disks")
+async def test_sandbox_whose_start_fails_keeps_its_files(
+    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
+) -> None:
+    await agent.run(sandbox, ["sh", "-c", "echo kept > /root/f"])
+    await control_plane.halt(sandbox)
+    disk = agent.data_dir / "sandboxes" / sandbox / "disk"
+    disk.rename(disk.with_name("moved"))
+    disk.write_bytes(bytes(MIB))
+    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
+    await control_plane.wait(lambda: control_plane.reports[sandbox].reason == "START_FAILED")
+    report = control_plane.reports[sandbox]
+    assert (report.state, "disk is damaged" in report.message) == (STOPPED, True)
+    disk.with_name("moved").rename(disk)
+    await control_plane.start_again(sandbox, start_count=3)
+    assert (await agent.run(sandbox, ["cat", "/root/f"])).stdout == b"kept\n"

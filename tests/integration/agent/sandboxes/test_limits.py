@@ -7,7 +7,6 @@ import uuid
 from pathlib import Path
 
 import pytest
-from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux import cgroup_discovery
@@ -17,7 +16,14 @@ from prism_common.limits import MIB
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import PAUSED, READY, STOPPED, kill_and_restart, pause
+from tests.integration.agent.steps import (
+    PAUSED,
+    STOPPED,
+    kill_and_restart,
+    limited,
+    pause,
+    wait_until,
+)
 
 pytestmark = [SHARED_LOOP, pytest.mark.usefixtures("needs_cgroups")]
 
@@ -33,7 +39,7 @@ def spec(**changes: int) -> sandbox_pb2.SandboxSpec:
         "disk_bytes": 128 * MIB,
         "processes_max": 50,
     } | changes
-    return sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(**limits))
+    return limited(**limits)
 
 
 async def begin(control_plane: FakeControlPlane) -> str:
@@ -52,10 +58,8 @@ async def usage(agent: AgentProcess, *sandboxes: str) -> sandbox_pb2.SandboxUsag
 async def test_usage_has_the_limit_of_open_files_that_programs_get(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
-    await control_plane.wait_for_registrations(1)
     for name, wanted in (("sb-low", 100), ("sb-high", 1_048_576)):
-        limits = sandbox_pb2.Limits(open_files_max=wanted)
-        await control_plane.create(name, spec=sandbox_pb2.SandboxSpec(limits=limits))
+        await control_plane.create(name, spec=limited(open_files_max=wanted))
         found = int((await agent.run(name, ["sh", "-c", "ulimit -Hn"])).stdout)
         assert (await usage(agent, name)).limits.open_files_max == found <= wanted
 
@@ -102,7 +106,7 @@ async def test_cpu_limit_applies_to_execs(
     assert 0 < used_ns < 0.3 * took_ns  # the limit is 10 %, plus one CFS period
 
 
-async def test_new_limits_apply_at_once_and_survive_a_restart_of_the_agent(
+async def test_new_limits_apply_at_once_also_in_a_pause_and_survive_a_restart_of_the_agent(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
     sandbox = await begin(control_plane)
@@ -115,23 +119,13 @@ async def test_new_limits_apply_at_once_and_survive_a_restart_of_the_agent(
     await kill_and_restart(agent, control_plane)
     now = await usage(agent, sandbox)
     assert (now.limits.memory_bytes, now.limits.processes_max) == (64 * MIB, 5)
-    control_plane.assign(sandbox, spec=spec(memory_bytes=128 * MIB))
-    await until_memory_is(agent, sandbox, 128 * MIB)
 
-
-async def test_new_limits_apply_to_a_paused_sandbox(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    sandbox = await begin(control_plane)
     await pause(control_plane, sandbox)
-    assignment = agent_pb2.Assignment()
-    assignment.CopyFrom(control_plane.assignments[sandbox])
-    assignment.spec.CopyFrom(spec(memory_bytes=64 * MIB))
+    assignment = control_plane.assignments[sandbox]
+    assignment.spec.CopyFrom(spec(memory_bytes=128 * MIB))
     control_plane.send(assignment)
-    await until_memory_is(agent, sandbox, 64 * MIB)
+    await until_memory_is(agent, sandbox, 128 * MIB)
     assert control_plane.reports[sandbox].state == PAUSED
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING)
-    await control_plane.wait_for(sandbox, READY)
 
 
 async def test_a_new_reservation_changes_the_cpu_weight_of_the_sandbox(
@@ -148,9 +142,7 @@ async def test_a_new_reservation_changes_the_cpu_weight_of_the_sandbox(
     default = int(weight.read_text())
     for reserved, is_higher in ((500, True), (1, False)):
         control_plane.assign(sandbox, spec=spec(reserved_cpu_millicores=reserved))
-        async with asyncio.timeout(20):
-            while (int(weight.read_text()) > default) is not is_higher:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await wait_until(lambda wanted=is_higher: (int(weight.read_text()) > default) is wanted)
 
 
 async def test_cgroup_v1_refuses_a_memory_limit_below_the_usage(
@@ -210,23 +202,11 @@ async def test_disk_size_changes_with_the_next_start(
     await control_plane.halt(sandbox)
     await control_plane.create(sandbox, spec=larger, start_count=2)
     assert (await agent.run(sandbox, write)).code == 0
-    # A disk cannot shrink.
+    # Other limits can change while it is stopped too, but a disk cannot shrink.
     await control_plane.halt(sandbox)
-    await control_plane.create(sandbox, spec=spec(disk_bytes=128 * MIB), start_count=3)
+    await control_plane.create(sandbox, spec=spec(memory_bytes=64 * MIB), start_count=3)
+    assert (await usage(agent, sandbox)).limits.memory_bytes == 64 * MIB
     assert (await agent.run(sandbox, ["stat", "-c", "%s", "f"])).stdout == b"200000000\n"
-
-
-async def test_limits_changed_while_stopped_apply_at_the_next_start(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    sandbox = await begin(control_plane)
-    await agent.run(sandbox, ["sh", "-c", "echo kept > f"])
-    await control_plane.halt(sandbox)
-    changed = spec(memory_bytes=64 * MIB, disk_bytes=64 * MIB)
-    await control_plane.create(sandbox, spec=changed, start_count=2)
-    now = await usage(agent, sandbox)
-    assert (now.limits.memory_bytes, now.limits.disk_bytes) == (64 * MIB, 64 * MIB)
-    assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"kept\n"
 
 
 async def test_programs_find_the_limits_of_their_sandbox(
@@ -270,10 +250,7 @@ async def test_programs_see_the_memory_cpus_and_uptime_of_their_sandbox(
     assert found[7:] == ["1"]
     control_plane.assign(sandbox, spec=spec(memory_bytes=512 * MIB, cpu_millicores=256_000))
     await until_memory_is(agent, sandbox, 512 * MIB)
-    async with asyncio.timeout(20):
-        cpus = str(os.cpu_count())
-        while True:
-            found = (await agent.run(sandbox, ["bash", "-c", script])).stdout.decode().splitlines()
-            if found[1] == cpus:
-                break
+    cpus = str(os.cpu_count())
+    await agent.sh(sandbox, f"until [ $(nproc) = {cpus} ]; do sleep 0.01; done")
+    found = (await agent.run(sandbox, ["bash", "-c", script])).stdout.decode().splitlines()
     assert found[:5] == ["512", cpus, f"{cpus} {cpus}", cpus, cpus]

@@ -3,7 +3,6 @@
 import os
 from typing import Any
 
-import grpc.aio
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from prism.agent.v1 import agent_pb2
@@ -11,14 +10,14 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2 as pb
 
 from prism_common.limits import GIB, MIB
-from prism_common.rpc.status import RemoteError, from_rpc_error
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
+from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime, one_runtime
 from tests.integration.agent.steps import (
     DELETED,
     FAILED,
     READY,
+    failure,
     pause,
     wait_until,
     wait_until_removed,
@@ -49,12 +48,6 @@ async def remove(agent: AgentProcess, name: str) -> None:
     await agent.snapshots.DeleteSnapshot(pb.DeleteSnapshotRequest(name=name), timeout=60)
 
 
-async def failure(call: Any) -> RemoteError:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call
-    return from_rpc_error(caught.value)
-
-
 def from_snapshot(name: str, **limits: int) -> sandbox_pb2.SandboxSpec:
     return sandbox_pb2.SandboxSpec(image=f"snapshot://{name}", limits=sandbox_pb2.Limits(**limits))
 
@@ -82,7 +75,7 @@ async def test_copies_start_with_the_files_and_change_only_their_own(
     assert await read(agent, f"{sandbox}a") == f"{sandbox}a"
 
 
-async def test_forks_are_started_in_advance(
+async def test_forks_have_their_own_names_and_the_last_one_removes_the_snapshot(
     control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
 ) -> None:
     # Whatever the original has in the place of /etc must not lead out of the sandbox.
@@ -134,6 +127,7 @@ async def test_paused_and_stopped_sandboxes_can_be_saved(
         await remove(agent, name)
 
 
+@one_runtime
 async def test_names_are_unique_and_a_repeated_request_saves_nothing_new(
     agent: AgentProcess, sandbox: str
 ) -> None:
@@ -151,6 +145,7 @@ async def test_names_are_unique_and_a_repeated_request_saves_nothing_new(
     assert os.listdir(agent.data_dir / "snapshots") == []
 
 
+@one_runtime
 async def test_disk_limit_must_fit_the_snapshot(
     control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
 ) -> None:
@@ -164,6 +159,7 @@ async def test_disk_limit_must_fit_the_snapshot(
     await remove(agent, "large")
 
 
+@one_runtime
 async def test_copy_of_much_data_is_made_before_the_start(
     control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
 ) -> None:

@@ -12,20 +12,12 @@ from tests.integration.agent import file_calls
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
-from tests.integration.agent.steps import leftovers, wait_until
+from tests.integration.agent.steps import failure, wait_until, wait_until_removed
 
 pytestmark = SHARED_LOOP
 agent = agent_of_each_runtime
 
 _SIZE = 64 << 20
-
-
-async def _stop_with_files(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    script = f"echo kept > f; mkdir d; echo other > d/g; truncate -s {_SIZE} large"
-    await agent.run(sandbox, ["sh", "-c", script])
-    await control_plane.halt(sandbox)
 
 
 async def _read_slowly(agent: AgentProcess, sandbox: str) -> Any:
@@ -40,10 +32,11 @@ async def _read_rest(call: Any) -> None:
         pass
 
 
-async def test_files_of_a_stopped_sandbox_are_read(
+async def test_files_of_a_stopped_sandbox_are_read_and_a_slow_reader_delays_nothing(
     agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
 ) -> None:
-    await _stop_with_files(agent, control_plane, sandbox)
+    await agent.sh(sandbox, f"echo kept > f; mkdir d; echo other > d/g; truncate -s {_SIZE} large")
+    await control_plane.halt(sandbox)
     slow = await _read_slowly(agent, sandbox)
     async with asyncio.TaskGroup() as group:
         first = group.create_task(file_calls.read(agent, sandbox, "f"))
@@ -55,31 +48,19 @@ async def test_files_of_a_stopped_sandbox_are_read(
     assert b"other\n" in b"".join([part.data async for part in archive])
     with pytest.raises(grpc.aio.AioRpcError, match="not ready"):
         await file_calls.write(agent, sandbox, "new", b"data")
-    with pytest.raises(grpc.aio.AioRpcError) as failure:
-        await agent.run(sandbox, ["true"])
-    assert failure.value.code() == grpc.StatusCode.FAILED_PRECONDITION
+    assert (
+        await failure(agent.run(sandbox, ["true"]))
+    ).status_code is grpc.StatusCode.FAILED_PRECONDITION
     slow.cancel()
     await wait_until(lambda: not agent.supervised(sandbox))
-    await control_plane.start_again(sandbox)
-    assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"kept\n"
 
-
-async def test_start_does_not_wait_for_a_slow_reader(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    await _stop_with_files(agent, control_plane, sandbox)
     slow = await _read_slowly(agent, sandbox)
     await control_plane.start_again(sandbox)
-    assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"kept\n"
-    with pytest.raises(grpc.aio.AioRpcError, match="was started during the call"):
-        await _read_rest(slow)
+    assert await agent.sh(sandbox, "cat f") == "kept"
+    assert "was started during the call" in (await failure(_read_rest(slow))).message
 
-
-async def test_delete_does_not_wait_for_a_slow_reader(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    await _stop_with_files(agent, control_plane, sandbox)
+    await control_plane.halt(sandbox)
     slow = await _read_slowly(agent, sandbox)
     await control_plane.delete(sandbox)
-    assert not leftovers(agent, sandbox)
+    await wait_until_removed(agent, sandbox)
     slow.cancel()

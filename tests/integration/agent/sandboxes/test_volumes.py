@@ -1,5 +1,6 @@
 """Volumes: sandboxes of one node share directories that outlive them."""
 
+import asyncio
 import os
 from pathlib import Path
 
@@ -12,12 +13,8 @@ from tests.image_builder import busybox_image, directory, file, layer, link
 from tests.integration.agent import file_calls
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
-from tests.integration.agent.steps import (
-    FAILED,
-    mounted_disks,
-    wait_until,
-)
+from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime, one_runtime
+from tests.integration.agent.steps import FAILED, kill_and_restart, mounted_disks, wait_until
 from tests.registry import Registry
 
 agent = agent_of_each_runtime
@@ -40,33 +37,27 @@ def spec(*texts: str, image: str = "") -> sandbox_pb2.SandboxSpec:
     return sandbox_pb2.SandboxSpec(image=image, volumes=map(volume, texts))
 
 
-async def run(agent: AgentProcess, sandbox: str, command: str) -> str:
-    """Run a command; return its output, or the error if it fails."""
-    result = await agent.run(sandbox, ["sh", "-c", command])
-    return (result.stderr if result.code else result.stdout).decode().strip()
-
-
 async def test_sandboxes_share_files_which_stay_when_they_are_deleted(
     control_plane: FakeControlPlane, agent: AgentProcess
 ) -> None:
     assert control_plane.registrations[-1].mounts_volumes
     await control_plane.create("a", spec=spec("/data"))
     await control_plane.create("b", spec=spec("/srv/deep/path:ro"))
-    assert await run(agent, "a", "ls -A /data") == ""
-    assert await run(agent, "a", "stat -c %u:%g:%a /data; echo 1 > /data/f") == "0:0:755"
-    assert await run(agent, "b", "cat /srv/deep/path/f; stat -c %u /srv/deep/path/f") == "1\n0"
+    assert await agent.sh("a", "ls -A /data") == ""
+    assert await agent.sh("a", "stat -c %u:%g:%a /data; echo 1 > /data/f") == "0:0:755"
+    assert await agent.sh("b", "cat /srv/deep/path/f; stat -c %u /srv/deep/path/f") == "1\n0"
     for command in ("echo 2 > /srv/deep/path/f", "rm /srv/deep/path/f"):
-        assert "Read-only file system" in await run(agent, "b", command)
-    full = await run(agent, "a", f"head -c {2 * SIZE} /dev/zero > /data/full")
+        assert "Read-only file system" in await agent.sh("b", command)
+    full = await agent.sh("a", f"head -c {2 * SIZE} /dev/zero > /data/full")
     assert "No space left" in full
-    assert await run(agent, "a", "echo 1 > /tmp/own && rm /data/full && echo ok") == "ok"
+    assert await agent.sh("a", "echo 1 > /tmp/own && rm /data/full && echo ok") == "ok"
     await control_plane.halt("a")
     assert await file_calls.read(agent, "a", "/data/f") == b"1\n"
     await control_plane.delete("a", grace_s=0)
     await control_plane.delete("b", grace_s=0)
     await wait_until(lambda: not mounted_disks(agent.data_dir / "volumes"))
     await control_plane.create("c", spec=spec("/data"))
-    assert await run(agent, "c", "cat /data/f; ls -A /data") == "1\nf"
+    assert await agent.sh("c", "cat /data/f; ls -A /data") == "1\nf"
 
 
 @pytest.mark.skipif(bool(skopeo.problem()), reason=skopeo.problem())
@@ -88,8 +79,8 @@ async def test_links_of_an_image_do_not_lead_a_volume_out_of_the_sandbox(
     shared = [volume("/db", "vol-db"), volume("/up", "vol-up")]
     await control_plane.create("h", spec=sandbox_pb2.SandboxSpec(image=image, volumes=shared))
     # An empty volume gets the owner and the mode of the directory that it covers.
-    assert await run(agent, "h", "stat -c %u:%g:%a /var/lib/db") == "70:70:700"
-    assert await run(agent, "h", "echo 1 > /srv/f; cat /up/f") == "1"
+    assert await agent.sh("h", "stat -c %u:%g:%a /var/lib/db") == "70:70:700"
+    assert await agent.sh("h", "echo 1 > /srv/f; cat /up/f") == "1"
     assert not list(Path("/srv").glob("f"))  # noqa: ASYNC240
     for number, path in enumerate(("/top", "/file", "/file/x", "/nowhere")):
         control_plane.assign(f"i{number}", spec=spec(path, image=image))
@@ -108,14 +99,62 @@ async def test_a_link_in_a_shared_volume_does_not_choose_where_another_volume_is
     inner = volume("/data/deep/inner", "vol-inner")
     await control_plane.create("k", spec=spec("/data"))
     await control_plane.create("l", spec=sandbox_pb2.SandboxSpec(volumes=[volume("/data"), inner]))
-    assert await run(agent, "l", "echo 1 > /data/deep/inner/f; ls /data/deep/inner") == "f"
+    assert await agent.sh("l", "echo 1 > /data/deep/inner/f; ls /data/deep/inner") == "f"
     await control_plane.delete("l", grace_s=0)
     for number, (path, target) in enumerate(
         (("/data/deep/inner", "/opt"), ("/data/deep", "/"), ("/data/deep", "../srv"))
     ):
-        assert await run(agent, "k", f"rm -rf /data/deep; mkdir -p $(dirname {path})") == ""
-        assert await run(agent, "k", f"ln -s {target} {path}") == ""
+        assert await agent.sh("k", f"rm -rf /data/deep; mkdir -p $(dirname {path})") == ""
+        assert await agent.sh("k", f"ln -s {target} {path}") == ""
         victim = sandbox_pb2.SandboxSpec(volumes=[volume("/data"), inner])
         control_plane.assign(f"m{number}", spec=victim)
         failed = await control_plane.wait_for(f"m{number}", FAILED)
         assert "mount a volume at /data/deep/inner: " in failed.message
+
+
+@one_runtime
+async def test_a_restarted_agent_mounts_the_same_volume_again(
+    control_plane: FakeControlPlane, agent: AgentProcess
+) -> None:
+    control_plane.send_volumes()  # removes those of earlier tests
+    await wait_until(lambda: not list(agent.data_dir.glob("volumes/*")))
+    await control_plane.create("d", spec=spec("/data"))
+    await agent.sh("d", "echo before > /data/f")
+    await kill_and_restart(agent, control_plane)
+    await control_plane.create("e", spec=spec("/data"))
+    await agent.sh("e", "echo after >> /data/f")
+    assert await agent.sh("d", "cat /data/f") == "before\nafter"
+    assert len(mounted_disks(agent.data_dir / "volumes")) == 1
+    await control_plane.halt("d", grace_s=0)
+    await control_plane.start_again("d")
+    assert await agent.sh("d", "cat /data/f") == "before\nafter"
+
+
+@one_runtime
+async def test_many_starts_and_ends_at_the_same_time_damage_nothing(
+    control_plane: FakeControlPlane, agent: AgentProcess
+) -> None:
+    async def use(name: str) -> None:
+        await control_plane.create(name, spec=spec("/data"))
+        await agent.sh(name, f"echo {name} > /data/{name}")
+        await control_plane.delete(name, grace_s=0)
+
+    for number in range(4):
+        await asyncio.gather(*(use(f"many{number}{letter}") for letter in "xyz"))
+    await control_plane.create("last", spec=spec("/data"))
+    assert await agent.sh("last", "ls /data | grep -c many; cat /data/many0x") == "12\nmany0x"
+
+
+@one_runtime
+async def test_only_volumes_that_the_leader_does_not_list_are_removed(
+    control_plane: FakeControlPlane, agent: AgentProcess
+) -> None:
+    volumes: Path = agent.data_dir / "volumes"
+    mounts = [volume("/old", "vol-old"), volume("/kept", "vol-kept")]
+    await control_plane.create("f", spec=sandbox_pb2.SandboxSpec(volumes=mounts))
+    await agent.sh("f", "echo 1 > /kept/f")
+    await control_plane.delete("f", grace_s=0)
+    control_plane.send_volumes("vol-kept", "vol-elsewhere")
+    await wait_until(lambda: [each.name for each in volumes.iterdir()] == ["vol-kept"])
+    await control_plane.create("g", spec=sandbox_pb2.SandboxSpec(volumes=mounts))
+    assert await agent.sh("g", "ls /old /kept") == "/kept:\nf\n\n/old:"

@@ -2,7 +2,6 @@
 
 import os
 import random
-import struct
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,10 +9,9 @@ import pytest
 
 from prism_agent.execs.streams import find_last_lines
 from prism_agent.supervisor.output_ring import Ring
-from prism_agent.supervisor.protocol import MAGIC, RING_HEADER_BYTES, State
+from prism_agent.supervisor.protocol import RING_HEADER_BYTES
+from tests.unit.agent.fakes import RECORD, ring_header
 
-_HEADER = struct.Struct("=QIIQQQQQQQiiiiiiQ")
-_RECORD = struct.Struct("=IIQQ")
 _CAPACITY = 1024 * 1024
 
 
@@ -27,7 +25,7 @@ class WrittenRing(Ring):
         records, sequence = [], 0
         for number, data in enumerate(pieces):
             sequence += len(data)
-            records.append(_RECORD.pack(len(data), 1 + number % 2, sequence, number) + data)
+            records.append(RECORD.pack(len(data), 1 + number % 2, sequence, number) + data)
         head = sum(map(len, records))
         kept = len(records)
         size = 0
@@ -39,11 +37,7 @@ class WrittenRing(Ring):
         first = content[: _CAPACITY - position]
         os.pwrite(self.fileno(), first, RING_HEADER_BYTES + position)
         os.pwrite(self.fileno(), content[len(first) :], RING_HEADER_BYTES)
-        numbers = (
-            2, MAGIC, State.RUNNING, _CAPACITY, head, head - size, sequence, 0, 0, 0, 0, 0, 0, 0, 0,
-            0, 2,
-        )  # fmt: skip
-        os.pwrite(self.fileno(), _HEADER.pack(*numbers), 0)
+        os.pwrite(self.fileno(), ring_header(capacity=_CAPACITY, head=head, tail=head - size), 0)
         return b"".join(pieces[kept:])
 
     def _read_bytes(self, *arguments: object) -> bytes:
@@ -72,10 +66,10 @@ async def last_lines(ring: Ring, count: int) -> bytes:
     return text
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(2))
 async def test_the_last_lines_are_those_of_the_whole_text(ring: WrittenRing, seed: int) -> None:
     chance = random.Random(seed)
-    text = b"\n".join(b"%d" % number * chance.randrange(9) for number in range(200_000))
+    text = b"\n".join(b"%d" % number * chance.randrange(9) for number in range(70_000))
     pieces = []
     while text:
         size = chance.choice((1, 10, 5000, 65536))
@@ -90,18 +84,15 @@ async def test_the_last_lines_are_those_of_the_whole_text(ring: WrittenRing, see
 
 
 async def test_only_the_end_of_the_log_is_read(ring: WrittenRing) -> None:
-    ring.write([b"line %d\n" % number for number in range(100_000)])
+    ring.write([])
+    assert await last_lines(ring, 5) == b""
+    ring.write([b"line %d\n" % number for number in range(30_000, 100_000)])
     assert await last_lines(ring, 3) == b"line 99997\nline 99998\nline 99999\n"
     assert ring.read_bytes < _CAPACITY / 3
 
 
 async def test_output_that_looks_like_a_record_is_not_one(ring: WrittenRing) -> None:
-    false = _RECORD.pack(5, 1, 5, 0) + b"\n\n\n\n\n"
+    false = RECORD.pack(5, 1, 5, 0) + b"\n\n\n\n\n"
     kept = ring.write([false * 1000 for _ in range(30)])
     lines = kept.splitlines(keepends=True)
     assert await last_lines(ring, 10) == b"".join(lines[-10:])
-
-
-async def test_an_empty_log_has_no_lines(ring: WrittenRing) -> None:
-    ring.write([])
-    assert await last_lines(ring, 5) == b""

@@ -1,49 +1,26 @@
-"""Following an exec whose sandbox ends, or whose ring contains false data of a hostile kernel."""
+"""Following an exec: its responses, the end of its sandbox, and false data of a hostile kernel."""
 
 import asyncio
 import os
-import struct
-from pathlib import Path
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
-from prometheus_client import CollectorRegistry
 
-from prism_agent.execs.exec import Exec, ExecRecord
 from prism_agent.execs.manager import ExecManager
-from prism_agent.execs.streams import follow
-from prism_agent.metrics import AgentMetrics
-from prism_agent.runtime.base import RunningSandbox
+from prism_agent.execs.streams import encode_output, encode_outputs, follow
 from prism_agent.supervisor.output_ring import Ring
-from prism_agent.supervisor.output_store import RingStore
-from prism_agent.supervisor.protocol import MAGIC, RING_HEADER_BYTES, State
+from prism_agent.supervisor.protocol import RING_HEADER_BYTES, Output
 from prism_common.errors import SandboxGoneError
-from tests.unit.agent.execs.test_reconnect import Supervisor, execs, supervisor
-
-__all__ = ["execs", "supervisor"]
-
-_HEADER = struct.Struct("=QIIQQQQQQQiiiiiiQ")
-_RECORD = struct.Struct("=IIQQ")
+from tests.unit.agent.fakes import RECORD, Supervisor, make_exec, ring_header
 
 
-async def test_endless_empty_records_do_not_block_the_event_loop(
-    tmp_path: Path,
-) -> None:
-    execs = ExecManager(
-        tmp_path, sandbox_pb2.SandboxSpec(), lambda: 0, lambda: None,
-        AgentMetrics(CollectorRegistry()),
-    )  # fmt: skip
+async def test_endless_empty_records_do_not_block_the_event_loop(execs: ExecManager) -> None:
     execs.directory.mkdir()
-    record = ExecRecord(
-        exec_id="ex-1", number=1, request_id="rq-1", digest="", argv=["true"],
-        start_time_s=0.0, oom_kills=0, stdin=False,
-    )  # fmt: skip
-    each = Exec(RingStore(execs.directory), record)
-    capacity = 1000 * _RECORD.size
+    each = make_exec(execs.directory)
+    capacity = 1000 * RECORD.size
     ring = Ring.create(each.ring_path, capacity)
-    numbers = (2, MAGIC, State.RUNNING, capacity, 1 << 62, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2)
-    os.pwrite(ring.fileno(), _HEADER.pack(*numbers), 0)
-    os.pwrite(ring.fileno(), _RECORD.pack(0, 1, 0, 0) * 1000, RING_HEADER_BYTES)
+    os.pwrite(ring.fileno(), ring_header(capacity=capacity, head=1 << 62), 0)
+    os.pwrite(ring.fileno(), RECORD.pack(0, 1, 0, 0) * 1000, RING_HEADER_BYTES)
     ring.close()
 
     async def read_all() -> list[sandbox_pb2.ExecResponse | bytes]:
@@ -51,7 +28,6 @@ async def test_endless_empty_records_do_not_block_the_event_loop(
 
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(read_all(), 0.2)
-    execs.detach()
 
 
 @pytest.mark.parametrize(
@@ -61,9 +37,42 @@ async def test_endless_empty_records_do_not_block_the_event_loop(
 async def test_error_says_why_the_sandbox_ended(
     supervisor: Supervisor, execs: ExecManager, out_of_memory: bool, text: str
 ) -> None:
-    await execs.connect(RunningSandbox(None, supervisor.path), None)
+    await execs.connect(supervisor.running, None)
     each = await execs.start(sandbox_pb2.ExecStart(argv=["bomb"], detach=True))
     execs.mark_ended(out_of_memory)
     with pytest.raises(SandboxGoneError, match=text):
         async for _ in follow(execs, each, 0, lambda: None):
             pass
+
+
+OUT, ERR = sandbox_pb2.OUTPUT_STREAM_STDOUT, sandbox_pb2.OUTPUT_STREAM_STDERR
+
+
+@pytest.mark.parametrize("size", [1, 100, 127, 128, 16_384, 300_000])
+@pytest.mark.parametrize("sequence", [1, 127, 128, 2**40, 2**63 - 1])
+def test_encoding_equals_the_protobuf_serialization(size: int, sequence: int) -> None:
+    data = bytes(index % 251 for index in range(size))
+    output = sandbox_pb2.ExecOutput(sequence=sequence, stream=ERR, data=data)
+    message = sandbox_pb2.ExecResponse(output=output)
+    assert encode_output(sequence, ERR, [data[:7], data[7:]]) == message.SerializeToString()
+
+
+def decoded(outputs: list[Output], after: int) -> list[tuple[int, int, bytes]]:
+    responses = map(sandbox_pb2.ExecResponse.FromString, encode_outputs(outputs, after))
+    return [(each.output.sequence, each.output.stream, each.output.data) for each in responses]
+
+
+def test_consecutive_records_share_a_response_and_known_output_is_skipped() -> None:
+    outputs = [
+        Output(OUT, 3, 1.0, memoryview(b"abc"), 30),
+        Output(OUT, 5, 2.0, memoryview(b"de"), 60),
+        Output(ERR, 6, 3.0, memoryview(b"!"), 90),
+        Output(OUT, 8, 4.0, memoryview(b"fg"), 120),
+    ]
+    assert decoded(outputs, 0) == [(5, OUT, b"abcde"), (6, ERR, b"!"), (8, OUT, b"fg")]
+    assert decoded(outputs, 2) == [(5, OUT, b"cde"), (6, ERR, b"!"), (8, OUT, b"fg")]
+    assert decoded(outputs, 3) == [(5, OUT, b"de"), (6, ERR, b"!"), (8, OUT, b"fg")]
+    assert decoded(outputs, 5) == [(6, ERR, b"!"), (8, OUT, b"fg")]
+    assert decoded(outputs, 7) == [(8, OUT, b"g")]
+    assert decoded(outputs, 8) == []
+    assert decoded([], 0) == []

@@ -6,11 +6,12 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
-from prism_agent.execs.exec import Exec, ExecRecord, request_digest
+from prism_agent.execs.exec import Exec, request_digest
 from prism_agent.execs.table import ExecTable
 from prism_agent.supervisor.output_ring import Ring
 from prism_agent.supervisor.output_store import RingStore
 from prism_agent.supervisor.protocol import Reason, RingHeader, State
+from tests.unit.agent.fakes import make_exec
 
 START = sandbox_pb2.ExecStart(argv=["true"])
 
@@ -21,12 +22,7 @@ def header(state: State) -> RingHeader:
 
 def start(table: ExecTable, directory: Path, output_bytes: int = 1) -> Exec:
     """Add an exec that runs and has written some output."""
-    number = table.next_number
-    record = ExecRecord(
-        exec_id=f"ex-{number}", number=number, request_id=f"rq-{number}",
-        digest=request_digest(START), argv=["true"], start_time_s=1.0, oom_kills=0, stdin=False,
-    )  # fmt: skip
-    each = Exec(RingStore(directory), record)
+    each = make_exec(directory, table.next_number, request_digest(START))
     table.add(each)
     each.save()
     each.ring_path.write_bytes(b"x" * output_bytes)
@@ -53,18 +49,21 @@ def request(number: int) -> sandbox_pb2.ExecStart:
     return sandbox_pb2.ExecStart(argv=["true"], request_id=f"rq-{number}")
 
 
-def test_output_of_the_oldest_execs_is_deleted_but_their_requests_are_remembered(
+def test_oldest_execs_lose_their_output_and_later_their_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "EXECS_KEPT_MAX", 2)
+    monkeypatch.setattr(limits, "REQUESTS_KEPT_MAX", 3)
     table = ExecTable(RingStore(tmp_path))
-    execs = [end(start(table, tmp_path)) for _ in range(4)]
+    execs = [end(start(table, tmp_path)) for _ in range(5)]
+    execs[0].readers[object()] = 0  # a client follows it
     running = start(table, tmp_path)
     prune(table)
-    assert [each.ring_path.exists() for each in execs] == [False, False, True, True]
-    assert table.find_request(request(1)) is execs[0]
+    names = sorted(path.name for path in tmp_path.iterdir())
+    assert names == ["1.json", "1.ring", "4.json", "5.json", "5.ring", "6.json", "6.ring"]
+    assert [table.find_request(request(number)) for number in (3, 4)] == [None, execs[3]]
     assert table.running() == [running]
-    assert table.all() == [*execs, running]
+    assert ExecTable(RingStore(tmp_path)).next_number == 7
 
 
 def test_no_output_is_deleted_while_a_changed_record_is_unwritten(
@@ -86,23 +85,6 @@ def test_no_output_is_deleted_while_a_changed_record_is_unwritten(
     assert [each.ring_path.exists() for each in execs] == [False, False, True]
     # A restarted agent knows that the exec ran.
     assert ExecTable(RingStore(tmp_path)).get("ex-1").record.settled
-
-
-def test_oldest_requests_are_forgotten_and_all_their_files_deleted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "EXECS_KEPT_MAX", 1)
-    monkeypatch.setattr(limits, "REQUESTS_KEPT_MAX", 3)
-    table = ExecTable(RingStore(tmp_path))
-    for _ in range(5):
-        end(start(table, tmp_path))
-    prune(table)
-    assert [each.record.number for each in table.all()] == [3, 4, 5]
-    assert table.find_request(request(2)) is None
-    assert sorted(path.name for path in tmp_path.iterdir()) == [
-        "3.json", "4.json", "5.json", "5.ring",
-    ]  # fmt: skip
-    assert ExecTable(RingStore(tmp_path)).next_number == 6
 
 
 def test_long_command_is_truncated_when_its_output_is_deleted(
@@ -141,41 +123,6 @@ def test_output_is_deleted_when_all_of_it_exceeds_the_limit(
     execs.append(end(start(table, tmp_path, 128 * 1024)))
     prune(table)
     assert [each.ring_path.exists() for each in execs] == [False, False, True, True]
-
-
-def test_output_that_a_client_follows_is_not_deleted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "EXECS_KEPT_MAX", 1)
-    table = ExecTable(RingStore(tmp_path))
-    read, other, last = (end(start(table, tmp_path)) for _ in range(3))
-    read.readers[object()] = 0
-    prune(table)
-    assert read.ring_path.exists()
-    assert not other.ring_path.exists()
-    assert not last.ring_path.exists()
-
-
-def test_size_of_an_ended_exec_is_measured_once_unless_its_output_may_grow(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    measured: list[int] = []
-
-    def disk_bytes(each: Exec) -> int:
-        measured.append(each.record.number)
-        return 0
-
-    monkeypatch.setattr(Exec, "disk_bytes", disk_bytes)
-    table = ExecTable(RingStore(tmp_path))
-    end(start(table, tmp_path))
-    growing = end(start(table, tmp_path), forgotten=False)
-    for _ in range(3):
-        prune(table)
-    assert measured == [1, 2, 2, 2]
-    growing.forgotten = True
-    for _ in range(3):
-        prune(table)
-    assert measured == [1, 2, 2, 2, 2]
 
 
 def test_ring_of_a_background_process_counts_as_growing_even_after_its_deletion(
@@ -233,11 +180,7 @@ def test_half_written_record_leaves_the_previous_one_valid(tmp_path: Path) -> No
     each.save()
     assert ExecTable(RingStore(tmp_path)).get("ex-1").record.settled
 
-
-def test_number_of_an_unreadable_record_is_not_reused(tmp_path: Path) -> None:
-    table = ExecTable(RingStore(tmp_path))
-    each = start(table, tmp_path)
+    # The exec of an unreadable record may run, so its number is not used again.
     each.record_path.write_bytes(b'\n{"version":1')
     again = ExecTable(RingStore(tmp_path))
-    assert again.all() == []
-    assert again.next_number == 2
+    assert (again.all(), again.next_number) == ([], 2)

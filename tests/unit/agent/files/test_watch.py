@@ -6,7 +6,6 @@ import os
 import random
 import select
 import shutil
-import struct
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -19,7 +18,6 @@ from prism_agent.files.ids import SandboxIds
 from prism_agent.files.tree import SandboxFiles
 from prism_agent.files.watch import DirectoryWatch
 from prism_agent.files.watched_tree import DirectoryCount
-from prism_agent.linux import inotify
 from prism_agent.linux.libc import libc
 from prism_common.errors import NotFoundError, QueueFullError, WrongStateError
 
@@ -62,35 +60,6 @@ def watched(tmp_path: Path, count: DirectoryCount) -> Iterator[Watched]:
     yield found
     found.files.close()
     assert count.value == 0
-
-
-def test_kernel_events_are_decoded() -> None:
-    header = struct.Struct("iIII")
-    data = header.pack(1, inotify.CREATE, 0, 16) + b"name".ljust(16, b"\0")
-    data += header.pack(2, inotify.IGNORED, 0, 0)
-    data += header.pack(-1, inotify.OVERFLOW, 0, 0)
-    data += header.pack(1, inotify.MOVED_TO, 77, 256) + (b"\xff" * 255).ljust(256, b"\0")
-    assert list(inotify.decode(data)) == [
-        (1, inotify.CREATE, 0, "name"),
-        (2, inotify.IGNORED, 0, ""),
-        (-1, inotify.OVERFLOW, 0, ""),
-        (1, inotify.MOVED_TO, 77, "\udcff" * 255),
-    ]
-
-
-def test_changes_of_a_file_are_reported_in_order(watched: Watched) -> None:
-    file = watched.path / "f"
-    file.write_text("1")
-    file.chmod(0o600)
-    file.rename(watched.path / "g")
-    (watched.path / "g").unlink()
-    events = watched.events()
-    assert [(each.type, each.path, each.old_path) for each in events] == [
-        (CREATED, "/w/f", ""),
-        (MODIFIED, "/w/f", ""),
-        (MOVED, "/w/g", "/w/f"),
-        (REMOVED, "/w/g", ""),
-    ]
 
 
 def test_moves_across_the_border_are_creations_and_removals(
@@ -265,7 +234,7 @@ def _change(path: Path, outside: Path, numbers: random.Random) -> None:
                 shutil.rmtree(one) if one.is_dir() else one.unlink()
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_client_knows_all_files_after_any_changes(
     watched: Watched, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

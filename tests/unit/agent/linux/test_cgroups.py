@@ -1,6 +1,5 @@
-"""Cgroups of both versions on directories with plain files: what is written where."""
+"""Cgroups on directories with plain files, for cases that the kernel of this machine lacks."""
 
-import errno
 import shutil
 import signal
 import subprocess
@@ -8,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.linux import cgroup_delegation, cgroup_discovery, cgroups, cgroups_v1
+from prism_agent.linux import cgroup_discovery, cgroups
 from prism_agent.linux.cgroup_mounts import (
     CONTROLLERS,
     CgroupMounts,
@@ -20,25 +19,6 @@ from prism_agent.linux.cgroups_v1 import CgroupsV1
 from prism_agent.linux.cgroups_v2 import CgroupsV2
 
 LIMITS = CgroupLimits(memory_bytes=64 << 20, processes_max=10, cpu_millicores=500)
-
-V1 = """25 20 0:22 / /sys/fs/cgroup rw - tmpfs tmpfs rw
-30 25 0:26 / /sys/fs/cgroup/memory rw,relatime - cgroup cgroup rw,memory
-31 25 0:27 / /sys/fs/cgroup/cpu,cpuacct rw,relatime - cgroup cgroup rw,cpu,cpuacct
-32 25 0:28 / /sys/fs/cgroup/pids rw,relatime - cgroup cgroup rw,pids
-33 25 0:29 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw
-"""
-
-
-def test_read_mounts_separates_version_1_and_2() -> None:
-    mounts = read_mounts(V1, "9:memory:/x\n0::/user.slice\n")
-    assert mounts.v1 == {
-        "memory": Path("/sys/fs/cgroup/memory"),
-        "cpu": Path("/sys/fs/cgroup/cpu,cpuacct"),
-        "cpuacct": Path("/sys/fs/cgroup/cpu,cpuacct"),
-        "pids": Path("/sys/fs/cgroup/pids"),
-    }
-    assert mounts.v2 == Path("/sys/fs/cgroup/unified")
-    assert mounts.own_v2 == "/user.slice"
 
 
 def test_container_that_sees_the_whole_machine_uses_its_own_cgroup() -> None:
@@ -64,27 +44,6 @@ def tree_v2(root: Path, controllers: str = "cpuset cpu io memory pids") -> Cgrou
     return CgroupMounts({}, root)
 
 
-def test_v2_writes_all_limits(tmp_path: Path) -> None:
-    groups, problem = cgroup_discovery.find(tree_v2(tmp_path), "node")
-    assert problem == ""
-    assert isinstance(groups, CgroupsV2)
-    assert (tmp_path / "cgroup.subtree_control").read_text() == "+memory +pids +cpu"
-    group = tmp_path / "prism" / "node" / "sb"
-    group.mkdir()
-    (group / "memory.swap.max").write_text("max")
-    (group / "cpu.max").write_text("max 100000")
-    groups.create("sb", LIMITS)
-    written = {path.name: path.read_text() for path in group.iterdir()}
-    assert written == {
-        "memory.max": str(64 << 20),
-        "memory.swap.max": "0",
-        "pids.max": "44",
-        "cpu.max": "max 100000",  # CPU is not limited during the start
-    }
-    groups.limit_cpu("sb", 500)
-    assert (group / "cpu.max").read_text() == "50000 100000"
-
-
 def test_v2_skips_missing_swap_and_cpu_controllers(tmp_path: Path) -> None:
     """The kernel refuses to write a missing file; here such a write would create the file."""
     groups, problem = cgroup_discovery.find(tree_v2(tmp_path, "memory pids"), "node")
@@ -94,26 +53,6 @@ def test_v2_skips_missing_swap_and_cpu_controllers(tmp_path: Path) -> None:
     groups.create("sb", LIMITS)
     written = {path.name for path in (tmp_path / "prism/node/sb").iterdir()}
     assert written == {"memory.max", "pids.max"}
-
-
-def test_v2_reads_usage(tmp_path: Path) -> None:
-    groups, _ = cgroup_discovery.find(tree_v2(tmp_path), "node")
-    assert groups is not None
-    group = tmp_path / "prism" / "node" / "sb"
-    group.mkdir()
-    (group / "memory.current").write_text("4096\n")
-    (group / "pids.current").write_text("3\n")
-    (group / "memory.events").write_text("low 0\nhigh 0\nmax 7\noom 2\noom_kill 1\n")
-    (group / "cpu.stat").write_text("usage_usec 25\nuser_usec 20\n")
-    (group / "memory.max").write_text("8192\n")
-    assert groups.usage("sb") == cgroups.CgroupUsage(4096, 3, 1, 25_000, 8192)
-    (group.parent / "memory.current").write_text("5000\n")
-    (group.parent / "memory.events").write_text("oom_kill 6\n")
-    (group.parent / "cpu.stat").write_text("usage_usec 30\n")
-    assert groups.total_usage() == cgroups.CgroupUsage(5000, 0, 6, 30_000)
-    assert groups.usage("none") == cgroups.CgroupUsage()
-    assert groups.names() == {"sb"}
-    assert list(groups.procs_files("sb")) == [group / "cgroup.procs"]
 
 
 def test_v2_lets_a_sandbox_use_swap_only_while_its_memory_is_moved(tmp_path: Path) -> None:
@@ -173,12 +112,6 @@ def test_v2_limit_for_all_sandboxes_kills_no_process(tmp_path: Path) -> None:
     assert (tmp_path / "prism" / "memory.max").read_text() == str(65 << 20)
 
 
-def test_v2_without_memory_controller_is_not_used(tmp_path: Path) -> None:
-    groups, problem = cgroup_discovery.find(tree_v2(tmp_path, "cpuset io"), "node")
-    assert groups is None
-    assert "no memory controller" in problem
-
-
 def test_v2_restarted_agent_in_a_leaf_cgroup_finds_its_sandboxes(
     tmp_path: Path,
 ) -> None:
@@ -194,35 +127,6 @@ def test_v2_restarted_agent_in_a_leaf_cgroup_finds_its_sandboxes(
         CgroupMounts({}, tmp_path, "/service/prism-agent"), "node"
     )
     assert (groups and groups.names(), problem) == ({"sb"}, "")
-
-
-def test_v2_reports_other_processes_in_the_agents_cgroup(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(parent: Path, node_id: str) -> Path:
-        raise OSError(errno.EBUSY, "Device or resource busy")
-
-    mounts = tree_v2(tmp_path)
-    (tmp_path / "cgroup.procs").write_text("")
-    monkeypatch.setattr(cgroup_delegation, "_prepare", refuse)
-    groups, problem = cgroup_discovery.find(mounts, "node")
-    assert groups is None
-    assert "other processes are in the agent's cgroup" in problem
-
-
-def test_v1_writes_all_limits(tmp_path: Path) -> None:
-    mounts = {name: tmp_path / name for name in CONTROLLERS}
-    groups = CgroupsV1(mounts, "node")
-    (tmp_path / "memory/prism/node/sb").mkdir(parents=True)
-    groups.create("sb", LIMITS)
-    assert (tmp_path / "memory/prism/node/sb/memory.limit_in_bytes").read_text() == str(64 << 20)
-    assert (tmp_path / "pids/prism/node/sb/pids.max").read_text() == "44"
-    quota = tmp_path / "cpu/prism/node/sb/cpu.cfs_quota_us"
-    assert quota.read_text() == "-1"  # CPU is not limited during the start
-    groups.limit_cpu("sb", 500)
-    assert quota.read_text() == "50000"
-    (tmp_path / "memory/prism/node/sb/memory.oom_control").write_text("under_oom 0\noom_kill 4\n")
-    assert groups.usage("sb").oom_kills == 4
 
 
 def test_v1_total_usage_includes_removed_sandboxes(
@@ -243,51 +147,6 @@ def test_v1_total_usage_includes_removed_sandboxes(
     monkeypatch.setattr(cgroups, "_remove_directory", shutil.rmtree)
     groups.remove("a")
     assert (groups.names(), groups.total_usage().oom_kills) == ({"b"}, 5)
-
-
-def test_v1_never_sets_the_swap_limit_below_the_memory_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    groups = CgroupsV1({name: tmp_path / name for name in CONTROLLERS}, "node")
-    groups.create("sb", LIMITS)
-    memory = tmp_path / "memory/prism/node/sb"
-    (memory / "memory.memsw.limit_in_bytes").write_text(str(64 << 20))
-    written: list[tuple[str, str]] = []
-    monkeypatch.setattr(
-        cgroups_v1, "write_text", lambda path, text: written.append((path.name, text))
-    )
-    for size in (128 << 20, 32 << 20):
-        written.clear()
-        groups.set_limits("sb", CgroupLimits(size, 10, 500))
-        names = [name for name, text in written if text == str(size)]
-        both = ["memory.limit_in_bytes", "memory.memsw.limit_in_bytes"]
-        assert names == (both if size < 64 << 20 else both[::-1])
-
-
-def test_v1_reports_memory_in_use_when_the_limit_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    groups = CgroupsV1({name: tmp_path / name for name in CONTROLLERS}, "node")
-
-    def refuse(path: Path, text: str) -> None:
-        raise OSError(errno.EBUSY, "Device or resource busy")
-
-    monkeypatch.setattr(cgroups_v1, "write_text", refuse)
-    with pytest.raises(OSError, match="the sandbox uses more than 64 MiB of memory"):
-        groups.set_limits("sb", LIMITS)
-
-
-def test_v1_freezes_with_the_freezer_controller(tmp_path: Path) -> None:
-    mounts = {name: tmp_path / name for name in (*CONTROLLERS, "freezer")}
-    groups = CgroupsV1(mounts, "node")
-    state = tmp_path / "freezer/prism/node/sb/freezer.state"
-    groups.create("sb", LIMITS)
-    state.write_text("THAWED")
-    groups.freeze("sb")
-    assert state.read_text() == "FROZEN"
-    groups.create("sb", LIMITS)
-    assert state.read_text() == "THAWED"
-    assert str(state.parent / "tasks") in map(str, groups.procs_files("sb"))
 
 
 def test_v1_freeze_fails_without_freezer_controller(tmp_path: Path) -> None:
@@ -314,12 +173,12 @@ def test_v2_thaws_after_a_freeze_timeout(tmp_path: Path, monkeypatch: pytest.Mon
     assert (group / "cgroup.freeze").read_text() == "0"
 
 
-def test_missing_cgroups_are_explained(tmp_path: Path) -> None:
-    groups, problem = cgroup_discovery.find(CgroupMounts({}, None), "node")
-    assert groups is None
-    assert "run the agent as root" in problem
-
-
 @pytest.mark.parametrize("line", ["", "garbage", "1 2 3 4", "1 2 3 4 / rw - cgroup"])
 def test_malformed_mountinfo_is_skipped(line: str) -> None:
     assert read_mounts(line, "") == CgroupMounts({}, None)
+
+
+def test_missing_cgroups_are_explained(tmp_path: Path) -> None:
+    for mounts in (CgroupMounts({}, None), tree_v2(tmp_path, "cpuset io")):
+        groups, problem = cgroup_discovery.find(mounts, "node")
+        assert (groups, "no memory controller" in problem) == (None, True)

@@ -13,27 +13,6 @@ from prism_agent.linux import seccomp
 _ARCHITECTURES = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
 
 
-@pytest.fixture(scope="module")
-def filters() -> tuple[bytes, bytes]:
-    try:
-        return seccomp.build_filters()
-    except seccomp.SeccompError as error:
-        pytest.skip(str(error))
-
-
-def test_filters_are_valid_bpf_programs(filters: tuple[bytes, bytes]) -> None:
-    for program in filters:
-        assert len(program) % 8 == 0
-        assert 0 < len(program) // 8 <= 4096
-        # The last instruction of a classic BPF program is a return.
-        assert struct.unpack_from("=H", program, len(program) - 8)[0] == 0x06
-
-
-def test_no_call_is_both_allowed_and_forbidden() -> None:
-    assert not set(seccomp.ALLOWED) & set(seccomp.FORBIDDEN)
-    assert len(set(seccomp.ALLOWED)) == len(seccomp.ALLOWED)
-
-
 @pytest.mark.parametrize(
     "call",
     ["mount", "bpf", "keyctl", "io_uring_setup", "userfaultfd", "setns", "unshare", "kexec_load",
@@ -67,9 +46,11 @@ def _decide(program: bytes, call: int, *arguments: int) -> int:
                 raise AssertionError(f"instruction {code:#x}")
 
 
-def test_filter_result_of_each_call_matches_the_lists(filters: tuple[bytes, bytes]) -> None:
+def test_filter_result_of_each_call_matches_the_lists() -> None:
     if platform.machine() not in _ARCHITECTURES:
         pytest.skip("unknown architecture")
+    filters = seccomp.build_filters()
+    assert not set(seccomp.ALLOWED) & set(seccomp.FORBIDDEN)
     resolve = ctypes.CDLL("libseccomp.so.2").seccomp_syscall_resolve_name
     numbers = {name: resolve(name.encode()) for name in (*seccomp.ALLOWED, *seccomp.FORBIDDEN)}
     expected_results = dict.fromkeys(range(1024), 0x50000 | errno.ENOSYS)

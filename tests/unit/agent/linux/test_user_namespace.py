@@ -38,8 +38,3 @@ def test_missing_program_is_named_with_its_package(
 ) -> None:
     monkeypatch.setattr(shutil, "which", lambda _: None)
     assert "apt install uidmap" in user_namespace.problem()
-
-
-def test_agent_with_root_needs_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
-    assert user_namespace.problem() == ""

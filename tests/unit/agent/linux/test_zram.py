@@ -1,4 +1,4 @@
-"""When an agent makes swap space, on plain files. `test_idle_memory.py` uses a real device."""
+"""When an agent makes swap space, on plain files. `test_memory_pressure.py` uses a real device."""
 
 from pathlib import Path
 

@@ -1,4 +1,8 @@
-"""Tests of the reconciler: the actions that follow from assignments and outcomes."""
+"""Tests of the reconciler: the actions that follow from assignments and outcomes.
+
+`Convergence` checks that all orders of events lead to the desired state. The other tests are about
+reports, fencing and adoption, which it does not check.
+"""
 
 import itertools
 
@@ -17,20 +21,12 @@ from prism_agent.reconciler.actions import (
     Report,
     Resize,
     Resume,
-    ShortenGrace,
     Start,
     Stop,
     Update,
 )
 from prism_agent.reconciler.core import Reconciler
-from prism_agent.reconciler.model import (
-    BUSY,
-    UP,
-    Assignment,
-    Desired,
-    Phase,
-    Sandbox,
-)
+from prism_agent.reconciler.model import BUSY, UP, Assignment, Desired, Phase, Sandbox
 
 
 def assignment(
@@ -40,116 +36,25 @@ def assignment(
     return Assignment(sandbox_id, generation, desired, start, sandbox_id, spec)
 
 
-def make_ready(reconciler: Reconciler, wanted: Assignment | None = None) -> None:
-    """Assign a sandbox, and start it."""
-    wanted = wanted or assignment()
-    reconciler.assign(1, [wanted], complete=False)
-    reconciler.started(wanted.sandbox_id, "r")
-
-
-def test_a_sandbox_is_started_once() -> None:
+def ready(wanted: Assignment | None = None) -> Reconciler:
+    """Return a reconciler whose sandbox `a` is READY."""
     reconciler = Reconciler(4)
-    assert reconciler.assign(1, [assignment()], False) == [Report("a"), Start("a")]
-    assert reconciler.assign(1, [assignment()], False) == []
-    assert reconciler.started("a", "namespaces") == [Report("a")]
-    assert reconciler.assign(1, [assignment()], True) == []
-    assert reconciler.sandboxes["a"].phase is Phase.READY
-    assert reconciler.sandboxes["a"].start_count == 1
-
-
-def test_assignments_of_an_older_term_are_ignored() -> None:
-    reconciler = Reconciler(4, term=5)
-    assert reconciler.assign(4, [assignment()], True) == []
-    assert reconciler.term == 5
-    assert not reconciler.sandboxes
-
-
-def test_assignments_of_an_older_generation_are_ignored() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler, assignment(generation=3))
-    assert reconciler.assign(1, [assignment(generation=2, desired=Desired.DELETED)], False) == []
-    assert reconciler.sandboxes["a"].phase is Phase.READY
-
-
-def test_a_higher_generation_replaces_the_sandbox() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
-    assert reconciler.assign(1, [assignment(generation=2)], False) == [Delete("a", 0.0)]
-    assert reconciler.deleted("a") == [Report("a"), Start("a")]
-    assert reconciler.sandboxes["a"].generation == 2
-
-
-def test_starts_are_limited_and_queued_in_order() -> None:
-    reconciler = Reconciler(2)
-    actions = reconciler.assign(1, [assignment(name) for name in "abcd"], False)
-    assert [each for each in actions if isinstance(each, Start)] == [Start("a"), Start("b")]
-    assert Start("c") in reconciler.started("a", "r")
-    assert Start("d") in reconciler.start_failed("b", "START_FAILED", "no")
-    reconciler.check()
-
-
-def test_a_stopped_sandbox_starts_again_with_a_higher_start_count() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
-    assert reconciler.assign(1, [assignment(desired=Desired.STOPPED)], False) == [Stop("a", 5.0)]
-    assert reconciler.stopped("a") == [Report("a")]
-    assert reconciler.assign(1, [assignment(start=1)], False) == []
-    assert Start("a") in reconciler.assign(1, [assignment(start=2)], False)
+    reconciler.assign(1, [wanted or assignment()], complete=False)
     reconciler.started("a", "r")
-    assert reconciler.sandboxes["a"].start_count == 2
+    return reconciler
 
 
-def test_failed_restart_can_be_repeated() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
-    reconciler.assign(1, [assignment(desired=Desired.STOPPED)], False)
-    reconciler.stopped("a")
-    reconciler.assign(1, [assignment(start=2)], False)
-    assert reconciler.start_failed("a", "START_FAILED", "full") == [Report("a")]
-    sandbox = reconciler.sandboxes["a"]
-    assert (sandbox.phase, sandbox.reason, sandbox.message) == (
-        Phase.STOPPED,
-        "START_FAILED",
-        "full",
-    )
-    assert Start("a") in reconciler.assign(1, [assignment(start=3)], False)
+def test_assignments_that_are_repeated_or_old_are_ignored() -> None:
+    reconciler = ready(assignment(generation=3))
+    assert reconciler.assign(2, [assignment(generation=3)], complete=True) == []
+    for term, generation in ((1, 3), (2, 2)):
+        assert reconciler.assign(term, [assignment("a", Desired.DELETED, generation)], False) == []
 
 
 def test_a_higher_start_count_stops_a_running_sandbox_first() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
+    reconciler = ready()
     assert reconciler.assign(1, [assignment(start=2)], False) == [Stop("a", 5.0)]
     assert Start("a") in reconciler.stopped("a")
-
-
-def test_a_stop_during_a_start_follows_the_start() -> None:
-    reconciler = Reconciler(4)
-    reconciler.assign(1, [assignment()], False)
-    assert reconciler.assign(1, [assignment(desired=Desired.STOPPED)], False) == []
-    assert reconciler.started("a", "r") == [Stop("a", 5.0)]
-
-
-def test_a_delete_during_a_start_follows_the_start() -> None:
-    reconciler = Reconciler(4)
-    reconciler.assign(1, [assignment()], False)
-    assert reconciler.assign(1, [assignment(desired=Desired.DELETED)], False) == []
-    assert reconciler.started("a", "r") == [Delete("a", 5.0)]
-
-
-def test_a_queued_sandbox_is_deleted_without_a_start() -> None:
-    reconciler = Reconciler(1)
-    reconciler.assign(1, [assignment("a"), assignment("b")], False)
-    assert reconciler.assign(1, [assignment("b", Desired.DELETED)], False) == [Delete("b", 5.0)]
-    reconciler.check()
-
-
-def test_a_delete_shortens_the_grace_period_of_a_stop() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
-    reconciler.assign(1, [assignment(desired=Desired.STOPPED)], False)
-    forced = replace(assignment(desired=Desired.DELETED), grace_s=0.0)
-    assert reconciler.assign(1, [forced], False) == [ShortenGrace("a", 0.0)]
-    assert reconciler.stopped("a") == [Delete("a", 0.0)]
 
 
 def test_deleting_an_unknown_sandbox_reports_it_as_deleted() -> None:
@@ -160,16 +65,8 @@ def test_deleting_an_unknown_sandbox_reports_it_as_deleted() -> None:
     assert not reconciler.sandboxes
 
 
-def test_sandboxes_missing_from_a_complete_batch_are_deleted() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler, assignment("a"))
-    make_ready(reconciler, assignment("b"))
-    assert reconciler.assign(1, [assignment("b")], complete=True) == [Delete("a", 0.0)]
-
-
 def test_an_expired_sandbox_is_not_started_again() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
+    reconciler = ready()
     assert reconciler.expired("a", "TTL_EXPIRED", "over") == [Delete("a", 5.0)]
     assert reconciler.assign(1, [assignment(start=2)], False) == []
     assert reconciler.deleted("a") == [Report("a")]
@@ -178,17 +75,17 @@ def test_an_expired_sandbox_is_not_started_again() -> None:
 
 
 def test_a_changed_expiry_time_updates_the_record() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
+    reconciler = ready()
     assert reconciler.assign(1, [replace(assignment(), expire_time_s=9.0)], False) == [Update("a")]
 
 
 def test_an_expired_lease_stops_only_sandboxes_that_are_rescheduled() -> None:
     reconciler = Reconciler(1)
-    make_ready(reconciler, replace(assignment("a"), reschedules=True))
-    make_ready(reconciler, assignment("b"))
-    reconciler.assign(1, [replace(assignment("c"), reschedules=True)], False)
-    reconciler.assign(1, [replace(assignment("d"), reschedules=True)], False)
+    reconciler.assign(
+        1, [replace(assignment(name), reschedules=name != "b") for name in "abcd"], False
+    )
+    for name in "ab":
+        reconciler.started(name, "r")
     assert reconciler.lease_expired() == [Stop("a", 0.0), Report("d")]
     reconciler.stopped("a")
     assert reconciler.sandboxes["a"].phase is Phase.FAILED
@@ -199,7 +96,6 @@ def test_an_expired_lease_stops_only_sandboxes_that_are_rescheduled() -> None:
 
 
 def test_adoption_continues_the_action_in_progress() -> None:
-    reconciler = Reconciler(4)
     for phase, alive, expected in (
         (Phase.READY, True, []),
         (Phase.READY, False, [Report("a")]),
@@ -208,40 +104,17 @@ def test_adoption_continues_the_action_in_progress() -> None:
         (Phase.DELETING, False, [Delete("a", 5.0)]),
         (Phase.STOPPED, False, []),
         (Phase.DELETED, False, []),
+        (Phase.PAUSING, True, [Pause("a")]),
+        (Phase.RESUMING, True, [Resume("a")]),
+        (Phase.PAUSED, False, [Report("a")]),
     ):
         reconciler = Reconciler(4)
         assert reconciler.adopt(Sandbox(assignment(), phase, 1), alive) == expected
         reconciler.check()
 
 
-def test_a_sandbox_is_paused_and_resumed() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
-    assert reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False) == [Pause("a")]
-    assert reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False) == []
-    assert reconciler.paused("a") == [Report("a")]
-    assert reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False) == [Report("a")]
-    assert reconciler.assign(1, [assignment()], False) == [Resume("a")]
-    assert reconciler.resumed("a") == [Report("a")]
-    assert reconciler.sandboxes["a"].phase is Phase.READY
-
-
-def test_an_assignment_during_a_pause_follows_the_pause() -> None:
-    for desired, action in (
-        (Desired.RUNNING, Resume("a")),
-        (Desired.STOPPED, Stop("a", 5.0)),
-        (Desired.DELETED, Delete("a", 5.0)),
-    ):
-        reconciler = Reconciler(4)
-        make_ready(reconciler)
-        reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False)
-        assert reconciler.assign(1, [assignment(desired=desired)], False) == []
-        assert reconciler.paused("a")[-1] == action
-
-
 def test_a_failed_pause_is_reported_and_not_repeated() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
+    reconciler = ready()
     reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False)
     assert reconciler.pause_failed("a", "no freezer") == [Report("a")]
     assert reconciler.sandboxes["a"].reason == "PAUSE_FAILED"
@@ -250,8 +123,7 @@ def test_a_failed_pause_is_reported_and_not_repeated() -> None:
 
 
 def test_a_new_pause_clears_a_resume_failure_but_not_unset_limits() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
+    reconciler = ready()
     reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False)
     reconciler.paused("a")
     reconciler.assign(1, [assignment()], False)
@@ -263,27 +135,8 @@ def test_a_new_pause_clears_a_resume_failure_but_not_unset_limits() -> None:
         assert reconciler.sandboxes["a"].reason == after
 
 
-def test_a_pause_during_a_start_follows_the_start() -> None:
-    reconciler = Reconciler(4)
-    reconciler.assign(1, [assignment()], False)
-    assert reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False) == []
-    assert reconciler.started("a", "r") == [Report("a"), Pause("a")]
-    reconciler.paused("a")
-    assert reconciler.assign(1, [assignment(start=2)], False) == [Stop("a", 5.0)]
-
-
-def test_adoption_repeats_a_pause_or_resume() -> None:
-    for phase, action in ((Phase.PAUSING, Pause("a")), (Phase.RESUMING, Resume("a"))):
-        adopted = Sandbox(assignment(desired=Desired.PAUSED), phase, 1)
-        assert Reconciler(4).adopt(adopted, alive=True) == [action]
-    dead = Sandbox(assignment(desired=Desired.PAUSED), Phase.PAUSED, 1)
-    assert Reconciler(4).adopt(dead, alive=False) == [Report("a")]
-    assert dead.phase is Phase.FAILED
-
-
 def test_a_sandbox_that_died_can_start_again() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
+    reconciler = ready()
     assert reconciler.died("a", "OUT_OF_MEMORY", "x") == [Report("a")]
     sandbox = reconciler.sandboxes["a"]
     assert (sandbox.phase, sandbox.reason) == (Phase.STOPPED, "OUT_OF_MEMORY")
@@ -294,8 +147,7 @@ def test_a_sandbox_that_died_can_start_again() -> None:
 
 
 def test_an_expired_lease_stops_a_sandbox_that_is_being_paused() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler, replace(assignment(), reschedules=True))
+    reconciler = ready(replace(assignment(), reschedules=True))
     reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False)
     assert reconciler.lease_expired() == []
     assert reconciler.paused("a") == [Stop("a", 0.0)]
@@ -311,33 +163,14 @@ def test_stopping_a_sandbox_that_never_started_reports_the_wanted_start_count() 
     assert reconciler.sandboxes["a"].start_count == 1
 
 
-def with_other_spec(desired: Desired = Desired.RUNNING) -> Assignment:
-    return replace(assignment(desired=desired), spec=b"other")
-
-
-def test_new_limits_are_recorded_before_they_are_set() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
-    assert reconciler.assign(1, [with_other_spec()], False) == [Resize("a")]
-    sandbox = reconciler.sandboxes["a"]
-    assert (sandbox.wanted.spec, sandbox.reason) == (b"other", "LIMITS_NOT_HELD")
-    assert reconciler.assign(1, [with_other_spec()], False) == []
-    assert reconciler.resized("a", "") == [Report("a")]
-    assert (sandbox.reason, sandbox.message) == ("", "")
-
-
-def test_adoption_sets_limits_that_were_not_set() -> None:
-    first = Reconciler(4)
-    make_ready(first)
-    first.assign(1, [with_other_spec()], False)
-    after = Reconciler(4)
-    assert after.adopt(first.sandboxes["a"], alive=True) == [Resize("a")]
+OTHER_SPEC = replace(assignment(), spec=b"other")
 
 
 def test_a_failed_resize_is_reported_once_until_it_succeeds() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
-    reconciler.assign(1, [with_other_spec()], False)
+    reconciler = ready()
+    reconciler.assign(1, [OTHER_SPEC], False)
+    # If the agent ends now, the next one sets the limits.
+    assert Reconciler(4).adopt(reconciler.sandboxes["a"], alive=True) == [Resize("a")]
     assert reconciler.resized("a", "in use") == [Report("a")]
     assert reconciler.resized("a", "in use") == []
     assert reconciler.sandboxes["a"].message == "in use"
@@ -346,26 +179,9 @@ def test_a_failed_resize_is_reported_once_until_it_succeeds() -> None:
     assert reconciler.resized("a", "too late") == []
 
 
-def test_limits_that_change_during_a_start_are_set_after_it() -> None:
-    reconciler = Reconciler(4)
-    reconciler.assign(1, [assignment()], False)
-    assert reconciler.assign(1, [with_other_spec()], False) == [Resize("a")]
-    assert reconciler.started("a", "r") == [Report("a"), Resize("a")]
-
-
-def test_a_paused_sandbox_stays_paused_during_a_resize() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
-    reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False)
-    reconciler.paused("a")
-    assert Resize("a") in reconciler.assign(1, [with_other_spec(Desired.PAUSED)], False)
-    assert reconciler.sandboxes["a"].phase is Phase.PAUSED
-
-
 def test_a_failed_resize_does_not_make_a_stop_fail() -> None:
-    reconciler = Reconciler(4)
-    make_ready(reconciler)
-    reconciler.assign(1, [with_other_spec()], False)
+    reconciler = ready()
+    reconciler.assign(1, [OTHER_SPEC], False)
     reconciler.resized("a", "in use")
     assert reconciler.assign(1, [assignment(desired=Desired.STOPPED)], False) == [Stop("a", 5.0)]
     assert reconciler.stopped("a") == [Report("a")]
@@ -561,7 +377,7 @@ class Convergence(RuleBasedStateMachine):
 
 
 TestConvergence = Convergence.TestCase
-TestConvergence.settings = settings(max_examples=100, stateful_step_count=30, deadline=None)
+TestConvergence.settings = settings(max_examples=100, stateful_step_count=30, derandomize=True)
 
 
 def test_a_stop_that_overtakes_a_start_reports_the_start_count() -> None:

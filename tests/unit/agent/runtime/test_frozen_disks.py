@@ -1,5 +1,6 @@
 """Copies of mounted disks, and disks that an agent process froze before it was killed."""
 
+import contextlib
 import os
 import subprocess
 import sys
@@ -23,35 +24,33 @@ with frozen(Path(sys.argv[1])):
 """
 
 
-def test_disk_can_be_written_after_the_agent_was_killed(tmp_path: Path) -> None:
-    disk = tmp_path / "disk"
-    disks = Disks(tmp_path / "templates")
-    disks.create(disk, 64 * MIB)
-    mount = disks.mount(disk)
+@contextlib.contextmanager
+def mounted(disk: Path, size_bytes: int = 100 * MIB) -> Iterator[Path]:
+    """Mount a disk, which is created if necessary; yield the path of a file on it."""
+    mount = Disks(disk.with_name("templates")).open(disk, size_bytes)
     try:
-        killed = subprocess.run([sys.executable, "-c", _AGENT, str(disk)], check=False)
-        assert killed.returncode == -9
-        # This waits as long as the disk is frozen.
-        Path(f"/proc/self/fd/{mount}/0/upper/file").write_text("written")
+        yield Path(f"/proc/self/fd/{mount}/0/upper/file")
     finally:
         os.close(mount)
+
+
+def test_disk_can_be_written_after_the_agent_was_killed(tmp_path: Path) -> None:
+    with mounted(tmp_path / "disk") as file:
+        killed = subprocess.run([sys.executable, "-c", _AGENT, tmp_path / "disk"], check=False)
+        assert killed.returncode == -9
+        file.write_text("written")  # waits as long as the disk is frozen
 
 
 def test_next_agent_process_thaws_the_disk_of_a_commit(tmp_path: Path) -> None:
     disk, notes = tmp_path / "disk", tmp_path / "frozen"
-    disks = Disks(tmp_path / "templates")
-    disks.create(disk, 64 * MIB)
-    mount = disks.mount(disk)
     notes.mkdir()
     (notes / "sb-1").write_bytes(os.fsencode(disk))
-    try:
+    with mounted(disk) as file:
         # The end of the block fails, because the disk is not frozen any more.
         with pytest.raises(OSError, match="written meanwhile"), frozen(disk):
             thaw_disks(notes)
-        Path(f"/proc/self/fd/{mount}/0/upper/file").write_text("written")
-        assert not list(notes.iterdir())
-    finally:
-        os.close(mount)
+        file.write_text("written")
+    assert not list(notes.iterdir())
 
 
 @pytest.fixture
@@ -71,28 +70,15 @@ def xfs(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_copy_without_a_freeze_has_all_files(xfs: Path) -> None:
-    disks = Disks(xfs / "templates")
-    disks.create(xfs / "disk", 100 * MIB)
-    mount = disks.mount(xfs / "disk")
-    try:
-        Path(f"/proc/self/fd/{mount}/0/upper/file").write_text("written")
+    with mounted(xfs / "disk") as file:
+        file.write_text("written")
         assert share_mounted(xfs / "disk", xfs / "copy")
-        Path(f"/proc/self/fd/{mount}/0/upper/file").write_text("changed later")
-    finally:
-        os.close(mount)
-    copy = disks.open(xfs / "copy", 100 * MIB)
-    try:
-        assert Path(f"/proc/self/fd/{copy}/0/upper/file").read_text() == "written"
-    finally:
-        os.close(copy)
+        file.write_text("changed later")
+    with mounted(xfs / "copy") as file:
+        assert file.read_text() == "written"
 
 
 def test_disk_without_a_journal_must_be_frozen_for_a_copy(tmp_path: Path) -> None:
-    disks = Disks(tmp_path / "templates")
-    disks.create(tmp_path / "disk", 32 * MIB)
-    mount = disks.mount(tmp_path / "disk")
-    try:
+    with mounted(tmp_path / "disk", 32 * MIB):
         assert not share_mounted(tmp_path / "disk", tmp_path / "copy")
-        assert not (tmp_path / "copy").exists()
-    finally:
-        os.close(mount)
+    assert not (tmp_path / "copy").exists()

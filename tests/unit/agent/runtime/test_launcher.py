@@ -13,6 +13,7 @@ import pytest
 
 from prism_agent.paths import SUPERVISOR
 from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
+from tests.integration.agent.steps import open_files
 
 #: Ids that no sandbox of an agent gets.
 FIRST_ID = 0x7FFE_0000
@@ -36,7 +37,7 @@ def wait_until_ended(launcher: Launcher) -> None:
 
 def test_launcher_has_nothing_of_the_agent_and_a_network_of_its_own() -> None:
     assert signal.getsignal(signal.SIGPIPE) == signal.SIG_IGN
-    leaked = os.open("/dev/null", os.O_RDONLY)
+    leaked = os.open("/dev/zero", os.O_RDONLY)
     os.set_inheritable(leaked, True)
     launcher = Launcher(SUPERVISOR, FIRST_ID)
     os.close(leaked)
@@ -55,11 +56,10 @@ def test_launcher_has_nothing_of_the_agent_and_a_network_of_its_own() -> None:
     assert devices.count(":") == 1
 
     def files() -> set[str]:
-        return {os.readlink(path).partition(":")[0] for path in (process / "fd").iterdir()}
+        return {each.partition(":")[0] for each in open_files(launcher.pid)}
 
-    while "/proc/sys/net/ipv4/ip_unprivileged_port_start" in files():  # its last setting
-        assert time.monotonic() < deadline_s
-    assert files() <= {"/dev/null", "socket", "user"}
+    while not files() <= {"/dev/null", "socket", "user"}:  # it still writes its settings
+        assert time.monotonic() < deadline_s, files()
     assert os.readlink(process / "fd/3").startswith("socket:")
     assert (process / "environ").read_bytes() == b""
     (ignored,) = re.findall(r"SigIgn:\s(\S+)", (process / "status").read_text())
@@ -69,10 +69,10 @@ def test_launcher_has_nothing_of_the_agent_and_a_network_of_its_own() -> None:
 
 
 def test_missing_launcher_program_raises_and_leaks_no_descriptor() -> None:
-    before = os.listdir("/proc/self/fd")
+    before = open_files()
     with pytest.raises(FileNotFoundError):
         Launcher(Path("/no/such/program"), 0)
-    assert os.listdir("/proc/self/fd") == before
+    assert open_files() <= before
 
 
 def test_launcher_ends_when_its_parent_closes_the_socket() -> None:

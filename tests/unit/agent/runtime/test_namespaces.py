@@ -17,6 +17,7 @@ from prism_agent.runtime.namespaces.runtime import NamespaceRuntime
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
+from tests.integration.agent.steps import open_files
 
 HOST = Image("host", "", ())
 
@@ -69,10 +70,10 @@ async def test_start_without_free_descriptors_leaks_none(
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(os, "memfd_create", fail)
-    before = os.listdir("/proc/self/fd")
+    before = open_files()
     with pytest.raises(StartError, match="Too many open files"):
         await runtime.start(record, sandbox_pb2.SandboxSpec(), image)
-    assert os.listdir("/proc/self/fd") == before
+    assert open_files() <= before
     await runtime.delete(record)
     data.close()
 

@@ -2,7 +2,6 @@
 
 import os
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -181,16 +180,15 @@ def test_file_server_that_hangs_keeps_no_thread(
     content = identity.read_bytes()
     identity.unlink()
     os.mkfifo(identity)  # a read waits until somebody writes
-    threads = threading.active_count()
+    before = set(threading.enumerate())
     for _ in range(3):
         with pytest.raises(OSError, match="does not answer"):
             node.open(1)
         with pytest.raises(OSError, match="does not answer"):
             node.volumes.release_unused()
-    assert threading.active_count() == threads + 1
+    (waiting,) = set(threading.enumerate()) - before
     identity.write_bytes(content)  # the server answers again
-    while threading.active_count() > threads:
-        time.sleep(0.01)
+    waiting.join()
     identity.unlink()
     identity.write_bytes(content)
     monkeypatch.undo()

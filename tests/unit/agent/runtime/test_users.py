@@ -68,14 +68,6 @@ def test_unknown_users_and_groups_are_refused(root: int, text: str) -> None:
         find_user(root, text)
 
 
-def _fifo(path: Path) -> None:
-    os.mkfifo(path)
-
-
-def _directory(path: Path) -> None:
-    path.mkdir()
-
-
 def _absolute_link(path: Path) -> None:
     outside = path.parents[2] / "secret"
     outside.write_text("alice:x:5:5::/home/alice:/bin/sh\n")
@@ -107,7 +99,7 @@ def _large(path: Path) -> None:
 
 @pytest.mark.parametrize(
     "replace",
-    [Path.unlink, _fifo, _directory, _absolute_link, _relative_link, _loop, _garbage, _large],
+    [Path.unlink, os.mkfifo, Path.mkdir, _absolute_link, _relative_link, _loop, _garbage, _large],
 )
 def test_hostile_passwd_file_has_no_entries(
     etc: Path, root: int, replace: Callable[[Path], None]

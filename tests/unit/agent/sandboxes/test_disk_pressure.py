@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from prism_agent.sandboxes.disk_pressure import DiskHistory, DiskUser, reserve_bytes
+from prism_agent.sandboxes.disk_pressure import DiskHistory, DiskUser
 from prism_common.limits import GIB, MIB
 
 _TOTAL_BYTES = 1000 * GIB
@@ -71,14 +71,6 @@ def test_growth_before_the_last_stop_does_not_count() -> None:
     assert history.add(_TOTAL_BYTES, GIB, users(unwritten_mib=400, b=501)) is None
     now = users(unwritten_mib=400, b=800)
     assert history.add(_TOTAL_BYTES, GIB, now) == (now[0], 300 * MIB)
-
-
-def test_reserve_is_a_small_part_of_the_disk() -> None:
-    assert [reserve_bytes(size * GIB) for size in (50, 100, 5000)] == [GIB, 2 * GIB, 2 * GIB]
-
-
-def test_full_disk_without_sandboxes_stops_nobody() -> None:
-    assert DiskHistory().add(_TOTAL_BYTES, 0, []) is None
 
 
 def test_a_high_priority_does_not_fill_the_disk_for_other_projects() -> None:

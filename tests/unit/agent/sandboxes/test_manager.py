@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import errno
 import subprocess
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -17,7 +17,8 @@ from prism_agent.metrics import AgentMetrics
 from prism_agent.purge import purge
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import Assignment, Desired, Phase
-from prism_agent.runtime.base import Probe, RunningSandbox, Usage
+from prism_agent.runtime.base import RunningSandbox
+from prism_agent.runtime.fake import FakeRuntime
 from prism_agent.sandboxes import resize
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
@@ -25,46 +26,34 @@ from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_common.errors import SandboxGoneError, StartupError
+from tests.integration.agent.steps import wait_until
 from tests.unit.agent.storage.test_journal import read_journal
 
 SANDBOX = "sb-1"
 
 
-class ProcessRuntime:
-    """A runtime that adopts the process in the record, and can be told to fail."""
+class ProcessRuntime(FakeRuntime):
+    """A runtime that adopts the process in the record, and can be told to fail.
+
+    Args:
+        control_socket: Where the supervisor of its sandbox listens; None: it has none.
+    """
 
     name = "one-process"
 
-    def __init__(self) -> None:
+    def __init__(self, control_socket: Path | None = None) -> None:
+        self._control_socket = control_socket
         #: Number of the next calls of `kill` that fail.
         self.failures = 0
         #: Memory limits passed to `resize`, and the errors of the next calls.
         self.resizes: list[int] = []
         self.resize_failures: list[int] = []
 
-    async def probe(self) -> Probe:
-        return Probe(ready=True)
-
-    async def start(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> RunningSandbox:
-        raise AssertionError("this test starts no sandbox")
-
-    def limit_cpu(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
-        raise AssertionError("this test starts no sandbox")
-
-    def read_start_log(self, record: Record) -> str:
-        return ""
-
     async def adopt(self, record: Record) -> RunningSandbox | None:
         try:
-            return RunningSandbox(Process(record.pid, record.pid_start_ticks))
+            return RunningSandbox(Process(record.pid), self._control_socket)
         except ProcessLookupError:
             return None
-
-    async def pause(self, record: Record) -> None:
-        raise OSError(errno.EOPNOTSUPP, "this test pauses no sandbox")
-
-    async def resume(self, record: Record) -> None:
-        return
 
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
         self.resizes.append(spec.limits.memory_bytes)
@@ -76,35 +65,12 @@ class ProcessRuntime:
             self.failures -= 1
             raise OSError(errno.EBUSY, "processes do not end")
 
-    async def prepare_delete(self, record: Record) -> None:
-        pass
-
-    async def delete(self, record: Record) -> None:
-        await self.kill(record)
-
-    def oom_kills(self, record: Record) -> int:
-        return 0
-
-    def usage(self, record: Record) -> Usage:
-        return Usage()
-
-    async def sweep(self, keep: set[str]) -> list[str]:
-        return []
-
-    async def close(self) -> None:
-        return
-
-
-@pytest.fixture
-def child() -> Iterator[subprocess.Popen[bytes]]:
-    with subprocess.Popen(["sleep", "1000"]) as process:
-        yield process
-        process.kill()
-
 
 def record_in(phase: Phase, runtime: str, pid: int) -> Record:
-    desired = Desired.STOPPED if phase is Phase.STOPPING else Desired.RUNNING
-    wanted = Assignment(SANDBOX, 1, desired, 1, SANDBOX, grace_s=0.0)
+    desired = Desired.PAUSED if phase is Phase.PAUSING else Desired.RUNNING
+    wanted = Assignment(
+        SANDBOX, 1, desired, 1, SANDBOX, grace_s=0.0, reschedules=phase is Phase.PAUSING
+    )
     return Record(wanted, phase, 1, runtime=runtime, pid=pid)
 
 
@@ -117,13 +83,15 @@ class Node:
         child: subprocess.Popen[bytes],
         phase: Phase,
         runtime: ProcessRuntime | None = None,
+        fenced: bool = False,
     ) -> None:
+        path = path / "sandboxes"
         path.mkdir()
         journal = Journal(path)
         record = record_in(phase, ProcessRuntime.name, child.pid)
         journal.save(record)
         self.runtime = runtime or ProcessRuntime()
-        self.reconciler = Reconciler(1)
+        self.reconciler = Reconciler(1, fenced=fenced)
         runtimes = {self.runtime.name: self.runtime}
         self.sandboxes = SandboxManager(
             journal,
@@ -139,29 +107,20 @@ class Node:
         await self.sandboxes.adopt()
         async with asyncio.TaskGroup() as group:
             group.create_task(self.sandboxes.run())
+            await self.sandboxes.started.wait()
             yield
             self.sandboxes.close()
 
     async def wait_for(self, phase: Phase) -> None:
-        async with asyncio.timeout(10):
-            while self.reconciler.sandboxes[SANDBOX].phase is not phase:  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
-
-
-async def test_an_adopted_stop_ends(tmp_path: Path, child: subprocess.Popen[bytes]) -> None:
-    node = Node(tmp_path / "sandboxes", child, Phase.STOPPING)
-    async with node.running():
-        await node.sandboxes.started.wait()
-        await node.wait_for(Phase.STOPPED)
+        await wait_until(lambda: self.reconciler.sandboxes[SANDBOX].phase is phase)
 
 
 async def test_a_failed_kill_of_a_dead_sandbox_is_repeated(
     tmp_path: Path, child: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "DELETE_RETRY_S", 0.01)
-    node = Node(tmp_path / "sandboxes", child, Phase.READY)
+    node = Node(tmp_path, child, Phase.READY)
     async with node.running():
-        await node.sandboxes.started.wait()
         node.runtime.failures = 3
         child.kill()
         await node.wait_for(Phase.STOPPED)
@@ -172,12 +131,11 @@ async def test_a_failed_kill_of_a_dead_sandbox_is_repeated(
 async def test_the_agent_starts_although_an_old_process_cannot_be_killed(
     tmp_path: Path, child: subprocess.Popen[bytes]
 ) -> None:
-    node = Node(tmp_path / "sandboxes", child, Phase.READY)
+    node = Node(tmp_path, child, Phase.READY)
     child.kill()
     child.wait()
     node.runtime.failures = 1
     async with node.running():
-        await node.sandboxes.started.wait()
         await node.wait_for(Phase.STOPPED)
     assert node.reconciler.sandboxes[SANDBOX].reason == "PROCESS_LOST"
 
@@ -200,19 +158,15 @@ async def test_setting_limits_is_repeated_unless_it_is_unsupported(
     reason: str,
 ) -> None:
     monkeypatch.setattr(resize, "_RETRY_S", 0.01)
-    node = Node(tmp_path / "sandboxes", child, Phase.READY)
+    node = Node(tmp_path, child, Phase.READY)
     node.runtime.resize_failures = failures
     spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(memory_bytes=77)).SerializeToString()
     async with node.running():
-        await node.sandboxes.started.wait()
         wanted = Assignment(SANDBOX, 1, Desired.RUNNING, 1, SANDBOX, spec)
         node.sandboxes.assign(1, [wanted], complete=False)
         sandbox = node.reconciler.sandboxes[SANDBOX]
-        async with asyncio.timeout(10):
-            while len(node.runtime.resizes) < tries:  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
-            while sandbox.message != ("not now" if reason else ""):  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
+        await wait_until(lambda: len(node.runtime.resizes) >= tries)
+        await wait_until(lambda: sandbox.message == ("not now" if reason else ""))
         assert sandbox.reason == reason
     assert node.runtime.resizes == [77] * tries
     assert read_journal(tmp_path / "sandboxes")[0][SANDBOX].wanted.spec == spec
@@ -221,9 +175,8 @@ async def test_setting_limits_is_repeated_unless_it_is_unsupported(
 async def test_a_command_in_a_sandbox_that_is_being_deleted_finds_it_gone(
     tmp_path: Path, child: subprocess.Popen[bytes]
 ) -> None:
-    node = Node(tmp_path / "sandboxes", child, Phase.READY)
+    node = Node(tmp_path, child, Phase.READY)
     async with node.running():
-        await node.sandboxes.started.wait()
         node.sandboxes.assign(
             1, [Assignment(SANDBOX, 1, Desired.DELETED, 1, SANDBOX, b"")], complete=False
         )

@@ -5,37 +5,25 @@ import signal
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.execs.manager import ExecManager
-from prism_agent.linux.process import Process
 from prism_agent.reconciler.model import Phase
-from prism_agent.runtime.base import RunningSandbox
 from prism_agent.sandboxes import monitor
-from tests.unit.agent.execs.test_reconnect import Connected, Supervisor, supervisor
-from tests.unit.agent.sandboxes.test_manager import SANDBOX, Node, child
-
-__all__ = ["child", "supervisor"]
-
-
-class Kills:
-    """Takes the place of `kill_programs`."""
-
-    def __init__(self) -> None:
-        self.pids: list[int] = []
-
-    def __call__(self, process: Process) -> None:
-        self.pids.append(process.pid)
+from tests.integration.agent.steps import wait_until
+from tests.unit.agent.fakes import Supervisor
+from tests.unit.agent.sandboxes.test_manager import SANDBOX, Node, ProcessRuntime
 
 
 @pytest.fixture
-def kills(monkeypatch: pytest.MonkeyPatch) -> Kills:
+def kills(monkeypatch: pytest.MonkeyPatch) -> Mock:
     monkeypatch.setattr(limits, "END_GRACE_S", 0.01)
     monkeypatch.setattr(limits, "OVERDUE_INTERVAL_S", 0.01)
-    made = Kills()
+    made = Mock()
     monkeypatch.setattr(monitor, "kill_programs", made)
     return made
 
@@ -56,39 +44,35 @@ async def test_programs_are_killed_if_the_supervisor_does_not_answer(
     tmp_path: Path,
     child: subprocess.Popen[bytes],
     supervisor: Supervisor,
-    kills: Kills,
+    kills: Mock,
     monkeypatch: pytest.MonkeyPatch,
     end: Callable[[ExecManager], "asyncio.Future[None]"],
 ) -> None:
-    node = Node(tmp_path / "sandboxes", child, Phase.READY, Connected(supervisor.path))
+    node = Node(tmp_path, child, Phase.READY, ProcessRuntime(supervisor.path))
     async with node.running():
-        await node.sandboxes.started.wait()
         execs = node.sandboxes.execs(SANDBOX)
-        await execs.connect(RunningSandbox(None, supervisor.path), None)
+        await execs.connect(supervisor.running, None)
         await end(execs)
         # While it answers, it may only need more time.
         await supervisor.until(lambda: supervisor.asked >= 3)
-        assert kills.pids == []
+        assert not kills.called
         monkeypatch.setattr(limits, "SUPERVISOR_TIMEOUT_S", 0.01)
         supervisor.answers = False
-        async with asyncio.timeout(10):
-            while not kills.pids:  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
-    assert kills.pids[0] == child.pid
+        await wait_until(lambda: kills.called)
+    assert kills.call_args.args[0].pid == child.pid
 
 
 async def test_supervisor_need_not_answer_while_the_sandbox_is_frozen(
     tmp_path: Path,
     child: subprocess.Popen[bytes],
     supervisor: Supervisor,
-    kills: Kills,
+    kills: Mock,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    node = Node(tmp_path / "sandboxes", child, Phase.READY, Connected(supervisor.path))
+    node = Node(tmp_path, child, Phase.READY, ProcessRuntime(supervisor.path))
     async with node.running():
-        await node.sandboxes.started.wait()
         execs = node.sandboxes.execs(SANDBOX)
-        await execs.connect(RunningSandbox(None, supervisor.path), None)
+        await execs.connect(supervisor.running, None)
         freeze_lock = node.sandboxes._state.handles[SANDBOX].freeze_lock
         async with freeze_lock:
             supervisor.answers = False
@@ -97,9 +81,7 @@ async def test_supervisor_need_not_answer_while_the_sandbox_is_frozen(
             with monkeypatch.context() as short:
                 short.setattr(limits, "SUPERVISOR_TIMEOUT_S", 0.01)
                 execs.signal(exec_, signal.SIGKILL)
-                async with asyncio.timeout(10):
-                    while not freeze_lock._waiters:  # noqa: ASYNC110
-                        await asyncio.sleep(0.001)
+                await wait_until(lambda: bool(freeze_lock._waiters))
             supervisor.answers = True
         await supervisor.until(lambda: supervisor.asked >= 3)
-    assert kills.pids == []
+    assert not kills.called

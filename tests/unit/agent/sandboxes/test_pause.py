@@ -1,7 +1,6 @@
 """Tests of the leases of paused sandboxes, with a supervisor that reads nothing while frozen."""
 
 import asyncio
-import contextlib
 import os
 import signal
 import socket
@@ -11,23 +10,14 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
-from prometheus_client import CollectorRegistry
 
 from prism_agent.linux.process import Process
-from prism_agent.metrics import AgentMetrics
-from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import Assignment, Desired, Phase
 from prism_agent.runtime.base import RunningSandbox
-from prism_agent.sandboxes.manager import SandboxManager
-from prism_agent.sandboxes.reports import ReportQueue
-from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_agent.supervisor import protocol
 from prism_agent.supervisor.protocol import Event, Message, Request
-from tests.unit.agent.sandboxes.test_manager import SANDBOX, Node, ProcessRuntime, child, record_in
-
-__all__ = ["child"]
+from tests.unit.agent.sandboxes.test_manager import SANDBOX, Node, ProcessRuntime
 
 
 class FreezableRuntime(ProcessRuntime):
@@ -104,45 +94,24 @@ class FreezableRuntime(ProcessRuntime):
         return True
 
 
-class PausedNode(Node):
-    """A node whose agent was killed while it was pausing a sandbox."""
-
-    def __init__(self, path: Path, child: subprocess.Popen[bytes], *, fenced: bool = False) -> None:
-        directory = path / "sandboxes"
-        directory.mkdir()
-        journal = Journal(directory)
-        record = record_in(Phase.PAUSING, FreezableRuntime.name, child.pid)
-        record.wanted = replace(record.wanted, desired=Desired.PAUSED, reschedules=True)
-        journal.save(record)
-        self.freezable = self.runtime = FreezableRuntime(path)
-        self.reconciler = Reconciler(1, fenced=fenced)
-        runtimes = {self.runtime.name: self.runtime}
-        self.sandboxes = SandboxManager(
-            journal,
-            runtimes,
-            runtimes,
-            self.reconciler,
-            ReportQueue(),
-            AgentMetrics(CollectorRegistry()),
-        )
-
-    @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        try:
-            async with super().running():
-                await self.sandboxes.started.wait()
-                yield
-        finally:
-            self.freezable.close_sockets()
+@pytest.fixture
+async def runtime(tmp_path: Path) -> AsyncIterator[FreezableRuntime]:
+    made = FreezableRuntime(tmp_path)
+    yield made
+    made.close_sockets()
 
 
 @pytest.mark.parametrize(
     ("desired", "phase"), [(Desired.RUNNING, Phase.READY), (Desired.STOPPED, Phase.STOPPED)]
 )
 async def test_a_supervisor_gets_its_lease_before_it_runs_again(
-    tmp_path: Path, child: subprocess.Popen[bytes], desired: Desired, phase: Phase
+    tmp_path: Path,
+    child: subprocess.Popen[bytes],
+    runtime: FreezableRuntime,
+    desired: Desired,
+    phase: Phase,
 ) -> None:
-    node = PausedNode(tmp_path, child)
+    node = Node(tmp_path, child, Phase.PAUSING, runtime)
     async with node.running():
         await node.wait_for(Phase.PAUSED)
         node.sandboxes.renew_lease(time.monotonic() + 10)
@@ -151,13 +120,13 @@ async def test_a_supervisor_gets_its_lease_before_it_runs_again(
         await node.wait_for(phase)
     # The adopting agent thaws the sandbox once, to connect to the supervisor.
     again = ["freeze", "thaw", "no lease", "lease", "run"]
-    assert node.freezable.log == ["thaw", "run", *again]
+    assert runtime.log == ["thaw", "run", *again]
 
 
 async def test_a_half_paused_sandbox_is_not_thawed_after_its_lease(
-    tmp_path: Path, child: subprocess.Popen[bytes]
+    tmp_path: Path, child: subprocess.Popen[bytes], runtime: FreezableRuntime
 ) -> None:
-    node = PausedNode(tmp_path, child, fenced=True)
+    node = Node(tmp_path, child, Phase.PAUSING, runtime, fenced=True)
     async with node.running():
         await node.wait_for(Phase.STOPPED)
-    assert node.freezable.log == []
+    assert runtime.log == []

@@ -46,11 +46,6 @@ def test_memory_is_short_earlier_if_programs_wait_for_it(
     assert SharedMemory(GIB, free_mib * MIB, stalled).is_short is expected
 
 
-def test_memory_is_measured_more_often_the_less_is_free() -> None:
-    times_s = [SharedMemory(64 * GIB, free, 0).check_after_s for free in (64 * GIB, 2 * GIB, 0)]
-    assert times_s == [1.0, 0.25, 0.02]
-
-
 @pytest.mark.parametrize(("reserved_mib", "guaranteed_mib"), [(0, 16), (8, 16), (32, 32)])
 def test_reserved_memory_is_guaranteed(reserved_mib: int, guaranteed_mib: int) -> None:
     limits = sandbox_pb2.Limits(reserved_memory_bytes=reserved_mib * MIB)

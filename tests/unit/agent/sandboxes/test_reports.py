@@ -24,13 +24,6 @@ async def next_batch(queue: ReportQueue) -> tuple[int, dict[str, int]]:
 
 
 @pytest.fixture
-def slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Delays that are long enough to measure."""
-    monkeypatch.setattr(limits, "REPORT_LINGER_S", 0.3)
-    monkeypatch.setattr(limits, "REPORT_LINGER_MAX_S", 0.6)
-
-
-@pytest.fixture
 def endless(monkeypatch: pytest.MonkeyPatch) -> None:
     """Delays that exceed every timeout: a report that is sent was not delayed."""
     monkeypatch.setattr(limits, "REPORT_LINGER_S", 100.0)
@@ -39,12 +32,6 @@ def endless(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def now_s() -> float:
     return asyncio.get_running_loop().time()
-
-
-async def test_the_first_report_is_sent_at_once(endless: None) -> None:
-    queue = ReportQueue()
-    queue.put(report("a", READY))
-    assert await next_batch(queue) == (1, {"a": READY})
 
 
 async def test_a_delayed_report_waits_unless_another_one_is_sent() -> None:
@@ -58,7 +45,9 @@ async def test_a_delayed_report_waits_unless_another_one_is_sent() -> None:
     assert await next_batch(queue) == (2, {"b": READY, "c": READY})
 
 
-async def test_the_next_reports_are_sent_together(slow: None) -> None:
+async def test_the_next_reports_are_sent_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "REPORT_LINGER_S", 0.3)
+    monkeypatch.setattr(limits, "REPORT_LINGER_MAX_S", 0.6)
     queue = ReportQueue()
     began_s = now_s()
     queue.put(report("a", READY))
@@ -69,69 +58,16 @@ async def test_the_next_reports_are_sent_together(slow: None) -> None:
     assert now_s() - began_s >= 0.3
 
 
-async def test_a_report_of_another_project_is_not_delayed_by_a_burst(endless: None) -> None:
+async def test_a_report_is_not_delayed_by_deletions_or_by_another_project(endless: None) -> None:
     queue = ReportQueue()
-    queue.put(report("a", READY), project="busy")
+    queue.put(report("a", DELETED), project="busy")
     await next_batch(queue)
-    queue.put(report("b", READY), project="busy")
-    queue.put(report("c", READY), project="quiet")
-    assert await next_batch(queue) == (2, {"b": READY, "c": READY})
-
-
-async def test_a_burst_of_reports_has_longer_delays(slow: None) -> None:
-    queue = ReportQueue()
-    began_s = now_s()
-    for number in range(100):
-        queue.put(report(f"sb-{number}", READY))
-    await next_batch(queue)
-    queue.put(report("b", READY))
-    await next_batch(queue)
-    assert now_s() - began_s >= 0.6
-
-
-async def test_ready_is_not_delayed_by_a_deleted_report(endless: None) -> None:
-    queue = ReportQueue()
-    queue.put(report("a", DELETED))
-    await next_batch(queue)
-    queue.put(report("b", READY))
-    assert await next_batch(queue) == (2, {"b": READY})
-
-
-async def test_a_deleted_report_is_sent_with_an_urgent_one(endless: None) -> None:
-    queue = ReportQueue()
-    queue.put(report("a", DELETED))
-    await next_batch(queue)
-    queue.put(report("b", DELETED))
-    queue.put(report("c", READY))
+    queue.put(report("b", DELETED), project="busy")
+    queue.put(report("c", READY), project="busy")
     assert await next_batch(queue) == (2, {"b": DELETED, "c": READY})
-
-
-async def test_a_deleted_report_waits_for_others(slow: None) -> None:
-    queue = ReportQueue()
-    began_s = now_s()
-    queue.put(report("a", DELETED))
-    await next_batch(queue)
-    queue.put(report("b", DELETED))
-    assert await next_batch(queue) == (2, {"b": DELETED})
-    assert now_s() - began_s >= 0.6
-
-
-async def test_a_short_transient_state_is_not_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "REPORT_TRANSIENT_S", 100.0)
-    queue = ReportQueue()
-    queue.put(report("a", STARTING))
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.05):
-            await queue.next_batch()
-    queue.put(report("a", READY))
-    assert await next_batch(queue) == (1, {"a": READY})
-
-
-async def test_a_long_transient_state_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "REPORT_TRANSIENT_S", 0.05)
-    queue = ReportQueue()
-    queue.put(report("a", STARTING))
-    assert await next_batch(queue) == (1, {"a": STARTING})
+    queue.put(report("d", READY), project="busy")
+    queue.put(report("e", READY), project="quiet")
+    assert await next_batch(queue) == (3, {"d": READY, "e": READY})
 
 
 async def test_a_new_transient_state_is_not_sent_with_others(
@@ -162,9 +98,7 @@ async def test_a_full_batch_is_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> 
     assert len(waiting.result()[1]) == limits.REPORTS_MAX
 
 
-async def test_acknowledge_returns_only_the_latest_reports(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "REPORT_LINGER_S", 0.0)
-    monkeypatch.setattr(limits, "REPORT_LINGER_MAX_S", 0.0)
+async def test_acknowledge_returns_only_the_latest_reports() -> None:
     queue = ReportQueue()
     for state in (READY, DELETED):
         queue.put(report("a", state))
@@ -176,11 +110,7 @@ async def test_acknowledge_returns_only_the_latest_reports(monkeypatch: pytest.M
     assert queue.acknowledge(99) == []
 
 
-async def test_resend_repeats_the_latest_reports_without_an_acknowledgement(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(limits, "REPORT_LINGER_S", 0.0)
-    monkeypatch.setattr(limits, "REPORT_LINGER_MAX_S", 0.0)
+async def test_resend_repeats_the_latest_reports_without_an_acknowledgement() -> None:
     queue = ReportQueue()
     queue.put(report("a", READY))
     queue.put(report("b", READY))

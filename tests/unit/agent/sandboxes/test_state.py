@@ -30,14 +30,11 @@ from prism_agent.storage import journal as journal_module
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_control.scheduler.liveness import LivenessConfig
+from tests.integration.agent.steps import DELETED, FAILED, READY, STOPPED
 from tests.unit.agent.storage.test_journal import read_journal
 
-READY = agent_pb2.OBSERVED_STATE_READY
 STARTING = agent_pb2.OBSERVED_STATE_STARTING
-FAILED = agent_pb2.OBSERVED_STATE_FAILED
-STOPPED = agent_pb2.OBSERVED_STATE_STOPPED
 STOPPING = agent_pb2.OBSERVED_STATE_STOPPING
-DELETED = agent_pb2.OBSERVED_STATE_DELETED
 
 
 class JournalCheckingRuntime(FakeRuntime):
@@ -102,15 +99,16 @@ class Node:
         self.sandboxes.assign(1, assignments, complete=False)
 
     async def wait_for_reports(
-        self, count: int, state: int | None = None
+        self, count: int, state: int | None = None, acknowledge: bool = True
     ) -> dict[str, agent_pb2.SandboxReport]:
         """Return the reports after `count` sandboxes were reported, if given in this state."""
         reports: dict[str, agent_pb2.SandboxReport] = {}
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(60):
             while sum(state in (None, each.state) for each in reports.values()) < count:
                 batch = await self.reports.next_batch()
                 reports.update({each.sandbox_id: each for each in batch.reports})
-                self.sandboxes.acknowledge(batch.sequence)
+                if acknowledge:
+                    self.sandboxes.acknowledge(batch.sequence)
         return reports
 
     def registered_states(self) -> dict[str, int]:
@@ -225,7 +223,7 @@ async def test_the_journal_keeps_the_reason_of_an_unacknowledged_expiry(
         state = node.sandboxes._state
         node.sandboxes.perform(state.reconciler.expired("sb-expired", "TTL_EXPIRED", "it is over"))
         # The leader acknowledges neither report before the agent ends.
-        assert len((await node.reports.next_batch()).reports) == 2
+        await node.wait_for_reports(2, DELETED, acknowledge=False)
     records, _ = read_journal(node.path)
     assert {key: record.reason for key, record in records.items()} == {"sb-expired": "TTL_EXPIRED"}
 
@@ -248,7 +246,7 @@ async def test_a_new_generation_inherits_nothing_from_an_unacknowledged_deletion
         await node.wait_for_reports(1, READY)
         first = handles["sb-1"]
         node.assign(["sb-1"], Desired.DELETED)
-        assert (await node.reports.next_batch()).reports[0].state == DELETED
+        await node.wait_for_reports(1, DELETED, acknowledge=False)
         spec = sandbox_pb2.SandboxSpec(env={"GENERATION": "2"})
         again = Assignment("sb-1", 2, Desired.RUNNING, spec=spec.SerializeToString())
         node.sandboxes.assign(1, [again], complete=False)
@@ -310,39 +308,7 @@ async def test_a_full_disk_only_fails_sandboxes_that_are_starting(
         await node.wait_for_reports(1, READY)
     # The records that could not be written are written now.
     phases = {key: each.phase for key, each in read_journal(node.path)[0].items()}
-    assert phases == {
-        "sb-1": Phase.READY,
-        "sb-2": Phase.FAILED,
-        "sb-3": Phase.FAILED,
-        "sb-4": Phase.READY,
-    }
-
-
-async def test_sandboxes_expire_in_the_order_of_their_deadlines(tmp_path: Path) -> None:
-    async with Node(tmp_path).running() as node:
-        node.assign(["sb-forever"])
-        began_s = time.monotonic()
-        ends = {"sb-late": 1.6, "sb-soon": 1.0, "sb-next": 1.3}
-        node.sandboxes.assign(
-            1,
-            [
-                Assignment(name, 1, Desired.RUNNING, expire_time_s=time.time() + after_s)
-                for name, after_s in ends.items()
-            ],
-            complete=False,
-        )
-        await node.wait_for_reports(4, READY)
-        gone: list[str] = []
-        async with asyncio.timeout(10):
-            while len(gone) < 3:
-                gone += [
-                    name
-                    for name, each in (await node.wait_for_reports(1)).items()
-                    if each.state == DELETED
-                ]
-        assert gone == ["sb-soon", "sb-next", "sb-late"]
-        assert time.monotonic() - began_s >= 1.5
-        assert node.registered_states() == {"sb-forever": READY}
+    assert phases == {"sb-1": "ready", "sb-2": "failed", "sb-3": "failed", "sb-4": "ready"}
 
 
 # ── leases ──

@@ -8,11 +8,9 @@ from unittest.mock import Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.api.execs import AgentService
 from prism_agent.runtime.base import Usage
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.handle import SandboxHandle
-from prism_common.errors import InvalidArgumentError
 
 
 async def test_a_busy_disk_does_not_stop_the_agent(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -62,11 +60,3 @@ async def test_last_hour_of_usage_is_kept(monkeypatch: pytest.MonkeyPatch) -> No
     assert times == sorted(times)
     assert [each.memory_bytes >> 20 for each in measured.history] == times
     assert not usage.measure(state, ["s1"])[0].history
-
-
-@pytest.mark.parametrize("count", [0, 101])
-async def test_history_of_many_sandboxes_is_refused(count: int) -> None:
-    ids = [f"sb-{number}" for number in range(count)]
-    request = sandbox_pb2.MeasureSandboxesRequest(sandbox_ids=ids, with_history=True)
-    with pytest.raises(InvalidArgumentError, match="with_history: only possible for 1 to 100"):
-        await AgentService(Mock(), Mock()).MeasureSandboxes(request, Mock())

@@ -2,7 +2,10 @@
 
 from pathlib import Path
 
+import pytest
+
 from prism_agent.storage.directory import DataDirectory
+from prism_common.errors import StartupError
 
 
 def test_name_stays_until_another_one_is_given(tmp_path: Path) -> None:
@@ -27,3 +30,23 @@ def test_a_new_lease_leaves_the_id_of_the_node_on_the_disk(tmp_path: Path) -> No
     data.close()
     state = DataDirectory(tmp_path / "data").state
     assert (state.node_id, state.lease_until_s) == (node_id, 5.0)
+
+
+def test_the_data_directory_is_locked_and_keeps_its_state(tmp_path: Path) -> None:
+    first = DataDirectory(tmp_path / "data")
+    node_id = first.state.node_id
+    first.state.term = 9
+    first.save(durable=True)
+    with pytest.raises(StartupError, match="in use by another prism-agent"):
+        DataDirectory(tmp_path / "data")
+    first.close()
+    second = DataDirectory(tmp_path / "data")
+    assert (second.state.node_id, second.state.term) == (node_id, 9)
+    second.close()
+
+
+def test_an_invalid_state_file_is_a_startup_error(tmp_path: Path) -> None:
+    DataDirectory(tmp_path).close()
+    (tmp_path / "node").write_text("{")
+    with pytest.raises(StartupError, match="cannot be read"):
+        DataDirectory(tmp_path)

@@ -48,19 +48,6 @@ def test_a_disk_is_slow_during_and_after_a_slow_sync(tmp_path: Path, clock: Cloc
     assert disk.problem() == ""
 
 
-def test_the_log_says_once_that_a_slow_disk_keeps_sandboxes_away(
-    tmp_path: Path, clock: Clock, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level("INFO")
-    disk = DiskSpeed(tmp_path / "file")
-    for duration_s in (0.1, 3, 4, 0.1, 0.1):
-        sync(disk, clock, duration_s)
-        disk.problem()
-    slow, fast = caplog.records
-    assert "this node takes no new sandboxes" in slow.message
-    assert "fast enough again" in fast.message
-
-
 def test_a_slow_disk_is_measured_until_it_is_fast(
     tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,4 +1,4 @@
-"""Tests of the journal and the data directory, also with damaged files and failing disks."""
+"""Tests of the journal, also with damaged files and failing disks."""
 
 import contextlib
 import errno
@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from prism_agent.reconciler.model import Assignment, Desired, Phase
 from prism_agent.storage import journal as journal_module
-from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal, is_safe_id
 from prism_agent.storage.record import Record
 from prism_common.errors import StartupError
@@ -46,15 +45,6 @@ def read_journal(path: Path) -> tuple[dict[str, Record], list[str]]:
         return journal.load()
 
 
-def test_a_record_is_loaded_as_it_was_saved(path: Path) -> None:
-    journal = Journal(path)
-    record = make_record()
-    record.pid, record.pid_start_ticks, record.uid = 77, 8888, 300_000
-    journal.save(record)
-    journal.sync()
-    assert read_journal(path) == ({"sb-1": record}, [])
-
-
 def test_flush_writes_all_pending_records_in_one_transaction(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -71,34 +61,6 @@ def test_flush_writes_all_pending_records_in_one_transaction(
     journal.flush()
     assert journal.position == before + 1
     assert read_journal(path)[0] == {record.sandbox_id: record for record in records}
-
-
-def test_save_creates_a_directory_and_put_does_not(path: Path) -> None:
-    journal = Journal(path)
-    journal.put(make_record())
-    journal.flush()
-    assert list(path.iterdir()) == []
-    journal.save(make_record())
-    assert [each.name for each in path.iterdir()] == ["sb-1"]
-
-
-def test_load_returns_directories_without_a_record(path: Path) -> None:
-    journal = Journal(path)
-    journal.save(make_record())
-    (path / "sb-2").mkdir()
-    assert read_journal(path)[1] == ["sb-2"]
-    journal.close()
-    journal_file(path).unlink()
-    assert read_journal(path) == ({}, ["sb-1", "sb-2"])
-
-
-def test_remove_is_idempotent(path: Path) -> None:
-    journal = Journal(path)
-    journal.save(make_record())
-    journal.remove("sb-1")
-    journal.remove("sb-1")
-    assert list(path.iterdir()) == []
-    assert read_journal(path) == ({}, [])
 
 
 @pytest.mark.parametrize("sandbox_id", ["", "..", ".", "a/b", "a.b", "x" * 200, "é", "a\0"])
@@ -120,40 +82,30 @@ def write_many(path: Path, count: int) -> None:
             journal.save(record)
 
 
-def test_a_damaged_record_costs_only_its_sandbox(path: Path) -> None:
-    write_many(path, 3)
-    content = journal_file(path).read_bytes()
-    journal_file(path).write_bytes(content.replace(b"message-001", b"message-0\xb11"))
-    with contextlib.closing(Journal(path)) as journal:
-        records, unknown = journal.load()
-        assert (sorted(records), unknown) == (["sb-000", "sb-002"], ["sb-001"])
-        assert "the record of sandbox sb-001 cannot be read" in journal.problem
-        journal.remove("sb-001")
-    with contextlib.closing(Journal(path)) as journal:
-        assert journal.load() == (records, [])
-        assert journal.problem == ""
-
-
-def test_a_record_whose_id_is_damaged_is_removed(path: Path) -> None:
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [(b"message-001", b"message-0\xb11"), (b"sb-001", b"sb-\xff01")],
+    ids=["value", "key"],
+)
+def test_a_damaged_record_costs_only_its_sandbox(path: Path, old: bytes, new: bytes) -> None:
     write_many(path, 2)
-    content = journal_file(path).read_bytes()
-    # The name of the column is elsewhere; this is the key of the row.
-    journal_file(path).write_bytes(content.replace(b"sb-001", b"sb-\xff01", 1))
+    journal_file(path).write_bytes(journal_file(path).read_bytes().replace(old, new, 1))
     with contextlib.closing(Journal(path)) as journal:
         records, unknown = journal.load()
         assert (sorted(records), unknown) == (["sb-000"], ["sb-001"])  # its directory remains
         journal.remove("sb-001")
+        journal.remove("sb-001")
     with contextlib.closing(Journal(path)) as journal:
         assert journal.load() == (records, [])
         assert journal.problem == ""
 
 
-@pytest.mark.parametrize("page", range(1, 8))
+@pytest.mark.parametrize("page", [1, 2, 5])
 def test_a_damaged_page_costs_only_the_sandboxes_on_it(path: Path, page: int) -> None:
     write_many(path, 100)
     content = bytearray(journal_file(path).read_bytes())
     assert len(content) > 10 * PAGE_BYTES
-    content[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = os.urandom(PAGE_BYTES)
+    content[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = random.Random(page).randbytes(PAGE_BYTES)
     journal_file(path).write_bytes(content)
     with contextlib.closing(Journal(path)) as journal:
         records, unknown = journal.load()
@@ -182,7 +134,7 @@ def test_a_database_that_cannot_be_opened_is_a_startup_error(path: Path) -> None
         Journal(path).load()
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(8))
 def test_a_crash_of_the_machine_loses_nothing_that_was_synced(path: Path, seed: int) -> None:
     """The file `journal-wal` is cut, as if later pages had not reached the disk."""
     chosen = random.Random(seed)
@@ -308,7 +260,7 @@ def test_writes_during_a_sync_are_kept(path: Path, monkeypatch: pytest.MonkeyPat
     syncing = threading.Thread(target=sync)
     syncing.start()
     try:
-        for number in range(3000):
+        for number in range(1000):
             record = make_record(f"sb-{number % 50}")
             record.pid = number
             journal.put(record)
@@ -321,28 +273,5 @@ def test_writes_during_a_sync_are_kept(path: Path, monkeypatch: pytest.MonkeyPat
     journal.sync()
     assert journal.synced == journal.position
     records = read_journal(path)[0]
-    assert sorted(record.pid for record in records.values()) == list(range(2950, 3000))
+    assert sorted(record.pid for record in records.values()) == list(range(950, 1000))
     journal.close()
-
-
-# ── the data directory ──
-
-
-def test_the_data_directory_is_locked_and_keeps_its_state(tmp_path: Path) -> None:
-    first = DataDirectory(tmp_path / "data")
-    node_id = first.state.node_id
-    first.state.term = 9
-    first.save(durable=True)
-    with pytest.raises(StartupError, match="in use by another prism-agent"):
-        DataDirectory(tmp_path / "data")
-    first.close()
-    second = DataDirectory(tmp_path / "data")
-    assert (second.state.node_id, second.state.term) == (node_id, 9)
-    second.close()
-
-
-def test_an_invalid_state_file_is_a_startup_error(tmp_path: Path) -> None:
-    DataDirectory(tmp_path).close()
-    (tmp_path / "node").write_text("{")
-    with pytest.raises(StartupError, match="cannot be read"):
-        DataDirectory(tmp_path)

@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import shutil
 import socket
 import subprocess
 from pathlib import Path
@@ -14,11 +13,11 @@ from prism_agent.supervisor.client import SupervisorClient
 from prism_agent.supervisor.output_ring import Ring
 from prism_agent.supervisor.processes import find_supervisors, kill_supervisor
 from prism_agent.supervisor.protocol import Event, Message, Request, RingHeader, State
+from tests.integration.agent.steps import wait_until
 
 RING_BYTES = 256 * 1024
 #: The leak check needs ptrace, which the supervisor forbids. The fuzzer counts descriptors instead.
 _SANITISERS = {"ASAN_OPTIONS": "detect_leaks=0", "UBSAN_OPTIONS": "print_stacktrace=1"}
-_FLAGS = ("-std=gnu11", "-g", "-O0", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
 #: Runs a program as PID 1 of a PID namespace.
 ISOLATED = (
     "unshare", "--pid", "--fork", "--kill-child", "--mount-proc",
@@ -43,23 +42,6 @@ shift 2
 cd /
 exec "$@"
 """
-
-
-def build_sanitised(directory: Path) -> Path | None:
-    """Compile the supervisor with sanitisers. Return None if the compiler does not support them."""
-    compiler = shutil.which("gcc") or shutil.which("clang")
-    if compiler is None:
-        return None
-    target = directory / "prism-supervisor"
-    sources = sorted(str(path) for path in (SUPERVISOR.parent / "src").rglob("*.c"))
-    probe = directory / "probe.c"
-    probe.write_text("int main(void) { return 0; }\n")
-    # Without warnings: gcc reports false ones for instrumented code.
-    command = [compiler, "-w", *_FLAGS, "-o", str(target)]
-    if subprocess.run([*command, str(probe)], capture_output=True, check=False).returncode != 0:
-        return None
-    subprocess.run([*command, *sources], check=True)
-    return target
 
 
 class Supervised:
@@ -123,12 +105,17 @@ class Supervised:
         header = await self.wait(number, State.DRAINED)
         return header, output_of(ring)
 
+    async def wait_for_output(self, number: int, text: bytes) -> None:
+        await wait_until(lambda: text in output_of(self.rings[number]))
+
     async def error(self) -> Message:
+        """Wait for an error, and forget all events so far."""
         async with asyncio.timeout(20):
             while not any(each.kind == Event.ERROR for each in self.events):
                 self.changed.clear()
                 await self.changed.wait()
-        return next(each for each in self.events if each.kind == Event.ERROR)
+        events, self.events = self.events, []
+        return next(each for each in events if each.kind == Event.ERROR)
 
     def pid(self) -> int:
         """Return the supervisor's pid on the host."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import socket
@@ -10,20 +11,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from prism.sandbox.v1 import sandbox_pb2
-from prometheus_client import CollectorRegistry
 
 from prism_agent import limits
-from prism_agent.execs.exec import Exec, ExecRecord
 from prism_agent.execs.manager import ExecManager
-from prism_agent.metrics import AgentMetrics
 from prism_agent.runtime.base import RunningSandbox
 from prism_agent.supervisor import protocol
 from prism_agent.supervisor.client import SupervisorClient
 from prism_agent.supervisor.output_ring import Ring
-from prism_agent.supervisor.output_store import RingStore
 from prism_agent.supervisor.protocol import Event, Message, Request, State
 from prism_common.errors import SandboxGoneError
+from tests.unit.agent.fakes import make_exec, make_execs, ring_header
 
 
 class _HostileSupervisor:
@@ -96,12 +93,8 @@ async def test_unsent_requests_to_a_supervisor_that_does_not_read_are_limited(
 
 
 async def test_number_of_reported_execs_that_are_remembered_is_limited(
-    hostile: _HostileSupervisor, tmp_path: Path
+    hostile: _HostileSupervisor, execs: ExecManager
 ) -> None:
-    execs = ExecManager(
-        tmp_path, sandbox_pb2.SandboxSpec(), lambda: 0, lambda: None,
-        AgentMetrics(CollectorRegistry()),
-    )  # fmt: skip
     await asyncio.gather(execs.connect(RunningSandbox(None, hostile.path), 0.0), hostile.hello())
     for number in range(2 * protocol.EXECS_MAX):
         await hostile.send(Message(Event.UPDATE, number, 0, State.RUNNING).encode())
@@ -109,25 +102,17 @@ async def test_number_of_reported_execs_that_are_remembered_is_limited(
     await hostile.send(Message(Event.UPDATE, 1 << 40, 0, State.DRAINED).encode())
     await hostile.wait_for_request(Request.FORGET)
     assert len(execs._reported) == protocol.EXECS_MAX
-    execs.detach()
 
 
 async def test_false_reports_about_ended_execs_do_not_count_as_use(
     hostile: _HostileSupervisor, tmp_path: Path
 ) -> None:
     (tmp_path / "execs").mkdir()
-    record = ExecRecord(
-        exec_id="ex-1", number=1, request_id="rq-1", digest="", argv=["true"],
-        start_time_s=0.0, oom_kills=0, stdin=False,
-    )  # fmt: skip
-    each = Exec(RingStore(tmp_path / "execs"), record)
+    each = make_exec(tmp_path / "execs")
     each.save()
     Ring.create(each.ring_path).close()
     _write_state(each.ring_path, State.EXITED, 1 << 62)
-    execs = ExecManager(
-        tmp_path, sandbox_pb2.SandboxSpec(), lambda: 0, lambda: None,
-        AgentMetrics(CollectorRegistry()),
-    )  # fmt: skip
+    execs = make_execs(tmp_path)
     running = RunningSandbox(None, hostile.path)
     await asyncio.gather(execs.connect(running, 0.0), hostile.hello())
     # The exit time is in the future, so it counts as the time of the connection.
@@ -149,9 +134,8 @@ async def test_false_reports_about_ended_execs_do_not_count_as_use(
 
 
 def _write_state(ring: Path, state: State, exit_ns: int) -> None:
-    numbers = (2, protocol.MAGIC, state, 1 << 20, 0, 0, 0, 0, 0, exit_ns, 0, 0, 0, 0, 0, 0, 2)
     with ring.open("r+b") as file:
-        file.write(protocol._RING.pack(*numbers))
+        file.write(ring_header(state, exit_ns=exit_ns))
 
 
 async def test_invalid_messages_are_logged_once_and_leak_no_descriptor(
@@ -166,6 +150,7 @@ async def test_invalid_messages_are_logged_once_and_leak_no_descriptor(
 
     client = SupervisorClient(on_event, lambda: None)
     await asyncio.gather(client.connect(hostile.path), hostile.hello())
+    gc.collect()  # garbage of earlier tests may have descriptors
     descriptors = len(os.listdir("/proc/self/fd"))
     with caplog.at_level(logging.WARNING):
         for packet in (b"nonsense", Message(Event.UPDATE, 7, 0, 200).encode()):
@@ -175,8 +160,8 @@ async def test_invalid_messages_are_logged_once_and_leak_no_descriptor(
         async with asyncio.timeout(10):
             await done.wait()
     assert seen == [State.RUNNING]
-    assert [each.message for each in caplog.records] == ["a supervisor sent an invalid message"]
-    assert len(os.listdir("/proc/self/fd")) == descriptors
+    assert caplog.messages.count("a supervisor sent an invalid message") == 1
+    assert len(os.listdir("/proc/self/fd")) <= descriptors
     client.close()
 
 

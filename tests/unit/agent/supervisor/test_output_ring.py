@@ -1,24 +1,19 @@
 """Reading rings with invalid data, as a kernel that was taken over may write."""
 
 import os
-import struct
 from pathlib import Path
 
 import pytest
 
-from prism_agent.execs.exec import Exec, ExecRecord
 from prism_agent.supervisor.output_ring import Ring
-from prism_agent.supervisor.output_store import RingStore
 from prism_agent.supervisor.protocol import (
-    MAGIC,
     RECORDS_MAX,
     ProtocolError,
     RingHeader,
     State,
     decode_records,
 )
-
-_HEADER = struct.Struct("=QIIQQQQQQQiiiiiiQ")
+from tests.unit.agent.fakes import RECORD, make_exec, ring_header
 
 
 @pytest.mark.parametrize(
@@ -26,8 +21,7 @@ _HEADER = struct.Struct("=QIIQQQQQQQiiiiiiQ")
 )
 def test_ring_of_impossible_size_is_refused(tmp_path: Path, capacity: int, head: int) -> None:
     ring = Ring.create(tmp_path / "ring", 4096)
-    numbers = (2, MAGIC, State.RUNNING, capacity, head, head - 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2)
-    os.pwrite(ring.fileno(), _HEADER.pack(*numbers), 0)
+    os.pwrite(ring.fileno(), ring_header(capacity=capacity, head=head, tail=head - 1), 0)
     with pytest.raises(ProtocolError):
         ring.read(0)
     ring.close()
@@ -55,8 +49,8 @@ def test_read_gives_up_on_a_ring_that_is_always_overwritten(tmp_path: Path) -> N
 
 
 def test_single_byte_records_are_decoded_in_limited_batches() -> None:
-    record, count = struct.Struct("=IIQQ"), RECORDS_MAX + 100
-    content = b"".join(record.pack(1, 1, number + 1, 0) + b"x" for number in range(count))
+    count = RECORDS_MAX + 100
+    content = b"".join(RECORD.pack(1, 1, number + 1, 0) + b"x" for number in range(count))
     first = decode_records(content, 0)
     assert len(first) == RECORDS_MAX
     end = first[-1].offset
@@ -68,15 +62,11 @@ def test_single_byte_records_are_decoded_in_limited_batches() -> None:
 def test_record_of_an_unknown_stream_is_refused() -> None:
     """No message for clients can have such a number."""
     with pytest.raises(ProtocolError, match="stream 4294967295"):
-        decode_records(struct.Struct("=IIQQ").pack(1, 2**32 - 1, 1, 0) + b"x", 0)
+        decode_records(RECORD.pack(1, 2**32 - 1, 1, 0) + b"x", 0)
 
 
 def test_unreadable_ring_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    record = ExecRecord(
-        exec_id="ex-1", number=1, request_id="rq-1", digest="", argv=["true"],
-        start_time_s=0.0, oom_kills=0, stdin=False,
-    )  # fmt: skip
-    each = Exec(RingStore(tmp_path), record)
+    each = make_exec(tmp_path)
     each.ring_path.write_bytes(b"short")
     for _ in range(3):
         assert each.refresh() is None

@@ -5,17 +5,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
-from prism_agent.execs.exec import Exec, ExecRecord
 from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_agent.supervisor.output_move import move_rings
 from prism_agent.supervisor.output_ring import Ring
-from prism_agent.supervisor.output_store import MEMORY, RingStore, memory_bytes
+from prism_agent.supervisor.output_store import MEMORY, RingStore
 from prism_agent.supervisor.protocol import RING_BYTES_MIN, RING_HEADER_BYTES
 from prism_common.errors import QueueFullError
 from prism_common.limits import MIB
+from tests.unit.agent.fakes import make_exec
 
 
 @pytest.fixture(params=[8 * MIB, 64 * MIB, 2048 * MIB])
@@ -27,13 +26,6 @@ def memory(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[int]:
     mount_tmpfs(tmp_path / MEMORY, request.param, 0)
     yield request.param
     unmount(tmp_path / MEMORY)
-
-
-def test_on_disk_all_rings_have_the_same_size_and_none_is_refused(tmp_path: Path) -> None:
-    store = RingStore(tmp_path)
-    assert store.directory == tmp_path
-    assert store.ring_bytes([limits.RING_BYTES] * 10_000) == limits.RING_BYTES
-    assert store.kept_bytes_max() == limits.EXECS_BYTES_MAX
 
 
 def test_in_memory_all_rings_fit_together_and_one_more_is_refused(
@@ -55,11 +47,6 @@ def test_in_memory_all_rings_fit_together_and_one_more_is_refused(
     assert len(given) >= 24
     # When an exec ends, there is space for another one.
     assert store.ring_bytes(given[1:]) >= RING_BYTES_MIN
-
-
-def test_tmpfs_size_is_a_share_of_the_sandbox_memory_up_to_a_limit() -> None:
-    assert memory_bytes(sandbox_pb2.Limits(memory_bytes=256 * MIB)) == 64 * MIB
-    assert memory_bytes(sandbox_pb2.Limits(memory_bytes=1 << 40)) == 4096 * MIB
 
 
 def test_failed_sandbox_keeps_its_newest_output_on_disk_and_uses_no_memory(
@@ -92,17 +79,7 @@ def test_failed_sandbox_keeps_its_newest_output_on_disk_and_uses_no_memory(
 def test_ring_is_found_while_another_thread_moves_it_to_disk(tmp_path: Path) -> None:
     (tmp_path / MEMORY).mkdir()
     store = RingStore(tmp_path)
-    record = ExecRecord(
-        exec_id="ex-1",
-        number=1,
-        request_id="rq",
-        digest="",
-        argv=["true"],
-        start_time_s=1.0,
-        oom_kills=0,
-        stdin=False,
-    )
-    each = Exec(store, record)
+    each = make_exec(tmp_path)
     in_memory = each.ring_path
     Ring.create(in_memory).close()
     move_rings(store.directory, tmp_path)

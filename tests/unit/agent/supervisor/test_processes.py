@@ -1,7 +1,6 @@
 """Killing the programs of a sandbox from outside."""
 
 import asyncio
-import os
 import signal
 import subprocess
 from pathlib import Path
@@ -14,26 +13,21 @@ from prism_agent.paths import SUPERVISOR
 from prism_agent.supervisor import processes
 from prism_agent.supervisor.processes import kill_programs
 from prism_agent.supervisor.protocol import State
+from tests.integration.agent.steps import wait_until
 from tests.unit.agent.supervisor.supervised import ISOLATED, Supervised
 
 
 async def test_programs_are_killed_although_the_supervisor_does_nothing(tmp_path: Path) -> None:
-    if not os.access(SUPERVISOR, os.X_OK):
-        pytest.skip("needs the built supervisor")
     supervised = Supervised(tmp_path)
     await supervised.client.connect(supervised.socket_path)
     supervised.start(1, ["sh", "-c", "setsid sleep 1000 & setsid setsid sleep 1000 & sleep 1000"])
     supervisor = psutil.Process(supervised.pid())
-    async with asyncio.timeout(20):
-        while len(supervisor.children(recursive=True)) < 4:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+    await wait_until(lambda: len(supervisor.children(recursive=True)) >= 4)
     supervisor.suspend()
     process = Process(supervisor.pid)
     await asyncio.to_thread(kill_programs, process)
     process.close()
-    async with asyncio.timeout(20):
-        while any(each.status() != "zombie" for each in supervisor.children()):  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+    await wait_until(lambda: all(each.status() == "zombie" for each in supervisor.children()))
     supervisor.resume()
     assert (await supervised.wait(1, State.DRAINED)).signal == signal.SIGKILL
     supervised.end()
@@ -41,8 +35,6 @@ async def test_programs_are_killed_although_the_supervisor_does_nothing(tmp_path
 
 def test_programs_of_the_own_pid_namespace_are_not_killed() -> None:
     """In the agent's, these would be all processes of the machine. So the test uses another one."""
-    if not os.access(SUPERVISOR, os.X_OK):
-        pytest.skip("needs the built supervisor")
     script = 'sleep 1000 & "$0" kill 3 3< /proc/self/ns/pid; kill $!'
     done = subprocess.run(
         [*ISOLATED, "sh", "-c", script, str(SUPERVISOR)], capture_output=True, check=False

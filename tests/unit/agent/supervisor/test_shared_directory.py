@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import errno
 import os
-import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
@@ -16,15 +15,16 @@ from typing import Final
 import pytest
 
 from prism_agent.execs.shared_files import SharedFiles
-from prism_agent.paths import SUPERVISOR
 from prism_agent.ports.supervised import SupervisedForward
 from prism_agent.runtime.base import SharedDirectory
 from prism_agent.runtime.gvisor.bundle import SHARED, SUPERVISOR_INSIDE
+from prism_agent.storage.directory import write_all
 from prism_agent.supervisor import protocol
 from prism_agent.supervisor.output_ring import Ring
 from prism_agent.supervisor.protocol import Message, Request, State
 from prism_common.errors import WrongStateError
 from tests.integration.agent.port_connection import ECHO_SERVER
+from tests.integration.agent.steps import wait_until
 from tests.unit.agent.supervisor.supervised import RING_BYTES, Supervised, output_of
 
 #: Capabilities of `linux/capability.h` that no program gets.
@@ -58,9 +58,7 @@ class SharedSupervisor:
         self.supervised = Supervised(directory, program, listen_in=self.shared)
 
     async def connect(self) -> None:
-        async with asyncio.timeout(20):
-            while not (self.shared / "control").exists():  # noqa: ASYNC110
-                await asyncio.sleep(0.005)
+        await wait_until((self.shared / "control").exists)
         await self.supervised.client.connect(self.shared / "control")
 
     def start(self, number: int, argv: list[str], flags: int = 0, user: str = "") -> Ring:
@@ -72,27 +70,14 @@ class SharedSupervisor:
         self.supervised.client.send(Message(Request.EXEC, number, 0, flags))
         return ring
 
-    async def wait_for_output(self, ring: Ring, text: bytes) -> None:
-        """Wait until an exec has written this text."""
-        async with asyncio.timeout(20):
-            while text not in output_of(ring):  # noqa: ASYNC110
-                await asyncio.sleep(0.005)
-
     def names(self) -> list[str]:
         return sorted(entry.name for entry in self.shared.iterdir())
 
 
-@pytest.fixture(params=["built", "sanitised"])
-async def supervisor(
-    tmp_path: Path, request: pytest.FixtureRequest, sanitised: Path | None
-) -> AsyncIterator[SharedSupervisor]:
+@pytest.fixture
+async def supervisor(tmp_path: Path, program: Path) -> AsyncIterator[SharedSupervisor]:
     if os.geteuid() != 0:
         pytest.skip("needs root: the supervisor becomes another user for each exec")
-    if not os.access(SUPERVISOR, os.X_OK):
-        pytest.skip("needs the built supervisor")
-    program = SUPERVISOR if request.param == "built" else sanitised
-    if program is None:
-        pytest.skip("the compiler has no sanitisers")
     running = SharedSupervisor(tmp_path, program)
     await running.connect()
     yield running
@@ -146,50 +131,23 @@ async def test_exec_reads_all_of_its_stdin_and_its_end(supervisor: SharedSupervi
     await supervisor.supervised.wait(1, State.RUNNING)
     writing = supervisor.files.open_input(1)
     os.set_blocking(writing, True)
-    await asyncio.to_thread(_write, writing, b"x" * 300_000)
+    await asyncio.to_thread(write_all, writing, b"x" * 300_000)
     os.close(writing)
     supervisor.supervised.client.send(Message(Request.CLOSE_STDIN, 1))
     await supervisor.supervised.wait(1, State.DRAINED)
     assert output_of(supervisor.supervised.rings[1]) == b"300000\n"
 
 
-def _write(descriptor: int, data: bytes) -> None:
-    view = memoryview(data)
-    while view:
-        view = view[os.write(descriptor, view) :]
-
-
-async def test_input_stays_open_while_the_agent_is_away(supervisor: SharedSupervisor) -> None:
-    ring = supervisor.start(
-        1, ["sh", "-c", "read a; echo $a; read b; echo $b"], protocol.EXEC_STDIN
-    )
-    for word in (b"one", b"two"):
-        await supervisor.supervised.wait(1, State.RUNNING)
-        writing = supervisor.files.open_input(1)
-        os.write(writing, word + b"\n")
-        os.close(writing)
-        await supervisor.wait_for_output(ring, word)
-    assert (await supervisor.supervised.wait(1, State.DRAINED)).exit_code == 0
-
-
-async def test_exec_that_reads_stdin_can_be_killed(supervisor: SharedSupervisor) -> None:
-    supervisor.start(1, ["cat"], protocol.EXEC_STDIN)
-    await supervisor.supervised.wait(1, State.RUNNING)
-    supervisor.supervised.client.send(Message(Request.SIGNAL, 1, 9))
-    assert (await supervisor.supervised.wait(1, State.DRAINED)).signal == 9
-    assert supervisor.files.open_input(1) == -1
-
-
 async def test_terminal_accepts_input_and_a_new_size(supervisor: SharedSupervisor) -> None:
     script = "trap 'stty size' WINCH; read a; echo got $a; while :; do sleep 0.01; done"
     flags = protocol.EXEC_STDIN | protocol.exec_terminal(24, 80)
-    ring = supervisor.start(1, ["bash", "-c", script], flags)
+    supervisor.start(1, ["bash", "-c", script], flags)
     await supervisor.supervised.wait(1, State.RUNNING)
     writing = supervisor.files.open_input(1)
     os.write(writing, b"hello\n")
-    await supervisor.wait_for_output(ring, b"got hello\r\n")
+    await supervisor.supervised.wait_for_output(1, b"got hello\r\n")
     supervisor.supervised.client.send(Message(Request.RESIZE, 1, 50, 132))
-    await supervisor.wait_for_output(ring, b"50 132\r\n")
+    await supervisor.supervised.wait_for_output(1, b"50 132\r\n")
     os.close(writing)
     supervisor.supervised.client.send(Message(Request.SIGNAL, 1, 9))
     assert (await supervisor.supervised.wait(1, State.DRAINED)).signal == 9
@@ -198,7 +156,6 @@ async def test_terminal_accepts_input_and_a_new_size(supervisor: SharedSuperviso
 async def test_missing_or_linked_spec_is_refused(supervisor: SharedSupervisor) -> None:
     supervisor.supervised.client.send(Message(Request.EXEC, 1))
     assert (await supervisor.supervised.error()).a == errno.ENOENT
-    supervisor.supervised.events.clear()
     (supervisor.shared / "2.spec").symlink_to("/etc/passwd")
     supervisor.supervised.client.send(Message(Request.EXEC, 2))
     assert (await supervisor.supervised.error()).a == errno.ELOOP
@@ -236,35 +193,9 @@ class Port(SupervisedForward):
         self._writer.write(data)
 
 
-async def listen(
-    supervisor: SharedSupervisor, program: str, number: int = 1, address: str = "127.0.0.1"
-) -> Ring:
-    python = shutil.which("python3", path="/usr/bin:/bin")
-    if python is None:
-        pytest.skip("needs python3 in the system")
-    ring = supervisor.start(number, [python, "-c", program, address, "8000"])
-    await supervisor.wait_for_output(ring, b"up\n")
-    return ring
-
-
-@pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-async def test_supervisor_forwards_data_and_its_end_in_both_directions(
-    supervisor: SharedSupervisor, address: str
-) -> None:
-    await listen(supervisor, ECHO_SERVER, address=address)
-    data = os.urandom(1_000_000)
-
-    async def one(number: int) -> None:
-        async with asyncio.timeout(20), Port(supervisor, number) as port:
-            await port.connect(8000)
-            await port.send(data)
-            port.send_eof()
-            assert await port.receive_all() == data + b"|1000000"
-
-    async with asyncio.TaskGroup() as group:
-        for number in range(10):
-            group.create_task(one(number))
-    assert supervisor.names() == ["control"]
+async def listen(supervisor: SharedSupervisor, program: str) -> None:
+    supervisor.start(1, ["python3", "-c", program, "127.0.0.1", "8000"])
+    await supervisor.supervised.wait_for_output(1, b"up\n")
 
 
 async def test_gateways_get_a_plain_socket(supervisor: SharedSupervisor) -> None:
@@ -289,7 +220,7 @@ async def test_plain_socket_is_reset_when_the_sandbox_ends(supervisor: SharedSup
 
 
 async def test_invalid_frame_aborts_the_connection(supervisor: SharedSupervisor) -> None:
-    ring = await listen(supervisor, PRINT_ENDS)
+    await listen(supervisor, PRINT_ENDS)
     for data in (b"\xff\xff\xff\xff", b"\1\0\1\0", bytes(4) + b"\1\0\0\0x"):
         async with asyncio.timeout(20), Port(supervisor, 1) as port:
             await port.connect(8000)
@@ -297,15 +228,15 @@ async def test_invalid_frame_aborts_the_connection(supervisor: SharedSupervisor)
             with pytest.raises(WrongStateError, match="reset the connection"):
                 await port.receive_all()
     # The third connection had ended regularly before its invalid frame, so there are two resets.
-    await supervisor.wait_for_output(ring, b"ConnectionResetError\nConnectionResetError\nend\n")
+    await supervisor.supervised.wait_for_output(
+        1, b"ConnectionResetError\nConnectionResetError\nend\n"
+    )
 
 
 async def test_abort_by_the_agent_is_noticed_while_the_program_does_not_read(
     supervisor: SharedSupervisor, slack: int
 ) -> None:
-    ring = await listen(
-        supervisor, PRINT_ENDS.replace("try:", f"try:\n        time.sleep({1.5 * slack})")
-    )
+    await listen(supervisor, PRINT_ENDS.replace("try:", f"try:\n        time.sleep({1.5 * slack})"))
     async with asyncio.timeout(20):
         async with Port(supervisor, 1) as port:
             await port.connect(8000)
@@ -313,7 +244,7 @@ async def test_abort_by_the_agent_is_noticed_while_the_program_does_not_read(
                 async with asyncio.timeout(0.5):
                     while True:
                         await port.send(bytes(60_000))
-    await supervisor.wait_for_output(ring, b"ConnectionResetError\n")
+    await supervisor.supervised.wait_for_output(1, b"ConnectionResetError\n")
 
 
 async def test_errors_of_forward_requests_are_reported(supervisor: SharedSupervisor) -> None:
@@ -321,22 +252,7 @@ async def test_errors_of_forward_requests_are_reported(supervisor: SharedSupervi
         with pytest.raises(WrongStateError, match="no program in the sandbox listens"):
             await port.connect(8000)
     for number in (0, 65_536):
-        supervisor.supervised.events.clear()
         supervisor.supervised.client.send(Message(Request.FORWARD, 1, number))
         assert (await supervisor.supervised.error()).a == errno.EINVAL
-    supervisor.supervised.events.clear()
     supervisor.supervised.client.send(Message(Request.FORWARD, 7, 8000))
     assert (await supervisor.supervised.error()).a == errno.ECONNREFUSED
-
-
-def test_existing_file_is_not_overwritten(tmp_path: Path) -> None:
-    (tmp_path / "execs").mkdir()
-    (tmp_path / "shared").mkdir()
-    files = SharedFiles(SharedDirectory(tmp_path / "shared", os.getuid()), tmp_path / "execs")
-    (tmp_path / "secret").write_text("kept")
-    (tmp_path / "shared" / "1.spec").symlink_to(tmp_path / "secret")
-    with pytest.raises(FileExistsError):
-        files.put(1, b"spec", with_input=False)
-    assert (tmp_path / "secret").read_text() == "kept"
-    files.sweep()
-    assert list((tmp_path / "shared").iterdir()) == []

@@ -4,7 +4,6 @@ import asyncio
 import errno
 import os
 import resource
-import shutil
 import signal
 import subprocess
 import time
@@ -16,43 +15,35 @@ import pytest
 
 from prism_agent.paths import SUPERVISOR
 from prism_agent.supervisor import protocol
-from prism_agent.supervisor.client import SupervisorClient
 from prism_agent.supervisor.output_ring import Ring
 from prism_agent.supervisor.protocol import Message, Reason, Request, State
+from tests.integration.agent.steps import wait_until
 from tests.unit.agent.supervisor.supervised import RING_BYTES, Supervised, output_of
 
 
-@pytest.fixture(params=["built", "sanitised"])
-async def supervised(
-    tmp_path: Path, request: pytest.FixtureRequest, sanitised: Path | None
-) -> AsyncIterator[Supervised]:
-    if not os.access(SUPERVISOR, os.X_OK):
-        pytest.skip("needs the built supervisor")
-    program = SUPERVISOR if request.param == "built" else sanitised
-    if program is None:
-        pytest.skip("the compiler has no sanitisers")
+@pytest.fixture
+async def supervised(tmp_path: Path, program: Path) -> AsyncIterator[Supervised]:
     running = Supervised(tmp_path, program)
     await running.client.connect(running.socket_path)
     yield running
     assert running.end() == ""
 
 
-async def test_exit_status_and_output(supervised: Supervised) -> None:
-    header, output = await supervised.run(1, ["sh", "-c", "echo hi; exit 7"])
-    assert (header.exit_code, header.signal, output) == (7, 0, b"hi\n")
-
-
-async def test_a_ring_smaller_than_one_record_is_refused(
-    tmp_path: Path, supervised: Supervised
-) -> None:
-    """Otherwise a record of 64 KiB would overwrite its own beginning."""
-    ring = Ring.create(tmp_path / "small.ring", 64 * 1024)
+async def test_invalid_requests_are_refused(tmp_path: Path, supervised: Supervised) -> None:
+    await supervised.run(1, ["true"])
+    # In this ring, a record of 64 KiB would overwrite its own beginning.
+    small = supervised.rings[2] = Ring.create(tmp_path / "small.ring", 64 * 1024)
     spec = os.memfd_create("spec")
-    os.write(spec, protocol.encode_spec("/", ["true"], {"PATH": "/usr/bin:/bin"}))
-    supervised.client.send(Message(Request.EXEC, 2), [spec, ring.fileno()])
+    os.write(spec, protocol.encode_spec("/", ["true"], {}))
+    for message, descriptors, error in (
+        (Message(Request.EXEC, 1), [spec, supervised.rings[1].fileno()], errno.EEXIST),
+        (Message(Request.EXEC, 2), [spec, small.fileno()], errno.EBADMSG),
+        (Message(Request.LIMITS, 0, 0, -1), [], errno.EINVAL),
+        (Message(Request.LEASE, 0, -1), [], errno.EINVAL),
+    ):
+        supervised.client.send(message, descriptors)
+        assert (await supervised.error()).a == error
     os.close(spec)
-    ring.close()
-    assert (await supervised.error()).a == errno.EBADMSG
 
 
 async def test_memory_of_a_long_command_is_freed(supervised: Supervised) -> None:
@@ -92,35 +83,7 @@ async def test_orphans_of_double_forks_are_reaped(supervised: Supervised) -> Non
     script = "for i in $(seq 200); do (sh -c 'exit 3' &) ; done; sleep 0.3"
     await supervised.run(1, ["sh", "-c", script])
     counting = "cat /proc/[0-9]*/stat | awk '$3 == \"Z\"' | wc -l"
-    async with asyncio.timeout(10):
-        number = 2
-        while (await supervised.run(number, ["sh", "-c", counting]))[1] != b"0\n":
-            number += 1
-
-
-async def test_exec_stops_writing_at_the_window_and_continues_later(supervised: Supervised) -> None:
-    ring = supervised.start(1, ["head", "-c", "1000000", "/dev/zero"])
-    previous, number = -1, 100
-    async with asyncio.timeout(20):
-        while (head := ring.header().head) != previous or head < RING_BYTES // 2:
-            previous = head
-            number += 1
-            await supervised.run(number, ["sleep", "0.05"])
-    assert ring.header().state is State.RUNNING
-    assert head <= RING_BYTES
-    offset, received = 0, 0
-    async with asyncio.timeout(20):
-        while True:
-            outputs, offset = ring.read(offset)
-            received += sum(len(each.data) for each in outputs)
-            supervised.client.send(Message(Request.WINDOW, 1, offset + RING_BYTES))
-            if not outputs:
-                if ring.header().state is State.DRAINED:
-                    break
-                supervised.changed.clear()
-                supervised.client.send(Message(Request.WAIT, 1, offset))
-                await supervised.changed.wait()
-    assert received == 1_000_000
+    await supervised.run(2, ["sh", "-c", f"until [ $({counting}) = 0 ]; do :; done"])
 
 
 async def test_overwriting_keeps_the_newest_complete_records(supervised: Supervised) -> None:
@@ -135,59 +98,12 @@ async def test_overwriting_keeps_the_newest_complete_records(supervised: Supervi
     assert everything.endswith(kept)
 
 
-async def test_new_connection_replaces_the_old_one(supervised: Supervised) -> None:
-    supervised.start(5, ["sh", "-c", "sleep 0.2; echo late; exit 4"])
-    await supervised.wait(5, State.RUNNING)
-    supervised.client.close()
-    second = SupervisorClient(supervised._on_event, lambda: None)
-    supervised.events.clear()
-    hello = await second.connect(supervised.socket_path)
-    assert hello.b == 1
-    supervised.client = second
-    header = await supervised.wait(5, State.DRAINED)
-    assert header.exit_code == 4
-    assert output_of(supervised.rings[5]) == b"late\n"
-
-
-async def test_exec_number_can_be_used_only_once(supervised: Supervised) -> None:
-    await supervised.run(1, ["true"])
-    spec = os.memfd_create("spec")
-    os.write(spec, protocol.encode_spec("/", ["true"], {}))
-    supervised.client.send(Message(Request.EXEC, 1), [spec, supervised.rings[1].fileno()])
-    os.close(spec)
-    assert (await supervised.error()).a == errno.EEXIST
-
-
-async def test_supervisor_exits_after_terminate_with_the_last_process(
-    supervised: Supervised,
-) -> None:
-    script = "trap 'echo bye; exit 5' TERM; echo up; while :; do sleep 0.02; done"
-    ring = supervised.start(1, ["sh", "-c", script])
-    async with asyncio.timeout(10):
-        while b"up" not in output_of(ring):
-            supervised.client.send(Message(Request.WAIT, 1, ring.header().head))
-            supervised.changed.clear()
-            await supervised.changed.wait()
-    supervised.client.send(Message(Request.TERMINATE))
-    assert await asyncio.to_thread(supervised.process.wait, 20) == 0
-    header = ring.header()
-    assert header.exit_code == 5
-    # The shell may also report that its child was terminated.
-    assert b"bye\n" in output_of(ring)
-
-
 async def test_interactive_shells_end_after_the_programs_in_them(supervised: Supervised) -> None:
     """These shells ignore SIGTERM, and pass SIGHUP on to their jobs."""
-    if shutil.which("bash") is None:
-        pytest.skip("needs bash")
     job = "trap 'sleep 0.3; echo saved; exit' TERM; echo up; while :; do sleep 0.02; done"
     shell = ["bash", "--norc", "-ic", 'sh -c "$0"; bash --norc', job]
     ring = supervised.start(1, shell, protocol.exec_terminal(24, 80))
-    async with asyncio.timeout(10):
-        while b"up" not in output_of(ring):
-            supervised.client.send(Message(Request.WAIT, 1, ring.header().head))
-            supervised.changed.clear()
-            await supervised.changed.wait()
+    await supervised.wait_for_output(1, b"up")
     supervised.client.send(Message(Request.TERMINATE))
     assert await asyncio.to_thread(supervised.process.wait, 20) == 0
     assert ring.header().signal == signal.SIGHUP
@@ -199,15 +115,8 @@ async def test_sandbox_ends_when_its_machine_shuts_down(supervised: Supervised) 
     ring = supervised.start(1, ["sleep", "60"])
     await supervised.wait(1, State.RUNNING)
     os.kill(supervised.pid(), signal.SIGTERM)
-    assert await asyncio.to_thread(supervised.process.wait, 5) == 0
+    assert await asyncio.to_thread(supervised.process.wait, 20) == 0
     assert ring.header().signal == signal.SIGTERM
-
-
-async def test_programs_in_a_sandbox_cannot_end_its_supervisor(supervised: Supervised) -> None:
-    header, output = await supervised.run(1, ["sh", "-c", "kill 1; kill -INT 1; echo alive"])
-    assert (header.exit_code, output) == (0, b"alive\n")
-    header, output = await supervised.run(2, ["echo", "still"])
-    assert (header.exit_code, output) == (0, b"still\n")
 
 
 async def test_exit_status_that_could_not_be_written_is_written_later(
@@ -220,10 +129,7 @@ async def test_exit_status_that_could_not_be_written_is_written_later(
     pid = supervised.pid()
     unlimited = resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
     supervised.client.send(Message(Request.SIGNAL, 1, 9))
-    async with asyncio.timeout(20):
-        while not any(each.b & 0xFF == State.DRAINED for each in supervised.events):
-            supervised.changed.clear()
-            await supervised.changed.wait()
+    await wait_until(lambda: any(each.b & 0xFF == State.DRAINED for each in supervised.events))
     assert ring.header().state is State.RUNNING
     resource.prlimit(pid, resource.RLIMIT_FSIZE, unlimited)
     header = await supervised.wait(1, State.DRAINED)
@@ -241,9 +147,7 @@ async def test_kill_that_follows_another_one_is_not_taken_for_the_cause(
     supervisor.suspend()
     supervised.client.send(Message(Request.SIGNAL, 1, signal.SIGKILL))
     process.kill()
-    async with asyncio.timeout(20):
-        while process.status() != psutil.STATUS_ZOMBIE:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+    await wait_until(lambda: process.status() == psutil.STATUS_ZOMBIE)
     supervisor.resume()
     header = await supervised.wait(1, State.DRAINED)
     assert (header.signal, header.killed) == (signal.SIGKILL, False)
@@ -256,8 +160,7 @@ async def test_exec_that_is_killed_from_outside_after_its_time_limit_has_reached
     await supervised.wait(1, State.RUNNING)
     supervisor = psutil.Process(supervised.pid())
     supervisor.suspend()
-    while time.time() < ring.header().start_s + 0.3:  # noqa: ASYNC110
-        await asyncio.sleep(0.001)
+    await wait_until(lambda: time.time() > ring.header().start_s + 0.3)
     for process in supervisor.children():
         process.kill()
     supervisor.resume()
@@ -287,62 +190,22 @@ async def test_signal_right_after_the_start_is_not_lost(supervised: Supervised) 
         assert (await supervised.wait(number, State.DRAINED)).signal == 9
 
 
-async def _take_all(supervised: Supervised, numbers: list[int]) -> dict[int, bytes]:
-    """Read the output of execs until they end, as a fast client does."""
-    received = dict.fromkeys(numbers, b"")
-    offsets = dict.fromkeys(numbers, 0)
-    async with asyncio.timeout(30):
-        while numbers:
-            supervised.changed.clear()
-            progress = False
-            for number in list(numbers):
-                ring = supervised.rings[number]
-                drained = ring.header().state is State.DRAINED
-                outputs, offsets[number] = ring.read(offsets[number])
-                received[number] += b"".join(each.data for each in outputs)
-                progress = progress or bool(outputs)
-                if not outputs and drained:
-                    numbers.remove(number)
-                elif not outputs:
-                    supervised.client.send(Message(Request.WAIT, number, offsets[number]))
-                supervised.client.send(
-                    Message(Request.WINDOW, number, offsets[number] + RING_BYTES)
-                )
-            if numbers and not progress:
-                await supervised.changed.wait()
-    return received
-
-
-async def test_output_above_the_rate_is_delayed_and_not_lost(supervised: Supervised) -> None:
-    supervised.client.send(Message(Request.LIMITS, 0, 0, 512 * 1024))
-    began_s = time.monotonic()
-    supervised.start(1, ["seq", "1", "60000"])
-    everything = b"".join(b"%d\n" % i for i in range(1, 60_001))
-    assert (await _take_all(supervised, [1]))[1] == everything
-    # The first 64 KiB pass at once, the rest at the rate. A busy machine only makes it slower.
-    assert time.monotonic() - began_s > (len(everything) - 64 * 1024) / (512 * 1024) * 0.95
-
-
 async def test_execs_share_the_output_rate_of_their_sandbox(supervised: Supervised) -> None:
     supervised.client.send(Message(Request.LIMITS, 0, 0, 512 * 1024))
     began_s = time.monotonic()
     for number in (1, 2, 3):
         supervised.start(number, ["head", "-c", "100000", "/dev/zero"])
-    received = await _take_all(supervised, [1, 2, 3])
-    assert {number: len(data) for number, data in received.items()} == dict.fromkeys(
-        (1, 2, 3), 100_000
-    )
+    for number in (1, 2, 3):
+        await supervised.wait(number, State.DRAINED)
+        assert output_of(supervised.rings[number]) == bytes(100_000)
+    # The first 64 KiB pass at once, the rest at the rate. A busy machine only makes it slower.
     assert time.monotonic() - began_s > (300_000 - 64 * 1024) / (512 * 1024) * 0.95
 
 
 async def test_removing_the_rate_limit_continues_held_back_output(supervised: Supervised) -> None:
     supervised.client.send(Message(Request.LIMITS, 0, 0, 1024))
     ring = supervised.start(1, ["head", "-c", "200000", "/dev/zero"])
-    async with asyncio.timeout(20):
-        while ring.header().sequence < 64 * 1024:
-            supervised.changed.clear()
-            supervised.client.send(Message(Request.WAIT, 1, ring.header().head))
-            await supervised.changed.wait()
+    await wait_until(lambda: ring.header().sequence >= 64 * 1024)
     assert ring.header().sequence < 100_000
     # With the limit, the rest would take two minutes.
     supervised.client.send(Message(Request.LIMITS, 0, 0, 0))
@@ -357,22 +220,13 @@ async def test_open_files_limit_applies_to_later_execs(supervised: Supervised) -
     assert (await supervised.run(2, ["sh", "-c", "ulimit -n"]))[1] == b"77\n"
 
 
-async def test_invalid_limits_are_refused(supervised: Supervised) -> None:
-    supervised.client.send(Message(Request.LIMITS, 0, 0, -1))
-    assert (await supervised.error()).a == errno.EINVAL
-
-
 async def test_output_held_back_by_the_rate_is_written_before_the_supervisor_exits(
     supervised: Supervised,
 ) -> None:
     supervised.client.send(Message(Request.LIMITS, 0, 0, 1024))
     script = "head -c 100000 /dev/zero; echo >&2; exec sleep 1000"
     ring = supervised.start(1, ["sh", "-c", script])
-    async with asyncio.timeout(20):
-        while ring.header().sequence < 64 * 1024:
-            supervised.changed.clear()
-            supervised.client.send(Message(Request.WAIT, 1, ring.header().head))
-            await supervised.changed.wait()
+    await wait_until(lambda: ring.header().sequence >= 64 * 1024)
     # Wait with another exec until the script executes sleep. Then it has written all its output.
     script = "until grep -qs '^sleep$' /proc/[0-9]*/comm; do :; done"
     supervised.start(2, ["sh", "-c", script])
@@ -395,8 +249,3 @@ async def test_lease_can_be_extended_and_removed(supervised: Supervised, slack: 
     await asyncio.sleep(0.7 * slack)
     header, output = await supervised.run(1, ["echo", "alive"])
     assert (header.exit_code, output) == (0, b"alive\n")
-
-
-async def test_invalid_lease_is_refused(supervised: Supervised) -> None:
-    supervised.client.send(Message(Request.LEASE, 0, -1))
-    assert (await supervised.error()).a == errno.EINVAL

@@ -1,9 +1,10 @@
-"""Tests of the deadline queue against a simple model."""
+"""The queues of deadlines and of starts."""
 
 import hypothesis.strategies as st
-from hypothesis import given
+from hypothesis import given, settings
 
 from prism_agent.reconciler.deadlines import Deadlines
+from prism_agent.reconciler.transitions import StartQueue
 
 STEPS = st.lists(
     st.tuples(st.sampled_from("abcdef"), st.none() | st.integers(0, 20), st.booleans()),
@@ -12,6 +13,7 @@ STEPS = st.lists(
 
 
 @given(STEPS)
+@settings(derandomize=True)
 def test_each_deadline_is_due_once(steps: list[tuple[str, int | None, bool]]) -> None:
     deadlines = Deadlines()
     model: dict[str, float] = {}
@@ -37,3 +39,18 @@ def test_replaced_deadlines_do_not_fill_the_heap() -> None:
         deadlines.check()
     assert len(deadlines._heap) < 100
     assert deadlines.pop_due(1e9) == ["a"]
+
+
+def test_projects_start_their_sandboxes_in_turn() -> None:
+    queue = StartQueue()
+    for number in range(5):
+        queue.append(f"a{number}", "a")
+    queue.append("b0", "b")
+    queue.append("b1", "b")
+    queue.remove("a1")
+    assert len(queue) == 6
+    assert [queue.pop() for _ in range(6)] == ["a0", "b0", "a2", "b1", "a3", "a4"]
+    assert list(queue) == []
+    queue.append("c0", "c")
+    queue.remove("c0")
+    assert len(queue) == 0

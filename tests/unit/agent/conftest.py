@@ -1,0 +1,32 @@
+"""Fixtures for tests of execs and of the sandboxes that have them."""
+
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+
+from prism_agent.execs.manager import ExecManager
+from tests.unit.agent.fakes import Supervisor, make_execs
+
+
+@pytest.fixture
+async def supervisor(tmp_path: Path) -> AsyncIterator[Supervisor]:
+    one = Supervisor(tmp_path / "control")
+    yield one
+    one.close()
+
+
+@pytest.fixture
+async def execs(tmp_path: Path) -> AsyncIterator[ExecManager]:
+    some = make_execs(tmp_path)
+    yield some
+    some.detach()
+
+
+@pytest.fixture
+def child() -> Iterator[subprocess.Popen[bytes]]:
+    """A process that stands for a sandbox."""
+    with subprocess.Popen(["sleep", "1000"]) as process:
+        yield process
+        process.kill()
