@@ -19,17 +19,11 @@ from prism_agent.api.execs import AgentService
 from prism_agent.api.health import Health
 from prism_agent.api.image_transfers import ImageTransferService
 from prism_agent.api.images import ImageService, Refresh
-from prism_agent.api.node import NodeService
+from prism_agent.api.node import NodeService, VolumeService
 from prism_agent.api.resources import Resources
 from prism_agent.api.services import ControlNodeCheck, add_services
 from prism_agent.api.snapshots import SnapshotService
-from prism_agent.api.volumes import VolumeService
-from prism_agent.capacity import (
-    capacity,
-    measure_total,
-    protect_system,
-    usable_memory_bytes,
-)
+from prism_agent.capacity import capacity, measure_total, protect_system, usable_memory_bytes
 from prism_agent.image_transfers import ClusterImages
 from prism_agent.images.host import remove_old_copies
 from prism_agent.images.pull import PullProgress

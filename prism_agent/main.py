@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import os
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +13,14 @@ import click
 from prism_agent import limits
 from prism_agent.agent import Agent
 from prism_agent.capacity import CapacityFlags
-from prism_agent.flags import (
+from prism_agent.images.credentials import check_credentials
+from prism_agent.images.registries import Registries, read_registries
+from prism_agent.images.store import ImageSettings
+from prism_agent.linux import user_namespace
+from prism_agent.machine import selftest
+from prism_agent.purge import purge
+from prism_agent.settings import (
+    Settings,
     check_range,
     parse_cpu,
     parse_dns_servers,
@@ -21,16 +29,11 @@ from prism_agent.flags import (
     parse_size,
     split_list,
 )
-from prism_agent.images.credentials import check_credentials
-from prism_agent.images.registries import Registries, read_registries
-from prism_agent.images.store import ImageSettings
-from prism_agent.purge import purge
-from prism_agent.rootless import become_root_of_namespace
-from prism_agent.selftest import selftest
-from prism_agent.settings import Settings
+from prism_agent.storage.directory import DataDirectory
+from prism_agent.supervisor.processes import find_supervisors
 from prism_common import limits as common_limits
 from prism_common.addresses import parse_address
-from prism_common.errors import InvalidArgumentError
+from prism_common.errors import InvalidArgumentError, StartupError
 from prism_common.names import validate_name
 from prism_common.rpc.tls import PeerRole
 from prism_daemon import listening, log, settings, tracing
@@ -123,6 +126,43 @@ def _to_capacity(flags: dict[str, Any]) -> CapacityFlags:
     )
 
 
+def _become_root_of_namespace(data_dir: Path | None, *, is_purge: bool = False) -> None:
+    """Enter a user namespace in which this process is root. Does nothing if it runs as root.
+
+    There the agent works almost as with root on the node, and its sandboxes have a root user. The
+    process must have only one thread, and no event loop.
+
+    Args:
+        data_dir: The agent's data directory; None: it has none, because it only tests runtimes.
+        is_purge: The process only removes sandboxes.
+
+    Raises:
+        StartupError: The data directory cannot be used, or the user may not have such a namespace.
+    """
+    if os.geteuid() == 0:
+        return
+    try:
+        namespace = None if data_dir is None else _find_namespace(data_dir)
+        user_namespace.enter(user_namespace.create() if namespace is None else namespace)
+    except OSError as error:
+        if not is_purge:  # a user without such a namespace has no sandboxes
+            reason = error.strerror or error
+            raise StartupError(
+                f"without root, the agent cannot isolate sandboxes: {reason}"
+            ) from None
+
+
+def _find_namespace(data_dir: Path) -> int | None:
+    """Return the namespace of the agent's running sandboxes, because it can manage them only there.
+
+    Returns:
+        None if no sandbox runs.
+    """
+    data = DataDirectory(data_dir)
+    data.close()
+    return user_namespace.find(pid for pid, _ in find_supervisors(f"{data.state.node_id}/"))
+
+
 @click.command(name="prism-agent", help=_HELP)
 @click.option(
     "--name",
@@ -183,13 +223,13 @@ def _to_capacity(flags: dict[str, Any]) -> CapacityFlags:
     "--cpu",
     default="",
     metavar="N",
-    help="CPU cores to offer to sandboxes, such as 4 or 500m.  [default: 64 for each real core]",
+    help="CPU cores to offer to sandboxes, such as 4 or 500m.  [default: all cores]",
 )
 @click.option(
     "--memory",
     default="",
     metavar="SIZE",
-    help="Memory to offer to sandboxes, such as 8Gi.  [default: 16 times the usable memory]",
+    help="Memory to offer to sandboxes, such as 8Gi.  [default: 90 % of the usable memory]",
 )
 @click.option(
     "--disk",
@@ -298,7 +338,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     listening.warn_if_expiring()
     if agent_settings.runtime != "fake":
         data_dir = None if should_probe else agent_settings.data_dir
-        become_root_of_namespace(data_dir, is_purge=should_purge)
+        _become_root_of_namespace(data_dir, is_purge=should_purge)
     if should_probe:
         return 0 if asyncio.run(selftest(agent_settings.runtime)) else 1
     if not should_purge:

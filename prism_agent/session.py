@@ -218,10 +218,7 @@ class Session:
                 devices = dict(self._identity.capacity.devices)
                 for message in registration_messages(self._registration()):
                     await call.write(message)
-                first = await _read_one(call)
-            if first is None:
-                await _raise_status(call)
-                raise SessionRefusedError("the control node ended the session without a welcome")
+                first = await _read(call)
             self._handle_welcome(first, address, sent_s)
             self._reports.resend()
             self._usage.restart()
@@ -332,10 +329,7 @@ class Session:
 
     async def _read_responses(self, call: "_Call") -> None:
         while True:
-            response = await _read_one(call)
-            if response is None:
-                await _raise_status(call)
-                raise SessionRefusedError("the control node ended the session")
+            response = await _read(call)
             match response.WhichOneof("response"):
                 case "assignments":
                     self._apply_assignments(response.assignments)
@@ -482,26 +476,24 @@ class _Writer:
                 await self._call.write(request)
             except asyncio.InvalidStateError:
                 # The stream has ended. Its status says why, and may name the leader.
-                await _raise_status(self._call)
-                raise SessionRefusedError("the control node ended the session") from None
+                raise await _why_ended(self._call) from None
 
 
-async def _read_one(call: _Call) -> agent_pb2.SessionResponse | None:
-    """Return the next message of the control node; None: the stream has ended."""
+async def _read(call: _Call) -> agent_pb2.SessionResponse:
+    """Return the next message of the control node, or raise why the stream has ended."""
     response = await call.read()
-    return response if isinstance(response, agent_pb2.SessionResponse) else None
+    if not isinstance(response, agent_pb2.SessionResponse):
+        raise await _why_ended(call)
+    return response
 
 
-async def _raise_status(call: _Call) -> None:
-    """Raise the status of a stream that has ended, unless it is OK."""
+async def _why_ended(call: _Call) -> Exception:
+    """Return the error for a stream that has ended."""
     code = await call.code()
-    if code is not grpc.StatusCode.OK:
-        raise grpc.aio.AioRpcError(
-            code,
-            await call.initial_metadata(),
-            await call.trailing_metadata(),
-            details=await call.details(),
-        )
+    if code is grpc.StatusCode.OK:
+        return SessionRefusedError("the control node ended the session")
+    initial, trailing = await call.initial_metadata(), await call.trailing_metadata()
+    return grpc.aio.AioRpcError(code, initial, trailing, details=await call.details())
 
 
 def _logins(

@@ -1,12 +1,18 @@
-"""The settings of an agent, which `main.py` makes of its flags."""
+"""The settings of an agent, and parsers for the flags of which `main.py` makes them."""
 
+import re
 from dataclasses import dataclass, field
+from ipaddress import ip_address
 from pathlib import Path
-from typing import Literal
+from typing import Final, Literal
 
 from prism_agent.capacity import CapacityFlags
 from prism_agent.images.store import ImageSettings
-from prism_common.addresses import Address
+from prism_common import limits
+from prism_common.addresses import Address, parse_address
+from prism_common.errors import InvalidArgumentError
+from prism_common.image_names import parse_image
+from prism_common.names import shorten, validate_labels
 from prism_common.rpc.tls import CertificateFiles
 from prism_daemon.audit import AuditLog
 
@@ -47,3 +53,113 @@ class Settings:
     tls_files: CertificateFiles | None = None
     #: Records the calls of this agent; None: they are not recorded.
     audit: AuditLog | None = None
+
+
+_UNITS: Final = {"": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40,
+                 "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}  # fmt: skip
+_DNS_PORT: Final = 53
+
+
+def parse_size(text: str, flag: str, minimum: int) -> int:
+    """Return the number of bytes that a text such as 512Mi, 4G or 1048576 stands for.
+
+    Raises:
+        InvalidArgumentError: The text is not a size, or the size is out of range.
+    """
+    match = re.fullmatch(r"(\d{1,15})([KMGT]i|[kMGT]?)", text)
+    size = int(match[1]) * _UNITS[match[2]] if match else 0
+    if size < minimum or size > limits.MEMORY_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"{flag}: {shorten(text)} is not a valid size: use {minimum // 2**20}Mi to 4096Gi",
+            field=flag,
+        )
+    return size
+
+
+def parse_cpu(text: str, flag: str) -> int:
+    """Return the millicores that a text such as 4, 2.5 or 500m stands for.
+
+    Raises:
+        InvalidArgumentError: The text is not a number of cores, or the number is out of range.
+    """
+    match = re.fullmatch(r"(\d{1,7})m|(\d{1,4}(?:\.\d{1,3})?)", text)
+    millicores = 0
+    if match:
+        millicores = int(match[1]) if match[1] else round(float(match[2]) * 1000)
+    if not 1 <= millicores <= limits.CPU_MILLICORES_MAX:
+        raise InvalidArgumentError(
+            f"{flag}: {shorten(text)} is not a valid number of CPU cores: use 1m to 256", field=flag
+        )
+    return millicores
+
+
+def parse_labels(texts: tuple[str, ...], flag: str) -> dict[str, str]:
+    """Return the labels in texts such as `a=b` or `a=b,c=d`.
+
+    Raises:
+        InvalidArgumentError: A label is not KEY=VALUE, or has invalid characters.
+    """
+    labels: dict[str, str] = {}
+    for pair in (part for text in texts for part in text.split(",") if part):
+        key, equals, value = pair.partition("=")
+        if not equals:
+            raise InvalidArgumentError(f"{flag}: {shorten(pair)} is not KEY=VALUE", field=flag)
+        labels[key] = value
+    return validate_labels(labels, flag)
+
+
+def parse_registry_prefix(text: str, flag: str) -> tuple[str, str]:
+    """Return the registry and the beginning of the repositories in HOST[:PORT][/PREFIX].
+
+    Raises:
+        InvalidArgumentError: The text has another form.
+    """
+    host, _, prefix = text.strip("/").partition("/")
+    # Docker reads a first part without a dot or a port as a repository of Docker Hub.
+    if host != "localhost" and not set(host) & set(".:"):
+        raise InvalidArgumentError(
+            f"{flag}: {shorten(text)} has no host: use HOST[:PORT][/PREFIX], such as "
+            "registry.example.org/prism",
+            field=flag,
+        )
+    repository = f"{prefix}/" if prefix else ""
+    return parse_image(f"{host}/{repository}snapshots", flag).registry, repository
+
+
+def parse_dns_servers(texts: tuple[str, ...], flag: str) -> list[tuple[str, int]]:
+    """Return the IP addresses and ports of DNS servers; the default port is 53.
+
+    Raises:
+        InvalidArgumentError: An address is not an IP address.
+    """
+    servers = []
+    for text in split_list(texts):
+        address = parse_address(text, flag, _DNS_PORT)
+        try:
+            ip_address(address.host)
+        except ValueError:
+            raise InvalidArgumentError(
+                f"{flag}: {shorten(text)} is not an IP address: use one such as 192.0.2.53 or "
+                "192.0.2.53:5353",
+                field=flag,
+            ) from None
+        servers.append((address.host, address.port))
+    return servers
+
+
+def check_range(value: int, flag: str, low: int, high: int) -> int:
+    """Return a value if it is in a range.
+
+    Raises:
+        InvalidArgumentError: The value is out of range.
+    """
+    if not low <= value <= high:
+        raise InvalidArgumentError(
+            f"{flag}: {value} is out of range: use {low} to {high}", field=flag
+        )
+    return value
+
+
+def split_list(texts: tuple[str, ...]) -> list[str]:
+    """Return the entries of a repeatable flag, each of which may be a comma-separated list."""
+    return [part.strip() for text in texts for part in text.split(",") if part.strip()]

@@ -8,6 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.files import FileService, send_failure
 from prism_agent.files import archives
+from prism_agent.files.tree import SandboxFiles
 from prism_common.archive.problems import Problem
 from prism_common.archive.reader import ArchiveError
 from prism_common.archive.unpack import Unpacker
@@ -56,8 +57,8 @@ class ArchiveService(FileService):
         async with self._sandboxes.open_files(first.sandbox) as call:
             user = self._sandboxes.execs(first.sandbox, running=False).default_user()
             call.sets_capabilities = first.keep_owners
-            ids = await call.run(archives.find_ids, user)
-            owners = call.ids.owners(ids, keep=first.keep_owners)
+            found = await call.run(SandboxFiles.find_user, user)
+            owners = call.ids.owners((found.uid, found.gid), keep=first.keep_owners)
             unpacker = await call.run(archives.start_writing, first.path, first.name, owners)
             await call.run(archives.write_part, unpacker, first.data, False, first.path)
             async for request in rest:
@@ -72,7 +73,8 @@ class ArchiveService(FileService):
                 raise ArchiveError(
                     "the archive is incomplete; the files before its end were written"
                 )
-            await call.run(archives.finish_writing, unpacker)
+            # This sets the attributes of the last directories. The results are final then.
+            await call.run(lambda _: unpacker.close())
         return _to_response(unpacker)
 
 

@@ -11,7 +11,7 @@ import grpc.aio
 from google.protobuf import empty_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.api.ports import PortService
+from prism_agent.api.ports import Beside, PortService
 from prism_agent.execs import streams
 from prism_agent.execs.exec import Exec
 from prism_agent.execs.manager import ExecManager
@@ -155,7 +155,7 @@ class AgentService(PortService):
         exec_ = execs.get(start.exec_id)
         yield _started(exec_)
         if start.input_only:
-            await _RequestHandler(execs, exec_, request_iterator).handle_all()
+            await _handle_requests(execs, exec_, request_iterator)
             return
         async for response in _stream(execs, exec_, start.after_sequence, request_iterator, start):
             yield response
@@ -265,9 +265,21 @@ async def _stream(
     An invalid request raises its error between two pieces of output. The error does not cancel this
     task, because the task may be waiting inside gRPC at that time.
     """
-    handler = _RequestHandler(execs, exec_, requests)
-    async with handler:
-        check = handler.raise_failure
+    failure: Exception | None = None
+
+    async def handle_requests() -> None:
+        nonlocal failure
+        try:
+            await _handle_requests(execs, exec_, requests)
+        except (PrismError, TimeoutError) as error:
+            failure = error
+            exec_.notify()
+
+    def check() -> None:
+        if failure is not None:
+            raise failure
+
+    async with Beside(handle_requests()):
         following = streams.follow(
             execs, exec_, after_sequence, check, skips_unread=start.skip_unread_output
         )
@@ -275,63 +287,27 @@ async def _stream(
             yield response
 
 
-class _RequestHandler:
-    """Handles a client's requests to an exec, such as input, until the exec's stream ends."""
+async def _handle_requests(
+    execs: ExecManager, exec_: Exec, requests: AsyncIterator[_ClientRequest]
+) -> None:
+    """Handle a client's requests to an exec, such as input, until it has sent the last one.
 
-    def __init__(
-        self, execs: ExecManager, exec_: Exec, requests: AsyncIterator[_ClientRequest]
-    ) -> None:
-        self._execs = execs
-        self._exec = exec_
-        self._requests = requests
-        self._failure: Exception | None = None
-        self._group = asyncio.TaskGroup()
-        self._task: asyncio.Task[None] | None = None
-
-    async def __aenter__(self) -> "_RequestHandler":
-        await self._group.__aenter__()
-        self._task = self._group.create_task(self._collect_failure())
-        return self
-
-    async def __aexit__(self, *exc_info: Any) -> None:
-        if self._task is not None:
-            self._task.cancel()
-        await self._group.__aexit__(None, None, None)
-
-    def raise_failure(self) -> None:
-        """Raise the error of an invalid request, if there was one."""
-        if self._failure is not None:
-            raise self._failure
-
-    async def _collect_failure(self) -> None:
-        try:
-            await self.handle_all()
-        except (PrismError, TimeoutError) as error:
-            self._failure = error
-            self._exec.notify()
-
-    async def handle_all(self) -> None:
-        """Handle the requests until the client has sent the last one.
-
-        Raises:
-            PrismError: A request is invalid.
-        """
-        async for request in self._requests:
-            await self._handle(request)
-
-    async def _handle(self, request: _ClientRequest) -> None:
+    Raises:
+        PrismError: A request is invalid.
+    """
+    async for request in requests:
         match request.WhichOneof("request"):
             case "stdin":
-                await self._execs.write_stdin(self._exec, request.stdin, request.stdin_sequence)
+                await execs.write_stdin(exec_, request.stdin, request.stdin_sequence)
             case "stdin_eof":
-                await self._execs.close_stdin(self._exec)
+                await execs.close_stdin(exec_)
             case "signal":
                 number = _validate_signal(request.signal)
-                if self._exec.running:
-                    self._execs.signal(self._exec, number)
+                if exec_.running:
+                    execs.signal(exec_, number)
             case "resize":
                 size = _validate_size(request.resize, "resize")
-                self._execs.resize(self._exec, size.rows, size.columns)
+                execs.resize(exec_, size.rows, size.columns)
             case "start":
                 raise InvalidArgumentError(
                     "start: only allowed in the first request", field="start"

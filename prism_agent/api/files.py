@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from typing import Any, Final
 
 import grpc.aio
@@ -11,10 +11,13 @@ from google.protobuf import empty_pb2
 from prism.agent.v1 import agent_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent import limits as agent_limits
 from prism_agent.files.attributes import check_attributes
 from prism_agent.files.call import FileCall
 from prism_agent.files.errors import translate_os_errors
 from prism_agent.files.tree import PendingFile, SandboxFiles, split_path
+from prism_agent.files.watch import DirectoryWatch
+from prism_agent.files.watched_tree import DirectoryCount
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_common import limits
 from prism_common.errors import InvalidArgumentError, PrismError
@@ -33,6 +36,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
 
     def __init__(self, sandboxes: SandboxManager) -> None:
         self._sandboxes = sandboxes
+        self._watched_directories = DirectoryCount()
 
     def _read(
         self,
@@ -100,7 +104,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
                 if request.HasField("modify_time"):
                     modified_ns = _modified_ns(request)
                 await _write(call, pending, request)
-            return await call.run(_finish, pending, mode, modified_ns, first.attributes)
+            return await call.run(lambda _: pending.finish(mode, modified_ns, first.attributes))
 
     async def ListFiles(
         self, request: sandbox_pb2.ListFilesRequest, context: _Context
@@ -156,6 +160,26 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
             await call.run(SandboxFiles.remove, request.path, request.recursive)
         return empty_pb2.Empty()
 
+    async def WatchFiles(
+        self, request: sandbox_pb2.WatchFilesRequest, context: _Context
+    ) -> AsyncIterator[sandbox_pb2.WatchFilesResponse]:
+        """Stream the changes in a directory."""
+        split_path(request.path, "path")
+        async with self._sandboxes.open_file_watch(request.sandbox) as call:
+            watch = await call.run(
+                DirectoryWatch, request.path, request.recursive, self._watched_directories
+            )
+            yield sandbox_pb2.WatchFilesResponse()
+            while not watch.is_over:
+                await call.wait_readable(watch.descriptor)
+                pause_s = watch.busy_s * agent_limits.WATCH_PAUSE_FACTOR
+                await asyncio.sleep(
+                    min(max(pause_s, agent_limits.WATCH_BATCH_S), agent_limits.WATCH_PAUSE_MAX_S)
+                )
+                events = await call.run(lambda _: watch.read())
+                if events:
+                    yield sandbox_pb2.WatchFilesResponse(events=events)
+
 
 def _check_mode(mode: int) -> None:
     if mode > _MODE_MAX:
@@ -200,20 +224,4 @@ async def _write(
             field="data",
         )
     if request.data:
-        await call.run(_append, pending, request.data)
-
-
-def _append(tree: SandboxFiles, pending: PendingFile, data: bytes) -> None:
-    del tree
-    pending.write(data)
-
-
-def _finish(
-    tree: SandboxFiles,
-    pending: PendingFile,
-    mode: int,
-    modified_ns: int | None,
-    attributes: Mapping[str, str],
-) -> sandbox_pb2.FileInfo:
-    del tree
-    return pending.finish(mode, modified_ns, attributes)
+        await call.run(lambda _: pending.write(request.data))

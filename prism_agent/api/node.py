@@ -1,14 +1,15 @@
-"""The service for the node's resources and health."""
+"""The services for the node's resources and health, and for the disk space of its volumes."""
 
-from collections.abc import AsyncIterator
-from typing import Any
+import asyncio
+from typing import Any, NoReturn
 
 import grpc.aio
-from google.protobuf import empty_pb2
 from prism.node.v1 import node_pb2, node_pb2_grpc
+from prism.volume.v1 import volume_pb2, volume_pb2_grpc
 
 from prism_agent.api.health import Health
 from prism_agent.api.resources import Resources
+from prism_agent.runtime.rootfs.volumes import Volumes
 from prism_common.errors import NotServedError
 
 _Context = grpc.aio.ServicerContext[Any, Any]
@@ -33,47 +34,29 @@ class NodeService(node_pb2_grpc.NodeServiceServicer):
         """Return the result of all health checks, run now."""
         return self._health.measure()
 
-    async def ListNodes(
-        self, request: node_pb2.ListNodesRequest, context: _Context
-    ) -> node_pb2.ListNodesResponse:
-        """Refuse the call: only control nodes serve it."""
-        raise _only_on_control_nodes()
+    async def _refuse(self, request: object, context: _Context) -> NoReturn:
+        raise NotServedError("this call on an agent's port (send it to a control node, port 8008)")
 
-    async def GetNode(self, request: node_pb2.GetNodeRequest, context: _Context) -> node_pb2.Node:
-        """Refuse the call: only control nodes serve it."""
-        raise _only_on_control_nodes()
-
-    async def WatchNodes(
-        self, request: node_pb2.WatchNodesRequest, context: _Context
-    ) -> AsyncIterator[node_pb2.WatchNodesResponse]:
-        """Refuse the call: only control nodes serve it."""
-        raise _only_on_control_nodes()
-        yield
-
-    async def CordonNode(
-        self, request: node_pb2.CordonNodeRequest, context: _Context
-    ) -> node_pb2.Node:
-        """Refuse the call: only control nodes serve it."""
-        raise _only_on_control_nodes()
-
-    async def UncordonNode(
-        self, request: node_pb2.UncordonNodeRequest, context: _Context
-    ) -> node_pb2.Node:
-        """Refuse the call: only control nodes serve it."""
-        raise _only_on_control_nodes()
-
-    async def DeleteNode(
-        self, request: node_pb2.DeleteNodeRequest, context: _Context
-    ) -> empty_pb2.Empty:
-        """Refuse the call: only control nodes serve it."""
-        raise _only_on_control_nodes()
-
-    async def DrainNode(
-        self, request: node_pb2.DrainNodeRequest, context: _Context
-    ) -> node_pb2.Node:
-        """Refuse the call: only control nodes serve it."""
-        raise _only_on_control_nodes()
+    ListNodes = GetNode = CordonNode = UncordonNode = DeleteNode = DrainNode = _refuse
+    WatchNodes = _refuse  # type: ignore[assignment]  # it yields nothing
 
 
-def _only_on_control_nodes() -> NotServedError:
-    return NotServedError("this call on an agent's port (send it to a control node, port 8008)")
+class VolumeService(volume_pb2_grpc.VolumeServiceServicer):
+    """Says how much disk space the volumes of this node take."""
+
+    def __init__(self, volumes: Volumes) -> None:
+        self._volumes = volumes
+
+    async def ListVolumes(
+        self,
+        request: volume_pb2.ListVolumesRequest,
+        context: "grpc.aio.ServicerContext[Any, Any]",
+    ) -> volume_pb2.ListVolumesResponse:
+        """Return the ids and the used space of all volumes on this node, in one page."""
+        used_bytes = await asyncio.to_thread(self._volumes.used_bytes)
+        return volume_pb2.ListVolumesResponse(
+            volumes=[
+                volume_pb2.Volume(id=volume_id, used_bytes=size)
+                for volume_id, size in used_bytes.items()
+            ]
+        )

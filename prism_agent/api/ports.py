@@ -1,13 +1,13 @@
 """The service for port forwarding into the sandboxes of this node."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from typing import Any, Final
 
 import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.api.watches import WatchService
+from prism_agent.api.archives import ArchiveService
 from prism_agent.ports.direct import DirectPorts
 from prism_agent.ports.forward import PortForward
 from prism_agent.sandboxes.manager import SandboxManager
@@ -19,7 +19,7 @@ _Context = grpc.aio.ServicerContext[Any, Any]
 _PORT_MAX: Final = 65_535
 
 
-class PortService(WatchService):
+class PortService(ArchiveService):
     """Serves `ForwardPort`. Requests name a sandbox by its ID.
 
     Args:
@@ -63,7 +63,7 @@ class PortService(WatchService):
             response = sandbox_pb2.ForwardPortResponse()
             response.connected.SetInParent()
             yield response
-            async with _Sender(forward, request_iterator):
+            async with Beside(_send(forward, request_iterator)):
                 async for data in forward.receive():
                     yield sandbox_pb2.ForwardPortResponse(data=data)
                 response = sandbox_pb2.ForwardPortResponse()
@@ -72,23 +72,19 @@ class PortService(WatchService):
                 await forward.wait_sent()
 
 
-class _Sender:
-    """Sends the client's data to the sandbox in a task of its own."""
+class Beside:
+    """Runs a coroutine in a task of its own, and cancels it at the end of the block."""
 
-    def __init__(
-        self, forward: PortForward, requests: AsyncIterator[sandbox_pb2.ForwardPortRequest]
-    ) -> None:
-        self._sending = _send(forward, requests)
+    def __init__(self, work: Coroutine[None, None, None]) -> None:
+        self._work = work
         self._group = asyncio.TaskGroup()
-        self._task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> None:
         await self._group.__aenter__()
-        self._task = self._group.create_task(self._sending)
+        self._task = self._group.create_task(self._work)
 
     async def __aexit__(self, *exc_info: Any) -> None:
-        if self._task is not None:
-            self._task.cancel()
+        self._task.cancel()
         # Do not pass `exc_info`: the group would treat an error of its caller as its own.
         await self._group.__aexit__(None, None, None)
 

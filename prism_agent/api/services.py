@@ -14,9 +14,8 @@ from prism.volume.v1 import volume_pb2_grpc
 from prism_agent.api.execs import AgentService
 from prism_agent.api.image_transfers import ImageTransferService
 from prism_agent.api.images import ImageService
-from prism_agent.api.node import NodeService
+from prism_agent.api.node import NodeService, VolumeService
 from prism_agent.api.snapshots import SnapshotService
-from prism_agent.api.volumes import VolumeService
 from prism_common.addresses import Address, parse_address
 from prism_common.errors import PermissionDeniedError
 from prism_common.rpc import tls

@@ -108,9 +108,6 @@ class Exec:
         self.start_errno = 0
         #: Clients that follow the exec, and the offset up to which each has read.
         self.readers: dict[object, int] = {}
-        #: Number of clients that are reading the ring for logs. They may miss output, but the file
-        #: must not be reused for another exec meanwhile.
-        self.log_readers = 0
         #: The window that was last sent to the supervisor.
         self.window = 0
         #: Allows the exec to overwrite output, some time after the last client left.

@@ -29,7 +29,7 @@ def launch(
     context: ExecContext,
     client: SupervisorClient,
     shared: SharedFiles | None,
-    reusable_ring: Path | None = None,
+    prepared_ring: Path | None,
 ) -> None:
     """Create the exec's files and write its record, then send it to the supervisor.
 
@@ -39,7 +39,7 @@ def launch(
         context: User, default directory and environment.
         client: The connection to the supervisor.
         shared: The shared directory, if the supervisor cannot receive descriptors.
-        reusable_ring: Ring of an older exec to reuse; None: create a new one.
+        prepared_ring: The ring that was prepared at the start of the sandbox; None: create one.
 
     Raises:
         SandboxGoneError: The connection to the supervisor is closed.
@@ -54,7 +54,7 @@ def launch(
     try:
         descriptors.append(os.memfd_create("exec", os.MFD_CLOEXEC))
         os.write(descriptors[0], spec)
-        descriptors.append(_create_ring(exec_, reusable_ring).fileno())
+        descriptors.append(_create_ring(exec_, prepared_ring).fileno())
         piped = start.stdin and not exec_.record.terminal and shared is None
         if piped:
             read_end, write_end = os.pipe2(os.O_CLOEXEC)
@@ -85,10 +85,10 @@ def launch(
             os.close(descriptor)
 
 
-def _create_ring(exec_: Exec, reusable: Path | None) -> Ring:
-    if reusable is None:
+def _create_ring(exec_: Exec, prepared: Path | None) -> Ring:
+    if prepared is None:
         return Ring.create(exec_.ring_path, exec_.ring_bytes)
-    return Ring.reuse(reusable, exec_.ring_path, exec_.ring_bytes)
+    return Ring.reuse(prepared, exec_.ring_path, exec_.ring_bytes)
 
 
 def _encode_spec(exec_: Exec, start: sandbox_pb2.ExecStart, context: ExecContext) -> bytes:

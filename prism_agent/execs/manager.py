@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
+from signal import SIGKILL
 
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -30,11 +31,7 @@ from prism_agent.supervisor.client import SupervisorClient
 from prism_agent.supervisor.link import SupervisorLink
 from prism_agent.supervisor.output_store import RingStore
 from prism_agent.supervisor.protocol import Event, Message, Reason, Request, State
-from prism_common.errors import (
-    QueueFullError,
-    SandboxGoneError,
-    WrongStateError,
-)
+from prism_common.errors import QueueFullError, SandboxGoneError, WrongStateError
 from prism_common.limits import DISCONNECT_GRACE_S
 from prism_common.names import generate_id
 
@@ -42,7 +39,6 @@ logger = logging.getLogger(__name__)
 
 #: Ctrl-D, which ends the input of a terminal.
 _END_OF_INPUT = b"\x04"
-_SIGKILL = 9
 #: Exit statuses from here on mean that a signal has ended the exec.
 _SIGNALED = 128
 #: Records of ended execs are written after this delay, so that clients get the exit status first.
@@ -335,7 +331,7 @@ class ExecManager(FlowControl):
             return
         record.settled = True
         self._overdue.forget(exec_)
-        killed = header.signal == _SIGKILL or header.exit_code == 128 + _SIGKILL
+        killed = header.signal == SIGKILL or header.exit_code == 128 + SIGKILL
         if killed and header.reason is Reason.NONE and not header.killed:
             oom_kills = self._oom_kills()
             record.out_of_memory = oom_kills > record.oom_kills
@@ -358,14 +354,6 @@ class ExecManager(FlowControl):
         self._table.save()
 
     # ── starting ──
-
-    def find_request(self, start: sandbox_pb2.ExecStart) -> Exec | None:
-        """Return the exec that an earlier copy of this request started, or None.
-
-        Raises:
-            RequestIdReusedError: A different request with the same id started an exec.
-        """
-        return self._table.find_request(start)
 
     async def start(self, start: sandbox_pb2.ExecStart, exec_id: str = "") -> Exec:
         """Run a command, or return the exec that an earlier copy of the request started.
@@ -449,7 +437,7 @@ class ExecManager(FlowControl):
         while self.link.client is None and not self.ended:
             # The agent reconnects. Only after that it knows whether this request has already run.
             await self.changed.wait()
-        return self.find_request(start)
+        return self._table.find_request(start)
 
     async def _find_context(self, start: sandbox_pb2.ExecStart) -> ExecContext:
         variables = {
@@ -494,8 +482,8 @@ class ExecManager(FlowControl):
         )
         self._table.add(exec_)
         try:
-            reusable_ring = self._table.take_reusable_ring()
-            launch(exec_, start, context, self.link.client, self._shared, reusable_ring)
+            prepared_ring = self._ring_store.take_prepared()
+            launch(exec_, start, context, self.link.client, self._shared, prepared_ring)
         except BaseException:
             self._table.drop(exec_)
             raise
@@ -542,7 +530,7 @@ class ExecManager(FlowControl):
         if self.link.client is None:
             raise SandboxGoneError("the sandbox ended")
         self.link.client.send(Message(Request.SIGNAL, exec_.record.number, number))
-        if number == _SIGKILL:
+        if number == SIGKILL:
             self._overdue.expect_end(exec_, 0)
 
     def resize(self, exec_: Exec, rows: int, columns: int) -> None:

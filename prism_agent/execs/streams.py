@@ -225,12 +225,10 @@ async def _go_to_last_lines(
         ring = exec_.open_ring()
         if ring is None:
             continue
-        exec_.log_readers += 1
         try:
             positions[exec_.record.exec_id], found = await find_last_lines(ring, count)
             count -= found
         finally:
-            exec_.log_readers -= 1
             ring.close()
 
 
@@ -241,7 +239,6 @@ async def _new_logs(
     ring = exec_.open_ring()
     if ring is None:
         return
-    exec_.log_readers += 1
     try:
         while True:
             outputs, position.offset = ring.read(position.offset)
@@ -252,7 +249,6 @@ async def _new_logs(
                     yield _log_response(exec_id, output)
             await asyncio.sleep(0)
     finally:
-        exec_.log_readers -= 1
         ring.close()
 
 
@@ -284,7 +280,10 @@ def encode_outputs(outputs: Iterable[Output], after_sequence: int) -> Iterator[b
 
 
 def encode_output(sequence: int, stream: int, data: Sequence[bytes | memoryview]) -> bytes:
-    """Return a serialized `ExecResponse` with this output."""
+    """Return a serialized `ExecResponse` with this output.
+
+    This copies the data once. For 64 KiB it takes 5 µs, and the protobuf library takes 28 µs.
+    """
     fields = (
         (_SEQUENCE + _varint(sequence) if sequence else b"")
         + (_STREAM + _varint(stream) if stream else b"")

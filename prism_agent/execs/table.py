@@ -1,7 +1,6 @@
 """The table of a sandbox's execs. It also deletes the output and records of old execs."""
 
 import logging
-from pathlib import Path
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
@@ -16,8 +15,6 @@ logger = logging.getLogger(__name__)
 
 #: When the output of an exec is deleted, its command is truncated to this many characters.
 _ARGV_LENGTH_MAX: Final = 256
-#: A ring that uses more disk space is deleted, not reused. The next exec may need no space.
-_REUSED_BYTES_MAX: Final = 64 * 1024
 
 
 class ExecTable:
@@ -53,8 +50,6 @@ class ExecTable:
         #: Execs whose record has changed since it was written.
         self._unsaved: list[Exec] = []
         self._ring_store = ring_store
-        #: An exec whose output is no longer kept. The next exec can reuse its ring file.
-        self._reusable: Exec | None = None
         #: Deletes rings on the disk.
         self.removals = FileRemover()
         self.next_number = remove_orphaned_rings(ring_store) + 1
@@ -84,8 +79,6 @@ class ExecTable:
     def drop(self, exec_: Exec) -> None:
         """Remove an exec from the table, and delete its files."""
         exec_.input.close()
-        if self._reusable is exec_:
-            self._reusable = None
         number = exec_.record.number
         self._by_id.pop(exec_.record.exec_id, None)
         self._by_number.pop(number, None)
@@ -215,26 +208,10 @@ class ExecTable:
         self._kept_bytes -= size
         if self._ring_store.in_memory:
             exec_.ring_path.unlink(missing_ok=True)
-        elif self._reusable is None and exec_.forgotten and size <= _REUSED_BYTES_MAX:
-            self._reusable = exec_
         else:
             self.removals.add(exec_.ring_path, size)
         exec_.truncate_argv(_ARGV_LENGTH_MAX)
         self._without_output[number] = exec_
-
-    def take_reusable_ring(self) -> Path | None:
-        """Return the path of a ring that a new exec can reuse, or None.
-
-        It is the ring of an old exec, or one that was prepared at the start of the sandbox.
-        """
-        old, self._reusable = self._reusable, None
-        if old is None:
-            return self._ring_store.take_prepared()
-        if old.readers or old.log_readers:
-            # A client opened the ring before it was taken out of use.
-            self.removals.add(old.ring_path, _REUSED_BYTES_MAX)
-            return None
-        return old.ring_path
 
 
 def _first_unread(execs: dict[int, Exec]) -> Exec | None:

@@ -46,7 +46,7 @@ def start_reading(
             reason="FILE_ENOTDIR",
         )
 
-    parts = Packer(root, name or b".", _refuse_kernel_files, ids.of_file, ids.of_id).parts()
+    parts = Packer(root, name or b".", refuse_kernel_files, ids.of_file, ids.of_id).parts()
     tree.on_close(parts.close)
     return parts
 
@@ -56,16 +56,6 @@ def next_part(tree: SandboxFiles, parts: Generator[Part, None, None], path: byte
     del tree
     with translate_os_errors(os.fsdecode(path)):
         return next(parts, None)
-
-
-def find_ids(tree: SandboxFiles, user: str) -> tuple[int, int]:
-    """Return the user and group id of a user of the sandbox.
-
-    Raises:
-        InvalidArgumentError: There is no such user.
-    """
-    found = tree.find_user(user)
-    return found.uid, found.gid
 
 
 def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) -> Unpacker:
@@ -86,7 +76,7 @@ def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) 
             f"name: {shorten(os.fsdecode(name))} is not the name of a file", field="name"
         )
     directory = tree.find(os.fsdecode(path), os.O_DIRECTORY)
-    unpacker = Unpacker(directory, name, owners, _refuse_kernel_files)
+    unpacker = Unpacker(directory, name, owners, refuse_kernel_files)
     tree.on_close(unpacker.close)
     return unpacker
 
@@ -105,13 +95,3 @@ def write_part(
         if is_damaged:
             unpacker.discard_file()
         unpacker.feed(data)
-
-
-def _refuse_kernel_files(descriptor: int) -> None:
-    refuse_kernel_files(descriptor)
-
-
-def finish_writing(tree: SandboxFiles, unpacker: Unpacker) -> None:
-    """Set the attributes of the last directories. The results are final then."""
-    del tree
-    unpacker.close()

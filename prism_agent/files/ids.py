@@ -4,7 +4,6 @@ import os
 from typing import Final
 
 from prism_agent.runtime.id_ranges import ids_of_sandbox
-from prism_common.archive.entry import Entry
 from prism_common.archive.unpack import Owners
 from prism_common.errors import InvalidArgumentError
 
@@ -56,8 +55,4 @@ class SandboxIds:
                 id_of=self._outside,
             )
         owner = self._outside(user[0]), self._outside(user[1])
-
-        def owner_of(_entry: Entry) -> tuple[int, int]:
-            return owner
-
-        return Owners(owner_of)
+        return Owners(lambda _: owner)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.flags import parse_cpu, parse_labels, parse_size
 from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_agent.main import command
+from prism_agent.settings import parse_cpu, parse_labels, parse_size
 from prism_common.errors import InvalidArgumentError
 from prism_daemon import settings
 

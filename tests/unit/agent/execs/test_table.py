@@ -8,7 +8,6 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent import limits
 from prism_agent.execs.exec import Exec, request_digest
 from prism_agent.execs.table import ExecTable
-from prism_agent.supervisor.output_ring import Ring
 from prism_agent.supervisor.output_store import RingStore
 from prism_agent.supervisor.protocol import Reason, RingHeader, State
 from tests.unit.agent.fakes import make_exec
@@ -33,9 +32,6 @@ def start(table: ExecTable, directory: Path, output_bytes: int = 1) -> Exec:
 def prune(table: ExecTable) -> None:
     """Prune, and wait until the old rings are deleted."""
     table.prune()
-    spare = table.take_reusable_ring()
-    if spare is not None:
-        spare.unlink()
     table.removals.flush()
 
 
@@ -141,33 +137,6 @@ def test_ring_of_a_background_process_counts_as_growing_even_after_its_deletion(
     table.drop(running)
     assert table.written() == []
     assert table.all() == [ended, left]
-
-
-def test_ring_of_an_old_exec_is_reused_unless_a_client_reads_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "EXECS_KEPT_MAX", 0)
-    table = ExecTable(RingStore(tmp_path))
-    for readers in (0, 1):
-        each = end(start(table, tmp_path, 100_000 if readers else 100))
-        each.ring_path.write_bytes(b"x" * 5000)
-        table.prune()
-        each.log_readers = readers
-        spare = table.take_reusable_ring()
-        assert (spare is None) == bool(readers)
-        if spare is not None:
-            new = tmp_path / "next.ring"
-            ring = Ring.reuse(spare, new, 1 << 20)
-            assert not spare.exists()
-            assert ring.header().state is State.NEW
-            assert ring.read(0) == ([], 0)
-            ring.close()
-    table.removals.flush()
-    assert not each.ring_path.exists()
-    # A ring that background processes may still write to is not reused.
-    end(start(table, tmp_path), forgotten=False)
-    table.prune()
-    assert table.take_reusable_ring() is None
 
 
 def test_half_written_record_leaves_the_previous_one_valid(tmp_path: Path) -> None:
