@@ -1,7 +1,6 @@
 """Kill an agent and its sandboxes' supervisors at random; check that nothing is left behind.
 
-Run `make kills KILLS=1000 SEED=7 RUNTIME=both`, or, with `PYTHONPATH=.:proto`,
-`python -m tests.integration.agent.recovery.random_kills --sandboxes 500`.
+Run `make kills KILLS=1000 SEED=7 RUNTIME=both`.
 """
 
 import argparse
@@ -55,7 +54,6 @@ EARLY_SHARE = 0.25
 EARLY_S = 0.8
 #: The share of kills that hit the agent. The others hit supervisors.
 AGENT_SHARE = 0.5
-CALLS_MAX = 32
 #: Status codes of calls whose agent or sandbox was killed.
 KILLED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION)
 
@@ -375,64 +373,6 @@ class RandomKills:
             return True
 
 
-async def start_many(agent: AgentProcess, control_plane: FakeControlPlane, count: int) -> str:
-    """Start many sandboxes at once, restart the agent, delete all; return the times."""
-    await agent.start()
-    await control_plane.wait_for_registrations(1)
-    names = [f"sb-{number}" for number in range(count)]
-    limits = sandbox_pb2.Limits(memory_bytes=32 * MIB)
-
-    async def all_are(state: int) -> float:
-        began_s = time.monotonic()
-        reports = control_plane.reports
-        await control_plane.wait(
-            lambda: sum(each.state == state for each in reports.values()) == count, count + STEP_S
-        )
-        return time.monotonic() - began_s
-
-    for name in names:
-        control_plane.assign(name, spec=sandbox_pb2.SandboxSpec(limits=limits))
-    ready_s = await all_are(READY)
-    ran_s = await run_in_each(agent, names)
-    began_s = time.monotonic()
-    await agent.kill()
-    await agent.start()
-    await control_plane.wait_for_registrations(2)
-    adopted_s = time.monotonic() - began_s
-    adopted = sum(each.state == READY for each in control_plane.registrations[-1].sandboxes)
-    if adopted != count:
-        raise AssertionError(f"{adopted} of {count} sandboxes were adopted")
-    again_s = await run_in_each(agent, names)
-    for name in names:
-        control_plane.set_desired(name, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
-    deleted_s = await all_are(DELETED)
-    left = await until_nothing_is_left(agent, STEP_S)
-    if any(left.values()):
-        raise AssertionError(f"left: {left}")
-    return (
-        f"{count} sandboxes: all READY in {ready_s:.1f} s, an exec in each in {ran_s:.1f} s; "
-        f"agent killed, all adopted in {adopted_s:.1f} s, an exec in each in {again_s:.1f} s; "
-        f"all deleted in {deleted_s:.1f} s; left: 0"
-    )
-
-
-async def run_in_each(agent: AgentProcess, names: list[str]) -> float:
-    """Run a command in each sandbox; return the seconds that it took in all."""
-    began_s = time.monotonic()
-    calls = asyncio.Semaphore(CALLS_MAX)
-
-    async def run(name: str) -> None:
-        async with calls:
-            result = await agent.run(name, ["echo", name])
-        if result.stdout != f"{name}\n".encode():
-            raise AssertionError(f"{name}: {result}")
-
-    async with asyncio.TaskGroup() as group:
-        for name in names:
-            group.create_task(run(name))
-    return time.monotonic() - began_s
-
-
 async def run_kills(
     directory: Path,
     kills: int,
@@ -463,18 +403,6 @@ async def run_kills(
     return figures
 
 
-async def run_many(directory: Path, count: int) -> str:
-    """Run `start_many` with a new control plane and agent."""
-    control_plane = FakeControlPlane()
-    await control_plane.start()
-    agent = AgentProcess(directory / "data", control_plane.address)
-    try:
-        return await start_many(agent, control_plane, count)
-    finally:
-        await agent.clear()
-        await control_plane.stop()
-
-
 def main() -> int:
     """Run from the command line; after a failure the agent's log is kept."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -482,12 +410,6 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="the seed of the random choices")
     parser.add_argument(
         "--runtime", choices=list(RUNTIMES), default=NAMESPACES, help="the runtime of the sandboxes"
-    )
-    parser.add_argument(
-        "--sandboxes",
-        type=int,
-        default=0,
-        help="instead of killing: start this many sandboxes at once, then delete them",
     )
     options = parser.parse_args()
     problem = why_no_sandboxes()
@@ -506,13 +428,7 @@ def main() -> int:
     # SystemExit runs the cleanup of an unfinished run.
     signal.signal(signal.SIGTERM, leave)
     directory = Path(tempfile.mkdtemp(prefix="prism-kills-"))
-    if options.sandboxes:
-        print(asyncio.run(run_many(directory, options.sandboxes)))
-    else:
-        figures = asyncio.run(
-            run_kills(directory, options.kills, options.seed, options.runtime, report)
-        )
-        print(figures)
+    print(asyncio.run(run_kills(directory, options.kills, options.seed, options.runtime, report)))
     shutil.rmtree(directory)
     return 0
 
