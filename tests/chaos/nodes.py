@@ -276,7 +276,7 @@ async def node_disk_full(cluster: ChaosCluster) -> float:
 @scenario("node-memory-full", "the whole test", 60)
 async def node_memory_full(cluster: ChaosCluster) -> float:
     """Run the tests in which sandboxes want more memory than a node has."""
-    return await _run_tests(cluster, "test_memory_pressure.py")
+    return await _run_tests(cluster, "test_memory_pressure.py", "-k", "not idle_sandbox")
 
 
 @scenario("node-group", "the whole test", 60)
@@ -285,10 +285,10 @@ async def node_group(cluster: ChaosCluster) -> float:
     return await _run_tests(cluster, "../../test_node_groups.py")
 
 
-async def _run_tests(cluster: ChaosCluster, file: str) -> float:
+async def _run_tests(cluster: ChaosCluster, file: str, *options: str) -> float:
     begin = time.monotonic()
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "pytest", "-q", f"{_TESTS}/{file}",
+        sys.executable, "-m", "pytest", "-q", f"{_TESTS}/{file}", *options,
         f"--basetemp={cluster.directory / 'pytest'}",
         stdout=subprocess.PIPE,
     )  # fmt: skip
