@@ -1,5 +1,6 @@
 """Cgroups on directories with plain files, for cases that the kernel of this machine lacks."""
 
+import errno
 import shutil
 import signal
 import subprocess
@@ -7,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.linux import cgroup_discovery, cgroups
+from prism_agent.linux import cgroup_delegation, cgroup_discovery, cgroups
 from prism_agent.linux.cgroup_mounts import (
     CONTROLLERS,
     CgroupMounts,
@@ -182,3 +183,37 @@ def test_missing_cgroups_are_explained(tmp_path: Path) -> None:
     for mounts in (CgroupMounts({}, None), tree_v2(tmp_path, "cpuset io")):
         groups, problem = cgroup_discovery.find(mounts, "node")
         assert (groups, "no memory controller" in problem) == (None, True)
+
+
+def test_v2_reads_usage(tmp_path: Path) -> None:
+    groups, _ = cgroup_discovery.find(tree_v2(tmp_path), "node")
+    assert groups is not None
+    group = tmp_path / "prism" / "node" / "sb"
+    group.mkdir()
+    (group / "memory.current").write_text("4096\n")
+    (group / "pids.current").write_text("3\n")
+    (group / "memory.events").write_text("low 0\nhigh 0\nmax 7\noom 2\noom_kill 1\n")
+    (group / "cpu.stat").write_text("usage_usec 25\nuser_usec 20\n")
+    (group / "memory.max").write_text("8192\n")
+    assert groups.usage("sb") == cgroups.CgroupUsage(4096, 3, 1, 25_000, 8192)
+    (group.parent / "memory.current").write_text("5000\n")
+    (group.parent / "memory.events").write_text("oom_kill 6\n")
+    (group.parent / "cpu.stat").write_text("usage_usec 30\n")
+    assert groups.total_usage() == cgroups.CgroupUsage(5000, 0, 6, 30_000)
+    assert groups.usage("none") == cgroups.CgroupUsage()
+    assert groups.names() == {"sb"}
+    assert list(groups.procs_files("sb")) == [group / "cgroup.procs"]
+
+
+def test_v2_reports_other_processes_in_the_agents_cgroup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(parent: Path, node_id: str) -> Path:
+        raise OSError(errno.EBUSY, "Device or resource busy")
+
+    mounts = tree_v2(tmp_path)
+    (tmp_path / "cgroup.procs").write_text("")
+    monkeypatch.setattr(cgroup_delegation, "_prepare", refuse)
+    groups, problem = cgroup_discovery.find(mounts, "node")
+    assert groups is None
+    assert "other processes are in the agent's cgroup" in problem

@@ -7,6 +7,7 @@ reports, fencing and adoption, which it does not check.
 import itertools
 
 import hypothesis.strategies as st
+import pytest
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from msgspec.structs import replace
@@ -55,6 +56,26 @@ def test_a_higher_start_count_stops_a_running_sandbox_first() -> None:
     reconciler = ready()
     assert reconciler.assign(1, [assignment(start=2)], False) == [Stop("a", 5.0)]
     assert Start("a") in reconciler.stopped("a")
+
+
+@pytest.mark.parametrize(
+    ("wanted", "action"),
+    [
+        (assignment(desired=Desired.STOPPED), Stop("a", 5.0)),
+        (assignment(desired=Desired.DELETED), Delete("a", 5.0)),
+        (assignment(desired=Desired.PAUSED), Pause("a")),
+        (replace(assignment(), spec=b"other"), Resize("a")),
+    ],
+)
+def test_an_assignment_during_a_start_follows_the_start(wanted: Assignment, action: Action) -> None:
+    reconciler = Reconciler(1)
+    reconciler.assign(1, [assignment(), assignment("b")], False)
+    reconciler.assign(1, [wanted], False)
+    assert reconciler.sandboxes["a"].phase is Phase.STARTING
+    # A sandbox in the queue does not have to start first.
+    assert reconciler.assign(1, [assignment("b", Desired.DELETED)], False) == [Delete("b", 5.0)]
+    assert reconciler.started("a", "r")[-1] == action
+    reconciler.check()
 
 
 def test_deleting_an_unknown_sandbox_reports_it_as_deleted() -> None:

@@ -151,6 +151,7 @@ async def test_terminal_accepts_input_and_a_new_size(supervisor: SharedSuperviso
     os.close(writing)
     supervisor.supervised.client.send(Message(Request.SIGNAL, 1, 9))
     assert (await supervisor.supervised.wait(1, State.DRAINED)).signal == 9
+    assert supervisor.files.open_input(1) == -1
 
 
 async def test_missing_or_linked_spec_is_refused(supervisor: SharedSupervisor) -> None:
