@@ -170,6 +170,8 @@ async def test_logs_contain_the_output_of_execs(agent: AgentProcess, sandbox: st
     seen.append((await follow.read()).data)
     assert seen == [b"one\n", b"two\n", b"three\n"]
     follow.cancel()
+    tail = agent.stub.StreamLogs(sandbox_pb2.StreamLogsRequest(sandbox=sandbox, tail_lines=2))
+    assert [piece.data async for piece in tail] == [b"two\n", b"three\n"]
     request.exec_id = first.exec_id
     assert [piece.data async for piece in agent.stub.StreamLogs(request)] == [b"one\n"]
     request.exec_id = "main"

@@ -83,3 +83,11 @@ async def test_reports_are_resent_until_acknowledged(
     await fake_agent.start()
     # After the acknowledgement the agent removes its record.
     await wait_until(lambda: "sb-1" not in fake_agent.records())
+
+
+async def test_calls_about_other_nodes_are_sent_to_a_control_node(fake_agent: AgentProcess) -> None:
+    for call in (
+        fake_agent.node.ListNodes(node_pb2.ListNodesRequest()),
+        fake_agent.node.WatchNodes(node_pb2.WatchNodesRequest()).read(),
+    ):
+        assert "send it to a control node" in (await failure(call)).message
