@@ -49,7 +49,7 @@ class SessionServer(Protocol):
         self,
         register: agent_pb2.Register,
         requests: AsyncIterator[agent_pb2.SessionRequest],
-        write: Callable[[agent_pb2.SessionResponse | bytes], Awaitable[None]],
+        write: Callable[[agent_pb2.SessionResponse], Awaitable[None]],
     ) -> None:
         """Serve a registered agent until its session ends."""
 

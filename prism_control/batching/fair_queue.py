@@ -11,7 +11,7 @@ together. A filter adds the time to skip the flows that it holds back.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Generic, TypeAlias, TypeVar
 
 #: Cost that a flow may remove in one round. Costs are bytes: this is a few dozen small commands.
@@ -51,9 +51,6 @@ class FairQueue(Generic[T]):
 
     def __len__(self) -> int:
         return self._length
-
-    def __iter__(self) -> Iterator[T]:
-        return (item for flow in self._rotation for item, _ in flow.items)
 
     def first(self, flow: str) -> T | None:
         """Return the oldest item of a flow, or None if the flow has no items."""

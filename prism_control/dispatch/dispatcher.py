@@ -23,8 +23,7 @@ from prism_control.dispatch.session import (
     Write,
     pause,
 )
-from prism_control.encoding.assignment_bytes import encode_assignments
-from prism_control.encoding.rows import amounts_of, node_labels, runtime_of
+from prism_control.encoding.rows import amounts_of, assignment_proto, node_labels, runtime_of
 from prism_control.encoding.secret_cipher import SecretCipher, login_name
 from prism_control.metrics import LeaderMetrics
 from prism_control.scheduler.assignments import AgentDispatch, Assignment, Dispatch
@@ -352,7 +351,13 @@ class Dispatcher:
         self._metrics.dispatch_size.observe(len(assignments))
         ids = (one.sandbox_id for one in assignments)
         traces = {each: span for each in ids if (span := tracing.forget(each))}
-        await write(encode_assignments(context.term, assignments, traces, complete=complete))
+        batch = agent_pb2.AssignmentBatch(
+            term=context.term,
+            assignments=map(assignment_proto, assignments),
+            traces=traces,
+            complete=complete,
+        )
+        await write(agent_pb2.SessionResponse(assignments=batch))
 
     async def _send_secret(self, context: LeaderContext, name: str, write: Write) -> None:
         """Send the value of a secret, unless it was removed, has none, or cannot be decrypted."""

@@ -22,8 +22,8 @@ from prism_daemon.notifier import Notifier
 _UNPACED_MESSAGES_PER_S: Final = 200.0
 _UNPACED_MESSAGES_BURST: Final = 64.0
 
-#: Writes a response, or its encoded bytes, to a session's stream.
-Write = Callable[[agent_pb2.SessionResponse | bytes], Awaitable[None]]
+#: Writes a response to a session's stream.
+Write = Callable[[agent_pb2.SessionResponse], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +112,7 @@ class LockedWriter:
         self._write = write
         self._lock = asyncio.Lock()
 
-    async def __call__(self, response: agent_pb2.SessionResponse | bytes) -> None:
+    async def __call__(self, response: agent_pb2.SessionResponse) -> None:
         """Send a message."""
         async with self._lock:
             await self._write(response)

@@ -35,14 +35,9 @@ class CommitWatch:
         #: Loop time before which there is no other announcement.
         self._next_announcement_s = 0.0
 
-    @property
-    def is_active(self) -> bool:
-        """Whether a check is scheduled."""
-        return self._timer is not None
-
     def start(self) -> None:
         """Schedule a check of the entries that are in the log now, unless one is scheduled."""
-        if not self.is_active:
+        if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(
                 _COMMIT_TIMEOUT_S, self._check, self._core.log.last_index
             )

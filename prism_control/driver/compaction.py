@@ -5,9 +5,9 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final
 
-from prism_control.driver.disk import Disk
+from prism_control.driver.interfaces import Disk, StateMachine
 from prism_control.raft.core import Core
 from prism_control.raft.membership.configuration import VOTERS_MAX
 from prism_control.raft.types import MemberId, SnapshotMeta
@@ -32,20 +32,6 @@ _PAUSE_S: Final = 0.006
 #: avoid that, each voter's thresholds are lower than those of the voter before it by this share.
 _STAGGER: Final = 0.1
 _FACTOR_MIN: Final = 1 - (VOTERS_MAX - 1) * _STAGGER
-
-
-class Snapshottable(Protocol):
-    """A state machine that can be saved to a snapshot and loaded from one."""
-
-    def snapshot(self) -> Callable[[], Iterable[bytes]]:
-        """Freeze the current state; return a function that encodes it, in any thread."""
-
-    def restore(self, chunks: Iterable[bytes]) -> Callable[[], None]:
-        """Decode a snapshot, in any thread.
-
-        Returns:
-            A function that makes the decoded state the current one. Call it on the event loop.
-        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +72,7 @@ class Compactor:
         core: Core,
         store: LogStore,
         snapshots: SnapshotStore,
-        machine: Snapshottable,
+        machine: StateMachine,
         disk: Disk,
         wake: Callable[[], None],
         policy: SnapshotPolicy,

@@ -15,8 +15,7 @@ from prism_common.errors import (
 from prism_control.driver.clock import TickClock
 from prism_control.driver.commit_watch import CommitWatch
 from prism_control.driver.compaction import Compactor, SnapshotPolicy
-from prism_control.driver.disk import Disk, DiskThread
-from prism_control.driver.interfaces import Batch, MessageSink, ProposalSource, StateMachine
+from prism_control.driver.interfaces import Batch, Disk, MessageSink, ProposalSource, StateMachine
 from prism_control.driver.proposals import PendingProposals
 from prism_control.driver.read_barriers import ReadBarriers
 from prism_control.metrics import RaftMetrics
@@ -91,7 +90,7 @@ class Driver:
         self._machine = machine
         self._source = source
         self._metrics = metrics
-        self._disk: Disk = disk or DiskThread()
+        self._disk = disk or Disk()
         self._wake = asyncio.Event()
         self._clock = TickClock(self._wake)
         self._inbox: list[Message] = []

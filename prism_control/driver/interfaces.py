@@ -1,15 +1,33 @@
-"""Protocols of the components that the driver works with."""
+"""The components that the driver works with. The simulator and tests replace them."""
 
-from collections.abc import Iterable, Sequence
-from typing import Protocol
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Protocol, TypeVar
 
 from prism_common.errors import PrismError
-from prism_control.driver.compaction import Snapshottable
 from prism_control.raft.types import Message
 from prism_control.state.commands import Proposal
 
+T = TypeVar("T")
 
-class StateMachine(Snapshottable, Protocol):
+
+class Disk:
+    """Runs disk writes one after another in a thread, so they do not block the event loop."""
+
+    def __init__(self) -> None:
+        self._thread = ThreadPoolExecutor(1, "raft-disk")
+
+    async def run(self, function: Callable[..., T], *args: Any) -> T:
+        """Call `function(*args)` after all earlier jobs; return its result or raise its error."""
+        return await asyncio.get_running_loop().run_in_executor(self._thread, function, *args)
+
+    def close(self) -> None:
+        """Wait until the running job is done, then end the thread."""
+        self._thread.shutdown()
+
+
+class StateMachine(Protocol):
     """The replicated state machine, which applies committed entries in order."""
 
     def apply(self, index: int, data: bytes, proposal: Proposal | None = None) -> object:
@@ -19,6 +37,16 @@ class StateMachine(Snapshottable, Protocol):
             index: Log index of the entry.
             data: Encoded commands of the entry.
             proposal: The decoded form of `data`, if this member still has it; this saves decoding.
+        """
+
+    def snapshot(self) -> Callable[[], Iterable[bytes]]:
+        """Freeze the current state; return a function that encodes it, in any thread."""
+
+    def restore(self, chunks: Iterable[bytes]) -> Callable[[], None]:
+        """Decode a snapshot, in any thread.
+
+        Returns:
+            A function that makes the decoded state the current one. Call it on the event loop.
         """
 
 

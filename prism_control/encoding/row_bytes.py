@@ -31,11 +31,11 @@ _NUMBERS_MAX: Final = 4096
 _EVENT_BYTES_MAX: Final = 1 * limits.MIB
 #: Encoded parts are kept as strings with one character per byte, because f-strings concatenate them
 #: in two thirds of the time that bytes take.
-ENCODING: Final = "latin-1"
+_ENCODING: Final = "latin-1"
 #: Size limit for a response with several events: far below the limit for messages.
 _BATCHED_BYTES_MAX: Final = 1 * limits.MIB
 #: Longest id or name that the code below encodes: the length must fit into one byte.
-LENGTH_MAX: Final = 0x7F
+_LENGTH_MAX: Final = 0x7F
 
 # Field tags, each one byte: the field number and the wire type 2 (length-delimited) or 0 (varint).
 
@@ -49,15 +49,15 @@ _RESULT_SANDBOX: Final = chr(sandbox_pb2.ItemResult.SANDBOX_FIELD_NUMBER << 3 | 
 
 
 @functools.lru_cache(maxsize=_NUMBERS_MAX)
-def varint(number: int) -> str:
+def _varint(number: int) -> str:
     """Encode a number from 0 to 2⁶³ − 1 as a protobuf varint: 7 bits per byte, lowest first."""
     if number < 0x80:
         return chr(number)
-    return chr(number & 0x7F | 0x80) + varint(number >> 7)
+    return chr(number & 0x7F | 0x80) + _varint(number >> 7)
 
 
 def _encoded(proto: sandbox_pb2.Sandbox) -> str:
-    return proto.SerializeToString().decode(ENCODING)
+    return proto.SerializeToString().decode(_ENCODING)
 
 
 _STATES: Final = tuple(
@@ -114,7 +114,7 @@ def _encoded_rows(rows: Iterable[SandboxRow], bytes_max: int) -> list[str]:
             # Rows that have failed or wait for a node have texts of their own. They are few.
             row.last_seen_ms or row.reason or row.message or row.placement or row.preemption
             # Never true for ids and names of the current release.
-            or len(both) > LENGTH_MAX or not both.isascii()
+            or len(both) > _LENGTH_MAX or not both.isascii()
         ):  # fmt: skip
             text = _encoded(sandbox_proto(row))
         else:
@@ -125,7 +125,7 @@ def _encoded_rows(rows: Iterable[SandboxRow], bytes_max: int) -> list[str]:
             # The revision always has at least two bytes. Protobuf allows the unneeded byte.
             text = (
                 f"{_ID}{chr(len(key))}{key}{_NAME}{chr(len(name))}{name}{spec_text}"
-                f"{_REVISION}{chr(revision & 0x7F | 0x80)}{varint(revision >> 7)}"
+                f"{_REVISION}{chr(revision & 0x7F | 0x80)}{_varint(revision >> 7)}"
                 f"{_STATES[row.state]}"
                 f"{_placement(row.node_id, row.node_name, row.runtime, row.generation)}"
                 f"{_times(row.create_ms, row.schedule_ms, row.ready_ms, row.end_ms, row.expire_ms)}"
@@ -141,7 +141,7 @@ def _encoded_rows(rows: Iterable[SandboxRow], bytes_max: int) -> list[str]:
 
 def encode_row(row: SandboxRow) -> bytes:
     """Encode a row as a `Sandbox`, in a fifth of the time that `sandbox_proto` takes."""
-    return _encoded_rows((row,), sys.maxsize)[0].encode(ENCODING)
+    return _encoded_rows((row,), sys.maxsize)[0].encode(_ENCODING)
 
 
 def encode_rows(rows: Iterable[SandboxRow], bytes_max: int) -> tuple[bytes, int]:
@@ -154,11 +154,11 @@ def encode_rows(rows: Iterable[SandboxRow], bytes_max: int) -> tuple[bytes, int]
     Returns:
         The encoded bytes, and the number of rows in them.
     """
-    fields = [f"{_FIELD}{varint(len(text))}{text}" for text in _encoded_rows(rows, bytes_max)]
+    fields = [f"{_FIELD}{_varint(len(text))}{text}" for text in _encoded_rows(rows, bytes_max)]
     size = sum(map(len, fields))
     while len(fields) > 1 and size > bytes_max:
         size -= len(fields.pop())
-    return "".join(fields).encode(ENCODING), len(fields)
+    return "".join(fields).encode(_ENCODING), len(fields)
 
 
 def encode_results(outcomes: Iterable[SandboxRow | bytes]) -> bytes:
@@ -173,12 +173,12 @@ def encode_results(outcomes: Iterable[SandboxRow | bytes]) -> bytes:
     fields: list[str] = []
     for outcome in ordered:
         if isinstance(outcome, bytes):
-            result = outcome.decode(ENCODING)
+            result = outcome.decode(_ENCODING)
         else:
             sandbox = next(sandboxes)
-            result = f"{_RESULT_SANDBOX}{varint(len(sandbox))}{sandbox}"
-        fields.append(f"{_FIELD}{varint(len(result))}{result}")
-    return "".join(fields).encode(ENCODING)
+            result = f"{_RESULT_SANDBOX}{_varint(len(sandbox))}{sandbox}"
+        fields.append(f"{_FIELD}{_varint(len(result))}{result}")
+    return "".join(fields).encode(_ENCODING)
 
 
 class WatchEventCache:

@@ -9,6 +9,7 @@ from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.image_names import SHARED, split_owner, without_owner
+from prism_control.scheduler.assignments import Assignment
 from prism_control.state.model import (
     CERTIFIED_LABEL,
     EGRESS_LABEL,
@@ -196,6 +197,30 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
         proto.placement.add(
             node_id=refusal.node_id, node_name=refusal.node_name, reason=refusal.reason
         )
+    return proto
+
+
+def assignment_proto(assignment: Assignment) -> agent_pb2.Assignment:
+    """Convert an assignment for an agent."""
+    spec = assignment.spec
+    proto = agent_pb2.Assignment(
+        sandbox_id=assignment.sandbox_id,
+        generation=assignment.generation,
+        desired=agent_pb2.DesiredState.ValueType(assignment.desired),
+        spec=None if spec is None else spec_proto(spec),
+        expire_time=timestamp(assignment.expire_ms),
+        name=assignment.name,
+        grace_period=duration(assignment.grace_ms),
+        start_count=assignment.start_count,
+        project=assignment.project,
+    )
+    if spec is not None:
+        # Clients see names without the project, but agents must tell the projects apart.
+        proto.spec.image = spec.image
+        if spec.private is not None:
+            proto.spec.network.private.name = spec.private.name
+        for secret, use in zip(proto.spec.secrets, spec.secrets, strict=True):
+            secret.name = use.name
     return proto
 
 

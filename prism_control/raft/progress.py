@@ -84,11 +84,6 @@ class Progress:
         #: Total size of the messages in `_inflight`.
         self.inflight_bytes = 0
 
-    @property
-    def inflight_messages(self) -> int:
-        """Number of unanswered messages with entries."""
-        return len(self._inflight)
-
     def record_contact(self) -> None:
         """Record that a message from this member has arrived."""
         self.recent_active = True

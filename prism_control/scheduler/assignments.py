@@ -125,16 +125,6 @@ class AgentDispatch:
             self._update(row)
 
     @property
-    def starting_count(self) -> int:
-        """Number of starts in flight."""
-        return len(self._starting)
-
-    @property
-    def queued_start_count(self) -> int:
-        """Number of starts that are held back because too many are in flight."""
-        return len(self._starts)
-
-    @property
     def has_changes(self) -> bool:
         """Whether `take` would return assignments."""
         if not self._completed or self._updates or self._removals:

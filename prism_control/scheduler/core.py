@@ -273,11 +273,6 @@ class Scheduler:
         """Number of sandboxes that wait for a decision."""
         return len(self._pending)
 
-    @property
-    def reserved_count(self) -> int:
-        """Number of decisions that are not committed yet."""
-        return len(self._reserved)
-
     def waiting(self) -> list[tuple[Shape, int]]:
         """Return the shapes for which no node has room, with their numbers, most urgent first.
 
@@ -297,11 +292,6 @@ class Scheduler:
             if not shape.volumes and NODE_LABEL not in dict(shape.node_selector):
                 found[shape] = found.get(shape, 0) + count
         return list(found.items())
-
-    def score(self, node_id: str) -> float | None:
-        """Return the score of a node, from 0 to 100; None if the node is unknown."""
-        view = self._nodes.get(node_id)
-        return None if view is None else view.score
 
     def decide(self, now_ms: int, limit: int = PLACEMENTS_MAX) -> AssignSandboxes | None:
         """Place up to `limit` pending sandboxes. Return None if there is nothing to propose.
@@ -359,7 +349,7 @@ class Scheduler:
                 tries -= 1
                 continue
             self._pending.pop(queue)
-            placements.append(self._reserve(entry, queue, view))
+            placements.append(self._reserve(entry[3], entry, queue, view))
             if self._shares.are_needed:
                 project = turns.end()
         return placements
@@ -372,19 +362,20 @@ class Scheduler:
         while queue.members and (view := self._choose(queue)) is not None:
             entry = self._pending.first_parked(queue)
             self._pending.pop_parked(queue)
-            placements.append(self._reserve(entry, queue, view))
+            placements.append(self._reserve(entry[3], entry, queue, view))
         return placements
 
-    def _reserve(self, entry: QueueEntry, queue: ShapeQueue, view: NodeView) -> Placement:
-        """Allocate what a waiting sandbox needs on a node."""
+    def _reserve(
+        self, sandbox_id: str, entry: QueueEntry | None, queue: ShapeQueue, view: NodeView
+    ) -> Placement:
+        """Allocate what a sandbox needs on a node. It has no entry if it does not exist yet."""
         shape = queue.shape
         view.allocate(queue.held, 1)
-        if self._shares.are_needed:
-            self._shares.allocate(shape.project, queue.held, 1)
-        self._reserved[entry[3]] = Reservation(view.row.id, queue.held, shape, entry)
-        self._bind(entry[3], shape, view.row.id)
+        self._shares.allocate(shape.project, queue.held, 1)
+        self._reserved[sandbox_id] = Reservation(view.row.id, queue.held, shape, entry)
+        self._bind(sandbox_id, shape, view.row.id)
         self._volumes.reserve(shape, view.row.id)
-        return _placement(entry[3], entry[2], view, shape)
+        return _placement(sandbox_id, GENERATION_FIRST if entry is None else entry[2], view, shape)
 
     def _bind(self, sandbox_id: str, shape: Shape, node_id: str) -> None:
         """Record the node of a sandbox, if the places of others depend on it."""
@@ -406,8 +397,7 @@ class Scheduler:
             view = self._nodes[claim.node_id]
             placements.append(_placement(key, claim.entry[2], view, claim.shape))
             self._reserved[key] = Reservation(*claim[:4])
-            if self._shares.are_needed:
-                self._shares.allocate(claim.shape.project, claim.held, 1)
+            self._shares.allocate(claim.shape.project, claim.held, 1)
             self._volumes.reserve(claim.shape, claim.node_id)
         return placements
 
@@ -505,13 +495,7 @@ class Scheduler:
                 unplaced += 1
                 queues[shape] = None
                 continue
-            placements.append(_placement(key, GENERATION_FIRST, view, shape))
-            view.allocate(queue.held, 1)
-            if self._shares.are_needed:
-                self._shares.allocate(create.project, queue.held, 1)
-            self._reserved[key] = Reservation(view.row.id, queue.held, shape, None)
-            self._bind(key, shape, view.row.id)
-            self._volumes.reserve(shape, view.row.id)
+            placements.append(self._reserve(key, None, queue, view))
         return placements, unplaced
 
     @contextmanager
@@ -590,8 +574,7 @@ class Scheduler:
             held = held_resources(row)
             view.allocate(held, sign)
             self._priorities[row.spec.priority] += sign
-            if self._shares.are_needed:
-                self._shares.allocate(row.project, held, sign)
+            self._shares.allocate(row.project, held, sign)
             if row.spec.private is not None or row.spec.group is not None:
                 if sign > 0:
                     self._bind(row.id, shape_of(row.spec, row.project), row.node_id)
@@ -602,8 +585,7 @@ class Scheduler:
 
     def _release(self, sandbox_id: str, reservation: Reservation) -> None:
         del self._reserved[sandbox_id]
-        if self._shares.are_needed:
-            self._shares.allocate(reservation.shape.project, reservation.held, -1)
+        self._shares.allocate(reservation.shape.project, reservation.held, -1)
         self._unbind(sandbox_id)
         self._volumes.release(reservation.shape)
         view = self._nodes.get(reservation.node_id)

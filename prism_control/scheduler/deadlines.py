@@ -39,9 +39,6 @@ class Deadlines:
         for row in rows:
             self._put(row)
 
-    def __len__(self) -> int:
-        return len(self._due_ms)
-
     def observe(self, events: Sequence[Event]) -> None:
         """Process committed changes of sandboxes."""
         for event in events:

@@ -28,7 +28,7 @@ class ProjectShares:
 
     def __init__(self, nodes: Mapping[str, NodeView]) -> None:
         self._nodes = nodes
-        #: Whether there are several projects. Before that, nobody needs to call `allocate`.
+        #: Whether there are several projects. Before that, `allocate` does nothing.
         self.are_needed = False
         #: By project: CPU, memory, disk, slots. Without projects that never had a sandbox.
         self._held: dict[str, list[int]] = {}
@@ -75,10 +75,8 @@ class ProjectShares:
 
     def allocate(self, project: str, amounts: ResourceAmounts, sign: int) -> None:
         """Record that a project holds more, or less with sign −1."""
-        held = self._held.get(project)
-        if held is None:
-            held = self._held[project] = [0, 0, 0, 0]
-        add(held, amounts, sign)
+        if self.are_needed:
+            add(self._held.setdefault(project, [0, 0, 0, 0]), amounts, sign)
 
     def has_share_without(self, project: str, lost: ResourceAmounts, other: str) -> bool:
         """Whether a project would still have its share of the cluster if it lost something.
@@ -86,12 +84,7 @@ class ProjectShares:
         The share is its weight, divided by the weights of all projects that have sandboxes, and of
         the `other` one that wants some.
         """
-        active = {name for name, held in self._held.items() if held[3] > 0} | {other}
-        weights = sum(self._weights.get(name, WEIGHT_DEFAULT) for name in active)
-        self.allocate(project, lost, -1)
-        share = self.share(project)
-        self.allocate(project, lost, 1)
-        return share * weights >= 1.0
+        return self._part_of_share(project, lost, -1, {other}) >= 1.0
 
     def may_hold(self, project: str, amounts: ResourceAmounts, others: Collection[str]) -> bool:
         """Whether a project would have at most its share of the cluster if it held more.
@@ -100,12 +93,18 @@ class ProjectShares:
         """
         if not self.are_needed:
             return True
-        active = {name for name, held in self._held.items() if held[3] > 0} | {project, *others}
+        return self._part_of_share(project, amounts, 1, {project, *others}) <= 1.0
+
+    def _part_of_share(
+        self, project: str, amounts: ResourceAmounts, sign: int, wanting: set[str]
+    ) -> float:
+        """Return how much of its share a project would have with more, or less with sign −1."""
+        active = {name for name, held in self._held.items() if held[3] > 0} | wanting
         weights = sum(self._weights.get(name, WEIGHT_DEFAULT) for name in active)
-        self.allocate(project, amounts, 1)
+        self.allocate(project, amounts, sign)
         share = self.share(project)
-        self.allocate(project, amounts, -1)
-        return share * weights <= 1.0
+        self.allocate(project, amounts, -sign)
+        return share * weights
 
     def share(self, project: str) -> float:
         """Return the dominant share of a project, divided by its weight."""

@@ -35,9 +35,6 @@ class StartQueue:
         #: The time of the project whose start was sent last.
         self._time = 0.0
 
-    def __len__(self) -> int:
-        return sum(len(project.rows) for project in self._projects.values())
-
     def __bool__(self) -> bool:
         return bool(self._projects)
 

@@ -22,7 +22,6 @@ from prism_control.state import (
     placement_handlers,
     project_handlers,
     region_handlers,
-    registry_handlers,
     sandbox_handlers,
     secret_handlers,
     volume_handlers,
@@ -121,8 +120,8 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     commands.MoveSandboxes: node_handlers.move,
     commands.RaiseVersion: node_handlers.raise_version,
     commands.SetNodeImages: node_handlers.set_images,
-    commands.SetRegistryLogin: registry_handlers.set_login,
-    commands.RemoveRegistryLogin: registry_handlers.remove_login,
+    commands.SetRegistryLogin: secret_handlers.set_login,
+    commands.RemoveRegistryLogin: secret_handlers.remove_login,
     PutToken: project_handlers.put_token,
     RemoveToken: lambda tables, item: tables.tokens.remove(item),
     CreateProject: project_handlers.create_project,
@@ -476,10 +475,6 @@ class Machine:
         """Return the resources that are allocated to the sandboxes of a node."""
         return self._tables.allocated(node_id)
 
-    def sandbox_count_on(self, node_id: str) -> int:
-        """Return the number of sandboxes that are placed on a node."""
-        return len(self._tables.by_node.get(node_id, ()))
-
     def in_private_networks(self) -> list[SandboxRow]:
         """Return the placed sandboxes that have a private network."""
         networks = self._tables.private_networks.values()
@@ -687,22 +682,7 @@ class Machine:
         machine = cls()
         machine.applied_index = view.index
         machine._tables = Tables(view.revision, view.now_ms, view.command_version)
-        for access in view.access:
-            machine._tables.tokens.load(access.tokens)
-        machine._tables.load(
-            view.sandboxes,
-            view.nodes,
-            view.requests,
-            view.registry_logins,
-            view.projects,
-            view.volumes,
-            view.secrets,
-            view.node_groups,
-            view.instances,
-            view.regions,
-            view.region_access,
-        )
-        machine._tables.usage.load(view.usage, view.node_totals)
+        machine._tables.load(view)
         return machine
 
     def digest(self) -> str:

@@ -358,9 +358,6 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
 
 #: The first generation of a sandbox.
 GENERATION_FIRST: Final = 1
-#: Used for each create: reading a module-level name is faster than reading an enum member.
-_PENDING: Final = SandboxState.PENDING
-_RUNNING: Final = DesiredState.RUNNING
 
 
 def new_sandbox(
@@ -371,8 +368,8 @@ def new_sandbox(
         sandbox_id,
         name,
         spec,
-        _PENDING,
-        _RUNNING,
+        SandboxState.PENDING,
+        DesiredState.RUNNING,
         GENERATION_FIRST,
         revision,
         revision,

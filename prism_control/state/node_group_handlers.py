@@ -153,7 +153,7 @@ def _set_state(tables: Tables, change: InstanceChange) -> bool:
     elif known.state is InstanceState.STOPPING:
         return False  # the provider may have stopped it already
     elif change.state is InstanceState.STOPPING:
-        if node is not None and has_any(tables, node):
+        if node is not None and node.id in tables.by_node:  # a sandbox, even if only its files
             return False
     elif known.state in (InstanceState.ENDING, change.state):
         return False
@@ -178,11 +178,6 @@ def count_instances(tables: Tables) -> dict[str, InstanceCounts]:
         is_wanted = row.state is InstanceState.WANTED
         found[row.group][(row.name not in tables.node_names) if is_wanted else 2] += 1
     return {name: InstanceCounts(*counts) for name, counts in found.items()}
-
-
-def has_any(tables: Tables, node: NodeRow) -> bool:
-    """Return whether a node has a sandbox, even if only its files."""
-    return next(iter(tables.placed_on(node.id)), None) is not None
 
 
 def _node_of(tables: Tables, name: str) -> NodeRow | None:

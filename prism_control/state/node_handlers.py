@@ -60,12 +60,6 @@ LOST_NODE_KEPT_MS: Final = 24 * 3600 * 1000
 #: Maximum length of a message from an agent, so that rows stay small.
 _MESSAGE_LENGTH_MAX: Final = 500
 
-#: Used for each report: reading a module-level name is faster than reading an enum member.
-_READY: Final = SandboxState.READY
-_STARTING: Final = SandboxState.STARTING
-_DELETED: Final = SandboxState.DELETED
-_LOST: Final = SandboxState.LOST
-_REPORT_DELETED: Final = Cause.REPORT_DELETED
 _DESIRED_AFTER: Final = {
     SandboxState.STOPPING: DesiredState.STOPPED,
     SandboxState.STOPPED: DesiredState.STOPPED,
@@ -348,10 +342,10 @@ def _report(tables: Tables, node_id: str, report: Report) -> bool:
     row = tables.sandboxes.get(report.sandbox_id)
     if row is None or row.node_id != node_id or row.generation != report.generation:
         return False
-    if row.state is _LOST:
+    if row.state is SandboxState.LOST:
         return _recover_lost(tables, row, report)
     cause = CAUSE_OF_REPORT[report.state]
-    if report.start_count < row.start_count and cause is not _REPORT_DELETED:
+    if report.start_count < row.start_count and cause is not Cause.REPORT_DELETED:
         return False  # the agent has not received the latest start command yet
     state = next_state(row.state, cause)
     if state is None:
@@ -361,7 +355,7 @@ def _report(tables: Tables, node_id: str, report: Report) -> bool:
     if state is row.state and row.acknowledged and runtime == row.runtime:
         # Nothing new, except for LIMITS_NOT_HELD, which can appear and disappear while the sandbox
         # runs, for the progress of a start, and for failures to pause or resume.
-        has_news = state is _STARTING or LIMITS_NOT_HELD in (report.reason, row.reason)
+        has_news = state is SandboxState.STARTING or LIMITS_NOT_HELD in (report.reason, row.reason)
         if has_news and _has_new_reason(report, row):
             message = report.message[:_MESSAGE_LENGTH_MAX]
             tables.update_sandbox(row, reason=report.reason, message=message)
@@ -389,26 +383,24 @@ def _report(tables: Tables, node_id: str, report: Report) -> bool:
     # reports another one.
     kept = ended or moving
     end_ms = row.end_ms
-    if ended and (not end_ms or state is _DELETED):
+    if ended and (not end_ms or state is SandboxState.DELETED):
         end_ms = now_ms
     reason = row.reason if moving else report.reason or (row.reason if kept else "")
     message = report.message or (row.message if kept else "")
     desired = _DESIRED_AFTER.get(state, row.desired)
     if report.reason in PAUSE_FAILURES:
         desired = _DESIRED_OF.get(state, desired)
-    fresh = replace(
+    tables.update_sandbox(
         row,
-        revision=tables.revision + 1,
         state=state,
         desired=desired,
         runtime=runtime,
         reason=reason,
         message=message[:_MESSAGE_LENGTH_MAX],
-        ready_ms=now_ms if state is _READY else row.ready_ms,
+        ready_ms=now_ms if state is SandboxState.READY else row.ready_ms,
         end_ms=end_ms,
         acknowledged=True,
     )
-    tables.replace_sandbox(row, fresh)
     return True
 
 
@@ -429,19 +421,19 @@ def _recover_lost(tables: Tables, row: SandboxRow, report: Report) -> bool:
 
     Reports that were sent before the loss are ignored.
     """
-    state = next_state(_LOST, CAUSE_OF_REPORT[report.state])
+    state = next_state(SandboxState.LOST, CAUSE_OF_REPORT[report.state])
     is_node_lost = tables.nodes[row.node_id].state is NodeState.LOST
-    if state is None or (is_node_lost and state is not _DELETED):
+    if state is None or (is_node_lost and state is not SandboxState.DELETED):
         return False
     # Carry out commands from before the loss that the node has not received.
     if row.displaced_by and state is SandboxState.STOPPED:
         state = SandboxState.QUEUED
-    elif state is not _DELETED:
+    elif state is not SandboxState.DELETED:
         if row.desired is not DesiredState.STOPPED and report.start_count < row.start_count:
             state = SandboxState.STARTING
         elif row.desired is DesiredState.STOPPED and state not in _ENDED:
             state = SandboxState.STOPPING
-    is_ready = state is _READY
+    is_ready = state is SandboxState.READY
     tables.update_sandbox(
         row,
         state=state,

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec.structs import replace
-
 from prism_control.state.commands import AssignSandboxes, Explanation, Placement, Preemption
 from prism_control.state.model import (
     PREEMPTED,
@@ -33,9 +31,6 @@ from prism_control.state.volume_handlers import bind, can_use
 PREEMPTION_NOTICE_MS: Final = 30_000
 #: Sandboxes that a message about a preemption names.
 _NAMES_MAX: Final = 5
-#: Used for each placement: reading a module-level name is faster than reading an enum member.
-_PLACE: Final = Cause.PLACE
-_NODE_READY: Final = NodeState.READY
 _NOTHING_HELD: Final = (0, 0, 0, 0)
 
 
@@ -55,8 +50,8 @@ def _place(tables: Tables, placement: Placement) -> bool:
     node = tables.nodes.get(placement.node_id)
     if row is None or node is None or row.generation != placement.generation:
         return False
-    state = next_state(row.state, _PLACE)
-    if state is None or node.state is not _NODE_READY or node.cordoned:
+    state = next_state(row.state, Cause.PLACE)
+    if state is None or node.state is not NodeState.READY or node.cordoned:
         return False
     if row.state is SandboxState.QUEUED:
         return _start_again(tables, row, node)
@@ -78,21 +73,17 @@ def _place(tables: Tables, placement: Placement) -> bool:
         if not can_use(tables, spec, node):
             return False
         spec = tables.intern(bind(tables, spec, node))
-    tables.replace_sandbox(
+    tables.update_sandbox(
         row,
-        replace(
-            row,
-            spec=spec,
-            revision=tables.revision + 1,
-            state=state,
-            node_id=node.id,
-            node_name=node.name,
-            schedule_ms=tables.now_ms,
-            reason=PULLING_IMAGE if placement.must_pull else "",
-            message="",
-            placement=(),
-            displaced_by="",
-        ),
+        spec=spec,
+        state=state,
+        node_id=node.id,
+        node_name=node.name,
+        schedule_ms=tables.now_ms,
+        reason=PULLING_IMAGE if placement.must_pull else "",
+        message="",
+        placement=(),
+        displaced_by="",
     )
     return True
 

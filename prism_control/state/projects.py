@@ -46,11 +46,6 @@ class Quota(Struct, frozen=True, array_like=True, gc=False):
     snapshot_bytes: int = 0
     devices: int = 0
 
-    @property
-    def limits_stored(self) -> bool:
-        """Whether there is a limit for images or snapshots."""
-        return max(self.images, self.image_bytes, self.snapshots, self.snapshot_bytes) > 0
-
 
 NO_QUOTA: Final = Quota()
 
@@ -149,28 +144,13 @@ class ProjectIndex:
     Each project has its own, so a lookup in one project cannot find anything of another.
     """
 
-    __slots__ = (
-        "_counted",
-        "names",
-        "new_count",
-        "new_spec",
-        "prefixes",
-        "quota",
-        "request_prefix",
-        "volume_bytes",
-        "volume_count",
-    )
-
     def __init__(self) -> None:
         #: Ids of the sandboxes that are not DELETED, by name.
         self.names: dict[str, str] = {}
         #: Names and ids of the sandboxes that are not DELETED, and of some that are.
         self.prefixes = PrefixIndex()
         #: Sums of the limits of the sandboxes that are not DELETED: CPU, memory, disk, devices.
-        #: Without the last ones: their common spec, and their number.
         self._counted = (0, 0, 0, 0)
-        self.new_spec: Spec | None = None
-        self.new_count = 0
         self.quota = NO_QUOTA
         #: The volumes of the project, and the sum of their sizes.
         self.volume_count = 0
@@ -192,34 +172,21 @@ class ProjectIndex:
         Any thread may read this. If the state changes at the same moment, the result can miss some
         sandboxes.
         """
-        cpu, memory, disk, devices = self._sum()
+        cpu, memory, disk, devices = self._counted
         disk += self.volume_bytes
         return ProjectAmounts(len(self.names), cpu, memory, disk, devices, self.volume_count)
-
-    def _sum(self) -> tuple[int, int, int, int]:
-        """Return the sums of the limits of all sandboxes that are not DELETED."""
-        counted, new, count = self._counted, self.new_spec, self.new_count
-        if new is None or not count:
-            return counted
-        cpu, memory, disk, devices = counted
-        return (
-            cpu + count * new.cpu_millicores,
-            memory + count * new.memory_bytes,
-            disk + count * new.disk_bytes,
-            devices + count * count_devices(new) if new.devices else devices,
-        )
 
     def count_volume(self, size_bytes: int, sign: int) -> None:
         """Add a volume to the sums, or remove it with sign −1."""
         self.volume_count += sign
         self.volume_bytes += sign * size_bytes
 
-    def count(self, spec: Spec | None, sign: int) -> None:
-        """Add the limits of a sandbox to the sums, or subtract them with sign −1.
-
-        Successive sandboxes usually share their spec. If it is `new_spec`, the caller may just
-        change `new_count`, which takes a third of the time.
-        """
-        if self.new_count:
-            self._counted = self._sum()
-        self.new_spec, self.new_count = spec, sign
+    def count(self, spec: Spec, sign: int) -> None:
+        """Add the limits of a sandbox to the sums, or subtract them with sign −1."""
+        cpu, memory, disk, devices = self._counted
+        self._counted = (
+            cpu + sign * spec.cpu_millicores,
+            memory + sign * spec.memory_bytes,
+            disk + sign * spec.disk_bytes,
+            devices + sign * count_devices(spec),
+        )

@@ -45,10 +45,6 @@ from prism_control.state.volume_handlers import check_start, resolve
 
 TTL_EXPIRED: Final = "TTL_EXPIRED"
 GRACE_MS_DEFAULT: Final = int(GRACE_S_DEFAULT * 1000)
-#: Used for most changes: reading a module-level name is faster than reading an enum member.
-_DELETED: Final = SandboxState.DELETED
-_DELETING: Final = SandboxState.DELETING
-_TO_BE_DELETED: Final = DesiredState.DELETED
 
 
 def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
@@ -95,7 +91,7 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
 def delete(tables: Tables, command: DeleteSandbox) -> Ok | Refused:
     """Delete a sandbox; immediately if it is not placed on a node."""
     row = tables.sandbox(command.sandbox, command.project)
-    if row is None or row.state is _DELETED:
+    if row is None or row.state is SandboxState.DELETED:
         return _not_found(command.sandbox)
     grace_ms = 0 if command.force else command.grace_ms
     is_over = _cleared_pause_failure(row)
@@ -357,31 +353,27 @@ def expire(tables: Tables, command: ExpireSandboxes) -> Applied:
 def remove(tables: Tables, row: SandboxRow, grace_ms: int, reason: str, message: str) -> SandboxRow:
     """Delete a sandbox that is not DELETED yet: by its node if it is placed, else immediately."""
     if is_placed(row):
-        if row.state is _DELETING:  # only a shorter grace period changes anything
+        if row.state is SandboxState.DELETING:  # only a shorter grace period changes anything
             return (
                 row if grace_ms >= row.grace_ms else tables.update_sandbox(row, grace_ms=grace_ms)
             )
-        fresh = replace(
+        return tables.update_sandbox(
             row,
-            revision=tables.revision + 1,
             state=_require_next_state(row, Cause.DELETE),
-            desired=_TO_BE_DELETED,
+            desired=DesiredState.DELETED,
             grace_ms=grace_ms,
             reason=reason,
             message=message,
         )
-        return tables.replace_sandbox(row, fresh)
-    fresh = replace(
+    return tables.update_sandbox(
         row,
-        revision=tables.revision + 1,
         state=_require_next_state(row, Cause.REMOVE),
-        desired=_TO_BE_DELETED,
+        desired=DesiredState.DELETED,
         reason=reason,
         message=message if reason else "",
         end_ms=tables.now_ms,
         placement=(),
     )
-    return tables.replace_sandbox(row, fresh)
 
 
 def _require_next_state(row: SandboxRow, cause: Cause) -> SandboxState:

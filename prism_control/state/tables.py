@@ -48,6 +48,7 @@ from prism_control.state.regions import RegionAccess, RegionRow
 from prism_control.state.results import RequestRow
 from prism_control.state.search import CreationOrder, SandboxFilter
 from prism_control.state.secrets import SecretRow
+from prism_control.state.snapshot import SnapshotView
 from prism_control.state.tokens import OPERATOR, TokenRow, TokenTable
 from prism_control.state.usage import UsageTable
 from prism_control.state.volumes import VolumeRow
@@ -71,10 +72,6 @@ CANDIDATES_MAX: Final = 2000
 #: Equal specs are shared. Above this number of different specs, sharing starts again with an empty
 #: cache.
 _SPECS_MAX: Final = 4096
-
-#: Used for each change: reading a module-level name is faster than reading an enum member.
-_LOST: Final = SandboxState.LOST
-_DELETED: Final = SandboxState.DELETED
 
 
 class Tables:
@@ -140,8 +137,6 @@ class Tables:
         self._large_bytes = 0
         self._order = CreationOrder(self.sandboxes)
         self._specs: dict[Spec, Spec] = {}
-        #: The last result of `intern`.
-        self._last_spec: Spec | None = None
 
         # Volatile.
         self.ring = EventRing(revision)
@@ -178,7 +173,7 @@ class Tables:
             if owner is not None:
                 found.add(owner)
             row = self.sandboxes.get(key)
-            if row is not None and row.project == project and row.state is not _DELETED:
+            if row is not None and row.project == project and row.state is not SandboxState.DELETED:
                 found.add(key)
             if len(found) >= count_max:
                 break
@@ -229,9 +224,9 @@ class Tables:
         if wanted.node:
             node = self.node(wanted.node)
             # These may still have the id and the name of the node where they were.
-            unplaced = [self.by_state[_LOST]]
-            if _DELETED in wanted.states:
-                unplaced.append(self.by_state[_DELETED])
+            unplaced = [self.by_state[SandboxState.LOST]]
+            if SandboxState.DELETED in wanted.states:
+                unplaced.append(self.by_state[SandboxState.DELETED])
             choices.append([*unplaced, set() if node is None else self.by_node.get(node.id, set())])
         fewest = min(choices, key=_count, default=None)
         if fewest is None or _count(fewest) > CANDIDATES_MAX:
@@ -242,14 +237,11 @@ class Tables:
 
     def intern(self, spec: Spec) -> Spec:
         """Return an equal spec that is shared between rows."""
-        if spec == self._last_spec:  # the usual case; comparing is faster than hashing
-            return self._last_spec
         shared = self._specs.get(spec)
         if shared is None:
             if len(self._specs) >= _SPECS_MAX:
                 self._specs.clear()
             self._specs[spec] = shared = spec
-        self._last_spec = shared
         return shared
 
     def create_sandbox(self, row: SandboxRow, index: ProjectIndex) -> SandboxRow:
@@ -263,14 +255,7 @@ class Tables:
 
     def update_sandbox(self, row: SandboxRow, **changes: object) -> SandboxRow:
         """Change fields of a row, and give it the next revision."""
-        return self.replace_sandbox(row, replace(row, revision=self.revision + 1, **changes))
-
-    def replace_sandbox(self, row: SandboxRow, fresh: SandboxRow) -> SandboxRow:
-        """Replace a row by a new version of it that has the next revision.
-
-        Faster than `update_sandbox`, and used for the changes that every sandbox goes through:
-        passing the changes on as keyword arguments costs several times as much as `replace` itself.
-        """
+        fresh = replace(row, revision=self.revision + 1, **changes)
         self._emit(SandboxChanged(fresh, row))
         self.sandboxes[fresh.id] = fresh
         self._reindex(row, fresh)
@@ -347,7 +332,7 @@ class Tables:
         for key in self.tombstones:
             if self.sandboxes[key].project == name:
                 del self.sandboxes[key]
-                self.by_state[_DELETED].remove(key)
+                self.by_state[SandboxState.DELETED].remove(key)
             else:
                 kept.append(key)
         self.tombstones = kept
@@ -444,49 +429,39 @@ class Tables:
                 break
             self.tombstones.popleft()
             del self.sandboxes[key]
-            self.by_state[_DELETED].remove(key)
+            self.by_state[SandboxState.DELETED].remove(key)
         self._order.compact()
 
-    def load(
-        self,
-        sandboxes: Iterable[SandboxRow],
-        nodes: Iterable[NodeRow],
-        requests: Iterable[RequestRow],
-        registry_logins: Iterable[RegistryLogin],
-        projects: Iterable[ProjectRow],
-        volumes: Iterable[VolumeRow],
-        secrets: Iterable[SecretRow],
-        node_groups: Iterable[NodeGroupRow],
-        instances: Iterable[InstanceRow],
-        regions: Iterable[RegionRow],
-        region_access: Iterable[RegionAccess],
-    ) -> None:
+    def load(self, view: SnapshotView) -> None:
         """Fill empty tables from a snapshot. Its rows already share equal specs."""
-        for project in projects:
+        for saved in view.access:
+            self.tokens.load(saved.tokens)
+        self.usage.load(view.usage, view.node_totals)
+        for project in view.projects:
             self._load_project(project)
-        for row in sandboxes:
+        for row in view.sandboxes:
             self.intern(row.spec)
             self._add(row, self.project_indexes[row.project])
         dead = [row for row in self.sandboxes.values() if row.state is SandboxState.DELETED]
         dead.sort(key=_revision)
         self.tombstones.extend(row.id for row in dead)
-        for node in nodes:
+        for node in view.nodes:
             self.nodes[node.id] = node
             self.node_names[node.name] = node.id
-        for request in requests:
+        for request in view.requests:
             self.add_request(request)
         self.registry_logins.update(
-            ((login.project, login.registry), login) for login in registry_logins
+            ((login.project, login.registry), login) for login in view.registry_logins
         )
-        for volume in volumes:
+        for volume in view.volumes:
             self.volumes[volume.name] = volume
             self._count_volume(volume, 1)
-        self.secrets.update((secret.name, secret) for secret in secrets)
-        self.node_groups.update((group.name, group) for group in node_groups)
-        self.instances.update((instance.name, instance) for instance in instances)
-        for region in regions:
+        self.secrets.update((secret.name, secret) for secret in view.secrets)
+        self.node_groups.update((group.name, group) for group in view.node_groups)
+        self.instances.update((instance.name, instance) for instance in view.instances)
+        for region in view.regions:
             self.put_region(region)
-        for access in region_access:
+        for access in view.region_access:
             self.put_region_access(access)
 
     # ── Indexes ──────────────────────────────────────────────────────────────────────────────
@@ -501,13 +476,10 @@ class Tables:
         self.sandboxes[key] = row
         self._order.add(row)
         self.by_state[state].add(key)
-        if state is not _DELETED:
+        if state is not SandboxState.DELETED:
             index.names[name] = key
             index.prefixes.add(name, key)
-            if row.spec is index.new_spec:
-                index.new_count += 1
-            else:
-                index.count(row.spec, 1)
+            index.count(row.spec, 1)
             for mount in row.spec.volumes:
                 self.volume_users.setdefault(mount.name, set()).add(key)
         if row.node_id and is_placed(row):
@@ -534,7 +506,7 @@ class Tables:
             index.count(row.spec, -1)
             index.count(fresh.spec, 1)
             self._order.update(fresh)
-        if state is _DELETED and before is not state:
+        if state is SandboxState.DELETED and before is not state:
             self._reindex_deleted(row)
         was_on = row.node_id if is_placed(row) else ""
         is_on = fresh.node_id if is_placed(fresh) else ""
@@ -562,10 +534,7 @@ class Tables:
         index = self.project_indexes[row.project]
         del index.names[row.name]
         index.prefixes.remove(2, index.names, self.sandboxes)
-        if row.spec is index.new_spec:
-            index.new_count -= 1
-        else:
-            index.count(row.spec, -1)
+        index.count(row.spec, -1)
         self.tombstones.append(row.id)
         for mount in row.spec.volumes:
             self._drop_volume_user(mount.name, row.id)

@@ -13,33 +13,33 @@ class Cause(enum.IntEnum):
     """The causes of state transitions."""
 
     #: The scheduler has placed it on a node.
-    PLACE = 0
+    PLACE = enum.auto()
     #: A user has requested a stop.
-    STOP = 1
+    STOP = enum.auto()
     #: A user has requested a start.
-    START = 2
+    START = enum.auto()
     #: It must be deleted by its node.
-    DELETE = 3
+    DELETE = enum.auto()
     #: It must be deleted, and no node has anything of it.
-    REMOVE = 4
+    REMOVE = enum.auto()
     #: Its node is lost, or returned without it.
-    LOSE = 5
+    LOSE = enum.auto()
     #: Its node is lost or draining, and its policy is RESCHEDULE.
-    RESCHEDULE = 6
+    RESCHEDULE = enum.auto()
     #: The following causes are reports of its agent.
-    REPORT_STARTING = 7
-    REPORT_READY = 8
-    REPORT_STOPPING = 9
-    REPORT_STOPPED = 10
-    REPORT_FAILED = 11
-    REPORT_DELETED = 12
-    REPORT_PAUSED = 13
+    REPORT_STARTING = enum.auto()
+    REPORT_READY = enum.auto()
+    REPORT_STOPPING = enum.auto()
+    REPORT_STOPPED = enum.auto()
+    REPORT_FAILED = enum.auto()
+    REPORT_DELETED = enum.auto()
+    REPORT_PAUSED = enum.auto()
     #: A user has requested a pause.
-    PAUSE = 14
+    PAUSE = enum.auto()
     #: A user has requested a resume.
-    RESUME = 15
+    RESUME = enum.auto()
     #: A sandbox with a higher priority takes its place.
-    PREEMPT = 16
+    PREEMPT = enum.auto()
 
 
 _S = SandboxState
@@ -156,11 +156,6 @@ TRANSITIONS: Final = MappingProxyType(
     }
 )
 
-#: The table as a matrix (state × cause), because indexing is faster than hashing two enums.
-_MATRIX: Final[tuple[tuple[SandboxState | None, ...], ...]] = (
-    (),  # the numbers of the states start at 1
-    *(tuple(TRANSITIONS.get((state, cause)) for cause in Cause) for state in SandboxState),
-)
 
 CAUSE_OF_REPORT: Final[dict[ObservedState, Cause]] = {
     ObservedState.STARTING: Cause.REPORT_STARTING,
@@ -175,4 +170,4 @@ CAUSE_OF_REPORT: Final[dict[ObservedState, Cause]] = {
 
 def next_state(state: SandboxState, cause: Cause) -> SandboxState | None:
     """Return the state after a transition; None if the table does not have it."""
-    return _MATRIX[state][cause]
+    return TRANSITIONS.get((state, cause))

@@ -1,5 +1,8 @@
 """Converts Raft messages to protos and back. Log entries are sent in their on-disk encoding."""
 
+from dataclasses import fields
+from typing import Any, Final
+
 from prism.raft.v1 import raft_pb2
 
 from prism_control.raft import entry_codec
@@ -20,79 +23,30 @@ from prism_control.raft.types import (
     VoteRequest,
 )
 
+#: The field of `RaftMessage` for each type. The protos have the same fields as the messages.
+_FIELDS: Final[dict[type[Message], str]] = {
+    AppendRequest: "append_request",
+    AppendReply: "append_reply",
+    Heartbeat: "heartbeat",
+    HeartbeatReply: "heartbeat_reply",
+    VoteRequest: "vote_request",
+    VoteReply: "vote_reply",
+    ReadIndexRequest: "read_index_request",
+    ReadIndexReply: "read_index_reply",
+    TimeoutNow: "timeout_now",
+}
+_TYPES: Final = {field: kind for kind, field in _FIELDS.items()}
+#: The fields of each type after sender, receiver and term.
+_NAMES: Final = {kind: [each.name for each in fields(kind)[3:]] for kind in _FIELDS}
+
 
 def encode_message(message: Message) -> raft_pb2.RaftMessage:
-    """Return the proto of a message.
-
-    Raises:
-        TypeError: The message is a SnapshotRequest, which is sent by its own RPC.
-    """
-    term = message.term
-    match message:
-        case AppendRequest():
-            return raft_pb2.RaftMessage(
-                term=term,
-                append_request=raft_pb2.AppendRequest(
-                    previous_index=message.previous_index,
-                    previous_term=message.previous_term,
-                    entries=[entry_codec.encode(entry) for entry in message.entries],
-                    commit=message.commit,
-                ),
-            )
-        case AppendReply():
-            return raft_pb2.RaftMessage(
-                term=term,
-                append_reply=raft_pb2.AppendReply(
-                    rejected=message.rejected,
-                    index=message.index,
-                    hint_index=message.hint_index,
-                    hint_term=message.hint_term,
-                ),
-            )
-        case Heartbeat():
-            return raft_pb2.RaftMessage(
-                term=term,
-                heartbeat=raft_pb2.Heartbeat(
-                    commit=message.commit, read_context=message.read_context
-                ),
-            )
-        case HeartbeatReply():
-            return raft_pb2.RaftMessage(
-                term=term,
-                heartbeat_reply=raft_pb2.HeartbeatReply(
-                    read_context=message.read_context, command_version=message.command_version
-                ),
-            )
-        case VoteRequest():
-            return raft_pb2.RaftMessage(
-                term=term,
-                vote_request=raft_pb2.VoteRequest(
-                    pre_vote=message.pre_vote,
-                    last_index=message.last_index,
-                    last_term=message.last_term,
-                    transfer=message.transfer,
-                ),
-            )
-        case VoteReply():
-            return raft_pb2.RaftMessage(
-                term=term,
-                vote_reply=raft_pb2.VoteReply(pre_vote=message.pre_vote, granted=message.granted),
-            )
-        case ReadIndexRequest():
-            return raft_pb2.RaftMessage(
-                term=term, read_index_request=raft_pb2.ReadIndexRequest(context=message.context)
-            )
-        case ReadIndexReply():
-            return raft_pb2.RaftMessage(
-                term=term,
-                read_index_reply=raft_pb2.ReadIndexReply(
-                    context=message.context, index=message.index
-                ),
-            )
-        case TimeoutNow():
-            return raft_pb2.RaftMessage(term=term, timeout_now=raft_pb2.TimeoutNow())
-        case _:
-            raise TypeError(f"{type(message).__name__} is not sent over the message stream")
+    """Return the proto of any message except a SnapshotRequest, which has its own RPC."""
+    values = {name: getattr(message, name) for name in _NAMES[type(message)]}
+    if isinstance(message, AppendRequest):
+        values["entries"] = [entry_codec.encode(entry) for entry in message.entries]
+    content: dict[str, Any] = {_FIELDS[type(message)]: values}
+    return raft_pb2.RaftMessage(term=message.term, **content)
 
 
 def decode_message(
@@ -103,59 +57,14 @@ def decode_message(
     Raises:
         CorruptEntryError: The CRC of a log entry is wrong.
     """
-    term = proto.term
-    match proto.WhichOneof("message"):
-        case "append_request":
-            append = proto.append_request
-            return AppendRequest(
-                sender,
-                receiver,
-                term,
-                append.previous_index,
-                append.previous_term,
-                tuple(entry_codec.decode(encoded) for encoded in append.entries),
-                append.commit,
-            )
-        case "append_reply":
-            reply = proto.append_reply
-            return AppendReply(
-                sender,
-                receiver,
-                term,
-                reply.rejected,
-                reply.index,
-                reply.hint_index,
-                reply.hint_term,
-            )
-        case "heartbeat":
-            heartbeat = proto.heartbeat
-            return Heartbeat(sender, receiver, term, heartbeat.commit, heartbeat.read_context)
-        case "heartbeat_reply":
-            ack = proto.heartbeat_reply
-            return HeartbeatReply(sender, receiver, term, ack.read_context, ack.command_version)
-        case "vote_request":
-            vote = proto.vote_request
-            return VoteRequest(
-                sender,
-                receiver,
-                term,
-                vote.pre_vote,
-                vote.last_index,
-                vote.last_term,
-                vote.transfer,
-            )
-        case "vote_reply":
-            vote_reply = proto.vote_reply
-            return VoteReply(sender, receiver, term, vote_reply.pre_vote, vote_reply.granted)
-        case "read_index_request":
-            return ReadIndexRequest(sender, receiver, term, proto.read_index_request.context)
-        case "read_index_reply":
-            read = proto.read_index_reply
-            return ReadIndexReply(sender, receiver, term, read.context, read.index)
-        case "timeout_now":
-            return TimeoutNow(sender, receiver, term)
-        case _:
-            return None
+    field = proto.WhichOneof("message")
+    if field is None:
+        return None
+    kind, content = _TYPES[field], getattr(proto, field)
+    values = {name: getattr(content, name) for name in _NAMES[kind]}
+    if kind is AppendRequest:
+        values["entries"] = tuple(map(entry_codec.decode, content.entries))
+    return kind(sender, receiver, proto.term, **values)
 
 
 def encode_member(member: Member) -> raft_pb2.Member:

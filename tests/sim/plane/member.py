@@ -18,6 +18,7 @@ from prism_control.batching.request_queue import BatchingSettings
 from prism_control.dispatch.dispatcher import Dispatcher
 from prism_control.driver.compaction import SnapshotPolicy
 from prism_control.driver.driver import Driver
+from prism_control.driver.interfaces import Disk
 from prism_control.driver.replica import Replica
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import BatcherMetrics, LeaderMetrics, RaftMetrics
@@ -319,16 +320,16 @@ class _CheckedReplica(Replica):
         return results
 
 
-class _Disk:
+class _Disk(Disk):
     """Replaces the disk thread. The event loop decides how long each call takes."""
 
     def __init__(self, member: SimMember) -> None:
         self._member = member
 
-    async def run(self, act: Callable[..., T], *args: Any) -> T:
-        """Call `act` after a delay. It is never called if the process crashes before."""
+    async def run(self, function: Callable[..., T], *args: Any) -> T:
+        """Call `function` after a delay. It is never called if the process crashes before."""
         await self._member.wait_for_disk()
-        return await asyncio.get_running_loop().run_in_executor(None, act, *args)
+        return await asyncio.get_running_loop().run_in_executor(None, function, *args)
 
     def close(self) -> None:
         """Do nothing: there is no thread."""

@@ -182,8 +182,8 @@ class SessionCall:
             while True:
                 yield await self._up.get()
 
-        async def write(response: agent_pb2.SessionResponse | bytes) -> None:
-            data = response if isinstance(response, bytes) else response.SerializeToString()
+        async def write(response: agent_pb2.SessionResponse) -> None:
+            data = response.SerializeToString()
             self._down.put(agent_pb2.SessionResponse.FromString(data))
             await asyncio.sleep(0)
 

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 
 from prometheus_client import CollectorRegistry
 
+from prism_common.errors import PrismError
 from prism_control.batching.batcher import Batcher, EntryBatch
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.metrics import BatcherMetrics
@@ -52,6 +53,10 @@ class Bench:
 
     def submit(self, command: Command, size: int = 256) -> asyncio.Task[Result]:
         return asyncio.get_running_loop().create_task(self.batcher.submit(command, size))
+
+    def submit_all(self, *group: Command) -> asyncio.Task[list[Result | PrismError]]:
+        submitted = self.batcher.submit_all([(command, 1) for command in group])
+        return asyncio.get_running_loop().create_task(submitted)
 
     def commit(self, batches: Sequence[EntryBatch]) -> None:
         for batch in batches:

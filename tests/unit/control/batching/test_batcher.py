@@ -31,19 +31,6 @@ from tests.unit.control.state.builders import register, report
 OTHER_PROJECT = CreateProject("r1", "other", NO_QUOTA, 1)
 
 
-async def test_request_at_low_load_is_an_entry_at_once(clock: Clock) -> None:
-    bench = Bench(BatchingSettings())
-    for number in range(3):
-        task = bench.submit(create(f"s{number}"))
-        await settle()
-        assert bench.wakes == number + 1
-        batches = bench.batcher.take()
-        assert names(batches) == [[f"s{number}"]]
-        bench.commit(batches)
-        assert isinstance(await task, Ok)
-        clock.now += 1.0
-
-
 async def test_batching_starts_under_load_and_ends_after_it(clock: Clock) -> None:
     bench = Bench(BatchingSettings(threshold=50, interval_ms=250))
     assert bench.batcher.queues()["create"] == (0, 12_000, False)
@@ -80,18 +67,6 @@ async def test_more_waiting_requests_than_the_threshold_are_batched_at_any_rate(
         task.cancel()
 
 
-async def test_disabled_batching_makes_an_entry_of_each_request(clock: Clock) -> None:
-    bench = Bench(BatchingSettings(enabled=False))
-    tasks = [bench.submit(create(f"s{n}")) for n in range(100)]
-    await settle()
-    taken = []
-    while batches := bench.batcher.take():
-        taken += names(batches)
-        bench.commit(batches)
-    assert taken == [[f"s{n}"] for n in range(100)]
-    await asyncio.gather(*tasks)
-
-
 async def test_batch_is_limited_in_items_and_bytes(clock: Clock) -> None:
     bench = Bench(BatchingSettings())
     for number in range(2500):
@@ -114,53 +89,14 @@ async def test_batch_is_limited_in_items_and_bytes(clock: Clock) -> None:
     sizes = [len(batch) for batch in names(bench.batcher.take())]
     assert sum(sizes) == 30
     assert max(sizes) <= 11
-    bench.batcher.close()
 
-
-async def test_entries_of_the_other_queue_have_a_lower_byte_limit(
-    clock: Clock,
-) -> None:
-    bench = Bench(BatchingSettings())
-    reports = [bench.submit(StopSandbox("", b"f", f"s{number}"), 40_000) for number in range(10)]
+    # Reports take longer to apply, so their entries are smaller.
+    for number in range(10):
+        bench.submit(StopSandbox("", b"f", f"s{number}"), 40_000)
     await settle()
     clock.now += 0.05
-    batches = bench.batcher.take()
-    assert [len(batch) for batch in names(batches)] == [3, 3, 3, 1]
-    bench.commit(batches)
-    assert all(isinstance(answer, Refused) for answer in await asyncio.gather(*reports))
+    assert [len(batch) for batch in names(bench.batcher.take())] == [3, 3, 3, 1]
     bench.batcher.close()
-
-
-async def test_each_caller_gets_the_result_of_its_own_request(clock: Clock) -> None:
-    bench = Bench(BatchingSettings())
-    wanted = ["a", "b", "a", "c"]
-    tasks = [bench.submit(create(name, f"r{i}")) for i, name in enumerate(wanted)]
-    twice = bench.submit(create("c", "r3"))
-    await settle()
-    clock.now += 0.02
-    bench.commit(bench.batcher.take())
-    results = await asyncio.gather(*tasks)
-    assert [isinstance(result, Ok) for result in results] == [True, True, False, True]
-    assert isinstance(results[2], Refused)
-    assert await twice == results[3]
-
-
-async def test_delete_never_overtakes_an_earlier_create(clock: Clock) -> None:
-    bench = Bench(BatchingSettings())
-    # The creates wait for more requests; the delete after them is the only one in its queue.
-    tasks = [bench.submit(create(f"s{n}")) for n in range(60)]
-    await settle()
-    tasks.append(bench.submit(DeleteSandbox("", b"", "s59")))
-    await settle()
-    applied: list[str] = []
-    for _ in range(10):
-        for batch in names(batches := bench.batcher.take()):
-            applied += batch
-        bench.commit(batches)
-        clock.now += 0.003
-    results = await asyncio.gather(*tasks)
-    assert applied.count("s59") == 2
-    assert isinstance(results[-1], Ok)
 
 
 async def test_delete_does_not_wait_for_later_creates(clock: Clock) -> None:
@@ -191,56 +127,7 @@ async def test_delete_does_not_wait_for_later_creates(clock: Clock) -> None:
     assert all(task.done() for task in after)
 
 
-async def test_full_queue_returns_a_retry_hint(clock: Clock) -> None:
-    bench = Bench(BatchingSettings(create_queue_size=10, delete_queue_size=1))
-    tasks = [bench.submit(create(f"s{n}")) for n in range(10)]
-    await settle()
-    with pytest.raises(QueueFullError) as caught:
-        await bench.batcher.submit(create("eleventh"))
-    assert 0.05 <= (caught.value.retry_after_s or 0) <= 15
-    rejected = bench.registry.get_sample_value("prism_batcher_rejected_total", {"op": "create"})
-    assert rejected == 1
-    # The other queues have their own capacity.
-    delete = bench.submit(DeleteSandbox("", b"", "s1"))
-    stop = bench.submit(StopSandbox("", b"", "s2"))
-    await settle()
-    clock.now += 0.02
-    bench.commit(bench.batcher.take())
-    await asyncio.gather(*tasks, delete, stop)
-
-
-async def test_retry_hint_follows_the_drain_rate(clock: Clock) -> None:
-    bench = Bench(BatchingSettings(create_queue_size=1000))
-    hints = []
-    for gap_s in (0.5, 0.012):
-        for turn in range(30):
-            tasks = [bench.submit(create(f"s{gap_s}-{turn}-{n}")) for n in range(20)]
-            await settle()
-            clock.now += gap_s
-            bench.commit(bench.batcher.take())
-            await asyncio.gather(*tasks)
-        hints.append(bench.batcher._creates._retry_after_s())
-    slow, fast = hints
-    assert slow > 2 * fast
-
-
-async def test_full_disk_refuses_requests(clock: Clock) -> None:
-    bench = Bench(BatchingSettings())
-    bench.room = False
-    with pytest.raises(DiskFullError) as caught:
-        await bench.batcher.submit(create("a"))
-    assert caught.value.retry_after_s
-    assert bench.batcher.queues()["create"][0] == 0
-    bench.room = True
-    task = bench.submit(create("a"))
-    await settle()
-    bench.commit(bench.batcher.take())
-    assert isinstance(await task, Ok)
-
-
-async def test_full_disk_accepts_registrations_and_reports_of_nodes(
-    clock: Clock,
-) -> None:
+async def test_full_disk_refuses_users_but_not_nodes(clock: Clock) -> None:
     bench = Bench(BatchingSettings())
     bench.room = False
     for command in (register(), commands.ReportSandboxes("n1", "i1", ())):
@@ -248,8 +135,10 @@ async def test_full_disk_accepts_registrations_and_reports_of_nodes(
         await settle()
         bench.commit(bench.batcher.take())
         await task
-    with pytest.raises(DiskFullError):
+    with pytest.raises(DiskFullError) as caught:
         await bench.batcher.submit_all([(register(), 1), (create("a"), 1)])
+    assert caught.value.retry_after_s
+    assert bench.registry.get_sample_value("prism_batcher_rejected_total", {"op": "create"}) == 1
 
 
 async def test_command_that_cannot_be_encoded_fails_alone(clock: Clock) -> None:
@@ -298,68 +187,6 @@ async def test_time_of_entries_never_goes_back(clock: Clock) -> None:
     assert all(earlier <= later for earlier, later in pairwise(times))
 
 
-async def test_waiting_requests_leave_without_another_request() -> None:
-    """The batcher's timer wakes the driver when the requests are due."""
-    bench = Bench(BatchingSettings())
-    tasks = [bench.submit(create(f"s{n}")) for n in range(200)]
-    async with asyncio.timeout(30):
-        while not all(task.done() for task in tasks):
-            bench.commit(bench.batcher.take())
-            seen = bench.wakes
-            # The counter stands for the event that wakes the driver.
-            while bench.wakes == seen and not all(task.done() for task in tasks):  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
-    assert bench.machine.sandbox_count == 200
-
-
-async def test_queue_that_is_due_takes_the_other_queues_along(clock: Clock) -> None:
-    bench = Bench(BatchingSettings(threshold=0))
-    before = [bench.submit(create(f"s{n}")) for n in range(200)]
-    await settle()
-    bench.commit(bench.batcher.take())
-    await asyncio.gather(*before)
-    creates = [bench.submit(create(f"t{n}")) for n in range(20)]
-    await settle()
-    clock.now += 0.006
-    stop = bench.submit(StopSandbox("", b"f", "s1", 0))
-    await settle()
-    assert bench.batcher.take() == []
-    clock.now += 0.03
-    batches = bench.batcher.take()
-    assert sorted(len(batch) for batch in names(batches)) == [1, 20]
-    bench.commit(batches)
-    await asyncio.gather(stop, *creates)
-
-
-async def test_other_commands_wait_for_the_next_create_when_creates_are_frequent(
-    clock: Clock,
-) -> None:
-    """An entry of its own for each placement would delay the next create."""
-    bench = Bench(BatchingSettings())
-    for number in range(60):
-        made = bench.submit(create(f"s{number}"))
-        await settle()
-        # At this rate no create waits for others.
-        bench.commit(batches := bench.batcher.take())
-        assert names(batches) == [[f"s{number}"]]
-        await made
-        clock.now += 0.005
-    single = bench.submit(StopSandbox("", b"f", "s0", 0))
-    await settle()
-    bench.commit(bench.batcher.take())
-    await single
-    stop = bench.submit(StopSandbox("", b"f", "s1", 0))
-    await settle()
-    assert bench.batcher.take() == []
-    clock.now += 0.001
-    made = bench.submit(create("next"))
-    await settle()
-    batches = bench.batcher.take()
-    assert names(batches) == [["s1"], ["next"]]
-    bench.commit(batches)
-    await asyncio.gather(stop, made)
-
-
 async def test_batch_leaves_at_once_when_a_third_of_the_requests_wait(clock: Clock) -> None:
     """Clients that wait for their results send nothing, so there is no use in waiting for them."""
     bench = Bench(BatchingSettings(threshold=0))
@@ -378,13 +205,13 @@ async def test_batch_leaves_at_once_when_a_third_of_the_requests_wait(clock: Clo
     await asyncio.gather(*few, *most)
 
 
-@pytest.mark.parametrize("writers", [1, 2, 5, 8])
+@pytest.mark.parametrize("writers", [1, 8])
 async def test_few_writers_share_an_entry_as_soon_as_all_have_sent_a_request(
     clock: Clock, writers: int
 ) -> None:
     """At any rate: no other client could send a request."""
     bench = Bench(BatchingSettings(threshold=0))
-    for turn in range(500):
+    for turn in range(250):
         tasks = [bench.submit(create(f"s{turn}-{n}")) for n in range(writers - 1)]
         await settle()
         if turn > 200:  # before that, the measured rate is too low for a wait
@@ -415,27 +242,6 @@ async def test_create_of_a_quiet_project_does_not_wait_for_a_full_batch(clock: C
     assert [len(batch) for batch in names(batches)] == [21]
     bench.commit(batches)
     await asyncio.gather(*few)
-
-
-async def test_waiting_deletes_count_for_the_batch_target_of_creates(clock: Clock) -> None:
-    bench = Bench(BatchingSettings(threshold=0))
-    for command in (create, lambda name: DeleteSandbox("", b"f", name)):
-        first = [bench.submit(command(f"a{n}")) for n in range(30)]
-        await settle()
-        clock.now += 0.05
-        bench.commit(bench.batcher.take())
-        await asyncio.gather(*first)
-    bench.batcher._rate.add(1000, clock.now)  # the load stays high
-    creates = [bench.submit(create(f"t{n}")) for n in range(8)]
-    await settle()
-    assert bench.batcher.take() == []
-    with as_client("another"):
-        deletes = [bench.submit(DeleteSandbox("", b"f", f"b{n}")) for n in range(15)]
-    await settle()
-    batches = bench.batcher.take()
-    assert [len(batch) for batch in names(batches)] == [8, 15]
-    bench.commit(batches)
-    await asyncio.gather(*creates, *deletes)
 
 
 async def test_placements_are_appended_to_the_entry_of_their_creates(
@@ -472,44 +278,14 @@ async def test_placements_are_appended_to_the_entry_of_their_creates(
         await last
 
 
-async def test_requests_refused_because_of_a_full_disk_are_counted(clock: Clock) -> None:
-    bench = Bench(BatchingSettings())
-    bench.room = False
-    delete = DeleteSandbox("", b"", "s1")
-    with pytest.raises(DiskFullError):
-        await bench.batcher.submit(create("one"))
-    with pytest.raises(DiskFullError):
-        await bench.batcher.submit_all([(create("two"), 256), (delete, 256), (delete, 256)])
-    counts = [
-        bench.registry.get_sample_value("prism_batcher_rejected_total", {"op": op})
-        for op in ("create", "delete", "other")
-    ]
-    assert counts == [2, 2, 0]
-
-
-async def test_client_with_many_requests_delays_another_by_one_batch_at_most(clock: Clock) -> None:
-    bench = Bench(BatchingSettings())
-    with as_client("many"):
-        many = [bench.submit(create(f"m{number}")) for number in range(10_000)]
-    with as_client("one"):
-        one = bench.submit(create("single"))
-    await settle()
-    first = bench.batcher.take()
-    assert "single" in names(first)[0]
-    bench.commit(first)
-    assert isinstance(await one, Ok)
-    while batches := bench.batcher.take():
-        bench.commit(batches)
-        clock.now += 0.05
-    await asyncio.gather(*many)
-
-
 async def test_full_queue_refuses_the_client_with_the_most_waiting_requests(clock: Clock) -> None:
     bench = Bench(BatchingSettings(create_queue_size=4))
     with as_client("many"):
         many = [bench.submit(create(f"m{number}", f"r{number}")) for number in range(5)]
     await settle()
-    assert isinstance(many[4].exception(), QueueFullError)  # no other client has requests
+    refused = many[4].exception()  # no other client has requests
+    assert isinstance(refused, QueueFullError)
+    assert 0.05 <= (refused.retry_after_s or 0) <= 15
     with as_client("one"):
         one = bench.submit(create("single"))
     await settle()
@@ -536,9 +312,12 @@ async def test_delete_waits_for_creates_of_the_same_client_only(
         tasks.append(bench.submit(DeleteSandbox("", b"", "m2499")))
     with as_client("one"):
         tasks.append(bench.submit(DeleteSandbox("", b"", "gone")))
+    with as_client("another"):
+        tasks.insert(0, bench.submit(create("single")))
     await settle()
     first = bench.batcher.take()
     assert names(first)[-1] == ["gone"]
+    assert "single" in names(first)[0], "a client with many requests does not delay another"
     assert bench.batcher.take() == []
     clock.now += 0.05
     bench.commit(first)

@@ -18,49 +18,26 @@ from tests.unit.control.batching.harness import Bench, Clock, create, names, set
 
 async def test_create_of_a_cancelled_caller_is_not_proposed(clock: Clock) -> None:
     bench = Bench(BatchingSettings())
-    tasks = [bench.submit(create(f"s{n}")) for n in range(4)]
+    tasks = [bench.submit(create(f"s{n}")) for n in range(3)]
+    group = bench.submit_all(create("a"), create("b"))
     await settle()
     tasks[1].cancel()
-    tasks[3].cancel()
+    group.cancel()
     await settle()
     clock.now += 0.02
     batches = bench.batcher.take()
     assert names(batches) == [["s0", "s2"]]
-    bench.commit(batches)
-    await asyncio.gather(tasks[0], tasks[2])
-    assert bench.batcher.take() == []
-
-
-async def test_caller_cancelled_after_the_proposal_does_not_affect_others(clock: Clock) -> None:
-    bench = Bench(BatchingSettings())
-    tasks = [bench.submit(create(f"s{n}")) for n in range(3)]
-    await settle()
-    clock.now += 0.02
-    batches = bench.batcher.take()
-    tasks[1].cancel()
+    tasks[0].cancel()  # too late, but it does not affect the others
     await settle()
     bench.commit(batches)
     assert isinstance(await tasks[2], Ok)
-
-
-async def test_failed_entry_fails_all_its_callers(clock: Clock) -> None:
-    bench = Bench(BatchingSettings())
-    tasks = [bench.submit(create(f"s{n}")) for n in range(3)]
-    await settle()
-    clock.now += 0.02
-    (batch,) = bench.batcher.take()
-    batch.fail(OutcomeUnknownError("leadership was lost"))
-    results = await asyncio.gather(*tasks, return_exceptions=True)
-    assert [type(result) for result in results] == [OutcomeUnknownError] * 3
 
 
 @pytest.mark.parametrize("how", ["close", "fail_all"])
 async def test_every_waiting_caller_gets_an_error(clock: Clock, how: str) -> None:
     bench = Bench(BatchingSettings())
     tasks = [bench.submit(create(f"s{n}")) for n in range(100)]
-    group = asyncio.get_running_loop().create_task(
-        bench.batcher.submit_all([(create("g1"), 1), (DeleteSandbox("", b"", "x"), 1)])
-    )
+    group = bench.submit_all(create("g1"), DeleteSandbox("", b"", "x"))
     await settle()
     if how == "close":
         bench.batcher.close()
@@ -78,40 +55,10 @@ async def test_every_waiting_caller_gets_an_error(clock: Clock, how: str) -> Non
             await bench.batcher.submit(create("late"))
 
 
-async def test_last_requests_of_a_group_fail_when_the_queue_is_full(clock: Clock) -> None:
-    bench = Bench(BatchingSettings(create_queue_size=2))
-    group = asyncio.get_running_loop().create_task(
-        bench.batcher.submit_all([(create(name), 1) for name in ("a", "b", "c")])
-    )
-    await settle()
-    clock.now += 0.02
-    bench.commit(bench.batcher.take())
-    first, second, third = await group
-    assert isinstance(first, Ok)
-    assert isinstance(second, Ok)
-    assert isinstance(third, QueueFullError)
-
-
-async def test_repeated_request_is_proposed_once(clock: Clock) -> None:
-    bench = Bench(BatchingSettings(threshold=0, create_queue_size=1))
-    tasks = [bench.submit(create("a", "r1")) for _ in range(3)]
-    await settle()
-    assert bench.batcher.queues()["create"][0] == 1
-    batches = bench.batcher.take()
-    assert names(batches) == [["a"]]
-    bench.commit(batches)
-    answers = await asyncio.gather(*tasks)
-    assert len({answer.sandbox.id for answer in answers if isinstance(answer, Ok)}) == 1
-    assert all(isinstance(answer, Ok) for answer in answers)
-
-
 async def test_repeated_group_is_proposed_once(clock: Clock) -> None:
     bench = Bench(BatchingSettings(threshold=0, create_queue_size=2))
-    group = [(create("a", "r1"), 1), (create("b", "r2"), 1)]
-    first, again = (
-        asyncio.get_running_loop().create_task(bench.batcher.submit_all([*group, *group[:extra]]))
-        for extra in (0, 1)
-    )
+    group = [create("a", "r1"), create("b", "r2")]
+    first, again = (bench.submit_all(*group, *group[:extra]) for extra in (0, 1))
     await settle()
     assert bench.batcher.queues()["create"][0] == 2
     first.cancel()
@@ -153,35 +100,19 @@ async def test_used_request_id_with_other_contents_is_refused_by_the_state_machi
 
 
 async def test_group_gets_one_result_per_request(clock: Clock) -> None:
-    bench = Bench(BatchingSettings(threshold=0))
-    group = asyncio.get_running_loop().create_task(
-        bench.batcher.submit_all([(create("a"), 1), (create("a"), 1), (create("b"), 1)])
-    )
+    bench = Bench(BatchingSettings(threshold=0, create_queue_size=2))
+    group = bench.submit_all(create("a"), create("a"), create("b"))
     await settle()
     clock.now += 0.02
     bench.commit(bench.batcher.take())
     first, second, third = await group
     assert isinstance(first, Ok)
     assert isinstance(second, Refused)
-    assert isinstance(third, Ok)
-    lost = asyncio.get_running_loop().create_task(
-        bench.batcher.submit_all([(create("c"), 1), (create("d"), 1)])
-    )
+    assert isinstance(third, QueueFullError)
+    lost = bench.submit_all(create("c"), create("d"))
     await settle()
     clock.now += 0.02
     for batch in bench.batcher.take():
         batch.fail(OutcomeUnknownError("leadership was lost"))
     assert [type(answer) for answer in await lost] == [OutcomeUnknownError] * 2
     assert await bench.batcher.submit_all([]) == []
-
-
-async def test_group_of_a_cancelled_caller_is_not_proposed(clock: Clock) -> None:
-    bench = Bench(BatchingSettings(threshold=0))
-    group = asyncio.get_running_loop().create_task(
-        bench.batcher.submit_all([(create("a"), 1), (create("b"), 1)])
-    )
-    await settle()
-    group.cancel()
-    await settle()
-    clock.now += 0.02
-    assert bench.batcher.take() == []

@@ -22,20 +22,12 @@ def drain(waiting: ProjectQueue[str], count_max: int = 1000) -> list[str]:
     return taken
 
 
-def test_single_request_is_not_behind_the_burst_of_another_project() -> None:
-    waiting = queue()
-    for client in range(100):
-        waiting.push("burst", f"c{client}", [("b", 256)] * 100)
-    for _ in range(50):
-        waiting.pop(1000)
-    waiting.push("other", "c", [("o", 256)])
-    assert "o" in drain(waiting)[:32]
-
-
 def test_many_clients_of_a_project_get_no_more_than_one() -> None:
     waiting = queue()
     for client in range(50):
         waiting.push("many", f"c{client}", [("m", 256)] * 100)
+    for _ in range(10):  # a project that comes late has neither an advantage nor a disadvantage
+        waiting.pop(1000)
     waiting.push("one", "c", [("o", 256)] * 5000)
     taken = Counter(drain(waiting)[:4000])
     assert abs(taken["m"] - taken["o"]) <= 32

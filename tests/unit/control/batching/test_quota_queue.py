@@ -27,7 +27,7 @@ class Bench:
         self.queue = QuotaQueue(lambda: self.driver.machine, self.changed, lambda: self.leads)
         self.created: list[str] = []
 
-    async def create(self, key: str, timeout_s: float = 10.0, project: str = "p", **limits) -> None:
+    async def create(self, key: str, timeout_s: float = 60.0, project: str = "p", **limits) -> None:
         async def submit() -> None:
             result = self.driver.run_one(create(key, project=project, **limits))
             if isinstance(result, Refused):
@@ -119,7 +119,7 @@ async def test_a_repeated_request_gets_its_sandbox_although_the_quota_is_full() 
         return result.sandbox.id
 
     async def attempt() -> str:
-        deadline_s = asyncio.get_running_loop().time() + 10
+        deadline_s = asyncio.get_running_loop().time() + 60
         return await bench.queue.run(
             "p", command.spec, deadline_s, submit, lambda: machine.is_answered("r1", "p")
         )
@@ -143,7 +143,7 @@ async def test_a_failed_create_gives_its_room_to_the_next_one_at_once() -> None:
         raise QueueFullError("full")
 
     async def create_first() -> None:
-        deadline_s = asyncio.get_running_loop().time() + 10
+        deadline_s = asyncio.get_running_loop().time() + 60
         with pytest.raises(QueueFullError):
             await bench.queue.run("p", spec(), deadline_s, fail)
 

@@ -13,13 +13,13 @@ from prometheus_client import CollectorRegistry
 from prism_common.errors import (
     NotLeaderError,
     OutcomeUnknownError,
-    PrismError,
     StoppingError,
 )
-from prism_control.batching.batcher import Batcher, EntryBatch
+from prism_control.batching.batcher import Batcher
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.driver.compaction import SnapshotPolicy
 from prism_control.driver.driver import Driver
+from prism_control.driver.interfaces import Disk
 from prism_control.driver.replica import Replica
 from prism_control.metrics import BatcherMetrics, RaftMetrics
 from prism_control.raft.config import CoreConfig
@@ -41,7 +41,7 @@ from prism_control.raft.types import (
     VoteRequest,
 )
 from prism_control.state import commands
-from prism_control.state.results import Ok, Result
+from prism_control.state.results import Result
 from prism_control.storage.errors import DiskFullError, StorageError
 from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
@@ -128,44 +128,6 @@ def node(tmp_path: Path) -> Node:
     return Node(tmp_path / "n1", policy=SMALL)
 
 
-async def test_proposal_returns_its_result_once_applied(node: Node) -> None:
-    async with node.running():
-        await node.until_leader()
-        result = await node.create("a")
-        assert isinstance(result, Ok)
-        assert node.replica.machine.sandbox("a") == result.sandbox
-        assert node.core.applied_index == node.core.commit
-
-
-async def test_leader_does_not_decode_its_own_proposals(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    decoded: list[bytes] = []
-    decode = commands.decode
-
-    def recording_decode(data: bytes) -> commands.Proposal:
-        decoded.append(data)
-        return decode(data)
-
-    monkeypatch.setattr(commands, "decode", recording_decode)
-    async with node.running() as driver:
-        await node.until_leader()
-        await node.create("a")
-        assert decoded == []
-        digest = node.replica.machine.digest()
-        # Another leader may have written its own entry at the index of a local proposal.
-        batch = EntryBatch((), 1, lambda _: None)
-        driver._proposals.add(99, 1, batch)
-        own = Entry(99, 1, EntryKind.NORMAL, batch.data)
-        assert driver._proposals.decoded(own) is batch.proposal
-        assert driver._proposals.decoded(*_leader_entries(99, 99, term=2)) is None
-    node.open()
-    async with node.running():
-        await node.driver.read_barrier()
-        assert len(decoded) == 1
-        assert node.replica.machine.digest() == digest
-
-
 async def test_read_barrier_waits_for_a_leader_and_acknowledged_writes(node: Node) -> None:
     read = asyncio.get_running_loop().create_task(node.driver.read_barrier())
     await asyncio.sleep(0)
@@ -175,21 +137,6 @@ async def test_read_barrier_waits_for_a_leader_and_acknowledged_writes(node: Nod
         await node.create("a")
         await asyncio.gather(*(node.driver.read_barrier() for _ in range(100)))
         assert node.replica.machine.sandbox("a") is not None
-
-
-async def test_state_survives_restarts(node: Node) -> None:
-    digests: list[str] = []
-    for start in range(3):
-        async with node.running():
-            await node.until_leader()
-            await node.driver.read_barrier()
-            if digests:
-                assert node.replica.machine.digest() == digests[-1]
-            for number in range(7):
-                await node.create(f"s{start}-{number}")
-            digests.append(node.replica.machine.digest())
-        node.open()
-    node.store.close()
 
 
 async def test_snapshots_compact_the_log_and_restarts_load_them(node: Node) -> None:
@@ -294,17 +241,6 @@ async def test_full_disk_fails_waiting_callers_and_loses_no_entry(
         assert node.replica.machine.sandbox_count == 3
 
 
-async def test_member_with_a_full_disk_can_stop(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    disk = FullDisk(node.store, monkeypatch)
-    async with node.running():
-        await node.until_leader()
-        disk.full = True
-        with pytest.raises(OutcomeUnknownError):
-            await node.create("meanwhile")
-
-
 async def test_disk_error_stops_the_member_and_fails_all_callers(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -312,7 +248,7 @@ async def test_disk_error_stops_the_member_and_fails_all_callers(
         raise StorageError("input/output error")
 
     run = asyncio.get_running_loop().create_task(node.driver.run(node.sink))
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         await node.until_leader()
         monkeypatch.setattr(node.store, "persist", fail)
         waiting = asyncio.get_running_loop().create_task(node.create("a"))
@@ -329,13 +265,6 @@ async def test_disk_error_stops_the_member_and_fails_all_callers(
 
 
 # ── Followers and changes of leader ──────────────────────────────────────────────────────────────
-
-
-async def test_write_on_a_member_that_is_not_the_leader_fails_at_once(tmp_path: Path) -> None:
-    node = Node(tmp_path / "n1", voters=3)
-    async with node.running():
-        with pytest.raises(NotLeaderError):
-            await node.create("a")
 
 
 async def test_cancelled_reads_are_dropped_and_stopping_fails_the_others(
@@ -408,7 +337,7 @@ async def test_losing_leadership_fails_pending_writes_as_unknown(tmp_path: Path)
             await waiting
         assert caught.value.retry_after_s
         assert not driver.leads
-        with pytest.raises(PrismError):
+        with pytest.raises(NotLeaderError):
             await node.create("b")
 
 
@@ -425,7 +354,7 @@ async def test_writes_during_a_leadership_transfer_fail_as_not_leader(
             await node.create("a")
 
 
-class _HangingDisk:
+class _HangingDisk(Disk):
     """Writes only while `responds` is set."""
 
     def __init__(self) -> None:

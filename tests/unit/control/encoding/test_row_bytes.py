@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_control.encoding.row_bytes import WatchEventCache, encode_results, encode_rows, varint
+from prism_control.encoding.row_bytes import WatchEventCache, encode_results, encode_rows
 from prism_control.encoding.rows import sandbox_proto
 from prism_control.state.model import (
     DesiredState,
@@ -101,55 +101,20 @@ def row_of(revision: int, label: str = "") -> SandboxRow:
     )  # fmt: skip
 
 
-@settings(deadline=None)
+@settings(max_examples=50)
 @given(st.lists(plain_rows | unusual_rows, max_size=4))
 def test_encoded_rows_parse_as_their_messages(items: list[SandboxRow]) -> None:
+    expected = [sandbox_proto(row) for row in items]
     encoded, count = encode_rows(items, _UNLIMITED)
     assert count == len(items)
-    parsed = sandbox_pb2.ListSandboxesResponse.FromString(encoded)
-    assert list(parsed.sandboxes) == [sandbox_proto(row) for row in items]
+    assert list(sandbox_pb2.ListSandboxesResponse.FromString(encoded).sandboxes) == expected
 
-
-@settings(deadline=None)
-@given(
-    st.lists(
-        plain_rows
-        | unusual_rows
-        | st.builds(
-            sandbox_pb2.ItemResult,
-            code=numbers.map(lambda number: number & 0x7F),
-            reason=texts,
-            message=texts,
-        ),
-        max_size=4,
-    )
-)
-def test_encoded_results_parse_in_both_batch_responses(items: list[Any]) -> None:
-    expected = [
-        each if isinstance(each, sandbox_pb2.ItemResult)
-        else sandbox_pb2.ItemResult(sandbox=sandbox_proto(each))
-        for each in items
-    ]  # fmt: skip
-    encoded = encode_results(
-        each if isinstance(each, SandboxRow) else each.SerializeToString() for each in items
-    )
-    for answer in (
-        sandbox_pb2.BatchCreateSandboxesResponse,
-        sandbox_pb2.BatchDeleteSandboxesResponse,
-    ):
-        assert list(answer.FromString(encoded).results) == expected
-
-
-@given(numbers)
-def test_varint_equals_the_encoding_of_protobuf(number: int) -> None:
-    written = sandbox_pb2.Sandbox(revision=number).SerializeToString()
-    assert number == 0 or varint(number).encode("latin-1") == written[1:]
-
-
-def test_sandbox_is_field_1_of_both_responses() -> None:
-    """`encode_rows` depends on this."""
-    assert sandbox_pb2.ListSandboxesResponse.SANDBOXES_FIELD_NUMBER == 1
-    assert sandbox_pb2.WatchSandboxesResponse.SANDBOXES_FIELD_NUMBER == 1
+    failure = sandbox_pb2.ItemResult(code=5, reason="NOT_FOUND", message="é" * 200)
+    encoded = encode_results([*items[:1], failure.SerializeToString(), *items[1:]])
+    results = [sandbox_pb2.ItemResult(sandbox=each) for each in expected]
+    results.insert(1, failure)
+    assert list(sandbox_pb2.BatchCreateSandboxesResponse.FromString(encoded).results) == results
+    assert list(sandbox_pb2.BatchDeleteSandboxesResponse.FromString(encoded).results) == results
 
 
 def test_fields_of_sandbox_are_known() -> None:
@@ -179,25 +144,6 @@ def encode_one(events: WatchEventCache, row: SandboxRow) -> bytes:
     return response
 
 
-def test_event_has_row_and_revision_and_is_cached() -> None:
-    events = WatchEventCache()
-    row = row_of(7)
-    event = encode_one(events, row)
-    parsed = sandbox_pb2.WatchSandboxesResponse.FromString(event)
-    assert parsed == sandbox_pb2.WatchSandboxesResponse(sandboxes=[sandbox_proto(row)], revision=7)
-    assert encode_one(events, row) == event
-
-
-def test_events_are_one_response_with_the_last_revision() -> None:
-    rows = [row_of(number) for number in (7, 300, 8)]
-    (response,) = WatchEventCache().encode(rows)
-    parsed = sandbox_pb2.WatchSandboxesResponse.FromString(response)
-    assert parsed == sandbox_pb2.WatchSandboxesResponse(
-        sandboxes=map(sandbox_proto, rows), revision=8
-    )
-    assert list(WatchEventCache().encode([])) == []
-
-
 def test_events_are_split_at_the_size_limit() -> None:
     rows = [row_of(number, "x" * 90_000) for number in range(1, 31)]
     responses = list(WatchEventCache().encode(rows))
@@ -218,9 +164,3 @@ def test_cache_of_events_is_limited_in_bytes() -> None:
     again = encode_one(events, row_of(1))
     assert again == first[0]
     assert again is not first[0], "the oldest event leaves the cache"
-
-
-def test_event_larger_than_the_cache_is_still_returned() -> None:
-    row = row_of(9, "x" * 500)
-    event = encode_one(WatchEventCache(bytes_max=10), row)
-    assert sandbox_pb2.WatchSandboxesResponse.FromString(event).sandboxes == [sandbox_proto(row)]

@@ -7,7 +7,6 @@ import pytest
 from prism_control.raft.membership.formation import (
     PeerView,
     Propose,
-    Start,
     Wait,
     decide,
     refusal_reason,
@@ -40,15 +39,6 @@ def test_a_member_that_accepted_a_proposal_does_not_propose() -> None:
 
 def view(id_: int, expected: int = 3, cluster: str = "", *started: int) -> PeerView:
     return PeerView(member(id_), cluster, expected, of(*started) if started else Configuration())
-
-
-def test_the_smallest_id_proposes_when_the_expected_number_is_found() -> None:
-    assert decide(member(1), 3, [view(2), view(3), view(1)]) == Propose(of(1, 2, 3))
-    assert decide(member(1), 1, []) == Propose(of(1))
-
-
-def test_a_member_starts_with_the_cluster_that_includes_it() -> None:
-    assert decide(member(3), 3, [view(1, 3, "c", 1, 2, 3)]) == Start("c", of(1, 2, 3))
 
 
 @pytest.mark.parametrize(

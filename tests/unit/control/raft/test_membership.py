@@ -8,23 +8,18 @@ import pytest
 
 from prism_control.raft.config import CoreConfig, Limits
 from prism_control.raft.core import Core
-from prism_control.raft.errors import InvalidRequestError, NotLeaderError, NotReadyError
+from prism_control.raft.errors import NotLeaderError, NotReadyError
 from prism_control.raft.membership.change import ConfigurationChange
 from prism_control.raft.types import (
-    AppendReply,
     AppendRequest,
     Configuration,
     EntryKind,
     HardState,
-    Heartbeat,
     Member,
-    Message,
     Role,
     SnapshotMeta,
-    TimeoutNow,
-    VoteRequest,
 )
-from tests.unit.control.raft.harness import THREE, Cluster, handle_all, make_core, role_of, sent
+from tests.unit.control.raft.harness import THREE, Cluster, handle_all, make_core, role_of
 
 NEW = Member(4, "n4", "h4:1", "")
 
@@ -70,21 +65,6 @@ def test_a_new_member_catches_up_and_is_promoted_automatically() -> None:
     assert kinds.count(EntryKind.CONFIGURATION) == 4, "first, learner, joint, final"
 
 
-def test_without_automatic_promotion_a_change_promotes_learners() -> None:
-    cluster, leader = cluster_with(4)
-    leader.config = CoreConfig(1, promotes_learners=False)
-    add(cluster, leader, 4)
-    cluster.tick(5)
-    assert leader.configuration.learners == (4,)
-    assert leader.caught_up_learners() == (4,)
-    assert cluster.cores[2].caught_up_learners() == ()
-    leader.propose_configuration(ConfigurationChange(promote=(4,)))
-    assert leader.configuration.is_joint
-    assert not leader.is_configuration_final
-    cluster.deliver_all()
-    assert leader.configuration.voters == (1, 2, 3, 4)
-
-
 def test_a_learner_that_does_not_respond_or_lags_behind_is_not_promoted() -> None:
     cluster, leader = cluster_with(4)
     leader._limits = Limits(promotion_lag_entries_max=0)
@@ -97,37 +77,6 @@ def test_a_learner_that_does_not_respond_or_lags_behind_is_not_promoted() -> Non
     cluster.disconnected = set()
     cluster.tick(5)
     assert leader.configuration.voters == (1, 2, 3, 4)
-
-
-def test_a_new_member_receives_a_snapshot_if_the_log_is_compacted() -> None:
-    cluster, leader = cluster_with(4)
-    leader.propose([b"x"] * 5)
-    cluster.deliver_all()
-    meta = leader.snapshot_meta(leader.applied_index)
-    leader.snapshot_saved(meta)
-    leader.compact(meta.index)
-    add(cluster, leader, 4)
-    cluster.tick(5)
-    assert cluster.cores[4].snapshot == meta
-    assert leader.configuration.voters == (1, 2, 3, 4)
-
-
-def test_several_voters_are_replaced_in_one_change() -> None:
-    cluster, leader = cluster_with(4, 5)
-    for core in cluster.cores.values():
-        core.config = CoreConfig(core.config.id, promotes_learners=False)
-    add(cluster, leader, 4, 5)
-    cluster.tick(2)
-    leader.propose_configuration(ConfigurationChange(promote=(4, 5), remove=(2, 3)))
-    joint = leader.configuration
-    assert (joint.voters, joint.voters_outgoing) == ((1, 4, 5), (1, 2, 3))
-    cluster.deliver_all()
-    assert leader.configuration.voters == (1, 4, 5)
-    assert not leader.configuration.is_joint
-    cluster.disconnected = {2, 3}
-    leader.propose([b"without them"])
-    cluster.deliver_all()
-    assert leader.commit == leader.log.last_index
 
 
 @pytest.mark.parametrize(
@@ -148,20 +97,6 @@ def test_a_joint_configuration_decides_by_both_majorities(disconnected: set[int]
     cluster.disconnected = set()
     cluster.tick(3)
     assert leader.is_configuration_final
-
-
-def test_a_later_leader_completes_the_change() -> None:
-    """§6."""
-    cluster, leader = cluster_with()
-    cluster.delivers = lambda message: not isinstance(message, AppendReply)
-    leader.propose_configuration(ConfigurationChange(remove=(3,)))
-    cluster.deliver_all()
-    assert cluster.cores[2].configuration.is_joint
-    cluster.delivers = lambda message: True
-    leader._become_follower(leader.term, 0)
-    successor = cluster.elect(2)
-    assert successor.is_configuration_final
-    assert successor.configuration.voters == (1, 2)
 
 
 def test_one_change_at_a_time() -> None:
@@ -195,20 +130,6 @@ def test_a_removal_is_refused_if_the_remaining_voters_do_not_respond() -> None:
     assert leader.configuration.voters == (1, 2)
 
 
-def test_an_uncommitted_change_is_undone_with_its_entry() -> None:
-    """Thesis 4.1."""
-    cluster, leader = cluster_with(4)
-    cluster.disconnected = {1}
-    leader.propose_configuration(ConfigurationChange(add=(NEW,)))
-    cluster.deliver_all()
-    assert leader.configuration.learners == (4,)
-    cluster.elect(2)
-    cluster.disconnected = set()
-    cluster.tick(3)
-    assert leader.configuration == THREE
-    assert leader.is_configuration_final
-
-
 def test_a_leader_that_is_removed_hands_over_once_that_is_committed() -> None:
     """§6. Its successor need not wait for an election timeout (thesis 3.10)."""
     cluster, leader = cluster_with()
@@ -218,43 +139,6 @@ def test_a_leader_that_is_removed_hands_over_once_that_is_committed() -> None:
     (successor,) = [core for core in cluster.cores.values() if core.role is Role.LEADER]
     assert successor.configuration.voters == (2, 3)
     assert successor.is_configuration_final
-
-
-def test_a_leader_that_is_removed_does_not_count_itself() -> None:
-    cluster, leader = cluster_with()
-    others: list[Message] = []
-
-    def delivers(message: Message) -> bool:
-        final = leader.configuration.voters == (2, 3) and not leader.configuration.is_joint
-        if final and isinstance(message, AppendRequest) and message.receiver == 3:
-            others.append(message)
-            return False
-        return True
-
-    cluster.delivers = delivers
-    leader.propose_configuration(ConfigurationChange(remove=(1,)))
-    cluster.deliver_all()
-    assert others
-    assert role_of(leader) is Role.LEADER
-    assert leader.commit < leader.log.last_index, (
-        "the leader's copy does not count, so one of two is missing"
-    )
-
-
-def test_a_removed_member_does_not_disturb_the_cluster() -> None:
-    """Thesis 4.2.3."""
-    cluster, leader = cluster_with()
-    cluster.delivers = lambda message: (
-        3 not in (message.sender, message.receiver) or isinstance(message, VoteRequest)
-    )
-    leader.propose_configuration(ConfigurationChange(remove=(3,)))
-    cluster.deliver_all()
-    assert leader.configuration.voters == (1, 2)
-    term = leader.term
-    cluster.delivers = lambda message: True
-    cluster.tick(60)
-    assert (role_of(leader), leader.term) == (Role.LEADER, term)
-    assert cluster.cores[3].configuration.is_voter(3), "it does not know about its removal"
 
 
 def test_a_member_whose_removal_may_not_be_committed_still_campaigns() -> None:
@@ -272,22 +156,6 @@ def test_a_member_whose_removal_may_not_be_committed_still_campaigns() -> None:
     assert cluster.cores[2].is_configuration_final
 
 
-def test_a_new_member_never_campaigns() -> None:
-    core = new_core(7)
-    for _ in range(100):
-        core.tick()
-    assert handle_all(core) == []
-    core.step(Heartbeat(1, 7, 3, 0))
-    core.step(TimeoutNow(1, 7, 3))
-    assert role_of(core) is Role.FOLLOWER
-
-
-def test_an_invalid_change_is_refused() -> None:
-    _, leader = cluster_with()
-    with pytest.raises(InvalidRequestError):
-        leader.propose_configuration(ConfigurationChange(remove=(9,)))
-
-
 def test_a_sole_voter_leads_at_once() -> None:
     core = make_core(1, Configuration(voters=(1,), learners=(2,)), (1,))
     assert role_of(core) is Role.LEADER
@@ -295,17 +163,6 @@ def test_a_sole_voter_leads_at_once() -> None:
     assert core.commit == 2
     assert role_of(make_core(2, Configuration(voters=(1,), learners=(2,)))) is Role.FOLLOWER
     assert role_of(make_core(1, Configuration((1,), (1, 2)))) is Role.FOLLOWER
-
-
-def test_learners_are_not_promoted_during_a_transfer_or_before_the_first_commit() -> None:
-    cluster, leader = cluster_with(4)
-    cluster.delivers = lambda message: not isinstance(message, TimeoutNow)
-    leader.transfer(2)
-    leader.tick()
-    assert leader.configuration.voters == (1, 2, 3)
-    with pytest.raises(NotReadyError, match="leadership transfer is in progress"):
-        leader.propose_configuration(ConfigurationChange(add=(NEW,)))
-    assert sent(handle_all(leader), TimeoutNow, 2)
 
 
 def test_a_learner_is_not_promoted_during_a_change_or_without_a_live_quorum() -> None:

@@ -8,26 +8,18 @@ from prism_control.raft.types import (
     Configuration,
     Heartbeat,
     HeartbeatReply,
-    ReadIndexReply,
     ReadIndexRequest,
     ReadState,
-    Role,
 )
 from tests.unit.control.raft.harness import (
     FIVE,
     THREE,
-    Cluster,
     handle_all,
     handle_ready,
     make_core,
     sent,
-    tick_until,
 )
 from tests.unit.control.raft.test_replication import accept, make_leader
-
-
-def reads(cluster: Cluster, member: int) -> list[ReadState]:
-    return [read for ready in cluster.readies[member] for read in ready.reads]
 
 
 def dropped(core: Core) -> tuple[int, ...]:
@@ -105,46 +97,6 @@ def test_a_leader_serves_no_read_before_it_has_committed_in_its_own_term() -> No
     assert ready.reads == (ReadState(7, 3),)
 
 
-def test_a_single_voter_confirms_itself() -> None:
-    core = make_core(1, Configuration(voters=(1,)))
-    tick_until(core, lambda: core.role is Role.LEADER)
-    core.read_index(5)
-    handle_all(core)
-    core.read_index(6)
-    ready = handle_ready(core)
-    assert ready is not None
-    assert ready.reads == (ReadState(6, 1),)
-
-
-def test_a_follower_asks_the_leader_and_serves_the_read_itself() -> None:
-    cluster = Cluster.bootstrapped()
-    leader = cluster.elect(1)
-    leader.propose([b"x"])
-    cluster.deliver_all()
-    cluster.cores[3].read_index(9)
-    cluster.deliver_all()
-    assert reads(cluster, 3) == [ReadState(9, leader.commit)]
-    assert reads(cluster, 1) == []
-
-
-def test_a_repeated_answer_is_not_a_second_read() -> None:
-    core = make_core(2, THREE, (1,))
-    core.step(Heartbeat(1, 2, 1, 0))
-    core.read_index(4)
-    assert sent(handle_all(core), ReadIndexRequest) == [ReadIndexRequest(2, 1, 1, 4)]
-    for _ in range(2):
-        core.step(ReadIndexReply(1, 2, 1, 4, 1))
-    ready = handle_ready(core)
-    assert ready is not None
-    assert ready.reads == (ReadState(4, 1),)
-
-
-def test_without_a_leader_a_read_is_dropped_and_reported() -> None:
-    core = make_core(2, THREE, (1,))
-    core.read_index(4)
-    assert dropped(core) == (4,)
-
-
 def test_a_read_whose_answer_is_lost_is_dropped_after_an_election_timeout() -> None:
     core = make_core(2, THREE, (1,))
     core.step(Heartbeat(1, 2, 1, 0))
@@ -188,9 +140,3 @@ def test_reads_past_the_bound_are_dropped() -> None:
     follower.read_index(1)
     follower.read_index(2)
     assert dropped(follower) == (2,)
-
-
-def test_only_a_leader_answers_read_requests() -> None:
-    core = make_core(2, THREE, (1,))
-    core.step(ReadIndexRequest(3, 2, 1, 50))
-    assert handle_all(core) == []

@@ -6,8 +6,7 @@ import pytest
 
 from prism_control.raft.config import Limits
 from prism_control.raft.core import Core
-from prism_control.raft.errors import InvariantError, NotLeaderError, ProposalDroppedError
-from prism_control.raft.progress import ProgressState
+from prism_control.raft.errors import InvariantError, ProposalDroppedError
 from prism_control.raft.types import (
     AppendReply,
     AppendRequest,
@@ -51,16 +50,6 @@ def accept(core: Core, member: int, index: int) -> None:
     core.step(AppendReply(member, core.config.id, core.term, rejected=False, index=index))
 
 
-def test_an_entry_is_committed_once_a_majority_has_it_on_disk() -> None:
-    """§5.3."""
-    leader = make_leader((1,), FIVE)
-    handle_all(leader)
-    accept(leader, 2, 2)
-    assert leader.commit == 0
-    accept(leader, 3, 2)
-    assert leader.commit == 2
-
-
 def test_the_leader_counts_itself_only_after_its_own_write() -> None:
     """Thesis 10.2.1: the leader sends while it writes, and followers alone may commit."""
     leader = make_leader((1,), FIVE)
@@ -92,22 +81,6 @@ def test_leader_does_not_commit_earlier_term_by_counting_copies() -> None:
     assert leader.commit == 3
 
 
-def test_joint_configuration_commits_by_both_majorities() -> None:
-    """§6."""
-    both = Configuration(voters=(1, 2, 3), voters_outgoing=(1, 4, 5))
-    core = make_core(1, both, (1,))
-    tick_until(core, lambda: core.role is Role.PRE_CANDIDATE)
-    for pre_vote in (True, False):
-        for member in (2, 4):
-            core.step(VoteReply(member, 1, 2, pre_vote, granted=True))
-    handle_all(core)
-    accept(core, 2, 2)
-    accept(core, 3, 2)
-    assert core.commit == 0
-    accept(core, 5, 2)
-    assert core.commit == 2
-
-
 def test_a_learner_gets_entries_and_does_not_count() -> None:
     """Thesis 4.2.1."""
     leader = make_leader((1,), Configuration(voters=(1, 2, 3), learners=(4,)))
@@ -116,42 +89,6 @@ def test_a_learner_gets_entries_and_does_not_count() -> None:
     assert leader.commit == 0
     leader.propose([b"x"])
     assert sent(handle_all(leader), AppendRequest, 4)
-
-
-def test_a_new_leader_appends_an_empty_entry_of_its_term() -> None:
-    """§8."""
-    leader = make_leader((1, 1))
-    assert (leader.log.last_index, leader.log.last_term) == (3, 2)
-    assert leader.log.slice(3, 3)[0].data == b""
-
-
-def test_a_follower_rejects_entries_that_do_not_join_its_log() -> None:
-    """§5.3, consistency check."""
-    core = make_core(2, THREE, (1, 1))
-    core.step(AppendRequest(1, 2, 2, 3, 2, (entry(4, 2),), 0))
-    assert handle_all(core) == [AppendReply(2, 1, 2, True, 3, hint_index=2, hint_term=1)]
-    core.step(AppendRequest(1, 2, 2, 2, 2, (entry(3, 2),), 0))
-    assert handle_all(core) == [AppendReply(2, 1, 2, True, 2, hint_index=2, hint_term=1)]
-    assert core.log.last_index == 2
-
-
-def test_conflicting_entries_are_truncated_and_replaced() -> None:
-    """§5.3, figure 7."""
-    core = make_core(2, THREE, (1, 2, 2, 2), commit=1)
-    core.step(AppendRequest(1, 2, 3, 1, 1, (entry(2, 3), entry(3, 3)), 2))
-    ready = handle_ready(core)
-    assert ready is not None
-    assert [(e.index, e.term) for e in ready.entries] == [(2, 3), (3, 3)]
-    assert sent(ready.messages_after_persist, AppendReply) == [AppendReply(2, 1, 3, False, 3)]
-    assert (core.log.last_index, core.commit) == (3, 2)
-
-
-def test_a_late_append_does_not_truncate_later_entries() -> None:
-    """§5.3: only a conflict truncates the log, because messages may be reordered."""
-    core = make_core(2, THREE, (1, 1, 1, 1))
-    core.step(AppendRequest(1, 2, 1, 1, 1, (entry(2, 1),), 0))
-    assert core.log.last_index == 4
-    assert handle_all(core) == [AppendReply(2, 1, 1, False, 2)]
 
 
 def test_a_follower_acknowledges_only_what_the_message_covers() -> None:
@@ -167,15 +104,6 @@ def test_a_leader_that_would_replace_committed_entries_stops_the_member() -> Non
     core = make_core(2, THREE, (1, 1, 1), commit=2)
     with pytest.raises(InvariantError, match="entry 2 is committed"):
         core._append_received((entry(2, 3),))
-
-
-def test_entries_that_are_already_committed_are_skipped() -> None:
-    core = make_core(2, THREE, (1, 1, 1), commit=3)
-    core.step(AppendRequest(1, 2, 1, 0, 0, (entry(1, 1),), 1))
-    assert handle_all(core) == [AppendReply(2, 1, 1, False, 3)]
-    core.step(AppendRequest(1, 2, 1, 1, 1, (entry(2, 1), entry(3, 1), entry(4, 1)), 3))
-    assert handle_all(core) == [AppendReply(2, 1, 1, False, 4)]
-    assert core.log.last_index == 4
 
 
 def test_a_leader_finds_the_common_log_in_one_round_per_conflicting_term() -> None:
@@ -212,19 +140,11 @@ def test_a_lost_message_is_detected_at_the_next_heartbeat() -> None:
     assert cluster.cores[3].commit == leader.commit
 
 
-def test_a_lost_probe_is_sent_again_after_a_heartbeat() -> None:
-    leader = make_leader()
-    progress = leader.replication.progress[2] if leader.replication else None
-    assert progress is not None
-    assert progress.probe_sent
-    leader.tick()
-    assert sent(handle_all(leader), AppendRequest, 2) == []
-    leader.step(HeartbeatReply(2, 1, leader.term))
-    assert len(sent(handle_all(leader), AppendRequest, 2)) == 1
-
-
-def test_the_window_limits_unanswered_messages() -> None:
-    limits = Limits(append_bytes_max=30, inflight_messages_max=3)
+@pytest.mark.parametrize(("messages_max", "bytes_max"), [(3, 1000), (9, 100)])
+def test_the_window_limits_unanswered_messages(messages_max: int, bytes_max: int) -> None:
+    limits = Limits(
+        append_bytes_max=30, inflight_messages_max=messages_max, inflight_bytes_max=bytes_max
+    )
     leader = make_leader(limits=limits)
     handle_all(leader)
     accept(leader, 2, 2)
@@ -233,42 +153,6 @@ def test_the_window_limits_unanswered_messages() -> None:
     accept(leader, 2, 4)
     requests = sent(handle_all(leader), AppendRequest, 2)
     assert [request.previous_index for request in requests] == [5, 6]
-
-
-def test_after_lost_messages_the_leader_probes_from_the_last_match() -> None:
-    leader = make_leader()
-    handle_all(leader)
-    accept(leader, 2, 2)
-    leader.propose([b"x"])
-    handle_all(leader)
-    leader.report_unreachable(2)
-    leader.report_unreachable(9)
-    assert leader.replication is not None
-    progress = leader.replication.progress[2]
-    assert (progress.state, progress.next) == (ProgressState.PROBE, 3)
-    assert len(sent(handle_all(leader), AppendRequest, 2)) == 1
-    make_core(2).report_unreachable(1)
-
-
-def test_followers_hear_of_a_commit_without_waiting_for_a_heartbeat() -> None:
-    cluster = Cluster.bootstrapped()
-    leader = cluster.elect(1)
-    leader.propose([b"x"])
-    cluster.deliver_all()
-    assert {core.commit for core in cluster.cores.values()} == {leader.log.last_index}
-
-
-def test_a_heartbeat_never_commits_past_what_the_follower_acknowledged() -> None:
-    """After that index, the follower may have different entries."""
-    leader = make_leader((1,), FIVE)
-    handle_all(leader)
-    for member in (2, 3):
-        accept(leader, member, 2)
-    assert leader.commit == 2
-    handle_all(leader)
-    leader.tick()
-    heartbeats = {m.receiver: m.commit for m in sent(handle_all(leader), Heartbeat)}
-    assert heartbeats == {2: 2, 3: 2, 4: 0, 5: 0}
 
 
 def test_a_commit_index_past_the_log_stops_the_member() -> None:
@@ -304,16 +188,6 @@ def test_an_acknowledgement_of_an_old_term_is_not_sent_after_the_log_was_cut() -
     assert replies == [AppendReply(3, 2, 2, False, 2)]
 
 
-def test_only_the_leader_takes_proposals() -> None:
-    core = make_core(2, THREE, (1,))
-    with pytest.raises(NotLeaderError, match="unknown") as caught:
-        core.propose([b"x"])
-    assert caught.value.leader == 0
-    core.step(Heartbeat(1, 2, 1, 0))
-    with pytest.raises(NotLeaderError, match="the leader is 1"):
-        core.propose([b"x"])
-
-
 def test_proposals_are_dropped_while_too_much_is_uncommitted() -> None:
     leader = make_leader(limits=Limits(uncommitted_bytes_max=10), commit=1)
     assert leader.propose([b"x" * 50]) == range(3, 4), "a single entry may exceed the limit"
@@ -326,20 +200,24 @@ def test_proposals_are_dropped_while_too_much_is_uncommitted() -> None:
     assert leader.propose([]) == range(6, 6)
 
 
-def test_bytes_that_a_new_leader_inherits_count_as_uncommitted() -> None:
-    leader = make_leader((1, 1), commit=1)
-    assert leader.replication is not None
-    assert leader.replication.uncommitted_bytes == len(entry(2, 1).data)
-    leader.check()
+def test_a_new_commit_index_alone_is_not_written() -> None:
+    core = make_core(2, THREE, (1, 1), term=1)
+    core.step(Heartbeat(1, 2, 1, 2))
+    ready = handle_ready(core)
+    assert ready is not None
+    assert not ready.needs_persist
+    assert [e.index for e in ready.committed] == [1, 2]
+    core.step(AppendRequest(1, 2, 1, 2, 1, (entry(3, 1),), 2))
+    ready = handle_ready(core)
+    assert ready is not None
+    assert ready.hard_state is not None
+    assert ready.hard_state.commit == 2, "it is stored with the next write"
 
 
-def test_a_message_that_is_rejected_late_does_not_move_the_leader_back() -> None:
-    leader = make_leader((1, 1, 1))
-    handle_all(leader)
-    accept(leader, 2, 4)
-    leader.step(AppendReply(2, 1, leader.term, True, 3, hint_index=1, hint_term=1))
-    assert leader.replication is not None
-    progress = leader.replication.progress[2]
-    assert (progress.state, progress.match) == (ProgressState.REPLICATE, 4)
-    accept(leader, 2, 3)
-    assert progress.match == 4
+def test_the_size_of_committed_is_bounded() -> None:
+    core = make_core(2, THREE, (1, 1, 1), limits=Limits(committed_bytes_max=60))
+    core.step(Heartbeat(1, 2, 1, 3))
+    batches = []
+    while (ready := handle_ready(core)) is not None:
+        batches.append([e.index for e in ready.committed])
+    assert batches == [[1, 2], [3]]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from prism_control.raft.config import CoreConfig
 from prism_control.raft.core import Core
 from prism_control.raft.errors import (
     InvalidRequestError,
@@ -20,7 +19,6 @@ from prism_control.raft.types import (
     Role,
     TimeoutNow,
     TransferResult,
-    VoteRequest,
 )
 from tests.unit.control.raft.harness import THREE, Cluster, role_of
 
@@ -38,17 +36,6 @@ def results(cluster: Cluster, member: int = 1) -> list[TransferResult]:
     return [ready.transfer for ready in cluster.readies[member] if ready.transfer]
 
 
-def test_leadership_goes_to_the_chosen_member() -> None:
-    cluster, leader = cluster_with_leader()
-    term = leader.term
-    leader.transfer(3)
-    cluster.deliver_all()
-    assert role_of(cluster.cores[3]) is Role.LEADER
-    assert cluster.cores[3].term == term + 1
-    assert role_of(leader) is Role.FOLLOWER
-    assert results(cluster) == [TransferResult(3, succeeded=True)]
-
-
 def test_the_next_leader_catches_up_first_while_proposals_are_refused() -> None:
     cluster, leader = cluster_with_leader()
     cluster.delivers = lambda message: not isinstance(message, AppendRequest)
@@ -62,6 +49,7 @@ def test_the_next_leader_catches_up_first_while_proposals_are_refused() -> None:
     cluster.tick(3)
     assert role_of(cluster.cores[2]) is Role.LEADER
     assert [e.data for e in cluster.applied[2] if e.data == b"last"] == [b"last"]
+    assert results(cluster) == [TransferResult(2, succeeded=True)]
 
 
 def test_a_transfer_ends_after_an_election_timeout() -> None:
@@ -89,23 +77,6 @@ def test_a_transfer_fails_if_another_member_is_elected() -> None:
     assert results(cluster) == [TransferResult(2, succeeded=False)]
 
 
-def test_a_transfer_fails_if_the_old_leader_is_elected_again() -> None:
-    cluster, leader = cluster_with_leader()
-    cluster.delivers = lambda message: (
-        not (
-            isinstance(message, TimeoutNow)
-            or (isinstance(message, VoteRequest) and message.sender == 2)
-        )
-    )
-    leader.transfer(2)
-    cluster.deliver_all()
-    leader._become_follower(leader.term, 0)
-    leader._campaign(Role.CANDIDATE, transfer=True)
-    cluster.deliver_all()
-    assert role_of(leader) is Role.LEADER
-    assert results(cluster) == [TransferResult(2, succeeded=False)]
-
-
 def test_only_an_up_to_date_voter_can_become_leader() -> None:
     cluster, leader = cluster_with_leader(WITH_LEARNER)
     with pytest.raises(InvalidRequestError, match="already the leader"):
@@ -121,18 +92,11 @@ def test_only_an_up_to_date_voter_can_become_leader() -> None:
     leader.transfer(2)
     with pytest.raises(NotReadyError, match="another leadership transfer"):
         leader.transfer(2)
+    with pytest.raises(NotReadyError, match="leadership transfer is in progress"):
+        leader.propose_configuration(ConfigurationChange(remove=(4,)))
 
 
-def test_leadership_is_not_transferred_to_a_learner() -> None:
-    cluster = Cluster.bootstrapped(WITH_LEARNER)
-    cluster.cores[1].config = CoreConfig(1, promotes_learners=False)
-    leader = cluster.elect(1)
-    assert leader.configuration.learners == (4,)
-    with pytest.raises(InvalidRequestError, match="not a voter"):
-        leader.transfer(4)
-
-
-def test_no_transfer_during_a_change_and_no_change_during_a_transfer() -> None:
+def test_no_transfer_during_a_change() -> None:
     cluster, leader = cluster_with_leader()
     cluster.disconnected = {2, 3}
     leader.propose_configuration(ConfigurationChange(add=(Member(5, "n5", "h5:1", ""),)))

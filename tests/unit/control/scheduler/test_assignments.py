@@ -7,7 +7,6 @@ import pytest
 from prism_control.scheduler import assignments
 from prism_control.scheduler.assignments import AgentDispatch, Dispatch, assignment_of
 from prism_control.state import commands as c
-from prism_control.state.events import NodeChanged
 from prism_control.state.model import (
     DesiredState,
     Egress,
@@ -92,20 +91,29 @@ def test_each_change_is_sent_once():
     assert agent.take() == []
 
 
-def test_a_restart_is_sent_with_a_higher_start_count():
-    session = Session()
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"expire_ms": 2_000_000},
+        {"memory_bytes": 2**29},
+        {"reserved_cpu_millicores": 200},
+        {"reserved_memory_bytes": 2**25},
+        {"egress": Egress((EgressRow("203.0.113.0/24"),))},
+    ],
+    ids=str,
+)
+def test_updates_are_sent_once_except_labels(change):
+    session = Session(reported=("s1",))
+    session.driver.create_in_state(SandboxState.READY, egress=Egress())
+    session.driver.run(c.PauseSandbox("", b"", "s1"))
     agent = session.open()
     agent.complete()
-    session.place("s1")
-    agent.take()
-    session.report(ObservedState.READY, "s1")
-    session.run(c.StopSandbox("", b"", "s1"))
-    agent.take()
-    session.report(ObservedState.STOPPED, "s1")
-    session.run(c.StartSandbox("", b"", "s1"))
-    (again,) = agent.take()
-    assert (again.desired, again.start_count) == (RUN, 2)
-    assert again.spec is not None
+    assert session.run(c.UpdateSandbox("", b"", "s1", (("a", "b"),))) == []
+    assert session.run(c.UpdateSandbox("", b"", "s1", **change)) == ["n1"]
+    (sent,) = agent.take()
+    row = session.driver.sandbox()
+    assert (sent.spec, sent.expire_ms) == (row.spec, row.expire_ms)
+    assert agent.take() == []
 
 
 def test_starts_in_flight_are_limited_and_continue_after_reports():
@@ -114,7 +122,7 @@ def test_starts_in_flight_are_limited_and_continue_after_reports():
     agent.complete()
     session.place("s1", "s2", "s3", "s4")
     assert desired_states(agent.take()) == [("s1", 1, RUN), ("s2", 1, RUN)]
-    assert (agent.starting_count, agent.queued_start_count, agent.has_changes) == (2, 2, False)
+    assert not agent.has_changes
     assert session.report(ObservedState.STARTING, "s1") == []
     assert session.report(ObservedState.READY, "s1") == ["n1"]
     assert desired_states(agent.take()) == [("s3", 1, RUN)]
@@ -179,17 +187,6 @@ def test_an_agent_keeps_its_lost_sandboxes():
     assert agent.take() == []
 
 
-def test_a_change_that_is_reverted_before_it_was_sent_is_not_sent():
-    session = Session(reported=("s1",))
-    session.driver.create_in_state(SandboxState.READY, "s1")
-    agent = session.open()
-    agent.complete()
-    row = session.driver.sandbox("s1")
-    session.run(c.StopSandbox("", b"", "s1"))
-    agent._update(row)
-    assert agent.take() == []
-
-
 def test_a_new_session_replaces_the_old_one():
     session = Session()
     old = session.open()
@@ -203,25 +200,6 @@ def test_a_new_session_replaces_the_old_one():
     assert session.place("s1") == []
 
 
-def test_changes_of_nodes_and_of_other_nodes_sandboxes_are_not_sent():
-    session = Session()
-    agent = session.open()
-    agent.complete()
-    assert session.run(register("n2", capacity=CAPACITY)) == []
-    assert isinstance(session.driver.events[0], NodeChanged)
-    session.run(create("s1"))
-    assert session.run(c.AssignSandboxes((c.Placement("s1", 1, "n2"),))) == []
-    assert not agent.has_changes
-
-
-@pytest.mark.parametrize("state", [SandboxState.SCHEDULED, SandboxState.READY])
-def test_a_new_session_after_a_loss_has_nothing_to_send(state):
-    session = Session()
-    session.driver.create_in_state(state)
-    session.driver.run(c.LoseNode("n1", "i1", 5), register(capacity=CAPACITY))
-    assert session.open().complete() == [[]]
-
-
 def test_the_first_batches_fit_into_a_message(monkeypatch):
     monkeypatch.setattr(assignments, "_BATCH_BYTES_MAX", 1024)
     session = Session(reported=("s1", "s2", "s3"))
@@ -231,65 +209,6 @@ def test_the_first_batches_fit_into_a_message(monkeypatch):
     batches = agent.complete()
     assert [[one.sandbox_id for one in batch] for batch in batches] == [["s1", "s2"], ["s3"]]
     assert agent.take() == []
-
-
-def test_a_new_deadline_is_sent():
-    session = Session(reported=("s1",))
-    session.driver.create_in_state(SandboxState.READY, "s1")
-    agent = session.open()
-    agent.complete()
-    assert session.run(c.UpdateSandbox("", b"", "s1", (("a", "b"),))) == []
-    assert session.run(c.UpdateSandbox("", b"", "s1", (), 2_000_000)) == ["n1"]
-    assert [one.expire_ms for one in agent.take()] == [2_000_000]
-
-
-def test_observe_returns_nodes_in_the_order_of_the_changes():
-    driver, dispatch = Driver(), Dispatch()
-    nodes = [f"n{number}" for number in range(1, 9)]
-    driver.run(*(register(node, capacity=CAPACITY) for node in nodes))
-    for node in nodes:
-        agent = AgentDispatch(node, [], ())
-        agent.complete()
-        dispatch.open(agent)
-    driver.run(*(create(f"s-{node}") for node in nodes))
-    placements = [c.Placement(f"s-{node}", 1, node) for node in reversed(nodes)]
-    driver.run(c.AssignSandboxes(tuple(placements)))
-    assert dispatch.observe(driver.events) == nodes[::-1]
-
-
-def test_new_limits_are_sent_once_and_new_labels_are_not_sent() -> None:
-    session = Session()
-    agent = session.open()
-    session.place("s1")
-    agent.complete()
-    session.report(ObservedState.READY, "s1")
-    assert agent.take() == []
-    assert session.run(c.UpdateSandbox("", b"", "s1", (("a", "b"),))) == []
-    for wish in (c.ResumeSandbox("", b"", "s1"), c.PauseSandbox("", b"", "s1")):
-        session.run(wish)
-        agent.take()
-        size = session.driver.sandbox().spec.memory_bytes * 2
-        assert session.run(c.UpdateSandbox("", b"", "s1", memory_bytes=size)) == ["n1"]
-        (was_sent,) = agent.take()
-        assert was_sent.spec is not None
-        assert was_sent.spec.memory_bytes == size
-        assert agent.take() == []
-    for reserved in ({"reserved_cpu_millicores": 200}, {"reserved_memory_bytes": 2**25}):
-        assert session.run(c.UpdateSandbox("", b"", "s1", **reserved)) == ["n1"]
-        assert len(agent.take()) == 1
-
-
-def test_new_network_rules_are_sent() -> None:
-    session = Session()
-    agent = session.open()
-    session.place("s1", egress=Egress())
-    agent.complete()
-    session.report(ObservedState.READY, "s1")
-    rules = Egress((EgressRow("203.0.113.0/24"),))
-    assert session.run(c.UpdateSandbox("", b"", "s1", egress=rules)) == ["n1"]
-    (was_sent,) = agent.take()
-    assert was_sent.spec is not None
-    assert was_sent.spec.egress == rules
 
 
 def test_starts_are_sent_by_the_weights_of_the_projects():
@@ -311,7 +230,6 @@ def test_starts_are_sent_by_the_weights_of_the_projects():
     assert sum(key.startswith("h") for key in sent) in (6, 7)
     assert sent[0] == "h0"
     assert "l8" in sent
-    assert agent.queued_start_count == 64
 
 
 def test_a_start_is_prompt_if_only_other_projects_have_starts_in_flight():

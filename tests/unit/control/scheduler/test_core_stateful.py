@@ -37,6 +37,7 @@ class Scheduling(RuleBasedStateMachine):
         #: unplaced creates.
         self.waiting_proposals: list[tuple[list[c.CreateSandbox], c.AssignSandboxes, int]] = []
         self._take_over()
+        self._run(register("n0"), register("n1"))  # so that most examples place sandboxes
 
     def _take_over(self) -> None:
         uniform = random.Random(3).random

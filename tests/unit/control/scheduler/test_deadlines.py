@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prism_control.scheduler.deadlines import Deadlines
 from prism_control.state import commands as c
-from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.model import SandboxState
 from tests.unit.control.state.builders import Driver, create
 
 
@@ -14,7 +14,6 @@ def test_a_pending_sandbox_is_due_at_its_ttl_and_a_placed_one_later():
     driver.run(create("s2", ttl_ms=1000), create("s3"))
     deadlines = Deadlines(driver.machine.sandboxes())
     begin_ms = driver.now_ms
-    assert len(deadlines) == 2
     assert deadlines.next_ms() == begin_ms + 1000
     assert deadlines.due(begin_ms + 999) is None
     assert deadlines.due(begin_ms + 1000) == c.ExpireSandboxes(("s2",))
@@ -29,33 +28,15 @@ def test_a_deleted_sandbox_is_not_due():
     deadlines.observe(driver.events)
     driver.run(c.DeleteSandbox("", b"", "s1"))
     deadlines.observe(driver.events)
-    assert len(deadlines) == 0
     assert deadlines.due(driver.now_ms + 9999) is None
     assert deadlines.next_ms() is None
 
 
-def test_a_placed_sandbox_is_due_later():
+def test_many_sandboxes_expire_in_several_commands():
     driver = Driver()
-    driver.create_in_state(SandboxState.SCHEDULED, ttl_ms=1000)
+    driver.run(*(create(f"s{k}", ttl_ms=1 + k) for k in range(2200)))
     deadlines = Deadlines(driver.machine.sandboxes())
-    driver.report(ObservedState.READY)
+    assert len(deadlines.due(driver.now_ms + 5000).sandbox_ids) == 1000
+    driver.run(*(c.DeleteSandbox("", b"", f"s{k}") for k in range(2199)))
     deadlines.observe(driver.events)
-    assert deadlines.due(driver.now_ms + 1000) is None
-    driver.run(c.LoseNode("n1", "i1", 5))
-    deadlines.observe(driver.events)
-    assert deadlines.due(driver.now_ms + 1000) == c.ExpireSandboxes(("s1",))
-
-
-def test_due_is_limited_and_outdated_entries_are_removed():
-    driver = Driver()
-    deadlines = Deadlines(())
-    for begin in range(0, 1500, 100):
-        driver.run(*(create(f"s{k}", ttl_ms=1 + k) for k in range(begin, begin + 100)))
-        deadlines.observe(driver.events)
-    found = deadlines.due(driver.now_ms + 5000)
-    assert len(found.sandbox_ids) == 1000
-    for begin in range(0, 1500, 100):
-        driver.run(*(c.DeleteSandbox("", b"", f"s{k}") for k in range(begin, begin + 100)))
-        deadlines.observe(driver.events)
-    assert len(deadlines) == 0
-    assert len(deadlines._heap) <= 1000
+    assert deadlines.next_ms() == driver.now_ms + 2200

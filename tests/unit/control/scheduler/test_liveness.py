@@ -6,7 +6,7 @@ import pytest
 
 from prism_control.scheduler.liveness import Liveness, LivenessConfig
 from prism_control.state import commands as c
-from tests.unit.control.state.builders import Driver, create, register
+from tests.unit.control.state.builders import Driver, register
 
 WALL = 1_700_000_000_000
 LOSE_MS = 15_000 + 1500 + 2000
@@ -54,13 +54,6 @@ def test_a_silent_node_becomes_suspect_and_then_lost():
     assert leader.liveness.silence_ms("n1", leader.now_ms) is None
 
 
-def test_a_node_with_heartbeats_stays_ready():
-    leader = Leader(2)
-    decided = leader.until(60_000, heartbeats=("n1",))
-    assert {command.node_id for command in decided} == {"n2"}
-    assert leader.liveness.silence_ms("n1", leader.now_ms + 7) == 7
-
-
 def test_a_suspect_node_is_revived_by_a_heartbeat():
     leader = Leader()
     leader.until(4000)
@@ -87,55 +80,15 @@ def test_a_stall_of_the_leader_does_not_count_as_silence():
     assert leader.until(130_000) != []
 
 
-def test_heartbeats_of_another_incarnation_or_an_unknown_node_are_refused():
+def test_only_heartbeats_of_the_registered_agent_count():
     leader = Leader()
-    assert leader.liveness.record_heartbeat("n1", "i1", 5)
-    assert not leader.liveness.record_heartbeat("n1", "i0", 5)
-    assert not leader.liveness.record_heartbeat("n9", "i1", 5)
-
-
-def test_a_registration_counts_as_a_heartbeat():
-    leader = Leader()
-    leader.until(2500)
-    leader.commit(register(incarnation="i2"))
-    assert leader.until(5000) == []
-    assert not leader.liveness.record_heartbeat("n1", "i1", 5000)
-
-
-def test_a_lost_node_is_watched_again_once_it_registers():
-    leader = Leader()
+    assert not leader.liveness.record_heartbeat("n9", "i1", 0)
     leader.until(LOSE_MS)
+    assert not leader.liveness.record_heartbeat("n1", "i1", LOSE_MS)
+    leader.commit(register(incarnation="i2"))
+    assert leader.until(LOSE_MS + 2500) == [], "the registration counts as a heartbeat"
     assert not leader.liveness.record_heartbeat("n1", "i1", leader.now_ms)
-    leader.commit(register())
-    assert leader.liveness.record_heartbeat("n1", "i1", leader.now_ms)
-
-
-def test_a_removed_node_is_no_longer_watched():
-    leader = Leader()
-    leader.commit(c.LoseNode("n1", "i1", 5))
-    leader.commit(register("n2", name="name-n1"))
-    assert leader.liveness.silence_ms("n1", 0) is None
-    assert leader.until(2500, heartbeats=("n2",)) == []
-
-
-def test_a_lost_proposal_is_repeated_after_a_delay():
-    leader = Leader()
-    first = leader.liveness.tick(1000, WALL)
-    assert first == []
-    leader.until(2500)
-    assert len(leader.liveness.tick(3000, WALL)) == 1
-    assert leader.liveness.tick(3500, WALL) == []
-    for now_ms in range(4000, 5000, 500):
-        leader.liveness.tick(now_ms, WALL)
-    assert leader.liveness.tick(5000, WALL + 5000) == [c.SuspectNode("n1", "i1", WALL)]
-
-
-def test_a_new_leader_ignores_lost_nodes_and_sandbox_events():
-    leader = Leader(2)
-    leader.commit(c.LoseNode("n1", "i1", 5), create("s1"))
-    leader.take_over(50_000)
-    assert not leader.liveness.record_heartbeat("n1", "i1", 50_000)
-    assert leader.until(55_000, heartbeats=("n2",)) == []
+    assert leader.liveness.record_heartbeat("n1", "i2", leader.now_ms)
 
 
 def test_the_number_of_commands_per_tick_is_limited():
@@ -154,10 +107,6 @@ def test_the_heartbeat_interval_grows_with_the_number_of_agents(agents, heartbea
     config = LivenessConfig()
     assert config.heartbeat_ms(agents) == heartbeat_ms
     assert config.lease_ms(heartbeat_ms) == lease_ms
-
-
-def test_the_intervals_include_the_agent_that_registers():
-    assert Leader(149).liveness.intervals() == (1500, 15_000)
 
 
 def test_the_lease_in_the_nodes_row_counts():

@@ -130,7 +130,6 @@ def test_many_shapes_that_find_no_place_do_not_stop_the_leader(monkeypatch):
     leader.step()
     leader.run(*(create(f"t{k}", priority=9, memory_bytes=memory - k) for k in range(300)))
     tries = []
-    choose = VictimFinder.choose
 
     def count(*given):
         tries.append(given)
@@ -144,4 +143,3 @@ def test_many_shapes_that_find_no_place_do_not_stop_the_leader(monkeypatch):
     for _ in range(40):
         leader.step(250)
     assert len({given[1] for given in tries}) == 300, "each gets its turn"
-    monkeypatch.setattr(VictimFinder, "choose", choose)

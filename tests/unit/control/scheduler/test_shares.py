@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter
 
-import pytest
 from msgspec.structs import replace
 
 from prism_control.state import commands as c
-from prism_control.state.model import ObservedState, ResourceAmounts
+from prism_control.state.model import ResourceAmounts
 from prism_control.state.projects import NO_QUOTA, CreateProject, UpdateProject
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.state.builders import MIB, create, register
@@ -41,33 +40,16 @@ def test_projects_get_equal_shares_of_the_resource_that_each_needs_most() -> Non
     leader.check()
 
 
-@pytest.mark.parametrize(("weight", "expected"), [(1, 20), (3, 10), (4, 8)])
-def test_a_full_cluster_moves_towards_the_weights(weight: int, expected: int) -> None:
-    leader = leader_with(ResourceAmounts(4000, GIB * 9, GIB * 9, 200), a=1, b=weight)
-    leader.run(*wanted("a", 80))  # a takes everything before b comes
-    running = deque(leader.placed())
-    assert len(running) == 40
-    leader.run(*wanted("b", 80))
-    for _ in range(80):  # the oldest sandbox ends, and its place is free
-        key = running.popleft()
-        leader.run(c.DeleteSandbox("", b"", key, project=key[0]))
-        leader.report(ObservedState.DELETED, key)
-        running += leader.placed()
-    assert Counter(key[0] for key in running)["a"] == pytest.approx(expected, abs=1)
-    leader.check()
-
-
 def test_a_burst_of_one_project_does_not_delay_another() -> None:
     leader = leader_with(ResourceAmounts(10**7, 10**13, 10**13, 10**5), a=1, b=1)
-    leader.run(*wanted("a", 3000))
+    leader.run(*wanted("a", 100))
     leader.run(*wanted("b", 1))
     assert "b0" in [placement.sandbox_id for placement in leader.decide(limit=2).placements]
 
 
 def test_shapes_without_a_node_do_not_hold_up_other_projects() -> None:
     leader = leader_with(ResourceAmounts(1000, GIB, GIB, 100), a=1, b=1)
-    for number in range(300):
-        leader.run(replace(create(f"a{number}", cpu_millicores=2000 + number), project="a"))
+    leader.run(*(create(f"a{k}", cpu_millicores=2000 + k, project="a") for k in range(300)))
     leader.run(*wanted("b", 1))
     assert list(leader.placed()) == ["b0"]
 

@@ -48,7 +48,6 @@ def test_creates_in_one_log_entry_share_a_node():
     *_, result = leader.run(*creates, decision)
     assert result.refused == ()
     leader.scheduler.finish_creates(unplaced)
-    assert leader.scheduler.reserved_count == 0
     leader.check()
 
 

@@ -197,7 +197,6 @@ def _check_nodes(machine: Machine, rows: Iterable[SandboxRow]) -> None:
     for node in nodes.values():
         placed = by_node.get(node.id, [])
         assert machine.sandboxes_on(node.id) == placed
-        assert machine.sandbox_count_on(node.id) == len(placed)
         assert machine.allocated(node.id) == total(held_resources(row) for row in placed)
         if node.state is NodeState.LOST:
             assert not placed, "a LOST node still has sandboxes"

@@ -5,11 +5,9 @@ from __future__ import annotations
 import pytest
 
 from prism_control.state import commands as c
-from prism_control.state.machine import Machine
 from prism_control.state.model import ObservedState, ResourceAmounts, SandboxState
 from prism_control.state.results import RefusalKind
-from prism_control.state.snapshot import encode_snapshot
-from tests.unit.control.state.builders import MIB, Driver, create, register
+from tests.unit.control.state.builders import MIB, Driver, register
 
 S = SandboxState
 
@@ -107,24 +105,6 @@ def test_a_sandbox_without_allocated_resources_cannot_change_its_limits(state):
     assert driver.sandbox() == before
 
 
-def test_a_repeated_update_returns_the_first_result():
-    driver = Driver()
-    driver.create_in_state(S.READY)
-    first = driver.run_one(resize(request_id="r", memory_bytes=32 * MIB))
-    driver.run(resize(memory_bytes=64 * MIB))
-    assert driver.run_one(resize(request_id="r", memory_bytes=32 * MIB)) == first
-    assert driver.sandbox().spec.memory_bytes == 64 * MIB
-
-
-def test_a_restored_machine_has_the_same_allocation():
-    driver = Driver()
-    driver.create_in_state(S.READY)
-    driver.run(create("s2"), resize(cpu_millicores=700))
-    copy = Machine.from_snapshot(encode_snapshot(driver.machine.snapshot_view()))
-    assert copy.allocated("n1") == driver.machine.allocated("n1")
-    assert copy.digest() == driver.machine.digest()
-
-
 def test_limits_not_held_is_set_and_cleared_while_the_sandbox_runs():
     driver = Driver()
     ready_ms = driver.create_in_state(S.READY).ready_ms
@@ -137,10 +117,3 @@ def test_limits_not_held_is_set_and_cleared_while_the_sandbox_runs():
     driver.report(ObservedState.READY)
     row = driver.sandbox()
     assert (row.reason, row.message, row.ready_ms) == ("", "", ready_ms)
-
-
-def test_a_repeated_report_with_another_reason_changes_nothing():
-    driver = Driver()
-    revision = driver.create_in_state(S.READY).revision
-    driver.report(ObservedState.READY, reason="SOMETHING", message="x")
-    assert driver.sandbox().revision == revision

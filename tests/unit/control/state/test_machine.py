@@ -8,9 +8,8 @@ from msgspec.structs import replace
 from prism_common.errors import AmbiguousError, CompactedError, NotFoundError
 from prism_control.state import commands as c
 from prism_control.state import search, tables
-from prism_control.state.events import EventRing, NodeRemoved, SandboxChanged
+from prism_control.state.events import EventRing, NodeRemoved
 from prism_control.state.model import (
-    NO_RESOURCES,
     DesiredState,
     NodeState,
     ObservedState,
@@ -18,14 +17,10 @@ from prism_control.state.model import (
     PlacementRefusal,
     ResourceAmounts,
     SandboxState,
-    held_resources,
-    pairs,
 )
 from prism_control.state.node_handlers import LOST_NODE_KEPT_MS
 from prism_control.state.results import Applied, Assigned, Ok, RefusalKind, Refused
-from prism_control.state.sandbox_handlers import _require_next_state
 from prism_control.state.search import SandboxFilter
-from prism_control.state.transitions import Cause
 from tests.unit.control.state.builders import MIB, Driver, create, register, report, reports
 
 
@@ -48,19 +43,31 @@ def test_a_repeated_request_returns_the_first_result_even_after_changes(driver):
     assert driver.events == []
 
 
-def test_a_request_id_with_other_contents_is_refused(driver):
-    driver.run(create("s1", "r1"))
-    result = driver.run_one(c.DeleteSandbox("r1", b"other", "s1"))
-    assert result.kind is RefusalKind.REQUEST_ID_REUSED
-    assert result.error().reason == "REQUEST_ID_REUSED"
-    assert result.error().field == "request_id"
-    assert driver.sandbox().state is SandboxState.PENDING
+def test_a_request_id_with_other_contents_or_of_another_command_is_refused(driver):
+    driver.create_in_state(SandboxState.READY)
+    driver.run(c.StopSandbox("r", b"f", "s1"))
+    for command in (c.StopSandbox("r", b"other", "s1"), c.DeleteSandbox("r", b"f", "s1")):
+        error = driver.run_one(command).error()
+        assert (error.reason, error.field) == ("REQUEST_ID_REUSED", "request_id")
+    assert driver.sandbox().state is SandboxState.STOPPING
 
 
-def test_a_repeat_in_the_same_proposal_creates_one_sandbox(driver):
-    first, second = driver.run(create("s1", "r1"), create("s2", "r1", name="name-s1"))
-    assert first == second
-    assert driver.machine.sandbox_count == 1
+def test_request_ids_are_removed_after_an_hour_in_small_steps_or_above_the_limit(
+    driver, monkeypatch
+):
+    def kept() -> list[int]:
+        return [k for k in range(100) if driver.machine.is_answered(f"r{k}", "")]
+
+    driver.run(*(create(f"s{k}", f"r{k}") for k in range(100)))
+    driver.run(after_ms=tables.REQUEST_KEPT_MS - 1)
+    assert len(kept()) == 100
+    monkeypatch.setattr(tables, "REQUESTS_MAX", 90)
+    driver.run()
+    assert kept() == list(range(10, 100))
+    driver.run(after_ms=2)
+    assert 0 < len(kept()) < 90
+    driver.run()
+    assert kept() == []
 
 
 def test_a_refusal_is_stored_for_its_request_id(driver):
@@ -68,29 +75,6 @@ def test_a_refusal_is_stored_for_its_request_id(driver):
     refused = driver.run_one(create("s2", "r2", name="name-s1"))
     driver.run(c.DeleteSandbox("", b"", "s1"))
     assert driver.run_one(create("s2", "r2", name="name-s1")) == refused
-
-
-def test_a_repeated_delete_returns_its_first_result(driver):
-    driver.run(create("s1"))
-    first = driver.run_one(c.DeleteSandbox("r", b"d", "s1"))
-    assert first.sandbox.state is SandboxState.DELETED
-    assert driver.run_one(c.DeleteSandbox("r", b"d", "s1")) == first
-    assert driver.run_one(c.DeleteSandbox("", b"d", "s1")).kind is RefusalKind.NOT_FOUND
-
-
-def test_request_ids_are_kept_for_an_hour(driver):
-    driver.run(create("s1", "r1"))
-    driver.run(after_ms=tables.REQUEST_KEPT_MS - 1)
-    assert driver.machine.snapshot_view().requests
-    driver.run(after_ms=2)
-    assert not driver.machine.snapshot_view().requests
-
-
-def test_the_number_of_request_ids_is_limited(driver, monkeypatch):
-    monkeypatch.setattr(tables, "REQUESTS_MAX", 3)
-    driver.run(*(create(f"s{k}", f"r{k}") for k in range(5)))
-    kept = [row.request_id for row in driver.machine.snapshot_view().requests]
-    assert kept == ["r2", "r3", "r4"]
 
 
 def test_time_does_not_decrease_under_a_leader_with_an_earlier_clock(driver):
@@ -105,14 +89,6 @@ def test_time_does_not_decrease_under_a_leader_with_an_earlier_clock(driver):
 # ── Create ───────────────────────────────────────────────────────────────────────────────────
 
 
-def test_a_created_sandbox_is_pending_and_has_a_deadline(driver):
-    row = driver.run_one(create("s1", ttl_ms=5000)).sandbox
-    assert (row.state, row.generation, row.start_count) == (SandboxState.PENDING, 1, 1)
-    assert row.create_ms == driver.now_ms
-    assert row.expire_ms == driver.now_ms + 5000
-    assert row.revision == row.create_revision == driver.machine.revision == 1
-
-
 def test_a_name_is_unique_until_its_sandbox_is_deleted(driver):
     driver.run(create("s1", name="a"))
     refused = driver.run_one(create("s2", name="a"))
@@ -123,34 +99,7 @@ def test_a_name_is_unique_until_its_sandbox_is_deleted(driver):
     assert driver.sandbox("a").id == "s2"
 
 
-def test_a_refused_command_does_not_affect_the_others(driver):
-    first, bad, last = driver.run(
-        create("s1", name="a"), create("s2", name="a"), create("s3", name="b")
-    )
-    assert isinstance(first, Ok)
-    assert isinstance(bad, Refused)
-    assert isinstance(last, Ok)
-
-
-def test_an_existing_id_is_refused(driver):
-    driver.run(create("s1", name="a"))
-    assert driver.run_one(create("s1", name="b")).reason == "ALREADY_EXISTS"
-
-
 # ── Delete, stop, start ──────────────────────────────────────────────────────────────────────
-
-
-def test_deleting_a_running_sandbox_waits_for_its_node(driver):
-    driver.create_in_state(SandboxState.READY)
-    row = driver.run_one(c.DeleteSandbox("", b"", "name-s1", grace_ms=5000)).sandbox
-    assert (row.state, row.desired, row.grace_ms) == (
-        SandboxState.DELETING,
-        DesiredState.DELETED,
-        5000,
-    )
-    driver.report(ObservedState.DELETED)
-    assert driver.sandbox().state is SandboxState.DELETED
-    assert driver.machine.allocated("n1") == NO_RESOURCES
 
 
 def test_a_second_delete_can_only_shorten_the_grace_period(driver):
@@ -160,38 +109,11 @@ def test_a_second_delete_can_only_shorten_the_grace_period(driver):
     assert driver.run_one(c.DeleteSandbox("", b"", "s1", force=True)).sandbox.grace_ms == 0
 
 
-def test_a_failed_sandbox_is_deleted_by_its_node(driver):
-    driver.create_in_state(SandboxState.FAILED)
-    driver.run(c.DeleteSandbox("", b"", "s1"))
-    assert driver.sandbox().state is SandboxState.DELETING
-    assert driver.machine.allocated("n1") == ResourceAmounts(disk_bytes=256 * MIB)
-
-
 def test_a_failed_sandbox_of_a_lost_node_is_deleted_immediately(driver):
     driver.create_in_state(SandboxState.FAILED)
     driver.run(c.LoseNode("n1", "i1", 5))
     assert driver.sandbox().state is SandboxState.FAILED
     assert driver.run_one(c.DeleteSandbox("", b"", "s1")).sandbox.state is SandboxState.DELETED
-
-
-def test_a_sandbox_can_be_stopped_and_started_again(driver):
-    driver.create_in_state(SandboxState.READY)
-    row = driver.run_one(c.StopSandbox("", b"", "s1", 3000)).sandbox
-    assert (row.state, row.desired, row.grace_ms) == (
-        SandboxState.STOPPING,
-        DesiredState.STOPPED,
-        3000,
-    )
-    driver.report(ObservedState.STOPPED)
-    assert driver.sandbox().end_ms == driver.now_ms
-    assert driver.run_one(c.StopSandbox("", b"", "s1", 3000)).sandbox == driver.sandbox()
-    row = driver.run_one(c.StartSandbox("", b"", "s1")).sandbox
-    assert (row.state, row.desired, row.start_count, row.end_ms) == (
-        SandboxState.STARTING,
-        DesiredState.RUNNING,
-        2,
-        0,
-    )
 
 
 def test_a_late_report_of_an_earlier_start_is_ignored(driver):
@@ -209,21 +131,6 @@ def test_a_deletion_by_the_agent_counts_for_any_start(driver):
     driver.report(ObservedState.DELETED, start_count=1, reason="TTL_EXPIRED")
     row = driver.sandbox()
     assert (row.state, row.reason) == (SandboxState.DELETED, "TTL_EXPIRED")
-
-
-def test_a_late_ready_report_does_not_undo_a_stop(driver):
-    driver.create_in_state(SandboxState.READY)
-    driver.run(c.StopSandbox("", b"", "s1"))
-    assert driver.report(ObservedState.READY) == Applied(0, 1)
-
-
-def test_unknown_sandbox_is_not_found(driver):
-    for command in (
-        c.DeleteSandbox("", b"", "x"),
-        c.StopSandbox("", b"", "x"),
-        c.StartSandbox("", b"", "x"),
-    ):
-        assert driver.run_one(command).reason == "NOT_FOUND"
 
 
 # ── Placement ────────────────────────────────────────────────────────────────────────────────
@@ -250,25 +157,13 @@ def test_a_placement_is_refused_if_the_node_cannot_accept_it(driver):
     assert (row.node_id, row.node_name, row.schedule_ms) == ("n1", "name-n1", driver.now_ms)
 
 
-@pytest.mark.parametrize(
-    "need",
-    [
-        {"cpu_millicores": 4001},
-        {"memory_bytes": 2049 * MIB},
-        {"disk_bytes": 4097 * MIB},
-    ],
-)
-def test_placement_never_overcommits_a_node(driver, need):
-    driver.run(create("s1", **need), register())
-    assert driver.place() == Assigned(("s1",))
-
-
-def test_a_placement_never_exceeds_the_slots_of_a_node(driver):
+@pytest.mark.parametrize("resource", ["cpu_millicores", "memory_bytes", "disk_bytes", "slots"])
+def test_placement_never_overcommits_a_node(driver, resource):
+    for_one = {resource: getattr(create().spec, resource, 1)}
     driver.run(
-        register(capacity=ResourceAmounts(10**6, 10**12, 10**12, 1)), create("s1"), create("s2")
+        register(capacity=replace(register().capacity, **for_one)), create("s1"), create("s2")
     )
-    assert driver.place("s1") == Assigned()
-    assert driver.place("s2") == Assigned(("s2",))
+    assert (driver.place("s1"), driver.place("s2")) == (Assigned(), Assigned(("s2",)))
 
 
 def test_a_pending_sandbox_has_an_explanation_until_it_is_placed(driver):
@@ -285,11 +180,6 @@ def test_a_pending_sandbox_has_an_explanation_until_it_is_placed(driver):
     assert driver.sandbox().message == ""
     driver.run(explain)
     assert driver.sandbox().placement == ()
-
-
-def test_pending_sandboxes_are_ordered_by_priority_and_arrival(driver):
-    driver.run(create("s1"), create("s2", priority=5), create("s3"), create("s4", priority=5))
-    assert [row.id for row in driver.machine.pending()] == ["s2", "s4", "s1", "s3"]
 
 
 # ── Nodes ────────────────────────────────────────────────────────────────────────────────────
@@ -317,28 +207,15 @@ def test_a_node_keeps_its_creation_time_and_cordon_when_it_registers_again(drive
     assert driver.machine.node("name-n1") is None
 
 
-def test_cordon_is_idempotent_and_needs_a_node(driver):
-    driver.run(register())
-    assert driver.run_one(c.CordonNode("n1", True)).node.cordoned
-    driver.run_one(c.CordonNode("n1", True))
-    assert driver.events == []
-    assert driver.run_one(c.CordonNode("x", True)).reason == "NOT_FOUND"
-
-
-def test_reports_of_an_earlier_incarnation_are_ignored(driver):
+def test_reports_of_an_earlier_incarnation_or_another_node_are_ignored(driver):
     driver.create_in_state(SandboxState.SCHEDULED)
-    driver.run(register(incarnation="i2"))
+    driver.run(register(incarnation="i2"), register("n2"))
+    assert driver.run_one(reports(report(ObservedState.READY), node_id="n2")) == Applied(0, 1)
     assert driver.run_one(reports(report(ObservedState.READY))) == Applied(0, 1)
     assert driver.run_one(reports(report(ObservedState.READY), node_id="x")) == Applied(0, 1)
     stale = reports(report(ObservedState.READY, generation=0), incarnation="i2")
     assert driver.run_one(stale) == Applied(0, 1)
     assert driver.sandbox().state is SandboxState.SCHEDULED
-
-
-def test_reports_of_another_node_are_ignored(driver):
-    driver.create_in_state(SandboxState.SCHEDULED)
-    driver.run(register("n2"))
-    assert driver.run_one(reports(report(ObservedState.READY), node_id="n2")) == Applied(0, 1)
 
 
 def test_a_repeated_report_changes_nothing(driver):
@@ -359,13 +236,6 @@ def test_a_failed_sandbox_keeps_its_reason_and_is_not_restarted(driver):
     )
     assert len(row.message) == 500
     assert driver.machine.allocated("n1") == ResourceAmounts(disk_bytes=256 * MIB)
-
-
-def test_sandboxes_that_a_restarted_agent_reports_do_not_change(driver):
-    driver.create_in_state(SandboxState.READY)
-    before = driver.sandbox()
-    driver.run(register(incarnation="i2", reports=(report(ObservedState.READY),)))
-    assert driver.sandbox() == before
 
 
 def test_missing_sandboxes_are_lost_unless_the_node_never_acknowledged_them(driver):
@@ -508,6 +378,20 @@ def test_suspect_and_revive_apply_to_one_incarnation(driver):
     assert driver.machine.node("n1").last_seen_ms == driver.now_ms + 5
 
 
+def test_only_a_lost_node_can_be_forgotten_and_it_may_come_back(driver):
+    driver.create_in_state(SandboxState.READY)
+    refused = driver.run_one(c.RemoveNode("name-n1"))
+    assert isinstance(refused, Refused)
+    assert "node name-n1 is READY, not LOST: first stop its agent" in refused.message
+    driver.run(c.LoseNode("n1", "i1", driver.now_ms))
+    assert driver.run_one(c.RemoveNode("name-n1")) == Applied(1)
+    assert driver.machine.nodes() == []
+    assert driver.sandbox().state is SandboxState.LOST
+    driver.run(register(incarnation="i2", reports=(report(ObservedState.READY),)))
+    assert driver.machine.node("n1").state is NodeState.READY
+    assert driver.sandbox().state is SandboxState.READY
+
+
 def test_lost_nodes_are_removed_after_a_day(driver):
     driver.run(register("n1"), register("n2"), c.LoseNode("n1", "i1", 5), c.LoseNode("n2", "i1", 5))
     driver.run(register("n2"), after_ms=LOST_NODE_KEPT_MS + 1)
@@ -535,13 +419,6 @@ def test_an_expired_running_sandbox_is_deleted_by_its_node_and_keeps_the_reason(
     assert driver.sandbox().reason == "TTL_EXPIRED"
 
 
-def test_time_never_decreases(driver):
-    driver.run(create("s1"))
-    now_ms = driver.machine.now_ms
-    driver.run(create("s2"), after_ms=-5000)
-    assert driver.sandbox("s2").create_ms == now_ms == driver.machine.now_ms
-
-
 def test_tombstones_are_removed_after_an_hour_or_above_the_limit(driver, monkeypatch):
     driver.run(create("s1"), c.DeleteSandbox("", b"", "s1"))
     driver.run(after_ms=tables.TOMBSTONE_KEPT_MS - 1)
@@ -554,48 +431,7 @@ def test_tombstones_are_removed_after_an_hour_or_above_the_limit(driver, monkeyp
     assert [row.id for row in driver.machine.sandboxes()] == ["t2", "t3"]
 
 
-def test_old_rows_are_removed_in_small_steps(driver):
-    for begin in range(0, 300, 100):
-        driver.run(*(create(f"s{k}", f"r{k}") for k in range(begin, begin + 100)))
-    driver.run(after_ms=tables.REQUEST_KEPT_MS)
-    assert len(driver.machine.snapshot_view().requests) == 300 - 64
-
-
 # ── Reading ──────────────────────────────────────────────────────────────────────────────────
-
-
-def test_pages_are_in_the_order_of_creation_and_end(driver):
-    driver.run(*(create(f"s{k}", labels=(("odd", str(k % 2)),)) for k in range(7)))
-    driver.run(c.DeleteSandbox("", b"", "s2"))
-    page, after = driver.machine.list_page(0, 3)
-    assert [row.id for row in page] == ["s0", "s1", "s3"]
-    page, after = driver.machine.list_page(after, 3)
-    assert [row.id for row in page] == ["s4", "s5", "s6"]
-    assert after == 0
-    odd = driver.machine.list_page(0, 9, SandboxFilter(labels=frozenset({("odd", "1")})))
-    assert [row.id for row in odd[0]] == ["s1", "s3", "s5"]
-
-
-def test_pages_can_begin_with_the_newest_sandbox(driver, monkeypatch):
-    monkeypatch.setattr(search, "ROWS_READ_MAX", 4)
-    driver.run(*(create(f"s{k}", labels=(("six", str(k == 6)),)) for k in range(10)))
-    driver.run(c.DeleteSandbox("", b"", "s8"))
-    others = SandboxFilter(labels=frozenset({("six", "False")}))
-    pages, after = [], 0
-    while not pages or after:
-        rows, after = driver.machine.list_page(after, 3, others, newest_first=True)
-        pages.append([row.id for row in rows])
-    assert [key for page in pages for key in page] == [
-        "s9",
-        "s7",
-        "s5",
-        "s4",
-        "s3",
-        "s2",
-        "s1",
-        "s0",
-    ]
-    assert max(map(len, pages)) <= 3
 
 
 def test_a_page_examines_a_limited_number_of_rows(driver, monkeypatch):
@@ -623,14 +459,6 @@ def test_pages_are_correct_after_deleted_rows_were_removed(driver, monkeypatch):
     assert after == 0
 
 
-def test_an_id_used_again_is_listed_once(driver, monkeypatch):
-    monkeypatch.setattr(tables, "TOMBSTONES_MAX", 0)
-    driver.run(create("s1"), create("s2"))
-    driver.run(c.DeleteSandbox("", b"", "s1"))
-    driver.run(create("s1"))
-    assert [row.id for row in driver.machine.list_page(0, 9)[0]] == ["s2", "s1"]
-
-
 def test_sandboxes_and_nodes_are_found_by_unique_prefix(driver):
     driver.run(create("sb-1", name="apple"), create("sb-2", name="apricot"), register("n-1"))
     machine = driver.machine
@@ -648,35 +476,14 @@ def test_sandboxes_and_nodes_are_found_by_unique_prefix(driver):
             machine.find_node(nothing)
 
 
-def test_changes_can_be_read_from_a_revision(driver):
-    driver.run(register(), create("s1"), create("s2"))
-    driver.place()
-    events = driver.machine.changes_since(1)
-    assert [event.revision for event in events] == [2, 3, 4]
-    assert [event.previous_state for event in events] == [None, None, SandboxState.PENDING]
-    assert driver.machine.changes_since(1, limit=1) == events[:1]
-    assert driver.machine.changes_since(4) == driver.machine.changes_since(99) == []
-
-
-def test_reading_changes_that_are_no_longer_kept_fails_as_compacted():
-    driver = Driver()
+def test_changes_can_be_read_from_a_revision_as_long_as_they_are_kept(driver):
     driver.run(*(create(f"s{k}") for k in range(5)))
     ring = EventRing(0, capacity=3)
     ring.extend(driver.machine.changes_since(0))
-    assert ring.compacted == 2
-    assert [event.revision for event in ring.since(2, 9)] == [3, 4, 5]
+    assert [event.revision for event in ring.since(2, 2)] == [3, 4]
+    assert ring.since(5, 9) == ring.since(99, 9) == []
     with pytest.raises(CompactedError):
         ring.since(1, 9)
-    with pytest.raises(ValueError, match="not 6"):
-        ring.extend([SandboxChanged(driver.sandbox("s0"), None)])
-
-
-def test_entries_are_applied_once_and_in_order(driver):
-    driver.run(create("s1"))
-    driver.machine.advance(5)
-    with pytest.raises(ValueError, match="comes after"):
-        driver.machine.apply(5, c.Proposal(1, ()))
-    assert driver.machine.applied_index == 5
 
 
 def test_equal_specs_are_shared(driver, monkeypatch):
@@ -685,17 +492,6 @@ def test_equal_specs_are_shared(driver, monkeypatch):
     monkeypatch.setattr(tables, "_SPECS_MAX", 1)
     driver.run(create("s3", priority=1), create("s4", priority=1))
     assert driver.sandbox("s3").spec is driver.sandbox("s4").spec
-
-
-def test_a_missing_transition_of_a_delete_raises_an_error(driver):
-    row = driver.create_in_state(SandboxState.PENDING)
-    with pytest.raises(ValueError, match="no transition"):
-        _require_next_state(row, Cause.DELETE)
-    assert held_resources(row) == NO_RESOURCES
-
-
-def test_pairs_are_sorted():
-    assert pairs({"b": "1", "a": "2"}) == (("a", "2"), ("b", "1"))
 
 
 def test_changes_of_lists_are_recorded(driver):

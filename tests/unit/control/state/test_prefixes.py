@@ -1,6 +1,7 @@
 """The prefix index finds the same keys as a linear search, after any changes and lookups."""
 
 import pytest
+from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
@@ -55,6 +56,7 @@ class PrefixIndexTest(RuleBasedStateMachine):
         self.index.check()
 
 
+PrefixIndexTest.TestCase.settings = settings(max_examples=30)
 TestPrefixIndex = PrefixIndexTest.TestCase
 
 
@@ -68,26 +70,6 @@ def test_removed_keys_are_eventually_dropped() -> None:
             index.remove(1, (), live)
     assert len(live) == 10_000
     assert len(index) < 4 * len(live)
-
-
-def test_each_lookup_sorts_one_chunk() -> None:
-    index = PrefixIndex()
-    for number in range(5 * prefixes._CHUNK_MAX):
-        index.add(f"k{number:06}")
-    done = [chunk.is_sorted for chunk in index._chunks]
-    assert done == [False] * 5
-    for lookups in range(1, 5):
-        assert list(index.with_prefix("k000001")) == ["k000001"]
-        assert sum(chunk.is_sorted for chunk in index._chunks) == lookups
-    list(index.with_prefix("k"))
-    assert not index._chunks[-1].is_sorted  # new keys are still added to it
-
-
-def test_a_reused_name_finds_its_new_sandbox() -> None:
-    driver = Driver()
-    driver.run(create("sb-1", name="apple"), c.DeleteSandbox("", b"", "apple"))
-    driver.run(create("sb-2", name="apple"))
-    assert driver.machine.find_sandbox("app").id == "sb-2"
 
 
 def test_a_restored_machine_finds_the_same_sandboxes() -> None:

@@ -27,10 +27,6 @@ from tests.unit.control.state.builders import MIB, Driver, create, register
 KEEP = Quota(*[UNCHANGED] * len(Quota.__struct_fields__))
 
 
-def in_project(project: str, sandbox_id: str = "s1", **changes: Any) -> c.CreateSandbox:
-    return replace(create(sandbox_id, **changes), project=project)
-
-
 def driver_with(*projects: str, quota: Quota = NO_QUOTA) -> Driver:
     driver = Driver()
     driver.run(register(), *(CreateProject(f"r-{name}", name, quota, 1) for name in projects))
@@ -39,11 +35,11 @@ def driver_with(*projects: str, quota: Quota = NO_QUOTA) -> Driver:
 
 def test_two_projects_can_use_the_same_name_for_a_sandbox() -> None:
     driver = driver_with("a", "b")
-    driver.run(in_project("a", "s1", name="web"), in_project("b", "s2", name="web"))
+    driver.run(create("s1", name="web", project="a"), create("s2", name="web", project="b"))
     driver.run(create("s3", name="web"))
     found = [driver.machine.sandbox("web", project) for project in ("a", "b", "")]
     assert [row and row.id for row in found] == ["s1", "s2", "s3"]
-    refused = driver.run_one(in_project("a", "s4", name="web"))
+    refused = driver.run_one(create("s4", name="web", project="a"))
     assert refused.kind is RefusalKind.ALREADY_EXISTS
 
 
@@ -64,7 +60,7 @@ def test_a_sandbox_of_another_project_looks_like_one_that_does_not_exist(
         c.UpdateSandbox("", b"", reference, cpu_millicores=1, project=project),
     ]
     before = driver.run(*commands)
-    driver.run(in_project("a", "s1", name="web"))
+    driver.run(create("s1", name="web", project="a"))
     row = driver.machine.sandbox("s1", "a")
     assert driver.run(*commands) == before
     assert driver.machine.sandbox("s1", "a") is row
@@ -75,7 +71,7 @@ def test_a_sandbox_of_another_project_looks_like_one_that_does_not_exist(
 
 def test_a_name_that_is_the_id_of_a_sandbox_elsewhere_is_free() -> None:
     driver = driver_with("a")
-    driver.run(in_project("a", "s1"), create("s2", name="s1"))
+    driver.run(create("s1", project="a"), create("s2", name="s1"))
     assert driver.sandbox("s1").id == "s2"
     assert driver.machine.find_sandbox("s1").id == "s2"
 
@@ -83,9 +79,9 @@ def test_a_name_that_is_the_id_of_a_sandbox_elsewhere_is_free() -> None:
 def test_request_ids_are_separate_for_each_project() -> None:
     driver = driver_with("a", "b")
     results = driver.run(
-        in_project("a", "s1", request_id="r", name="x"),
-        in_project("b", "s2", request_id="r", name="y"),
-        in_project("a", "s3", request_id="r", name="x"),
+        create("s1", request_id="r", name="x", project="a"),
+        create("s2", request_id="r", name="y", project="b"),
+        create("s3", request_id="r", name="x", project="a"),
     )
     assert [result.sandbox.id for result in results if isinstance(result, Ok)] == ["s1", "s2", "s1"]
     assert [result.sandbox.project for result in results if isinstance(result, Ok)] == [
@@ -93,23 +89,20 @@ def test_request_ids_are_separate_for_each_project() -> None:
     ]  # fmt: skip
 
 
-def test_a_create_needs_an_existing_project() -> None:
-    refused = Driver().run_one(in_project("a", request_id="r"))
-    assert (refused.kind, refused.message) == (RefusalKind.NOT_FOUND, "no project 'a'")
-
-
 def test_a_new_project_does_not_see_what_an_old_one_of_the_same_name_had() -> None:
     driver = driver_with("a")
-    driver.run(in_project("a", "s1", request_id="r"), c.DeleteSandbox("", b"", "s1", project="a"))
+    driver.run(
+        create("s1", request_id="r", project="a"), c.DeleteSandbox("", b"", "s1", project="a")
+    )
     assert driver.machine.sandbox("s1", "a") is not None
     driver.run(DeleteProject("a"), CreateProject("again", "a", NO_QUOTA, 1))
     assert driver.machine.sandbox("s1", "a") is None
-    assert driver.run_one(in_project("a", "s2", request_id="r")).sandbox.id == "s2"
+    assert driver.run_one(create("s2", request_id="r", project="a")).sandbox.id == "s2"
 
 
 def test_a_project_with_sandboxes_cannot_be_deleted() -> None:
     driver = driver_with("a")
-    driver.run(in_project("a", "s1"), in_project("a", "s2"))
+    driver.run(create("s1", project="a"), create("s2", project="a"))
     refused = driver.run_one(DeleteProject("a"))
     assert refused.message == "project 'a' has 2 sandboxes: delete them first"
     assert driver.run_one(DeleteProject("b")).message == "no project 'b'"
@@ -169,7 +162,7 @@ def test_a_create_over_the_quota_is_refused_until_something_is_deleted(
 ) -> None:
     driver = driver_with("a", quota=quota)
     first, second, third = (
-        in_project("a", f"s{number}", request_id=f"r{number}", devices=(("fpga", 1), ("gpu", 2)))
+        create(f"s{number}", f"r{number}", devices=(("fpga", 1), ("gpu", 2)), project="a")
         for number in (1, 2, 3)
     )
     *_, refused = driver.run(first, second, third)
@@ -183,7 +176,7 @@ def test_a_create_over_the_quota_is_refused_until_something_is_deleted(
 
 def test_larger_limits_of_a_sandbox_count_for_the_quota() -> None:
     driver = driver_with("a", quota=Quota(cpu_millicores=1000))
-    driver.run(in_project("a"), c.AssignSandboxes((c.Placement("s1", 1, "n1"),)))
+    driver.run(create(project="a"), c.AssignSandboxes((c.Placement("s1", 1, "n1"),)))
 
     def resize(cpu_millicores: int) -> Any:
         return driver.run_one(
@@ -198,33 +191,35 @@ def test_larger_limits_of_a_sandbox_count_for_the_quota() -> None:
 def test_only_sandboxes_with_devices_need_room_in_the_quota_for_devices() -> None:
     driver, gpus = driver_with("a"), (("gpu", 2),)
     driver.run(register(capacity=ResourceAmounts(4000, 2048 * MIB, 4096 * MIB, 8, gpus)))
-    driver.run(in_project("a", devices=gpus), c.AssignSandboxes((c.Placement("s1", 1, "n1"),)))
+    driver.run(create(devices=gpus, project="a"), c.AssignSandboxes((c.Placement("s1", 1, "n1"),)))
     driver.run(UpdateProject("a", replace(KEEP, devices=1), UNCHANGED))
-    assert driver.run_one(in_project("a", "s2", devices=gpus)).kind is RefusalKind.QUOTA_EXCEEDED
-    assert isinstance(driver.run_one(in_project("a", "s3")), Ok)
+    assert (
+        driver.run_one(create("s2", devices=gpus, project="a")).kind is RefusalKind.QUOTA_EXCEEDED
+    )
+    assert isinstance(driver.run_one(create("s3", project="a")), Ok)
     larger = c.UpdateSandbox("", b"", "s1", cpu_millicores=900, project="a")
     assert isinstance(driver.run_one(larger), Ok)
 
 
 def test_a_sandbox_counts_until_its_node_has_deleted_it() -> None:
     driver = driver_with("a", quota=Quota(sandboxes=1))
-    driver.run(in_project("a"), c.AssignSandboxes((c.Placement("s1", 1, "n1"),)))
+    driver.run(create(project="a"), c.AssignSandboxes((c.Placement("s1", 1, "n1"),)))
     driver.run(c.DeleteSandbox("", b"", "s1", project="a"))
-    assert driver.run_one(in_project("a", "s2")).kind is RefusalKind.QUOTA_EXCEEDED
+    assert driver.run_one(create("s2", project="a")).kind is RefusalKind.QUOTA_EXCEEDED
     driver.run(c.ReportSandboxes("n1", "i1", (c.Report("s1", 1, ObservedState.DELETED),)))
-    assert isinstance(driver.run_one(in_project("a", "s2")), Ok)
+    assert isinstance(driver.run_one(create("s2", project="a")), Ok)
 
 
 def test_a_snapshot_keeps_projects_with_their_names_quotas_and_request_ids() -> None:
     driver = driver_with("a", quota=Quota(sandboxes=2))
-    driver.run(in_project("a", "s1", request_id="r", name="web"), create("s2", name="web"))
+    driver.run(create("s1", request_id="r", name="web", project="a"), create("s2", name="web"))
     copy = Machine.from_snapshot(encode_snapshot(driver.machine.snapshot_view()))
     assert copy.digest() == driver.machine.digest()
     assert copy.projects() == driver.machine.projects()
     commands = (
-        in_project("a", "s3", request_id="r", name="web"),
-        in_project("a", "s4"),
-        in_project("a", "s5"),
+        create("s3", request_id="r", name="web", project="a"),
+        create("s4", project="a"),
+        create("s5", project="a"),
     )
     proposal = c.Proposal(2_000_000, commands)
     first, second, third = copy.apply(copy.applied_index + 1, proposal)[0]
@@ -236,8 +231,8 @@ def test_a_snapshot_keeps_projects_with_their_names_quotas_and_request_ids() -> 
 
 def test_amounts_of_projects_are_known_without_changing_the_state() -> None:
     driver = driver_with("a", "b", "c", quota=Quota(sandboxes=4))
-    driver.run(in_project("a", "s1"), in_project("a", "s2"), in_project("b", "s3"))
-    driver.run(in_project("c", "s4"), create("s5"))
+    driver.run(create("s1", project="a"), create("s2", project="a"), create("s3", project="b"))
+    driver.run(create("s4", project="c"), create("s5"))
     driver.run(c.DeleteSandbox("", b"", "s2", project="a"))
     machine = driver.machine
     amounts = {name: (used, quota) for name, used, quota in machine.project_amounts(3)}

@@ -71,19 +71,12 @@ def test_own_projects_and_tokens_come_first():
     assert driver.machine.has_project("search")
 
 
-def test_a_snapshot_has_what_is_accepted():
-    driver = Driver()
-    driver.run(PutRegions((WEST,)), ACCESS)
-    copy = Machine.from_snapshot(encode_snapshot(driver.machine.snapshot_view()))
-    assert copy.digest() == driver.machine.digest()
-    assert copy.tokens.by_digest == driver.machine.tokens.by_digest
-
-
 def test_a_quota_holds_for_the_sum_of_all_regions():
     driver = Driver()
     driver.run(PutRegions((WEST,)), ACCESS, SetRegionUse("cl-w", (("search", ProjectAmounts(2)),)))
     driver.run(ACCESS, create("s1", project="search"))
     copy = Machine.from_snapshot(encode_snapshot(driver.machine.snapshot_view()))
+    assert copy.tokens.by_digest == driver.machine.tokens.by_digest
     assert copy.used_elsewhere("search") == ProjectAmounts(2)
     refused = driver.run_one(create("s2", project="search"))
     assert refused.message == "project 'search': 3 of 3 sandboxes in use"

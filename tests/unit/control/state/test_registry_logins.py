@@ -8,8 +8,8 @@ from prism_control.state.events import RegistryLoginsChanged
 from prism_control.state.machine import Machine
 from prism_control.state.model import RegistryLogin
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
-from prism_control.state.registry_handlers import LOGINS_MAX, PROJECT_LOGINS_MAX
 from prism_control.state.results import Applied, RefusalKind, Refused
+from prism_control.state.secret_handlers import LOGINS_MAX, PROJECT_LOGINS_MAX
 from prism_control.state.snapshot import encode_snapshot
 from tests.unit.control.state.builders import Driver
 
@@ -35,13 +35,6 @@ def test_login_is_stored_replaced_and_removed() -> None:
     assert [login.registry for login in driver.machine.registry_logins()] == ["b.example"]
 
 
-def test_number_of_logins_is_limited() -> None:
-    driver = Driver()
-    driver.run(*(set_login(f"r{number}") for number in range(LOGINS_MAX)))
-    assert isinstance(driver.run_one(set_login("one-more")), Refused)
-    assert driver.run_one(set_login("r0", "new")) == Applied(1)
-
-
 def test_projects_have_logins_of_their_own() -> None:
     driver = Driver()
     of_project = c.SetRegistryLogin(RegistryLogin("b.example", "they", "x", project="evals"))
@@ -59,7 +52,7 @@ def test_projects_have_logins_of_their_own() -> None:
     assert driver.machine.registry_logins("evals") == []
 
 
-def test_a_project_cannot_use_up_the_logins_of_others() -> None:
+def test_each_project_and_the_cluster_have_a_limit_of_logins() -> None:
     driver = Driver()
     driver.run(*(CreateProject(name, name, NO_QUOTA, 1) for name in ("a", "b")))
 
@@ -69,10 +62,13 @@ def test_a_project_cannot_use_up_the_logins_of_others() -> None:
 
     results = [add("a", number) for number in range(PROJECT_LOGINS_MAX + 1)]
     assert [isinstance(each, Refused) for each in results] == [False] * PROJECT_LOGINS_MAX + [True]
-    assert add("b", 0) == add("", 0) == Applied(1)
+    assert add("b", 0) == Applied(1)
+    assert {add("", number) for number in range(LOGINS_MAX)} == {Applied(1)}
+    assert isinstance(add("", LOGINS_MAX), Refused)
+    assert driver.run_one(set_login("r0", "new")) == Applied(1)
 
 
-def test_snapshots_have_the_passwords_but_backups_do_not() -> None:
+def test_snapshots_have_the_passwords_but_backups_and_logs_do_not() -> None:
     replica = Replica()
     of_project = RegistryLogin("b.example", "me", "hunter2", project="evals")
     items = (
@@ -80,6 +76,7 @@ def test_snapshots_have_the_passwords_but_backups_do_not() -> None:
         set_login("b.example", "hunter2"),
         c.SetRegistryLogin(of_project),
     )
+    assert "hunter2" not in repr(items), "commands can get into a log"
     replica.apply(1, c.encode(c.Proposal(1, items)))
     snapshot = b"".join(encode_snapshot(replica.machine.snapshot_view()))
     restored = Machine.from_snapshot([snapshot])
@@ -90,7 +87,3 @@ def test_snapshots_have_the_passwords_but_backups_do_not() -> None:
     assert b"hunter2" not in backup
     machine = Machine.from_snapshot([backup])
     assert machine.registry_logins() == machine.registry_logins("evals") == []
-
-
-def test_a_command_can_be_logged_without_its_password() -> None:
-    assert "hunter2" not in repr(c.Proposal(1, (set_login("b.example", "hunter2"),)))

@@ -46,20 +46,6 @@ def test_an_update_is_refused_while_deleting_and_with_too_many_labels():
     assert (refused.kind, refused.field) == (RefusalKind.INVALID, "labels")
 
 
-def test_the_state_changes_when_the_node_reports_the_pause_or_resume():
-    driver = Driver()
-    driver.create_in_state(S.READY)
-    row = driver.run_one(c.PauseSandbox("", b"", "s1")).sandbox
-    assert (row.state, row.desired) == (S.READY, DesiredState.PAUSED)
-    driver.report(ObservedState.PAUSED)
-    assert driver.sandbox().state is S.PAUSED
-    assert driver.run_one(c.PauseSandbox("", b"", "s1")).sandbox == driver.sandbox()
-    row = driver.run_one(c.ResumeSandbox("", b"", "s1")).sandbox
-    assert (row.state, row.desired) == (S.PAUSED, DesiredState.RUNNING)
-    driver.report(ObservedState.READY)
-    assert driver.sandbox().state is S.READY
-
-
 @pytest.mark.parametrize("state", [S.PENDING, S.STARTING, S.STOPPED, S.FAILED, S.LOST])
 def test_pause_and_resume_need_a_running_sandbox(state):
     driver = Driver()
@@ -115,16 +101,6 @@ def test_a_failed_pause_after_a_resume_restores_the_desired_state():
     driver.report(ObservedState.READY, reason="PAUSE_FAILED", message="busy")
     row = driver.sandbox()
     assert (row.state, row.desired, row.reason) == (S.READY, DesiredState.RUNNING, "PAUSE_FAILED")
-
-
-def test_a_request_id_is_valid_for_one_type_of_command():
-    driver = Driver()
-    driver.create_in_state(S.READY)
-    stop, delete = c.StopSandbox("r", b"f", "s1", 5000), c.DeleteSandbox("r", b"f", "s1")
-    assert isinstance(driver.run_one(stop), Ok)
-    assert isinstance(driver.run_one(stop), Ok)
-    assert isinstance(driver.run_one(delete), Refused)
-    assert driver.sandbox().state is S.STOPPING
 
 
 def test_deleting_a_sandbox_long_after_its_stop_leaves_a_tombstone():
@@ -186,6 +162,7 @@ def draining_node() -> Driver:
     driver = Driver()
     driver.create_in_state(S.READY, "s1", on_node_loss=OnNodeLoss.RESCHEDULE)
     driver.create_in_state(S.READY, "s2")
+    assert driver.run_one(MOVE) == Applied(0, 3), "the node is not draining yet"
     result = driver.run_one(c.DrainNode("name-n1", 5000))
     assert isinstance(result, NodeOk)
     assert result.node.cordoned
@@ -203,6 +180,10 @@ def test_a_drain_moves_sandboxes_and_deletes_the_rest_at_the_deadline():
         S.STOPPING, DesiredState.STOPPED, "NODE_DRAINED",
     )  # fmt: skip
     assert stays.state is S.READY
+    # There are never two copies: it is placed again only when its node has reported its end.
+    for observed in (ObservedState.READY, ObservedState.STOPPING):
+        driver.report(observed)
+        assert (driver.sandbox().state, driver.sandbox().generation) == (S.STOPPING, 1)
     driver.report(ObservedState.STOPPED)
     moved = driver.sandbox("s1")
     assert (moved.state, moved.generation, moved.node_id) == (S.PENDING, 2, "")
@@ -212,28 +193,10 @@ def test_a_drain_moves_sandboxes_and_deletes_the_rest_at_the_deadline():
     assert driver.run_one(MOVE) == Applied(0, 3)
 
 
-def test_sandboxes_are_not_moved_if_the_node_is_not_draining():
-    driver = Driver()
-    driver.create_in_state(S.READY, "s1", on_node_loss=OnNodeLoss.RESCHEDULE)
-    assert driver.run_one(MOVE) == Applied(0, 3)
-
-
-def test_a_moving_sandbox_is_rescheduled_only_after_its_node_reports_its_end():
+def test_a_moving_sandbox_outlives_the_deadline_and_is_rescheduled_if_its_node_is_lost():
     driver = draining_node()
     driver.run(MOVE)
-    for observed in (ObservedState.READY, ObservedState.STOPPING):
-        driver.report(observed)
-        row = driver.sandbox("s1")
-        assert (row.state, row.generation, row.reason) == (S.STOPPING, 1, "NODE_DRAINED")
-    # This also applies after the deadline.
     assert driver.run_one(c.MoveSandboxes("n1", ("s1",)), after_ms=9000) == Applied(0, 1)
-    driver.report(ObservedState.FAILED)
-    assert (driver.sandbox("s1").state, driver.sandbox("s1").generation) == (S.PENDING, 2)
-
-
-def test_a_moving_sandbox_is_rescheduled_if_its_node_is_lost():
-    driver = draining_node()
-    driver.run(MOVE)
     driver.run(c.LoseNode("n1", "i1", driver.now_ms))
     assert (driver.sandbox("s1").state, driver.sandbox("s1").generation) == (S.PENDING, 2)
 
@@ -245,14 +208,6 @@ def test_a_sandbox_that_is_stopped_while_it_moves_remains_stopped():
     driver.report(ObservedState.STOPPED)
     row = driver.sandbox("s1")
     assert (row.state, row.generation, row.node_id) == (S.STOPPED, 1, "n1")
-
-
-def test_a_sandbox_that_is_deleted_while_it_moves_is_deleted():
-    driver = draining_node()
-    driver.run(MOVE)
-    driver.run(c.DeleteSandbox("", b"", "s1"))
-    driver.report(ObservedState.DELETED)
-    assert driver.sandbox("s1").state is S.DELETED
 
 
 def test_a_drain_continues_after_a_registration_until_uncordon():

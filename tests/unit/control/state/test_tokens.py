@@ -7,7 +7,7 @@ from prism_control.state import commands as c
 from prism_control.state.machine import Machine
 from prism_control.state.results import Applied, Refused
 from prism_control.state.snapshot import encode_snapshot
-from prism_control.state.tokens import TOKENS_MAX, PutToken, RemoveToken, TokenRow
+from prism_control.state.tokens import PutToken, RemoveToken, TokenRow
 from tests.unit.control.state.builders import Driver
 
 OPERATOR, USER = 4, 2
@@ -45,9 +45,10 @@ def test_rotation_replaces_the_secret_and_does_not_bring_a_removed_token_back() 
     assert isinstance(driver.run_one(put("a", secret=b"newer", rotate=True)), Refused)
 
 
-def test_names_are_unique_and_the_number_of_tokens_is_limited() -> None:
+def test_names_are_unique_and_the_number_of_tokens_is_limited(monkeypatch) -> None:
+    monkeypatch.setattr("prism_control.state.tokens.TOKENS_MAX", 3)
     driver = Driver()
-    driver.run(*(put(f"t{number}") for number in range(TOKENS_MAX)))
+    driver.run(*(put(f"t{number}") for number in range(3)))
     assert isinstance(driver.run_one(put("one-more")), Refused)
     driver.run(RemoveToken("tk-t0"))
     again = PutToken(TokenRow("tk-other", "t1", USER, "", b"x"))

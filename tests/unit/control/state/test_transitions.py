@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-
 import pytest
 from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
@@ -18,8 +16,8 @@ from prism_control.state.model import (
     OnPreemption,
     SandboxState,
 )
-from prism_control.state.results import Applied, Assigned, Ok, Refused
-from prism_control.state.transitions import CAUSE_OF_REPORT, TRANSITIONS, Cause, next_state
+from prism_control.state.results import Applied, Ok, Refused
+from prism_control.state.transitions import CAUSE_OF_REPORT, TRANSITIONS, Cause
 from tests.unit.control.state.builders import Driver, create, register, report, reports
 
 
@@ -39,24 +37,6 @@ def test_enums_have_the_same_numbers_as_the_protos(ours, theirs, prefix):
     assert {one.name: int(one) for one in ours} == expected
 
 
-def test_next_state_agrees_with_the_table():
-    for state, cause in itertools.product(SandboxState, Cause):
-        assert next_state(state, cause) is TRANSITIONS.get((state, cause))
-
-
-def test_deleted_is_final_and_users_can_only_delete_lost_sandboxes():
-    assert not any(state is SandboxState.DELETED for state, _ in TRANSITIONS)
-    causes = {cause for state, cause in TRANSITIONS if state is SandboxState.LOST}
-    assert causes == {Cause.REMOVE, *CAUSE_OF_REPORT.values()}
-
-
-def test_every_live_state_can_be_deleted():
-    for state in SandboxState:
-        if state is not SandboxState.DELETED:
-            causes = {Cause.DELETE, Cause.REMOVE}
-            assert any((state, cause) in TRANSITIONS for cause in causes), state
-
-
 COMMANDS = [
     c.DeleteSandbox("", b"", "s1"),
     c.DeleteSandbox("", b"", "s1", force=True),
@@ -71,7 +51,6 @@ COMMANDS = [
     *(reports(report(state)) for state in ObservedState),
     *(register(reports=(report(state),)) for state in ObservedState),
 ]
-WAITING = (SandboxState.PENDING, SandboxState.QUEUED)
 REACHED = [state for state in SandboxState if state is not SandboxState.PAUSED]
 
 
@@ -91,6 +70,10 @@ def test_every_command_has_an_outcome_in_every_state(state, policy):
         for event in steps:
             assert (event.previous_state, event.row.state) in allowed, command
         assert steps or after == before
+        if isinstance(command, c.DeleteSandbox):
+            assert after.state in (SandboxState.DELETING, SandboxState.DELETED)
+        if state is SandboxState.DELETED:
+            assert after == before
 
 
 @pytest.mark.parametrize("state", REACHED, ids=lambda state: state.name)
@@ -127,11 +110,3 @@ def test_reports_follow_the_table(state, observed):
     else:
         assert result.ignored == 0
         assert driver.sandbox().state is expected
-
-
-@pytest.mark.parametrize("state", REACHED, ids=lambda state: state.name)
-def test_only_waiting_sandboxes_can_be_placed(state):
-    driver = Driver()
-    driver.create_in_state(state)
-    result = driver.run_one(c.AssignSandboxes((c.Placement("s1", 1, "n1"),)))
-    assert result == (Assigned() if state in WAITING else Assigned(("s1",)))

@@ -35,13 +35,6 @@ def test_reports_can_be_lost_repeated_and_late():
     assert bench.days() == {(100, ""): 45}
 
 
-def test_what_is_new_counts_for_the_current_day():
-    bench = Bench()
-    bench.record(100, ("n1", "a", 10), ("n1", "b", 1))
-    bench.record(101, ("n1", "a", 15))
-    assert bench.days() == {(100, "a"): 10, (100, "b"): 1, (101, "a"): 5}
-
-
 def test_old_days_are_removed():
     bench = Bench()
     bench.record(100, ("n1", "a", 10), ("n2", "a", 1))

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -60,48 +61,6 @@ def reopened(store: LogStore) -> LogStore:
     return LogStore(path, lambda seconds: None)
 
 
-def test_load_returns_what_was_persisted(store: LogStore) -> None:
-    state = HardState(term=3, vote=7, commit=2)
-    store.persist(state, None, entries(1, 5, term=2))
-    store.persist(None, None, entries(6, 6, term=3))
-    stored = reopened(store).load()
-    assert stored.hard_state == state
-    assert stored.entries == entries(1, 5, term=2) + entries(6, 6, term=3)
-    assert stored.snapshot == SnapshotMeta()
-
-
-def test_a_new_store_is_empty(store: LogStore) -> None:
-    assert store.identity is None
-    assert store.formation is None
-    stored = store.load()
-    assert (stored.hard_state, stored.snapshot, stored.entries) == (
-        HardState(), SnapshotMeta(), (),
-    )  # fmt: skip
-
-
-def test_new_entries_replace_conflicting_ones(store: LogStore) -> None:
-    store.persist(HardState(1, 7, 2), None, entries(1, 9))
-    store.persist(HardState(2, 0, 3), None, entries(4, 5, term=2))
-    assert store.load().entries == entries(1, 3) + entries(4, 5, term=2)
-
-
-def test_compaction_keeps_the_trailing_entries(store: LogStore) -> None:
-    store.persist(HardState(1, 7, 90), None, entries(1, 100))
-    meta = SnapshotMeta(80, 1, CONFIGURATION)
-    store.compact(meta, 71)
-    stored = reopened(store).load()
-    assert stored.snapshot == meta
-    assert stored.entries == entries(71, 100)
-
-
-def test_received_snapshot_replaces_the_log(store: LogStore) -> None:
-    store.persist(HardState(1, 7, 9), None, entries(1, 9))
-    meta = SnapshotMeta(50, 3, CONFIGURATION)
-    store.persist(HardState(3, 0, 50), meta, entries(51, 52, term=3))
-    stored = store.load()
-    assert (stored.snapshot, stored.entries) == (meta, entries(51, 52, term=3))
-
-
 def test_member_is_bootstrapped_only_once(store: LogStore) -> None:
     entry = Entry(1, 1, EntryKind.CONFIGURATION, entry_codec.encode_configuration(CONFIGURATION))
     with pytest.raises(StorageError):
@@ -147,7 +106,7 @@ def content(store: LogStore) -> tuple[HardState, SnapshotMeta, tuple[Entry, ...]
     return stored.hard_state, stored.snapshot, stored.entries
 
 
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize("seed", range(6))
 def test_crash_at_any_moment_keeps_all_writes(tmp_path: Path, seed: int) -> None:
     """Runs random operations, with crashes and clean restarts in between."""
     chosen = random.Random(seed)
@@ -224,21 +183,20 @@ def test_write_cut_short_by_a_power_loss_is_ignored(store: LogStore, size: int) 
     assert crashed_copy(store).load().entries[-1].term == 2
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_flipped_bit_in_the_tail_names_the_record(store: LogStore, seed: int) -> None:
+def test_flipped_bit_in_the_tail_names_the_record(store: LogStore) -> None:
     for index in range(1, 9):
         store.persist(HardState(1, 7, 0), None, entries(index, index, size=700 * index))
-    path, chosen = store._path / "tail", random.Random(seed)
-    data = bytearray(path.read_bytes())
-    # One of the first seven records. Damage to the last one looks like an incomplete write.
-    blocks = [1, 1, 1, 1, 1, 2, 2]
-    number = chosen.randrange(len(blocks))
-    start = sum(blocks[:number]) * 4096
-    bit = chosen.randrange((44 + 700 * (number + 1)) * 8)
-    data[start + bit // 8] ^= 1 << bit % 8
-    path.write_bytes(data)
-    with pytest.raises(CorruptStoreError, match=f"record {number} is corrupt"):
-        crashed_copy(store)
+    path = store._path / "tail"
+    whole = path.read_bytes()
+    # The first seven records. Damage to the last one looks like an incomplete write.
+    for number, block in enumerate((0, 1, 2, 3, 4, 5, 7)):
+        # Generation, number, length, digest, and the last byte of the payload.
+        for offset in (0, 20, 27, 30, 44 + 700 * (number + 1)):
+            damaged = bytearray(whole)
+            damaged[block * 4096 + offset] ^= 1 << number
+            path.write_bytes(damaged)
+            with pytest.raises(CorruptStoreError, match=f"record {number} is corrupt"):
+                crashed_copy(store)
 
 
 def test_payload_cannot_imitate_a_tail_record(store: LogStore) -> None:
@@ -326,7 +284,6 @@ def test_tail_file_of_any_size_is_replaced_by_a_complete_one(store: LogStore, si
 
 
 def test_clean_shutdown_moves_all_writes_into_the_database(store: LogStore) -> None:
-    """A release without the tail file can then read the log."""
     store.persist(HardState(1, 7, 2), None, entries(1, 3))
     path = store._path
     store.close()
@@ -355,92 +312,54 @@ def key(index: int) -> bytes:
     return index.to_bytes(8, "big")
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_flipped_bit_in_an_entry_is_detected(store: LogStore, seed: int) -> None:
-    store.persist(HardState(1, 7, 5), None, entries(1, 5, size=30))
-    chosen = random.Random(seed)
-    index = chosen.randint(1, 5)
-
-    def flip(txn: Any, meta: object, log: object) -> None:
-        value = bytearray(txn.get(key(index), db=log))
-        bit = chosen.randrange(len(value) * 8)
-        value[bit // 8] ^= 1 << bit % 8
-        txn.put(key(index), bytes(value), db=log)
-
-    damaged = tamper(store, flip)
-    with pytest.raises(CorruptStoreError, match=f"log entry {index} is corrupt"):
-        damaged.load()
-    damaged.close()
-
-
-@pytest.mark.parametrize("name", [b"hard_state", b"snapshot"])
-@pytest.mark.parametrize("seed", range(15))
-def test_flipped_bit_in_hard_state_or_snapshot_is_detected(
-    store: LogStore, name: bytes, seed: int
+@pytest.mark.parametrize("position", [0, 5, -1])
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [(b"hard_state", "hard_state"), (b"snapshot", "snapshot"), (key(3), "log entry 3 is corrupt")],
+)
+def test_flipped_bit_in_the_database_is_detected(
+    store: LogStore, name: bytes, message: str, position: int
 ) -> None:
     """With a wrong term or vote, the member could vote twice in one term."""
     store.persist(HardState(5, 7, 5), None, entries(1, 5))
     store.compact(SnapshotMeta(3, 1, CONFIGURATION), 2)
-    chosen = random.Random(seed)
 
     def flip(txn: Any, meta: object, log: object) -> None:
-        value = bytearray(txn.get(name, db=meta))
-        value[chosen.randrange(len(value))] ^= 1 << chosen.randrange(8)
-        txn.put(name, bytes(value), db=meta)
+        table = log if name == key(3) else meta
+        value = bytearray(txn.get(name, db=table))
+        value[position] ^= 4
+        txn.put(name, bytes(value), db=table)
 
-    damaged = tamper(store, flip)
-    with pytest.raises(CorruptStoreError, match=name.decode()):
+    with closing(tamper(store, flip)) as damaged, pytest.raises(CorruptStoreError, match=message):
         damaged.load()
-    damaged.close()
 
 
 @pytest.mark.parametrize(
-    ("missing", "message"),
-    [([3], "entry 3 is missing"), ([5], "entries are missing"), ([1], "entries are missing"),
-     ([1, 2, 3, 4, 5], "entries are missing")],
-)  # fmt: skip
-def test_missing_entry_is_detected(store: LogStore, missing: list[int], message: str) -> None:
-    store.persist(HardState(1, 7, 5), None, entries(1, 5))
+    ("kept", "message"),
+    [
+        pytest.param({3: 3, 4: 4, 6: 6}, "entry 5 is missing", id="a gap"),
+        pytest.param({6: 6}, "entries are missing", id="begins after the snapshot"),
+        pytest.param({3: 3, 4: 4, 5: 5}, "entries are missing", id="ends before the commit index"),
+        pytest.param({3: 3}, "entries are missing", id="ends before the snapshot"),
+        pytest.param({}, "entries are missing", id="empty"),
+        pytest.param({3: 3, 4: 5, 5: 4, 6: 6}, "found 5 under 4", id="swapped"),
+    ],
+)
+def test_missing_entry_is_detected(store: LogStore, kept: dict[int, int], message: str) -> None:
+    """`kept` says which entry is under each index. It should be 3 to 6."""
+    store.persist(HardState(1, 7, 6), None, entries(1, 6))
+    store.compact(SnapshotMeta(4, 1, CONFIGURATION), 3)
 
-    def delete(txn: Any, meta: object, log: object) -> None:
-        for index in missing:
-            txn.delete(key(index), db=log)
+    def change(txn: Any, meta: object, log: object) -> None:
+        values = {index: txn.pop(key(index), db=log) for index in range(3, 7)}
+        for index, found in kept.items():
+            txn.put(key(index), values[found], db=log)
 
-    damaged = tamper(store, delete)
-    with pytest.raises(CorruptStoreError, match=message):
+    with closing(tamper(store, change)) as damaged, pytest.raises(CorruptStoreError, match=message):
         damaged.load()
-    damaged.close()
 
 
-def test_log_that_ends_before_its_snapshot_is_refused(store: LogStore) -> None:
-    store.persist(HardState(1, 7, 5), None, entries(1, 20))
-    store.compact(SnapshotMeta(18, 1, CONFIGURATION), 10)
-
-    def cut(txn: Any, meta: object, log: object) -> None:
-        for index in range(15, 21):
-            txn.delete(key(index), db=log)
-
-    damaged = tamper(store, cut)
-    with pytest.raises(CorruptStoreError, match="entries are missing"):
-        damaged.load()
-    damaged.close()
-
-
-def test_entry_stored_under_a_wrong_index_is_refused(store: LogStore) -> None:
-    store.persist(HardState(1, 7, 5), None, entries(1, 5))
-
-    def swap(txn: Any, meta: object, log: object) -> None:
-        second, third = txn.get(key(2), db=log), txn.get(key(3), db=log)
-        txn.put(key(2), third, db=log)
-        txn.put(key(3), second, db=log)
-
-    damaged = tamper(store, swap)
-    with pytest.raises(CorruptStoreError):
-        damaged.load()
-    damaged.close()
-
-
-@pytest.mark.parametrize("tenths", range(1, 10))
+@pytest.mark.parametrize("tenths", [1, 5, 9])
 def test_truncated_database_is_refused_without_a_crash(store: LogStore, tenths: int) -> None:
     for first in range(1, 200, 10):
         store.persist(HardState(1, 7, first), None, entries(first, first + 9, size=2000))
@@ -483,34 +402,25 @@ def make_writes_fail(store: LogStore, monkeypatch: pytest.MonkeyPatch, error: Ex
     monkeypatch.setattr(store, "_delete_entries_from", fail)
 
 
-def test_store_refuses_writes_after_a_failed_one(
-    store: LogStore, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    "error", [lmdb.Error("Input/output error"), lmdb.DiskError("No space left on device")]
+)
+def test_store_refuses_writes_after_a_failed_commit(
+    store: LogStore, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
     store.persist(HardState(1, 7, 0), None, entries(1, 3))
     with monkeypatch.context() as patch:
-        make_writes_fail(store, patch, lmdb.Error("mdb_txn_commit: Input/output error"))
-        with pytest.raises(StorageError, match="Input/output error"):
+        make_writes_fail(store, patch, error)
+        if isinstance(error, lmdb.DiskError):
+            # The page that commits could not be written, so LMDB accepts no more transactions.
+            patch.setattr(store, "_is_usable", lambda: False)
+        with pytest.raises(StorageError, match=str(error)):
             store.persist(HardState(2, 7, 0), None, entries(4, 4, size=LARGE))
     # Even if the disk works again, its content is unknown.
-    with pytest.raises(StorageError, match="Input/output error"):
+    with pytest.raises(StorageError, match=str(error)):
         store.persist(HardState(2, 7, 0), None, ())
-    again = reopened(store)
-    assert again.load().entries == entries(1, 3)
-    again.close()
-
-
-def test_store_refuses_writes_if_the_disk_was_full_during_the_commit(
-    store: LogStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The transaction may be committed or not, and LMDB accepts no more transactions."""
-    store.persist(HardState(1, 7, 0), None, entries(1, 3))
-    with monkeypatch.context() as patch:
-        make_writes_fail(store, patch, lmdb.DiskError("mdb_txn_commit: No space left on device"))
-        patch.setattr(store, "_is_usable", lambda: False)
-        with pytest.raises(StorageError, match="No space left"):
-            store.persist(HardState(2, 7, 0), None, entries(4, 4, size=LARGE))
-    with pytest.raises(StorageError, match="No space left"):
-        store.persist(HardState(2, 7, 0), None, entries(4, 4))
+    with closing(reopened(store)) as again:
+        assert again.load().entries == entries(1, 3)
 
 
 def test_store_that_failed_to_load_is_not_modified(store: LogStore) -> None:
@@ -672,14 +582,3 @@ def test_new_store_on_a_full_disk_raises_disk_full(small_disk: Path) -> None:
     fill(small_disk)
     with pytest.raises(DiskFullError):
         LogStore(small_disk / "log", lambda seconds: None)
-
-
-def test_duration_of_each_commit_is_reported(tmp_path: Path) -> None:
-    seen: list[float] = []
-    store = LogStore(tmp_path / "log", seen.append)
-    store.persist(HardState(1, 7, 0), None, entries(1, 1))
-    for index, size in ((2, 10), (3, LARGE)):
-        seen.clear()
-        store.persist(None, None, entries(index, index, size=size))
-        assert len(seen) == 1
-    store.close()

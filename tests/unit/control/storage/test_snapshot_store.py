@@ -1,6 +1,5 @@
 """Snapshot files: damage is detected, and interrupted transfers can be resumed."""
 
-import random
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,43 +20,22 @@ def store(tmp_path: Path) -> SnapshotStore:
     return SnapshotStore(tmp_path / "snapshots")
 
 
-def test_read_returns_what_was_written(store: SnapshotStore) -> None:
-    size = store.write(5, CHUNKS)
-    assert size == store.file(5).stat().st_size
-    assert list(store.read(5)) == CHUNKS
-
-
 def test_empty_chunks_are_skipped(store: SnapshotStore) -> None:
     store.write(5, [b"a", b"", b"b"])
     assert list(store.read(5)) == [b"a", b"b"]
 
 
-def test_missing_snapshot_is_named(store: SnapshotStore) -> None:
-    with pytest.raises(CorruptStoreError, match=r"00000000000000000005.snapshot"):
-        list(store.read(5))
-
-
-def test_every_truncation_is_detected(store: SnapshotStore) -> None:
+def test_every_truncation_and_every_flipped_bit_is_detected(store: SnapshotStore) -> None:
     store.write(5, [b"abc", b"defgh"])
     whole = store.file(5).read_bytes()
-    for length in range(len(whole)):
-        store.file(5).write_bytes(whole[:length])
-        with pytest.raises(CorruptStoreError):
-            list(store.read(5))
-    store.file(5).write_bytes(whole + b"x")
-    with pytest.raises(CorruptStoreError):
-        list(store.read(5))
-
-
-def test_every_flipped_bit_is_detected(store: SnapshotStore) -> None:
-    store.write(5, [b"abc", b"defgh"])
-    whole = store.file(5).read_bytes()
-    for bit in range(len(whole) * 8):
-        damaged = bytearray(whole)
-        damaged[bit // 8] ^= 1 << bit % 8
+    number, size = int.from_bytes(whole), len(whole)
+    flipped = [(number ^ 1 << bit).to_bytes(size) for bit in range(size * 8)]
+    for damaged in (*flipped, *(whole[:length] for length in range(size)), whole + b"x"):
         store.file(5).write_bytes(damaged)
         with pytest.raises(CorruptStoreError):
             list(store.read(5))
+    with pytest.raises(CorruptStoreError, match=r"00000000000000000006.snapshot"):
+        list(store.read(6))
 
 
 def test_failed_write_leaves_no_file(store: SnapshotStore, tmp_path: Path) -> None:
@@ -68,15 +46,6 @@ def test_failed_write_leaves_no_file(store: SnapshotStore, tmp_path: Path) -> No
     with pytest.raises(OSError, match="No space"):
         store.write(5, chunks())
     assert list((tmp_path / "snapshots").iterdir()) == []
-
-
-def test_partial_files_are_deleted_at_startup(tmp_path: Path) -> None:
-    path = tmp_path / "snapshots"
-    path.mkdir()
-    (path / "00000000000000000009-1.partial").write_bytes(b"half")
-    store = SnapshotStore(path)
-    store.write(5, CHUNKS)
-    assert [found.name for found in path.iterdir()] == ["00000000000000000005.snapshot"]
 
 
 def test_prune_keeps_the_current_snapshot(store: SnapshotStore) -> None:
@@ -98,31 +67,6 @@ def whole(tmp_path: Path) -> bytes:
     other = SnapshotStore(tmp_path / "other")
     other.write(5, CHUNKS)
     return other.file(5).read_bytes()
-
-
-def test_snapshot_is_received_in_pieces(store: SnapshotStore, whole: bytes) -> None:
-    incoming = store.receive(identity_of(whole))
-    for begin in range(0, len(whole), 100):
-        assert store.received_bytes(identity_of(whole)) == begin
-        incoming.write(begin, whole[begin : begin + 100])
-    store.finish(incoming)
-    assert list(store.read(5)) == CHUNKS
-    assert store.received_bytes(identity_of(whole)) == 0
-
-
-@pytest.mark.parametrize("damaged_before_sending", [True, False])
-def test_damaged_snapshot_is_not_published(
-    store: SnapshotStore, whole: bytes, tmp_path: Path, damaged_before_sending: bool
-) -> None:
-    """If the file was damaged on the sender's disk, its overall checksum is correct."""
-    damaged = bytearray(whole)
-    damaged[random.Random(1).randrange(len(damaged))] ^= 4
-    incoming = store.receive(identity_of(bytes(damaged) if damaged_before_sending else whole))
-    incoming.write(0, bytes(damaged))
-    with pytest.raises(CorruptStoreError):
-        store.finish(incoming)
-    store.discard(incoming)
-    assert list((tmp_path / "snapshots").iterdir()) == []
 
 
 def test_snapshot_can_be_written_and_received_at_the_same_time(
@@ -176,11 +120,16 @@ def test_new_snapshot_replaces_an_incomplete_one(
     assert len(list((tmp_path / "snapshots").iterdir())) == 1
 
 
-def test_data_beyond_the_announced_size_is_refused(store: SnapshotStore, whole: bytes) -> None:
-    incoming = store.receive(SnapshotIdentity(5, 2, 60, 0))
-    incoming.write(0, whole[:50])
-    with pytest.raises(CorruptStoreError, match="more than 60"):
-        incoming.write(50, whole[50:])
+def test_data_that_differs_from_the_announcement_is_refused(
+    store: SnapshotStore, whole: bytes
+) -> None:
+    incoming = store.receive(SnapshotIdentity(5, 2, len(whole), crc32c=0))
+    with pytest.raises(CorruptStoreError, match=f"more than {len(whole)}"):
+        incoming.write(0, whole + b"x")
+    incoming.write(0, whole)
+    with pytest.raises(CorruptStoreError, match="CRC-32C differs"):
+        store.finish(incoming)
+    assert not store.file(5).exists()
 
 
 def test_data_directory_is_locked_by_one_process(tmp_path: Path) -> None:

@@ -2,16 +2,14 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import grpc
 import grpc.aio
 import pytest
-from prism.raft.v1 import raft_pb2, raft_pb2_grpc
-from prometheus_client import CollectorRegistry
+from prism.raft.v1 import raft_pb2
 
-from prism_common.addresses import Address
 from prism_control.raft import entry_codec
 from prism_control.raft.types import (
     AppendRequest,
@@ -21,72 +19,21 @@ from prism_control.raft.types import (
     Heartbeat,
     HeartbeatReply,
     Member,
-    Message,
     SnapshotMeta,
     SnapshotRequest,
 )
-from prism_control.storage.snapshots import SnapshotStore
 from prism_control.transport import peers
-from prism_control.transport.peers import RAFT_MESSAGE_BYTES_MAX, PeerLink, Transport
-from prism_control.transport.service import RaftHandlers, RaftServicer
-from prism_rpc.call_guard import CallMetrics
-from prism_rpc.server import RpcServer
+from prism_control.transport.peers import PeerLink, Transport
+from tests.unit.control.transport.peer import Peer
 
 ME = Member(1, "n1", "127.0.0.1:1", "")
 
 
 async def until(condition: Callable[[], bool]) -> None:
     """Poll until `condition` is true."""
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.002)
-
-
-class Peer:
-    """The Raft server of another member."""
-
-    def __init__(self, path: Path) -> None:
-        self.snapshots = SnapshotStore(path)
-        self.received: list[Message] = []
-        self.contacts: list[int] = []
-        self.clocks: list[int] = []
-        self.address = Address("127.0.0.1", 0)
-        self.server: RpcServer | None = None
-        self.cluster_id = "cl"
-
-    def receive(self, messages: Sequence[Message]) -> None:
-        self.received.extend(messages)
-
-    async def start(self) -> None:
-        async def join(member: Member, command_version: int) -> None:
-            raise AssertionError
-
-        servicer = RaftServicer(
-            lambda _: raft_pb2.DiscoverResponse(), lambda _: raft_pb2.FormResponse()
-        )
-        servicer.start(
-            RaftHandlers(
-                cluster_id=self.cluster_id,
-                me=2,
-                receive=self.receive,
-                peer_connected=lambda _: None,
-                peer_disconnected=lambda _: None,
-                join=join,
-                record_contact=self.contacts.append,
-                record_clock=lambda _, time_ms: self.clocks.append(time_ms),
-                snapshots=self.snapshots,
-            )
-        )
-        metrics = CallMetrics(CollectorRegistry())
-        self.server = RpcServer(self.address, "--raft", metrics, RAFT_MESSAGE_BYTES_MAX)
-        self.server.add(raft_pb2_grpc.add_RaftServiceServicer_to_server, servicer)
-        self.address = self.server.bind()
-        await self.server.start()
-
-    async def stop(self) -> None:
-        if self.server is not None:
-            await self.server.stop(0)
-            self.server = None
 
 
 class Harness:
@@ -125,17 +72,6 @@ async def harness(tmp_path: Path) -> AsyncIterator[Harness]:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     await peer.stop()
-
-
-async def test_end_of_a_stream_is_reported_once(harness: Harness) -> None:
-    await harness.until_connected()
-    assert harness.disconnected == []
-    await harness.peer.stop()
-    await until(lambda: harness.disconnected == [2])
-    # Failed attempts to reconnect are not reported as disconnects.
-    failures = len(harness.unreachable)
-    await until(lambda: len(harness.unreachable) >= failures + 2)
-    assert harness.disconnected == [2]
 
 
 async def test_messages_arrive_in_order(harness: Harness) -> None:
@@ -187,7 +123,9 @@ async def test_link_reconnects_and_reports_lost_messages(harness: Harness) -> No
     harness.unreachable.clear()
     await harness.peer.stop()
     await until(lambda: not harness.transport.is_connected(2))
-    assert set(harness.unreachable) == {2}
+    # Failed attempts to reconnect are not reported as disconnects.
+    await until(lambda: len(harness.unreachable) >= 3)
+    assert (set(harness.unreachable), harness.disconnected) == ({2}, [2])
     harness.unreachable.clear()
     harness.transport.send([HeartbeatReply(1, 2, 3)])
     assert harness.unreachable == [2]

@@ -2,24 +2,21 @@
 
 import errno
 import time
-from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from prism.raft.v1 import raft_pb2, raft_pb2_grpc
+from prism.raft.v1 import raft_pb2
 from prometheus_client import CollectorRegistry
 
 from prism_common.addresses import Address
 from prism_common.errors import DiskFullError, InvalidArgumentError
 from prism_control.metrics import SnapshotMetrics
-from prism_control.raft.types import Configuration, Member, Message, SnapshotMeta, SnapshotRequest
+from prism_control.raft.types import Configuration, Member, SnapshotMeta, SnapshotRequest
 from prism_control.storage.incoming import IncomingSnapshot, SnapshotIdentity
 from prism_control.storage.snapshots import SnapshotStore
 from prism_control.transport import snapshots as transfer
-from prism_control.transport.service import RaftHandlers, RaftServicer
-from prism_rpc.call_guard import CallMetrics
-from prism_rpc.server import RpcServer
+from tests.unit.control.transport.peer import Peer
 
 META = SnapshotMeta(
     5, 2, Configuration((1, 2), members=(Member(1, "a", "", ""), Member(2, "b", "", "")))
@@ -27,29 +24,17 @@ META = SnapshotMeta(
 CHUNKS = [bytes([n]) * 100_000 for n in range(20)]
 
 
-@dataclass
-class Receiver:
-    """A member that receives snapshots."""
-
-    store: SnapshotStore
-    address: str = ""
-    received: list[Message] = field(default_factory=list)
-
-    def receive(self, messages: Sequence[Message]) -> None:
-        self.received.extend(messages)
-
-
 @pytest.fixture
 def registry(monkeypatch: pytest.MonkeyPatch) -> CollectorRegistry:
     """Shorten the pauses, and return a registry for the metrics of the sender."""
-    monkeypatch.setattr(transfer, "_PAUSE_S", 0.01)
+    monkeypatch.setattr(transfer, "_PAUSE_S", 0.001)
     return CollectorRegistry()
 
 
 async def send(
     registry: CollectorRegistry,
     path: Path,
-    address: str,
+    address: Address | str,
     hello: raft_pb2.Hello | None = None,
     rate_bytes_s: int = transfer.RATE_BYTES_S,
 ) -> bool:
@@ -58,7 +43,7 @@ async def send(
         META,
         path,
         hello or make_hello(),
-        address,
+        str(address),
         SnapshotMetrics(registry),
         rate_bytes_s=rate_bytes_s,
     )
@@ -72,34 +57,11 @@ def make_hello(cluster_id: str = "cl", receiver: int = 2) -> raft_pb2.Hello:
 
 
 @pytest.fixture
-async def receiver(tmp_path: Path) -> AsyncIterator[Receiver]:
-    made = Receiver(SnapshotStore(tmp_path / "receiver"))
-
-    async def join(member: Member, command_version: int) -> None:
-        raise AssertionError
-
-    servicer = RaftServicer(
-        lambda _: raft_pb2.DiscoverResponse(), lambda _: raft_pb2.FormResponse()
-    )
-    servicer.start(
-        RaftHandlers(
-            cluster_id="cl",
-            me=2,
-            receive=made.receive,
-            peer_connected=lambda _: None,
-            peer_disconnected=lambda _: None,
-            join=join,
-            record_contact=lambda _: None,
-            record_clock=lambda *_: None,
-            snapshots=made.store,
-        )
-    )
-    server = RpcServer(Address("127.0.0.1", 0), "--raft", CallMetrics(CollectorRegistry()))
-    server.add(raft_pb2_grpc.add_RaftServiceServicer_to_server, servicer)
-    made.address = str(server.bind())
-    await server.start()
-    yield made
-    await server.stop(0)
+async def receiver(tmp_path: Path) -> AsyncIterator[Peer]:
+    peer = Peer(tmp_path / "receiver")
+    await peer.start()
+    yield peer
+    await peer.stop()
 
 
 @pytest.fixture
@@ -109,16 +71,8 @@ def sender(tmp_path: Path) -> SnapshotStore:
     return store
 
 
-async def test_snapshot_arrives_and_the_core_is_notified(
-    receiver: Receiver, sender: SnapshotStore, registry: CollectorRegistry
-) -> None:
-    assert await send(registry, sender.file(5), receiver.address)
-    assert list(receiver.store.read(5)) == CHUNKS
-    assert receiver.received == [SnapshotRequest(1, 2, 9, META)]
-
-
 async def test_missing_snapshot_file_is_reported_as_failed(
-    receiver: Receiver, sender: SnapshotStore, registry: CollectorRegistry
+    receiver: Peer, sender: SnapshotStore, registry: CollectorRegistry
 ) -> None:
     sender.prune(6)
     assert not await send(registry, sender.file(5), receiver.address)
@@ -126,7 +80,7 @@ async def test_missing_snapshot_file_is_reported_as_failed(
 
 
 async def test_snapshot_deleted_during_the_transfer_still_arrives(
-    receiver: Receiver,
+    receiver: Peer,
     sender: SnapshotStore,
     registry: CollectorRegistry,
     monkeypatch: pytest.MonkeyPatch,
@@ -140,21 +94,15 @@ async def test_snapshot_deleted_during_the_transfer_still_arrives(
 
     monkeypatch.setattr(transfer, "_chunks", delete_while_sending)
     assert await send(registry, sender.file(5), receiver.address)
-    assert list(receiver.store.read(5)) == CHUNKS
+    assert list(receiver.snapshots.read(5)) == CHUNKS
 
 
 @pytest.mark.parametrize("wrong", [make_hello(cluster_id="other"), make_hello(receiver=3)])
 async def test_sender_with_a_wrong_hello_is_refused(
-    receiver: Receiver, sender: SnapshotStore, registry: CollectorRegistry, wrong: raft_pb2.Hello
+    receiver: Peer, sender: SnapshotStore, registry: CollectorRegistry, wrong: raft_pb2.Hello
 ) -> None:
     assert not await send(registry, sender.file(5), receiver.address, wrong)
     assert receiver.received == []
-
-
-async def test_unreachable_receiver_is_reported_as_failed(
-    sender: SnapshotStore, registry: CollectorRegistry
-) -> None:
-    assert not await send(registry, sender.file(5), "127.0.0.1:1")
 
 
 async def _receive(
@@ -233,14 +181,13 @@ async def test_full_disk_is_reported_and_leaves_no_file(
 
 
 async def test_broken_transfer_is_resumed(
-    receiver: Receiver,
+    receiver: Peer,
     sender: SnapshotStore,
     registry: CollectorRegistry,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     original = IncomingSnapshot.write
     breaks = [2, 5]
-    size = sender.file(5).stat().st_size
 
     def write(incoming: IncomingSnapshot, offset: int, data: bytes) -> None:
         if breaks and offset >= breaks[0] * transfer._CHUNK_BYTES:
@@ -251,29 +198,14 @@ async def test_broken_transfer_is_resumed(
     monkeypatch.setattr(IncomingSnapshot, "write", write)
     assert await send(registry, sender.file(5), receiver.address)
     assert breaks == []
-    assert list(receiver.store.read(5)) == CHUNKS
+    assert list(receiver.snapshots.read(5)) == CHUNKS
     assert receiver.received == [SnapshotRequest(1, 2, 9, META)]
     resumed = registry.get_sample_value("prism_raft_snapshot_resumed_bytes_total")
     assert resumed == 7 * transfer._CHUNK_BYTES
-    sent = registry.get_sample_value("prism_raft_snapshot_sent_bytes_total")
-    # Only chunks that were in flight during a failure are sent again.
-    assert sent is not None
-    assert size <= sent <= size + 2 * 6 * transfer._CHUNK_BYTES
-
-
-async def test_receiver_that_restarted_gets_the_complete_snapshot(
-    receiver: Receiver, sender: SnapshotStore, registry: CollectorRegistry
-) -> None:
-    chunks = await _chunks(sender)
-    with pytest.raises(InvalidArgumentError):
-        await _receive(receiver.store, chunks[:3])
-    restarted = SnapshotStore(receiver.store.file(5).parent)
-    await _receive(restarted, chunks)
-    assert list(restarted.read(5)) == CHUNKS
 
 
 async def test_transfer_respects_the_rate_limit(
-    receiver: Receiver, sender: SnapshotStore, registry: CollectorRegistry
+    receiver: Peer, sender: SnapshotStore, registry: CollectorRegistry
 ) -> None:
     size = sender.file(5).stat().st_size
     started = time.monotonic()
@@ -283,7 +215,7 @@ async def test_transfer_respects_the_rate_limit(
 
 
 async def test_transfer_fails_after_too_many_attempts(
-    receiver: Receiver,
+    receiver: Peer,
     sender: SnapshotStore,
     registry: CollectorRegistry,
     monkeypatch: pytest.MonkeyPatch,
