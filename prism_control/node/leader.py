@@ -331,9 +331,10 @@ class LeaderDuties:
         """Count the placements, and let the scheduler place the refused sandboxes again."""
         if isinstance(result, Assigned):
             scheduler.cancel_placements(result.refused)
+            # `refused` also has the sandboxes whose preemptions were refused.
+            placed = {each.sandbox_id for each in command.placements}
             self._metrics.placements.labels("refused").inc(len(result.refused))
-            committed = len(command.placements) - len(result.refused)
-            self._metrics.placements.labels("committed").inc(committed)
+            self._metrics.placements.labels("committed").inc(len(placed - set(result.refused)))
 
     def _place_creates(
         self, scheduler: Scheduler, commands: Sequence[Command]

@@ -88,8 +88,8 @@ class Assigned(Struct, frozen=True, gc=False):
     """Placements were processed.
 
     Attributes:
-        refused: Ids of sandboxes whose placement was refused: the sandbox has changed, or the node
-            is not READY, is cordoned, or lacks capacity. Pass them to
+        refused: Ids of sandboxes whose placement or preemption was refused: the sandbox has
+            changed, or the node is not READY, is cordoned, or lacks capacity. Pass them to
             `Scheduler.cancel_placements`.
     """
 

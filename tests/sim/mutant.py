@@ -8,22 +8,21 @@ from dataclasses import dataclass
 from typing import Any
 
 from tests.sim.raft.options import Options
-from tests.sim.run import run_plane, run_seed
+from tests.sim.run import Result, run_plane, run_seed
 
 
 @dataclass(frozen=True)
 class Mutant:
-    """A known bug: a patch of one method or property.
+    """A known bug, which the simulator must find within the seeds from 0 to `seeds_max` - 1.
 
-    `owner.name` is replaced by the result of `make`, which gets the original. The simulator must
-    find the bug within the seeds from 0 to `seeds_max` - 1.
+    `patch` replaces the method or property `owner.name`. Its first argument is the original.
     """
 
     title: str
     seeds_max: int
     owner: type
     name: str
-    make: Callable[[Any], Callable[..., Any]]
+    patch: Callable[..., Any]
     #: Options of the Raft simulator; None: each seed draws its own.
     options: Options | None = None
     #: Whether the simulator of the whole control plane must find the bug, not that of the core.
@@ -39,17 +38,34 @@ class Mutant:
         """Apply the patch within this context."""
         owner = next(base for base in self.owner.__mro__ if self.name in base.__dict__)
         original = owner.__dict__[self.name]
-        setattr(owner, self.name, self.make(original))
+
+        def method(*arguments: Any, **keywords: Any) -> Any:
+            return self.patch(original, *arguments, **keywords)
+
+        setattr(owner, self.name, property(method) if isinstance(original, property) else method)
         try:
             yield
         finally:
             setattr(owner, self.name, original)
 
+    def run(self, seed: int) -> Result:
+        """Run the simulator that must find the bug."""
+        return run_plane(seed) if self.in_plane else run_seed(seed, self.options)
+
     def seeds_needed(self) -> int:
         """Return how many seeds it took to find the bug; 0: it was not found."""
         with self.active():
-            for seed in range(self.seeds_max):
-                result = run_plane(seed) if self.in_plane else run_seed(seed, self.options)
-                if result.failure:
-                    return seed + 1
-        return 0
+            return next((seed + 1 for seed in range(self.seeds_max) if self.run(seed).failure), 0)
+
+
+def collect(mutants: list[Mutant], *, in_plane: bool = False) -> Callable[..., Callable[..., None]]:
+    """Return a decorator that adds a patch to `mutants`."""
+
+    def known_bug(
+        title: str, seeds_max: int, owner: type, name: str, options: Options | None = None
+    ) -> Callable[..., None]:
+        return lambda patch: mutants.append(
+            Mutant(title, seeds_max, owner, name, patch, options, in_plane)
+        )
+
+    return known_bug

@@ -11,10 +11,13 @@ ALL = (*RAFT_MUTANTS, *PLANE_MUTANTS)
 
 
 def main() -> int:
-    """Run every mutant; return 1 if the simulator did not find one of them."""
+    """Run every mutant; return 1 unless the simulator has found each of them."""
     survivors = 0
     for mutant in ALL:
         needed = mutant.seeds_needed()
+        if needed and (failure := mutant.run(needed - 1).failure):
+            print(f"seed {needed - 1} also fails without the bug {mutant.title!r}: {failure}")
+            return 1
         survivors += needed == 0
         print(f"{mutant.title:50} {needed or 'SURVIVED':>8} of {mutant.seeds_max}", flush=True)
     print(f"{len(ALL) - survivors} of {len(ALL)} found")

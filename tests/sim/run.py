@@ -8,8 +8,10 @@ import os
 import sys
 import time
 import traceback
+from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import astuple, dataclass, fields, replace
+from dataclasses import dataclass, field, replace
 from random import Random
 
 from tests.sim.plane.plane import Plane
@@ -20,63 +22,52 @@ from tests.sim.raft.options import Options
 #: Every eighth seed also simulates the whole control plane, which takes longer.
 PLANE_EVERY = 8
 
+#: Called with a line of text for each event.
+Trace = Callable[[str], None] | None
+
 
 @dataclass(frozen=True)
 class Result:
-    """The result of one seed. `failure` is empty if the seed passed."""
+    """The result of one seed.
+
+    Attributes:
+        failure: Empty if the seed passed.
+        details: The traceback of the failure.
+        counts: How often each kind of event has happened.
+    """
 
     seed: int
     failure: str = ""
     details: str = ""
-    elections: int = 0
-    acknowledged: int = 0
-    reads: int = 0
-    crashes: int = 0
-    changes: int = 0
-    transfers: int = 0
-    histories: int = 0
-    plane_answers: int = 0
-    plane_losses: int = 0
+    counts: Counter[str] = field(default_factory=Counter)
 
 
-def run_plane(seed: int) -> Result:
-    """Simulate the whole control plane with one seed. Any exception is returned as a failure."""
-    plane = Plane(seed)
-    failure = details = ""
+def _attempt(seed: int, *runs: Callable[[], None]) -> Result:
+    """Run simulations. Any exception is returned as a failure."""
     try:
-        plane.run()
+        for run in runs:
+            run()
     except Exception as error:  # noqa: BLE001 - any exception is a finding
-        failure, details = f"plane: {type(error).__name__}: {error}", traceback.format_exc()
-    return Result(
-        seed=seed,
-        failure=failure,
-        details=details,
-        plane_answers=plane.clients.answers,
-        plane_losses=plane.losses,
-    )
+        return Result(seed, f"{type(error).__name__}: {error}", traceback.format_exc())
+    return Result(seed)
 
 
-def run_seed(seed: int, options: Options | None = None) -> Result:
-    """Simulate a Raft cluster with one seed. Any exception is returned as a failure.
+def run_plane(seed: int, trace: Trace = None) -> Result:
+    """Simulate the whole control plane with one seed."""
+    plane = Plane(seed, trace)
+    result = _attempt(seed, plane.run)
+    result.counts.update(answers=plane.clients.answers, lost_nodes=len(plane.lost_nodes))
+    return result
 
-    Without `options`, the seed also simulates how a cluster forms, and every eighth seed the whole
-    control plane.
+
+def run_seed(seed: int, options: Options | None = None, trace: Trace = None) -> Result:
+    """Simulate a Raft cluster with one seed: how it forms, and how it runs.
+
+    Without `options`, the seed decides them.
     """
-    cluster = Cluster(seed, options=options)
-    failure = details = ""
-    try:
-        if options is None:
-            Formation(seed).run()
-        cluster.run()
-    except Exception as error:  # noqa: BLE001 - any exception is a finding
-        failure, details = f"{type(error).__name__}: {error}", traceback.format_exc()
-    plane = run_plane(seed) if options is None and seed % PLANE_EVERY == 0 else Result(seed)
-    return Result(
-        seed=seed,
-        failure=failure or plane.failure,
-        details=details or plane.details,
-        plane_answers=plane.plane_answers,
-        plane_losses=plane.plane_losses,
+    cluster = Cluster(seed, trace, options)
+    result = _attempt(seed, Formation(seed).run, cluster.run)
+    result.counts.update(
         elections=cluster.invariants.elections,
         acknowledged=len(cluster.invariants.acknowledged),
         reads=cluster.reads_served,
@@ -85,35 +76,32 @@ def run_seed(seed: int, options: Options | None = None) -> Result:
         transfers=cluster.transfers_done,
         histories=cluster.clients.histories_checked,
     )
+    return result
 
 
-def replay_command(seed: int, only_plane: bool = False) -> str:
+def replay_command(seed: int, is_plane: bool = False) -> str:
     """Return the command that repeats the run and prints every event."""
-    return f"python -m tests.sim.run --seed {seed} --trace{' --plane' if only_plane else ''}"
+    return f"python -m tests.sim.run --seed {seed} --trace{' --plane' if is_plane else ''}"
 
 
-def _run_many(first: int, count: int, processes: int, only_plane: bool) -> int:
-    run = run_plane if only_plane else run_seed
-    began = time.monotonic()
-    failed = 0
-    totals = [0] * len(fields(Result)[3:])
+def _run_many(seeds: range, processes: int, is_plane: bool) -> bool:
+    """Run one simulator with many seeds; return whether all have passed."""
+    began, failed, totals = time.monotonic(), 0, Counter[str]()
     with multiprocessing.Pool(processes) as pool:
-        seeds = range(first, first + count)
-        for done, result in enumerate(pool.imap_unordered(run, seeds, chunksize=4), 1):
-            counts = astuple(result)[3:]
-            totals = [total + more for total, more in zip(totals, counts, strict=True)]
+        results = pool.imap_unordered(run_plane if is_plane else run_seed, seeds, chunksize=4)
+        for done, result in enumerate(results, 1):
+            totals += result.counts
             if result.failure:
                 failed += 1
                 print(f"seed {result.seed} FAILED: {result.failure}")
-                print(f"  replay: {replay_command(result.seed, only_plane)}", flush=True)
-            if done % 50 == 0 or done == count:
-                per_minute = done / (time.monotonic() - began) * 60
+                print(f"  replay: {replay_command(result.seed, is_plane)}", flush=True)
+            if done % 50 == 0 or done == len(seeds):
+                rate = done / (time.monotonic() - began) * 60
                 print(
-                    f"{done}/{count} seeds, {failed} failed, {per_minute:.0f} a minute", flush=True
+                    f"{done}/{len(seeds)} seeds, {failed} failed, {rate:.0f} a minute", flush=True
                 )
-    names = [field.name for field in fields(Result)[3:]]
-    print(", ".join(f"{name} {total}" for name, total in zip(names, totals, strict=True)))
-    return 1 if failed else 0
+    print(", ".join(f"{name} {total}" for name, total in totals.items()))
+    return not failed
 
 
 def shrink(seed: int) -> list[int]:
@@ -136,39 +124,6 @@ def shrink(seed: int) -> list[int]:
         if size == 1:
             return sorted(left_out)
         size //= 2
-
-
-def _run_one_plane(seed: int, with_trace: bool) -> int:
-    if not with_trace:
-        result = run_plane(seed)
-        print(result.details or result)
-        return 1 if result.failure else 0
-    try:
-        Plane(seed, trace=print).run()
-    except Exception as error:  # noqa: BLE001 - any exception is a finding
-        print(f"FAILED {type(error).__name__}: {error}", flush=True)
-        return 1
-    return 0
-
-
-def _run_one(seed: int, with_trace: bool, left_out: list[int]) -> int:
-    drawn = Options.draw(Random(f"options {seed}"))
-    options = replace(drawn, excluded_faults=frozenset(left_out)) if left_out else None
-    if with_trace:
-        try:
-            if options is None:
-                Formation(seed).run()
-            Cluster(seed, trace=print, options=options).run()
-            if options is None and seed % PLANE_EVERY == 0:
-                Plane(seed, trace=print).run()
-        except Exception as error:  # noqa: BLE001 - any exception is a finding
-            print(f"FAILED {type(error).__name__}: {error}", flush=True)
-            traceback.print_exc()
-            return 1
-        return 0
-    result = run_seed(seed, options)
-    print(result.details or result)
-    return 1 if result.failure else 0
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -195,16 +150,24 @@ def main(arguments: list[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     if options.plane and (options.shrink or options.leave_out):
         parser.error("--shrink and --leave-out do not work with --plane")
-    if options.plane and options.seed is not None:
-        return _run_one_plane(options.seed, options.trace)
-    if options.seed is not None:
-        if options.shrink:
-            unneeded = ",".join(map(str, shrink(options.seed)))
-            print(f"{replay_command(options.seed)} --leave-out={unneeded}")
-            return 0
-        left_out = [int(number) for number in options.leave_out.split(",") if number]
-        return _run_one(options.seed, options.trace, left_out)
-    return _run_many(options.first_seed, options.seeds, options.processes, options.plane)
+    if options.seed is None:
+        seeds = range(options.first_seed, options.first_seed + options.seeds)
+        passed = options.plane or _run_many(seeds, options.processes, is_plane=False)
+        seeds = seeds if options.plane else seeds[::PLANE_EVERY]
+        return 0 if _run_many(seeds, options.processes, is_plane=True) and passed else 1
+    if options.shrink:
+        unneeded = ",".join(map(str, shrink(options.seed)))
+        print(f"{replay_command(options.seed)} --leave-out={unneeded}")
+        return 0
+    trace = print if options.trace else None
+    if options.plane:
+        result = run_plane(options.seed, trace)
+    else:
+        left_out = frozenset(int(number) for number in options.leave_out.split(",") if number)
+        drawn = Options.draw(Random(f"options {options.seed}"))
+        result = run_seed(options.seed, replace(drawn, excluded_faults=left_out), trace)
+    print(result.details or result)
+    return 1 if result.failure else 0
 
 
 if __name__ == "__main__":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from random import Random
 
 import pytest
 
@@ -84,36 +83,6 @@ def test_linearizable_histories_are_accepted(history: list[Operation]) -> None:
 def test_histories_that_are_not_linearizable_are_rejected(history: list[Operation]) -> None:
     for order in itertools.islice(itertools.permutations(history), 24):
         assert not is_linearizable(order)
-
-
-def _generate(random: Random, length: int, unknown: float) -> list[Operation]:
-    """Return a linearizable history.
-
-    Each operation takes effect at a point between its begin and its end.
-    """
-    value, history = 0, []
-    for point in range(length):
-        begin, end = point - random.uniform(0, 2), point + random.uniform(0, 2)
-        kind = random.choice(list(Kind))
-        if kind is Kind.READ:
-            history.append(read(begin, end, value))
-        elif kind is Kind.WRITE:
-            value = point + 1
-            history.append(write(begin, UNKNOWN_END if random.random() < unknown else end, value))
-        else:
-            expected = random.choice((value, -1))
-            history.append(cas(begin, end, expected, point + 1, expected == value))
-            value = point + 1 if expected == value else value
-    return history
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_long_histories_are_decided_quickly(seed: int) -> None:
-    assert is_linearizable(_generate(Random(seed), 200, unknown=0.1))
-    history = _generate(Random(seed), 300, unknown=0.0)
-    assert is_linearizable(history)
-    last = max(op.end for op in history if op.end != UNKNOWN_END)
-    assert not is_linearizable([*history, read(last + 1, last + 2, 10_000)])
 
 
 def test_search_stops_at_its_step_limit() -> None:

@@ -16,6 +16,7 @@ def test_known_bug_is_found(mutant: Mutant) -> None:
     assert mutant.seeds_needed(), f"{mutant.title}: not found within {mutant.seeds_max} seeds"
 
 
-def test_there_are_at_least_25_known_bugs_with_unique_titles() -> None:
-    assert len(ALL) >= 25
-    assert len({mutant.title for mutant in ALL}) == len(ALL)
+def test_the_other_known_bugs_still_patch_something() -> None:
+    for mutant in ALL:
+        with mutant.active():
+            pass

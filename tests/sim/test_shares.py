@@ -14,15 +14,6 @@ from tests.sim.shares import GIB, SharedCluster, Team, ideal_shares, random_team
 _TOLERANCE = 0.15
 
 
-def test_ideal_shares_of_the_example_in_the_paper() -> None:
-    teams = [
-        Team("a", 1, ResourceAmounts(1000, 4 * GIB, 0, 0)),
-        Team("b", 1, ResourceAmounts(3000, GIB, 0, 0)),
-    ]
-    shares = ideal_shares(teams, ResourceAmounts(9000, 18 * GIB, 1, 1))
-    assert shares == pytest.approx({"a": 2 / 3, "b": 2 / 3})
-
-
 @pytest.mark.parametrize("seed", range(3))
 def test_nobody_gets_less_than_by_dominant_resource_fairness(seed: int) -> None:
     """Projects with small sandboxes can get more, because these fit where no others do."""

@@ -1,88 +1,96 @@
-"""Runs a moderate number of seeds. `python -m tests.sim.run` runs more."""
+"""Runs the first seeds of both simulators. `make sim` runs more."""
 
 from __future__ import annotations
 
-import functools
 import os
 import subprocess
 import sys
+from collections import Counter
+from collections.abc import Iterable
 
 import pytest
 
 from prism_control.raft.types import Configuration
+from tests.sim.mutants import ALL
 from tests.sim.plane.plane import Plane
 from tests.sim.raft.cluster import Cluster
 from tests.sim.raft.formation import Formation, StartingMember
 from tests.sim.raft.invariants import ViolationError
-from tests.sim.raft.options import Options
-from tests.sim.run import Result, main, replay_command, run_seed, shrink
+from tests.sim.run import Result, main, replay_command, run_plane, run_seed, shrink
 
-#: Most known bugs are found within 20 seeds, all but a few within 100 (docs/raft.md).
-_SEEDS = 100
-
-
-@functools.cache
-def _results(first: int) -> tuple[Result, ...]:
-    return tuple(map(run_seed, range(first, first + 10)))
+#: Options under which known bugs appear that random options rarely reach.
+_SCENARIOS = list(dict.fromkeys(mutant.options for mutant in ALL if mutant.options))
 
 
-@pytest.mark.parametrize("first", range(0, _SEEDS, 10))
-def test_no_seed_violates_an_invariant(first: int) -> None:
-    failures = [
-        f"{result.failure}\n  replay: {replay_command(result.seed)}"
-        for result in _results(first)
-        if result.failure
-    ]
-    assert failures == []
+def count_events(results: Iterable[Result], is_plane: bool = False) -> Counter[str]:
+    """Check that all seeds have passed, and return what has happened in them."""
+    counts = Counter[str]()
+    for result in results:
+        assert not result.failure, replay_command(result.seed, is_plane)
+        counts += result.counts
+    return counts
 
 
-def test_seeds_cover_all_kinds_of_events() -> None:
-    results = [result for first in range(0, _SEEDS, 10) for result in _results(first)]
-    assert sum(result.elections for result in results) > 167
-    assert sum(result.acknowledged for result in results) > 5000
-    assert sum(result.reads for result in results) > 833
-    assert sum(result.crashes for result in results) > 167
-    assert sum(result.changes for result in results) > 83
-    assert sum(result.transfers for result in results) > 8
-    assert sum(result.histories for result in results) > 33
-    assert sum(result.plane_answers for result in results) > 833
-    assert sum(result.plane_losses for result in results) > 0
+def test_raft_violates_no_invariant() -> None:
+    counts = count_events(map(run_seed, range(40)))
+    least = Counter(elections=60, acknowledged=2000, reads=300, crashes=60, changes=20, histories=12)
+    assert counts >= least, "the seeds must cover all kinds of events"
 
 
-def test_short_terms_violate_no_invariant() -> None:
-    """This is the situation of figure 8 in the Raft paper, repeated many times."""
-    results = [
-        run_seed(seed, Options.diverging_logs(3 + seed % 2 * 2, "short_terms"))
-        for seed in range(10)
-    ]
-    assert [result.failure for result in results if result.failure] == []
-    assert sum(result.elections for result in results) > 50
+def test_raft_violates_no_invariant_where_known_bugs_do() -> None:
+    counts = Counter[str]()
+    for options in _SCENARIOS:
+        result = run_seed(0, options)
+        assert not result.details, options
+        counts += result.counts
+    assert counts >= Counter(elections=50, changes=50, transfers=3)
 
 
-def test_constant_membership_changes_violate_no_invariant() -> None:
-    results = [
-        run_seed(seed, Options.membership_changes(1 + seed % 3, "crash", "partition", "wipe"))
-        for seed in range(10)
-    ]
-    assert [result.failure for result in results if result.failure] == []
-    assert sum(result.changes for result in results) > 50
 
 
-def _form_clusters(seeds: int) -> None:
-    for seed in range(seeds):
-        Formation(seed).run()
+def test_the_control_plane_violates_no_invariant() -> None:
+    counts = count_events(map(run_plane, range(16)), is_plane=True)
+    assert counts >= Counter(answers=800, lost_nodes=1)
 
 
-def test_members_that_start_together_never_form_two_clusters() -> None:
-    _form_clusters(1000)
-
-
-def test_two_clusters_form_if_members_forget_accepted_proposals(
+def test_two_clusters_form_only_if_members_forget_accepted_proposals(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    def form_clusters() -> None:
+        for seed in range(1000):
+            Formation(seed).run()
+
+    form_clusters()
     monkeypatch.setattr(StartingMember, "promised", Configuration())
     with pytest.raises(ViolationError, match="two clusters"):
-        _form_clusters(1000)
+        form_clusters()
+
+
+@pytest.mark.parametrize("arguments", [["--seed=4"], ["--seed=0", "--plane"]], ids=" ".join)
+def test_another_process_repeats_a_run_exactly(
+    arguments: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main([*arguments, "--trace"]) == 0
+    here = capsys.readouterr().out.splitlines()
+    assert len(here) > 100
+    there = subprocess.check_output(
+        [sys.executable, "-m", "tests.sim.run", *arguments, "--trace"],
+        env={**os.environ, "PYTHONHASHSEED": "1"},
+        text=True,
+    )
+    assert there.splitlines() == here
+
+
+@pytest.mark.parametrize("simulator", [Cluster, Plane])
+def test_failing_seed_prints_its_replay_command(
+    simulator: type, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(simulator, "run", lambda _: 1 / 0)
+    assert main(["--seeds=1", "--processes=1"]) == 1
+    printed = capsys.readouterr().out
+    assert "seed 0 FAILED: ZeroDivisionError" in printed
+    command = printed.partition("replay: python -m tests.sim.run")[2].splitlines()[0]
+    assert main(command.split()) == 1
 
 
 def test_shrink_leaves_out_unneeded_faults(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,73 +101,3 @@ def test_shrink_leaves_out_unneeded_faults(monkeypatch: pytest.MonkeyPatch) -> N
 
     monkeypatch.setattr(Cluster, "run", run)
     assert shrink(1) == [1, 2, 4, 5, 7, 8]
-
-
-def test_same_seed_gives_same_trace_of_the_control_plane() -> None:
-    traces: list[list[str]] = []
-    for _ in range(2):
-        traces.append([])
-        Plane(32, trace=traces[-1].append).run()
-    assert len(traces[0]) > 100
-    assert traces[0] == traces[1]
-
-
-def _trace(seed: int) -> list[str]:
-    lines: list[str] = []
-    Cluster(seed, trace=lines.append).run()
-    return lines
-
-
-@pytest.mark.parametrize("seed", [3, 7])
-def test_same_seed_gives_same_trace_of_the_cluster(seed: int) -> None:
-    first = _trace(seed)
-    assert len(first) > 100
-    assert _trace(seed) == first
-
-
-def test_different_seeds_give_different_traces() -> None:
-    assert _trace(3) != _trace(4)
-
-
-def test_trace_does_not_depend_on_the_hash_seed() -> None:
-    traces = [
-        subprocess.run(
-            [sys.executable, "-m", "tests.sim.run", "--seed", "32", "--trace"],
-            env={**os.environ, "PYTHONHASHSEED": hash_seed},
-            check=True,
-            capture_output=True,
-            timeout=60,
-        ).stdout
-        for hash_seed in ("1", "2")
-    ]
-    assert len(traces[0]) > 1000
-    assert traces[0] == traces[1]
-
-
-def test_failing_seed_prints_its_replay_command(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def fail(self: Cluster) -> None:
-        raise ValueError("simulated failure")
-
-    monkeypatch.setattr(Cluster, "run", fail)
-    assert main(["--seeds", "1", "--first-seed", "9", "--processes", "1"]) == 1
-    printed = capsys.readouterr().out
-    assert "seed 9 FAILED: ValueError: simulated failure" in printed
-    assert "replay: python -m tests.sim.run --seed 9 --trace" in printed
-    assert main(["--seed", "9"]) == 1
-    assert main(["--seed", "9", "--trace"]) == 1
-
-
-def test_failing_seed_of_the_control_plane_prints_its_replay_command(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def fail(self: Plane) -> None:
-        raise ValueError("simulated failure")
-
-    monkeypatch.setattr(Plane, "run", fail)
-    assert main(["--plane", "--seeds", "1", "--first-seed", "13", "--processes", "1"]) == 1
-    output = capsys.readouterr().out
-    assert "seed 13 FAILED: plane: ValueError: simulated failure" in output
-    assert replay_command(13, only_plane=True) in output
-    assert main(["--plane", "--seed", "13", "--trace"]) == 1

@@ -180,13 +180,13 @@ class SimAgent:
         ]
 
     def replay_stale_assignments(self, random: Random) -> None:
-        """Deliver assignments of a replaced leader again."""
+        """Deliver assignments of a replaced leader again. They must have no effect."""
         if self._sandboxes is None:
             return
         term = self._sandboxes.reconciler.term
         stale = [received for received in self.received_assignments if received[0] < term]
-        if stale:
-            self._sandboxes.apply_assignments(*random.choice(stale))
+        if stale and (actions := self._sandboxes.reconciler.assign(*random.choice(stale))):
+            self._plane.record_violation(f"{self.name} obeys an old leader: {actions}")
 
     async def _run(self) -> None:
         reports = ReportQueue()
@@ -301,11 +301,7 @@ class _SandboxManager:
     def assign(self, term: int, assignments: Iterable[Assignment], complete: bool) -> None:
         received = list(assignments)
         self._agent.received_assignments.append((term, received, complete))
-        self.apply_assignments(term, received, complete)
-
-    def apply_assignments(self, term: int, assignments: list[Assignment], complete: bool) -> None:
-        """Pass assignments to the reconciler, which ignores those of an old term."""
-        self.perform(self.reconciler.assign(term, assignments, complete))
+        self.perform(self.reconciler.assign(term, received, complete))
 
     def acknowledge(self, sequence: int) -> None:
         for report in self._reports.acknowledge(sequence):

@@ -46,7 +46,7 @@ class Clients:
     async def run(self) -> None:
         """Send requests until the control plane is healed, and finish those in flight."""
         while not self._plane.is_healed:
-            count = self._random.choice((1, 1, 1, 1, 1, 3, 20, 60))
+            count = self._random.choice((1, 1, 1, 1, 1, 3, 6, 20))
             async with asyncio.TaskGroup() as tasks:
                 for _ in range(count):
                     tasks.create_task(self._send_random_request())
@@ -57,7 +57,10 @@ class Clients:
         if kind < 0.5 or not self.created:
             await self._create()
             return
-        sandbox = self._random.choice(sorted(self.created.values()))
+        # Most sandboxes wait for room, or were deleted. Requests for the others change more.
+        running = [key for agent in self._plane.agents for key, _ in agent.processes]
+        is_running = running and self._random.random() < 0.5
+        sandbox = self._random.choice(running if is_running else sorted(self.created.values()))
         request = self.new_request_id()
         command: Command
         if kind < 0.72:

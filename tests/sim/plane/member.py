@@ -73,7 +73,7 @@ class SimMember:
         self.batching = BatchingSettings(
             enabled=random.random() < 0.9,
             create_queue_size=random.choice((10, 12_000)),
-            threshold=random.choice((0, 50)),
+            threshold=random.choice((0, 15)),
             interval_ms=random.choice((0, 250)),
         )
         self.wall_clock_offset_s = 0.0
@@ -207,7 +207,7 @@ class SimMember:
             ChannelPool(),
         )
         self.driver, self.batcher, self.dispatcher = driver, batcher, dispatcher
-        self._plane.member_started(self)
+        self._plane.check_calls()  # ends the streams to its earlier process
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(driver.run(_Transport(self, epoch)))
             tasks.create_task(leadership.run())

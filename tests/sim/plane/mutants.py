@@ -7,7 +7,6 @@ found again, so unit tests cover them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Any, cast
 
 from prism_agent.reconciler.core import Reconciler
@@ -28,15 +27,11 @@ from prism_control.state.model import NODE_DRAINED, NodeState, SandboxState
 from prism_control.state.node_handlers import _reschedule
 from prism_control.state.snapshot import encode_snapshot
 from prism_control.state.tables import Tables
-from tests.sim.mutant import Mutant
+from tests.sim.mutant import Mutant, collect
 from tests.sim.plane.supervisor import SimSupervisor
 
-
-def _answers_in_the_wrong_order(original: Any) -> Callable[..., Any]:
-    def resolve(self: EntryBatch, result: Any) -> None:
-        original(self, list(reversed(result)))
-
-    return resolve
+PLANE_MUTANTS: list[Mutant] = []
+known_bug = collect(PLANE_MUTANTS, in_plane=True)
 
 
 class _Answered:
@@ -54,223 +49,116 @@ class _Answered:
         """Do nothing: the callers have their answers."""
 
 
-def _creates_are_answered_before_commit(original: Any) -> Callable[..., Any]:
-    def propose(self: Driver, batches: Any) -> None:
-        for batch in batches:
-            known = set(self._proposals._by_index)
-            original(self, [batch])
-            if not isinstance(decode(batch.data).items[0], CreateSandbox):
-                continue
-            for index in set(self._proposals._by_index) - known:
-                view = cast("Replica", self._machine).machine.snapshot_view()
-                machine = Machine.from_snapshot(encode_snapshot(view))
-                batch.resolve(machine.apply(index, batch.data)[0])
-                self._proposals._by_index[index].batch = _Answered(batch.proposal)
-
-    return propose
+@known_bug("answers in the wrong order", 5, EntryBatch, "resolve")
+def _answers_in_the_wrong_order(original: Any, self: EntryBatch, result: Any) -> None:
+    original(self, list(reversed(result)))
 
 
-def _repeats_are_applied_again(original: Any) -> Callable[..., Any]:
-    def add_request(self: Tables, row: Any) -> None:
-        """Do not store the request id."""
-
-    return add_request
-
-
-def _waiting_callers_get_no_answer(original: Any) -> Callable[..., Any]:
-    def fail_all(self: Batcher, error: PrismError) -> None:
-        for queue in self._queues:
-            while queue.pop(1000):
-                pass
-
-    return fail_all
+@known_bug("creates are answered before commit", 100, Driver, "_propose")
+def _creates_are_answered_before_commit(original: Any, self: Driver, batches: Any) -> None:
+    for batch in batches:
+        known = set(self._proposals._by_index)
+        original(self, [batch])
+        if not isinstance(decode(batch.data).items[0], CreateSandbox):
+            continue
+        for index in set(self._proposals._by_index) - known:
+            view = cast("Replica", self._machine).machine.snapshot_view()
+            machine = Machine.from_snapshot(encode_snapshot(view))
+            batch.resolve(machine.apply(index, batch.data)[0])
+            self._proposals._by_index[index].batch = _Answered(batch.proposal)
 
 
-def _an_old_leader_is_obeyed(original: Any) -> Callable[..., Any]:
-    def accepts_term(self: Reconciler, term: int) -> bool:
-        self.term = max(term, self.term)
-        return True
-
-    return accepts_term
+@known_bug("repeats are applied again", 20, Tables, "add_request")
+def _repeats_are_applied_again(original: Any, self: Tables, row: Any) -> None:
+    """Do not store the request id."""
 
 
-def _unassigned_sandboxes_are_kept(original: Any) -> Callable[..., Any]:
-    def remove_unknown(self: Reconciler, sandbox: Sandbox) -> list[Any]:
-        return []
-
-    return remove_unknown
-
-
-def _lease_is_ignored(original: Any) -> Callable[..., Any]:
-    def renew_lease(self: Session, sent_s: float) -> None:
-        # The supervisors get the longer lease too. Otherwise they would end the sandboxes in time.
-        original(self, sent_s + 3600.0)
-
-    return renew_lease
+@known_bug("waiting callers get no answer", 20, Batcher, "fail_all")
+def _waiting_callers_get_no_answer(original: Any, self: Batcher, error: PrismError) -> None:
+    for queue in self._queues:
+        while queue.pop(1000):
+            pass
 
 
-def _nodes_are_lost_too_soon(original: Any) -> Callable[..., Any]:
-    def judge(self: Liveness, watched: Any, now_ms: int) -> Any:
-        return original(self, watched, now_ms + watched.row.lease_ms // 2)
-
-    return judge
-
-
-def _reservations_are_forgotten(original: Any) -> Callable[..., Any]:
-    def cancel_placements(self: Scheduler, sandbox_ids: Any) -> None:
-        """Do not release the reserved resources."""
-
-    return cancel_placements
+@known_bug("an old leader is obeyed", 500, Reconciler, "accepts_term")
+def _an_old_leader_is_obeyed(original: Any, self: Reconciler, term: int) -> bool:
+    self.term = max(term, self.term)
+    return True
 
 
-def _labels_are_not_compared(original: Any) -> Callable[..., Any]:
-    def matches(self: NodeView, shape: Shape) -> bool:
-        return bool(self.runtimes)
-
-    return matches
+@known_bug("unassigned sandboxes are kept", 50, Reconciler, "_remove_unknown")
+def _unassigned_sandboxes_are_kept(original: Any, self: Reconciler, sandbox: Sandbox) -> list[Any]:
+    return []
 
 
-def _drains_do_not_wait_for_the_old_copy(original: Any) -> Callable[..., Any]:
-    def update_sandbox(self: Tables, row: Any, **changes: Any) -> Any:
-        if changes.get("reason") != NODE_DRAINED or changes["state"] is not SandboxState.STOPPING:
-            return original(self, row, **changes)
-        _reschedule(self, row, SandboxState.PENDING, "its node was drained")
-        return self.sandboxes[row.id]
-
-    return update_sandbox
+@known_bug("lease is ignored", 200, Session, "_renew_lease")
+def _lease_is_ignored(original: Any, self: Session, sent_s: float) -> None:
+    # The supervisors get the longer lease too. Otherwise they would end the sandboxes in time.
+    original(self, sent_s + 3600.0)
 
 
-def _skipped_starts_are_not_counted(original: Any) -> Callable[..., Any]:
-    def converge_stopped(self: Reconciler, sandbox: Sandbox) -> Any:
-        before = sandbox.start_count
-        actions = original(self, sandbox)
-        sandbox.start_count = before
-        return actions
-
-    return converge_stopped
+@known_bug("nodes are lost too soon", 50, Liveness, "_next_command")
+def _nodes_are_lost_too_soon(original: Any, self: Liveness, watched: Any, now_ms: int) -> Any:
+    return original(self, watched, now_ms + watched.row.lease_ms // 2)
 
 
-def _silent_members_do_not_limit_the_version(original: Any) -> Callable[..., Any]:
-    def next_version(self: LeaderDuties) -> RaiseVersion | None:
-        core = self._driver.core
-        progress = core.replication.progress.values() if core.replication else ()
-        known = [each.command_version for each in progress if each.command_version]
-        version = min([core.config.command_version, *known])
-        return RaiseVersion(version) if version > self._replica.machine.command_version else None
-
-    return next_version
+@known_bug("reservations are forgotten", 200, Scheduler, "cancel_placements")
+def _reservations_are_forgotten(original: Any, self: Scheduler, sandbox_ids: Any) -> None:
+    """Do not release the reserved resources."""
 
 
-def _cordoned_nodes_get_sandboxes(original: Any) -> Any:
-    return property(lambda self: self.row.state is NodeState.READY)
+@known_bug("labels are not compared", 20, NodeView, "matches")
+def _labels_are_not_compared(original: Any, self: NodeView, shape: Shape) -> bool:
+    return bool(self.runtimes)
 
 
-def _supervisors_ignore_their_lease(original: Any) -> Callable[..., Any]:
-    def check_lease(self: SimSupervisor) -> None:
-        """Do not end the sandbox when the lease has ended."""
-
-    return check_lease
-
-
-def _leases_of_supervisors_are_too_long(original: Any) -> Callable[..., Any]:
-    def lease_left_s(self: AgentState, record: Any) -> float | None:
-        left_s = original(self, record)
-        return None if left_s is None else float(left_s) + 3.0
-
-    return lease_left_s
+@known_bug("drains do not wait for the old copy", 100, Tables, "update_sandbox")
+def _drains_do_not_wait_for_the_old_copy(
+    original: Any, self: Tables, row: Any, **changes: Any
+) -> Any:
+    if changes.get("reason") != NODE_DRAINED or changes["state"] is not SandboxState.STOPPING:
+        return original(self, row, **changes)
+    _reschedule(self, row, SandboxState.PENDING, "its node was drained")
+    return self.sandboxes[row.id]
 
 
-def _hung_leaders_keep_serving_agents(_original: Any) -> Callable[..., Any]:
-    async def notice_stalls(self: Driver) -> None:
-        await asyncio.Event().wait()
-
-    return notice_stalls
-
-
-def _mutant(
-    title: str, seeds_max: int, owner: type, name: str, make: Callable[[Any], Callable[..., Any]]
-) -> Mutant:
-    return Mutant(title, seeds_max, owner, name, make, in_plane=True)
+@known_bug("skipped starts are not counted", 100, Reconciler, "_converge_stopped")
+def _skipped_starts_are_not_counted(original: Any, self: Reconciler, sandbox: Sandbox) -> Any:
+    before = sandbox.start_count
+    actions = original(self, sandbox)
+    sandbox.start_count = before
+    return actions
 
 
-PLANE_MUTANTS = (
-    _mutant("answers in the wrong order", 5, EntryBatch, "resolve", _answers_in_the_wrong_order),
-    _mutant(
-        "creates are answered before commit",
-        100,
-        Driver,
-        "_propose",
-        _creates_are_answered_before_commit,
-    ),
-    _mutant("repeats are applied again", 20, Tables, "add_request", _repeats_are_applied_again),
-    _mutant(
-        "waiting callers get no answer", 20, Batcher, "fail_all", _waiting_callers_get_no_answer
-    ),
-    _mutant("an old leader is obeyed", 500, Reconciler, "accepts_term", _an_old_leader_is_obeyed),
-    _mutant(
-        "unassigned sandboxes are kept",
-        20,
-        Reconciler,
-        "_remove_unknown",
-        _unassigned_sandboxes_are_kept,
-    ),
-    _mutant("lease is ignored", 200, Session, "_renew_lease", _lease_is_ignored),
-    _mutant("nodes are lost too soon", 50, Liveness, "_next_command", _nodes_are_lost_too_soon),
-    _mutant(
-        "reservations are forgotten",
-        200,
-        Scheduler,
-        "cancel_placements",
-        _reservations_are_forgotten,
-    ),
-    _mutant("labels are not compared", 20, NodeView, "matches", _labels_are_not_compared),
-    _mutant(
-        "drains do not wait for the old copy",
-        100,
-        Tables,
-        "update_sandbox",
-        _drains_do_not_wait_for_the_old_copy,
-    ),
-    _mutant(
-        "skipped starts are not counted",
-        100,
-        Reconciler,
-        "_converge_stopped",
-        _skipped_starts_are_not_counted,
-    ),
-    _mutant(
-        "cordoned nodes get sandboxes",
-        50,
-        NodeView,
-        "is_schedulable",
-        _cordoned_nodes_get_sandboxes,
-    ),
-    _mutant(
-        "supervisors ignore their lease",
-        100,
-        SimSupervisor,
-        "_check_lease",
-        _supervisors_ignore_their_lease,
-    ),
-    _mutant(
-        "leases of supervisors are too long",
-        100,
-        AgentState,
-        "_lease_left_s",
-        _leases_of_supervisors_are_too_long,
-    ),
-    _mutant(
-        "silent members do not limit the version",
-        20,
-        LeaderDuties,
-        "_next_version",
-        _silent_members_do_not_limit_the_version,
-    ),
-    _mutant(
-        "hung leaders keep serving agents",
-        400,
-        Driver,
-        "_notice_stalls",
-        _hung_leaders_keep_serving_agents,
-    ),
-)
+@known_bug("cordoned nodes get sandboxes", 50, NodeView, "is_schedulable")
+def _cordoned_nodes_get_sandboxes(original: Any, self: NodeView) -> Any:
+    return self.row.state is NodeState.READY
+
+
+@known_bug("supervisors ignore their lease", 100, SimSupervisor, "_check_lease")
+def _supervisors_ignore_their_lease(original: Any, self: SimSupervisor) -> None:
+    """Do not end the sandbox when the lease has ended."""
+
+
+@known_bug("leases of supervisors are too long", 100, AgentState, "_lease_left_s")
+def _leases_of_supervisors_are_too_long(
+    original: Any, self: AgentState, record: Any
+) -> float | None:
+    left_s = original(self, record)
+    return None if left_s is None else float(left_s) + 3.0
+
+
+@known_bug("silent members do not limit the version", 20, LeaderDuties, "_next_version")
+def _silent_members_do_not_limit_the_version(
+    original: Any, self: LeaderDuties
+) -> RaiseVersion | None:
+    core = self._driver.core
+    progress = core.replication.progress.values() if core.replication else ()
+    known = [each.command_version for each in progress if each.command_version]
+    version = min([core.config.command_version, *known])
+    return RaiseVersion(version) if version > self._replica.machine.command_version else None
+
+
+@known_bug("hung leaders keep serving agents", 400, Driver, "_notice_stalls")
+async def _hung_leaders_keep_serving_agents(original: Any, self: Driver) -> None:
+    await asyncio.Event().wait()

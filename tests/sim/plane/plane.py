@@ -44,6 +44,8 @@ MODULES = {
 FAULTS_S = (8.0, 25.0)
 HEALED_MAX_S = 60.0
 CHECK_INTERVAL_S = 0.1
+#: Far less than the lease of a real node, and more than a leader with a slow disk needs to notice.
+TWO_LEADERS_MAX_S = 6.0
 #: Short times, so that nodes are lost and come back within a run.
 LIVENESS = LivenessConfig(
     heartbeat_ms_min=300,
@@ -105,11 +107,8 @@ class Plane:
         #: Nodes that have been LOST, as (id, incarnation). Shows that the runs cover this case.
         self.lost_nodes: set[tuple[str, str]] = set()
         self._violation: ViolationError | None = None
-
-    @property
-    def losses(self) -> int:
-        """How many times a node became LOST."""
-        return len(self.lost_nodes)
+        #: When at most one member served as the leader, for the last time.
+        self._one_leader_s = 0.0
 
     def trace(self, what: str, *details: object) -> None:
         """Write one line to the trace, if there is one."""
@@ -170,7 +169,8 @@ class Plane:
         outages = self.loop.create_task(self.agent_outages.run())
         checks = self.loop.create_task(self._check_always())
         try:
-            await asyncio.sleep(self.random.uniform(*FAULTS_S))
+            heal_s = self.loop.time() + self.random.uniform(*FAULTS_S)
+            await self._wait_until("the faults end", lambda: self.loop.time() >= heal_s)
             faults.cancel()
             outages.cancel()
             self._heal()
@@ -241,7 +241,7 @@ class Plane:
             for (running_id, running_generation), supervisor in other.processes.items():
                 is_same = running_id == sandbox_id and not supervisor.is_frozen
                 if is_same and other is not agent:
-                    self._record_violation(
+                    self.record_violation(
                         f"{sandbox_id} of generation {generation} starts on {agent.name} while "
                         f"generation {running_generation} runs on {other.name}"
                     )
@@ -249,7 +249,7 @@ class Plane:
     def check_lease_end(self, sandbox_id: str, lease_left_s: float) -> None:
         """Check that a supervisor ends its sandbox only after the lease of its node is over."""
         if lease_left_s > 0:
-            self._record_violation(
+            self.record_violation(
                 f"{sandbox_id} has ended {lease_left_s:g} s before the lease of its node"
             )
 
@@ -257,13 +257,7 @@ class Plane:
         """Check that the node of a committed placement was suitable for it."""
         wanted, has = set(row.spec.node_selector), set(node.labels)
         if node.state is not NodeState.READY or node.cordoned or not wanted <= has:
-            self._record_violation(f"{row.id}, which wants {wanted}, is placed on {node}")
-
-    def member_started(self, member: SimMember) -> None:
-        """End the streams to the earlier process of a member that has started."""
-        for other in self.members:
-            if other is not member:
-                self.check_calls()
+            self.record_violation(f"{row.id}, which wants {wanted}, is placed on {node}")
 
     def check_calls(self) -> None:
         """End the streams whose link is blocked or whose member has restarted."""
@@ -278,12 +272,20 @@ class Plane:
             for member in self.members:
                 self._check_task(member)
                 self._check_room(member)
+            self._check_leaders()
+
+    def _check_leaders(self) -> None:
+        """Check that a leader that was replaced soon stops to serve its agents."""
+        if sum(member.is_leader for member in self.members) < 2:
+            self._one_leader_s = self.loop.time()
+        elif self.loop.time() - self._one_leader_s > TWO_LEADERS_MAX_S:
+            self.record_violation(f"two members have led for {TWO_LEADERS_MAX_S:g} s")
 
     def _check_task(self, member: SimMember | SimAgent) -> None:
         task = member._task
         if task is not None and task.done():
             error = None if task.cancelled() else task.exception()
-            self._record_violation(f"{member.name} has ended: {error!r}")
+            self.record_violation(f"{member.name} has ended: {error!r}")
 
     def _check_room(self, member: SimMember) -> None:
         machine = member.replica.machine
@@ -295,11 +297,12 @@ class Plane:
                 or held.disk_bytes > room.disk_bytes
                 or held.slots > CAPACITY.slots
             ):
-                self._record_violation(f"{node.name} is over-committed: {held} of {room}")
+                self.record_violation(f"{node.name} is over-committed: {held} of {room}")
             if node.state is NodeState.LOST:
                 self.lost_nodes.add((node.id, node.incarnation))
 
-    def _record_violation(self, what: str) -> None:
+    def record_violation(self, what: str) -> None:
+        """Let the run fail."""
         if self._violation is None:
             self._violation = ViolationError(what)
 

@@ -24,8 +24,8 @@ class MemoryLog:
             self.snapshot = snapshot
             self.entries.clear()
         if entries:
-            first = entries[0].index
-            self.entries = {index: e for index, e in self.entries.items() if index < first}
+            while self.entries and next(reversed(self.entries)) >= entries[0].index:
+                self.entries.popitem()
             self.entries |= {entry.index: entry for entry in entries}
         if hard_state is not None:
             self.hard_state = hard_state

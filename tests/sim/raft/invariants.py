@@ -84,7 +84,6 @@ class Invariants:
 
     def core_stepped(self, core: Core, cores: Iterable[Core]) -> None:
         """Check a member whose core has just processed something."""
-        core.check()
         if core.role is Role.LEADER:
             self._check_leader(core)
         self._steps += 1

@@ -191,8 +191,11 @@ class Node:
             self._wake()
             return
         while self._inbox:
-            self._inbox.popleft()(core)
-            self._cluster.core_stepped(self)
+            action = self._inbox.popleft()
+            action(core)
+            # Most ticks change nothing. The others cause a Ready, after which the core is checked.
+            if action != self._tick:
+                self._cluster.core_stepped(self)
         self._perform(core)
 
     def _perform(self, core: Core) -> None:
@@ -256,6 +259,7 @@ class Node:
             if transaction.received is not None:
                 self._install(core, transaction.received)
         core.persisted(ready)
+        core.check()
         self._cluster.core_stepped(self)
         self._send(core, ready.messages_after_persist)
         if ready.transfer is not None:

@@ -1,5 +1,11 @@
 """Important sandboxes that take the places of others."""
 
+from types import SimpleNamespace
+
+from prometheus_client import CollectorRegistry
+
+from prism_control.metrics import LeaderMetrics
+from prism_control.node.leader import LeaderDuties
 from prism_control.scheduler.preemption import VictimFinder
 from prism_control.state import commands as c
 from prism_control.state.model import (
@@ -143,3 +149,17 @@ def test_many_shapes_that_find_no_place_do_not_stop_the_leader(monkeypatch):
     for _ in range(40):
         leader.step(250)
     assert len({given[1] for given in tries}) == 300, "each gets its turn"
+
+
+def test_the_leader_survives_a_preemption_that_is_refused():
+    leader = Leader()
+    leader.run(register(capacity=SMALL), create("a"), create("b"))
+    leader.step()
+    leader.run(create("winner", priority=1))
+    decision = leader.decide()
+    _, result = leader.run(c.DeleteSandbox("", b"", "winner"), decision)
+    assert (decision.placements, result.refused) == ((), ("winner",))
+
+    duties = SimpleNamespace(_metrics=LeaderMetrics(CollectorRegistry()))
+    LeaderDuties._record_placements(duties, leader.scheduler, decision, result)
+    leader.check()
