@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterable
+from multiprocessing.pool import ThreadPool
 
 import pytest
 
@@ -17,6 +18,9 @@ from tests.sim.raft.cluster import Cluster
 from tests.sim.raft.formation import Formation, StartingMember
 from tests.sim.raft.invariants import ViolationError
 from tests.sim.run import Result, main, replay_command, run_plane, run_seed, shrink
+
+# The tests only compute, some for ten seconds. A busy machine needs many times as long.
+pytestmark = pytest.mark.timeout(600)
 
 #: Options under which known bugs appear that random options rarely reach.
 _SCENARIOS = list(dict.fromkeys(mutant.options for mutant in ALL if mutant.options))
@@ -33,7 +37,9 @@ def count_events(results: Iterable[Result], is_plane: bool = False) -> Counter[s
 
 def test_raft_violates_no_invariant() -> None:
     counts = count_events(map(run_seed, range(40)))
-    least = Counter(elections=60, acknowledged=2000, reads=300, crashes=60, changes=20, histories=12)
+    least = Counter(
+        elections=60, acknowledged=2000, reads=300, crashes=60, changes=20, histories=12
+    )
     assert counts >= least, "the seeds must cover all kinds of events"
 
 
@@ -44,8 +50,6 @@ def test_raft_violates_no_invariant_where_known_bugs_do() -> None:
         assert not result.details, options
         counts += result.counts
     assert counts >= Counter(elections=50, changes=50, transfers=3)
-
-
 
 
 def test_the_control_plane_violates_no_invariant() -> None:
@@ -85,6 +89,7 @@ def test_another_process_repeats_a_run_exactly(
 def test_failing_seed_prints_its_replay_command(
     simulator: type, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    monkeypatch.setattr("multiprocessing.Pool", ThreadPool)  # a fork of pytest can hang
     monkeypatch.setattr(simulator, "run", lambda _: 1 / 0)
     assert main(["--seeds=1", "--processes=1"]) == 1
     printed = capsys.readouterr().out

@@ -179,15 +179,6 @@ class SimAgent:
             if not supervisor.is_frozen and self._journal[sandbox_id].wanted.reschedules
         ]
 
-    def replay_stale_assignments(self, random: Random) -> None:
-        """Deliver assignments of a replaced leader again. They must have no effect."""
-        if self._sandboxes is None:
-            return
-        term = self._sandboxes.reconciler.term
-        stale = [received for received in self.received_assignments if received[0] < term]
-        if stale and (actions := self._sandboxes.reconciler.assign(*random.choice(stale))):
-            self._plane.record_violation(f"{self.name} obeys an old leader: {actions}")
-
     async def _run(self) -> None:
         reports = ReportQueue()
         sandboxes = self._sandboxes = _SandboxManager(self, reports)
@@ -302,6 +293,10 @@ class _SandboxManager:
         received = list(assignments)
         self._agent.received_assignments.append((term, received, complete))
         self.perform(self.reconciler.assign(term, received, complete))
+        # Assignments of a replaced leader may arrive late.
+        for old in self._agent.received_assignments:
+            if old[0] < term and (actions := self.reconciler.assign(*old)):
+                self._plane.record_violation(f"{self._agent.name} obeys an old leader: {actions}")
 
     def acknowledge(self, sequence: int) -> None:
         for report in self._reports.acknowledge(sequence):

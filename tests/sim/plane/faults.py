@@ -26,7 +26,6 @@ NAMES = (
     "slow_disk",
     "wrong_clock",
     "heal_network",
-    "stale_assignments",
     "upgrade",
 )
 
@@ -140,10 +139,6 @@ class Faults:
         member.wall_clock_offset_s = self._random.choice((-900.0, -2.0, 0.0, 2.0, 900.0))
         if member.is_running:
             self._crash(member)
-
-    def _stale_assignments(self) -> None:
-        for agent in self._plane.agents:
-            agent.replay_stale_assignments(self._random)
 
     def _upgrade(self) -> None:
         member = self._member()

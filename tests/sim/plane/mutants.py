@@ -68,19 +68,19 @@ def _creates_are_answered_before_commit(original: Any, self: Driver, batches: An
             self._proposals._by_index[index].batch = _Answered(batch.proposal)
 
 
-@known_bug("repeats are applied again", 20, Tables, "add_request")
+@known_bug("repeats are applied again", 50, Tables, "add_request")
 def _repeats_are_applied_again(original: Any, self: Tables, row: Any) -> None:
     """Do not store the request id."""
 
 
-@known_bug("waiting callers get no answer", 20, Batcher, "fail_all")
+@known_bug("waiting callers get no answer", 50, Batcher, "fail_all")
 def _waiting_callers_get_no_answer(original: Any, self: Batcher, error: PrismError) -> None:
     for queue in self._queues:
         while queue.pop(1000):
             pass
 
 
-@known_bug("an old leader is obeyed", 500, Reconciler, "accepts_term")
+@known_bug("an old leader is obeyed", 50, Reconciler, "accepts_term")
 def _an_old_leader_is_obeyed(original: Any, self: Reconciler, term: int) -> bool:
     self.term = max(term, self.term)
     return True

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from random import Random
 from unittest import mock
@@ -103,6 +104,7 @@ class Plane:
         self.impatient_clients = ImpatientClients(self, Random(f"haste {seed}"))
         self.faults = Faults(self, Random(random.getrandbits(64)))
         self.calls: list[SessionCall] = []
+        self._patches = ExitStack()
         self.is_healed = False
         #: Nodes that have been LOST, as (id, incarnation). Shows that the runs cover this case.
         self.lost_nodes: set[tuple[str, str]] = set()
@@ -144,16 +146,14 @@ class Plane:
             mock.patch("prism_control.state.snapshot.VERSION", NEXT_VERSION),
         ]
         try:
-            with replace_modules(MODULES, self.loop, self.random):
+            with replace_modules(MODULES, self.loop, self.random), self._patches:
                 for patch in patches:
-                    patch.start()
+                    self._patches.enter_context(patch)
                 asyncio.set_event_loop(self.loop)
                 self.loop.run_until_complete(self._main())
         except DeadlockError as error:
             raise ViolationError(f"liveness: {error}") from None
         finally:
-            for patch in patches:
-                patch.stop()
             asyncio.set_event_loop(None)
             self.loop.close()
             logging.disable(logging.NOTSET)
@@ -210,6 +210,8 @@ class Plane:
         self.trace("heal")
         self.is_healed = True
         self.links.heal()
+        # Otherwise the scheduler keeps room for large sandboxes for minutes, and small ones wait.
+        self._patches.enter_context(mock.patch("prism_control.scheduler.holds.PATIENCE_MS", 10**9))
         for member in self.members:
             member.has_free_space = True
             if not member.is_upgraded:

@@ -87,7 +87,7 @@ class Invariants:
         if core.role is Role.LEADER:
             self._check_leader(core)
         self._steps += 1
-        if self._steps % 32 == 0:
+        if self._steps % 16 == 0:
             self._check_in_force(core)
         self._check_commit(core, cores)
 

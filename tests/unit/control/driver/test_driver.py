@@ -32,13 +32,14 @@ from prism_control.raft.types import (
     Configuration,
     Entry,
     EntryKind,
+    Heartbeat,
     Member,
     Message,
     Role,
     SnapshotMeta,
     SnapshotRequest,
+    TimeoutNow,
     VoteReply,
-    VoteRequest,
 )
 from prism_control.state import commands
 from prism_control.state.results import Result
@@ -57,14 +58,9 @@ async def until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(0.001)
 
 
-class RecordingSink:
-    """Records the messages to the peers, which never answer."""
-
-    def __init__(self) -> None:
-        self.sent: list[Message] = []
-
+class NoPeers:
     def send(self, messages: Iterable[Message]) -> None:
-        self.sent.extend(messages)
+        """Drop the messages."""
 
 
 class Node:
@@ -76,7 +72,6 @@ class Node:
         self.policy = policy
         members = tuple(Member(n, f"n{n}", f"h:{n}", f"a:{n}") for n in range(1, voters + 1))
         self.configuration = Configuration(tuple(range(1, voters + 1)), members=members)
-        self.sink = RecordingSink()
         self.open()
 
     def open(self) -> None:
@@ -90,8 +85,9 @@ class Node:
         if stored.snapshot.index:
             self.replica.restore(self.snapshots.read(stored.snapshot.index))()
         registry = CollectorRegistry()
+        # No election timeout ends, however slow the machine is. A single voter needs none.
         self.core = Core(
-            CoreConfig(1, 4, 1), random.Random(1), stored.hard_state, stored.snapshot,
+            CoreConfig(1, 10_000, 1), random.Random(1), stored.hard_state, stored.snapshot,
             stored.entries,
         )  # fmt: skip
         self.batcher = Batcher(
@@ -106,7 +102,7 @@ class Node:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Driver]:
-        task = asyncio.get_running_loop().create_task(self.driver.run(self.sink))
+        task = asyncio.get_running_loop().create_task(self.driver.run(NoPeers()))
         try:
             async with asyncio.timeout(60):
                 yield self.driver
@@ -118,6 +114,15 @@ class Node:
     async def until_leader(self) -> None:
         while not self.driver.leads:
             await self.driver.changed.wait()
+
+    async def elect(self) -> None:
+        """Make this member the leader of three: member 2 hands over to it, and follows it."""
+        self.driver.receive(
+            [Heartbeat(2, 1, 1, 0), TimeoutNow(2, 1, 1), VoteReply(2, 1, 2, False, granted=True)]
+        )
+        await until(lambda: self.core.role is Role.LEADER)
+        self.driver.receive([AppendReply(2, 1, 2, False, self.core.log.last_index)])
+        await self.until_leader()
 
     async def create(self, name: str) -> Result:
         return await self.batcher.submit(create(f"sb-{name}", name=name))
@@ -189,10 +194,12 @@ async def test_failed_snapshot_is_not_retried_immediately(
 
     with monkeypatch.context() as patch:
         patch.setattr(node.snapshots, "write", full)
+        patch.setattr("prism_control.driver.compaction._RETRY_S", 3600)
         async with node.running():
             await node.until_leader()
             for number in range(60):
                 await node.create(f"s{number}")
+            await until(lambda: bool(attempts))
     assert len(attempts) == 1
 
 
@@ -247,7 +254,7 @@ async def test_disk_error_stops_the_member_and_fails_all_callers(
     def fail(*arguments: object) -> None:
         raise StorageError("input/output error")
 
-    run = asyncio.get_running_loop().create_task(node.driver.run(node.sink))
+    run = asyncio.get_running_loop().create_task(node.driver.run(NoPeers()))
     async with asyncio.timeout(60):
         await node.until_leader()
         monkeypatch.setattr(node.store, "persist", fail)
@@ -325,14 +332,12 @@ async def test_follower_installs_a_snapshot_and_appends_after_it(tmp_path: Path)
 
 
 async def test_losing_leadership_fails_pending_writes_as_unknown(tmp_path: Path) -> None:
-    """A leader that does not reach a majority steps down."""
     node = Node(tmp_path / "n1", voters=3)
     async with node.running() as driver:
-        _elect(node)
-        while node.core.role is not Role.LEADER:
-            _elect(node)
-            await asyncio.sleep(0.01)
+        await node.elect()
         waiting = asyncio.get_running_loop().create_task(node.create("a"))
+        await until(lambda: node.core.log.last_index > node.core.commit)
+        driver.receive([Heartbeat(3, 1, 3, 0)])
         with pytest.raises(OutcomeUnknownError) as caught:
             await waiting
         assert caught.value.retry_after_s
@@ -378,11 +383,7 @@ async def test_leader_with_a_hanging_disk_stops_serving(
     node = Node(tmp_path / "n1", voters=3)
     disk = node.driver._disk = _HangingDisk()
     async with node.running() as driver:
-        while not driver.leads:
-            _elect(node)
-            # A follower acknowledges the whole log.
-            driver.receive([AppendReply(2, 1, node.core.term, False, node.core.log.last_index)])
-            await asyncio.sleep(0.01)
+        await node.elect()
         disk.responds.clear()
         waiting = asyncio.get_running_loop().create_task(node.create("a"))
         while driver.leads:
@@ -393,12 +394,3 @@ async def test_leader_with_a_hanging_disk_stops_serving(
         disk.responds.set()
         while driver.stalled:
             await driver.changed.wait()
-
-
-def _elect(node: Node) -> None:
-    """Grant member 1 every vote that it has requested."""
-    requests = [message for message in node.sink.sent if isinstance(message, VoteRequest)]
-    node.sink.sent.clear()
-    node.driver.receive(
-        [VoteReply(m.receiver, 1, m.term, m.pre_vote, granted=True) for m in requests]
-    )

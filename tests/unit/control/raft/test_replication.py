@@ -221,3 +221,12 @@ def test_the_size_of_committed_is_bounded() -> None:
     while (ready := handle_ready(core)) is not None:
         batches.append([e.index for e in ready.committed])
     assert batches == [[1, 2], [3]]
+
+
+def test_after_lost_messages_the_leader_sends_again_from_the_last_match() -> None:
+    leader = make_leader()
+    accept(leader, 2, 2)
+    leader.propose([b"x"])
+    handle_all(leader)
+    leader.report_unreachable(2)
+    assert [each.previous_index for each in sent(handle_all(leader), AppendRequest, 2)] == [2]

@@ -442,5 +442,6 @@ def test_sandboxes_that_wait_are_found_among_many_deleted_ones():
     leader.run(*(create(f"s{k}") for k in range(200)))
     leader.step()
     leader.run(*(c.DeleteSandbox("", b"", f"s{k}") for k in range(200) if k != 100), register())
+    assert leader.scheduler.next_ms(0) == 0
     assert leader.placed() == {"s100": "n1"}
     assert leader.scheduler.next_ms(0) is None

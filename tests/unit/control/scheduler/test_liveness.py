@@ -58,7 +58,8 @@ def test_a_suspect_node_is_revived_by_a_heartbeat():
     leader = Leader()
     leader.until(4000)
     assert leader.until(4500, heartbeats=("n1",)) == [c.ReviveNode("n1", "i1", WALL + 4500)]
-    assert leader.until(6000, heartbeats=("n1",)) == []
+    assert leader.until(60_000, heartbeats=("n1",)) == []
+    assert leader.liveness.silence_ms("n1", 60_007) == 7
 
 
 def test_a_new_leader_waits_a_whole_lease_before_it_declares_a_node_lost():

@@ -16,6 +16,7 @@ from prism_control.transport.peers import RAFT_MESSAGE_BYTES_MAX
 from prism_control.transport.service import RaftHandlers, RaftServicer
 from prism_rpc.call_guard import CallMetrics
 from prism_rpc.server import RpcServer
+from tests.ports import free_port
 
 
 class Peer:
@@ -26,7 +27,8 @@ class Peer:
         self.received: list[Message] = []
         self.contacts: list[int] = []
         self.clocks: list[int] = []
-        self.address = Address("127.0.0.1", 0)
+        # Nobody else takes this port while the server restarts.
+        self.address = Address("127.0.0.1", free_port())
         self.server: RpcServer | None = None
         self.cluster_id = "cl"
 

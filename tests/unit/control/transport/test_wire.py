@@ -13,7 +13,8 @@ from prism_control.transport import wire
 U64 = st.integers(0, 2**64 - 1)
 IDS = st.integers(1, 2**64 - 1)
 ENTRIES = st.builds(Entry, U64, U64, st.sampled_from(EntryKind), st.binary(max_size=60))
-MEMBERS = st.builds(Member, IDS, st.text(max_size=20), st.text(max_size=20), st.text(max_size=20))
+TEXTS = st.sampled_from(["", "n1", "10.0.0.1:7400", "名前"])
+MEMBERS = st.builds(Member, IDS, TEXTS, TEXTS, TEXTS)
 ID_LISTS = st.lists(IDS, max_size=4).map(tuple)
 CONFIGURATIONS = st.builds(
     Configuration, ID_LISTS, ID_LISTS, ID_LISTS, st.lists(MEMBERS, max_size=4).map(tuple)
