@@ -19,7 +19,7 @@ from tests.sim.raft.formation import Formation, StartingMember
 from tests.sim.raft.invariants import ViolationError
 from tests.sim.run import Result, main, replay_command, run_plane, run_seed, shrink
 
-# The tests only compute, some for ten seconds. A busy machine needs many times as long.
+# The tests only compute, some for twenty seconds. A busy machine needs many times as long.
 pytestmark = pytest.mark.timeout(600)
 
 #: Options under which known bugs appear that random options rarely reach.
@@ -53,7 +53,8 @@ def test_raft_violates_no_invariant_where_known_bugs_do() -> None:
 
 
 def test_the_control_plane_violates_no_invariant() -> None:
-    counts = count_events(map(run_plane, range(16)), is_plane=True)
+    """These seeds find all known bugs (docs/raft.md)."""
+    counts = count_events(map(run_plane, range(26)), is_plane=True)
     assert counts >= Counter(answers=800, lost_nodes=1)
 
 
