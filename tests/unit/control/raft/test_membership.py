@@ -178,3 +178,17 @@ def test_a_learner_is_not_promoted_during_a_change_or_without_a_live_quorum() ->
         leader_of_two.replication.progress[id_].ticks_since_contact = 11
     leader_of_two.tick()
     assert leader_of_two.configuration.learners == (4,), "most of the new voters do not respond"
+
+
+def test_an_uncommitted_change_is_undone_with_its_entry() -> None:
+    """Thesis 4.1."""
+    cluster, leader = cluster_with(4)
+    cluster.disconnected = {1}
+    leader.propose_configuration(ConfigurationChange(add=(NEW,)))
+    cluster.deliver_all()
+    assert leader.configuration.learners == (4,)
+    cluster.elect(2)
+    cluster.disconnected = set()
+    cluster.tick(3)
+    assert leader.configuration == THREE
+    assert leader.is_configuration_final

@@ -440,6 +440,7 @@ def test_many_shapes_that_fit_nowhere_are_spread_over_several_passes() -> None:
 def test_sandboxes_that_wait_are_found_among_many_deleted_ones():
     leader = Leader()
     leader.run(*(create(f"s{k}") for k in range(200)))
+    assert leader.scheduler.next_ms(0) == 0
     leader.step()
     leader.run(*(c.DeleteSandbox("", b"", f"s{k}") for k in range(200) if k != 100), register())
     assert leader.scheduler.next_ms(0) == 0

@@ -242,3 +242,8 @@ def test_amounts_of_projects_are_known_without_changing_the_state() -> None:
     assert amounts["a"][0].sandboxes == 1
     assert amounts["a"][1].sandboxes == 4
     assert amounts["(others)"][0] == machine.used_by_project("c")
+
+
+def test_a_create_needs_an_existing_project() -> None:
+    refused = Driver().run_one(create("s1", "r", project="a"))
+    assert (refused.kind, refused.message) == (RefusalKind.NOT_FOUND, "no project 'a'")
