@@ -27,6 +27,7 @@ async def node(
     data, api = tmp_path_factory.mktemp("agent") / "data", cluster.nodes[0].api
     agent = AgentProcess(data, api, "--runtime=namespaces", "--on-exit=delete")
     await agent.start()
+    await asyncio.to_thread(cluster.nodes[0].wait_for_nodes, 1)
     yield agent
     await agent.end()
 

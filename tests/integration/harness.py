@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -14,18 +15,26 @@ import time
 import urllib.error
 import urllib.request
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import grpc
-from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
-from prism.node.v1 import node_pb2_grpc
+from google.protobuf.message_factory import GetMessageClass
+from prism.access.v1 import access_pb2
+from prism.cluster.v1 import cluster_pb2
+from prism.image.v1 import image_pb2
+from prism.node.v1 import node_group_pb2, node_pb2, node_pb2_grpc
+from prism.project.v1 import project_pb2
+from prism.region.v1 import region_pb2
 from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
+from prism.secret.v1 import secret_pb2
+from prism.snapshot.v1 import snapshot_pb2
+from prism.volume.v1 import volume_pb2
 
 from prism_common.rpc import tls
-from prism_common.rpc.status import from_rpc_error
+from prism_common.rpc.status import RemoteError, from_rpc_error
 from tests import forks
 from tests.ports import free_port
 
@@ -34,6 +43,17 @@ ROOT: Final = Path(__file__).parents[2]
 WAIT_S: Final = 60.0
 STALE: Final = sandbox_pb2.CONSISTENCY_STALE
 T = TypeVar("T")
+#: The methods of the API for clients, by their names.
+_METHODS: Final = {
+    method.name: method
+    for file in (
+        access_pb2, cluster_pb2, image_pb2, node_group_pb2, node_pb2, project_pb2, region_pb2,
+        sandbox_pb2, secret_pb2, snapshot_pb2, volume_pb2,
+    )
+    for service in file.DESCRIPTOR.services_by_name.values()
+    if "Transfer" not in service.name
+    for method in service.methods
+}  # fmt: skip
 
 
 def wait_for(what: str, look: Callable[[], T | None], timeout_s: float = WAIT_S) -> T:
@@ -50,6 +70,13 @@ def wait_for(what: str, look: Callable[[], T | None], timeout_s: float = WAIT_S)
         if time.monotonic() > ends:
             raise AssertionError(f"not within {timeout_s:g} s: {what}")
         time.sleep(0.02)
+
+
+async def until(check: Callable[[], Awaitable[object]]) -> None:
+    """Like `wait_for`, but let the event loop run."""
+    async with asyncio.timeout(WAIT_S):
+        while not await check():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
 
 
 def environment(code: Path = ROOT) -> dict[str, str]:
@@ -238,10 +265,42 @@ class ControlNode:
         """A stub of the NodeService."""
         return node_pb2_grpc.NodeServiceStub(self.channel)
 
+    def call(
+        self, name: str, metadata: Any = (), /, timeout_s: float = WAIT_S, **fields: Any
+    ) -> Any:
+        """Call a method of the API with the fields of its request.
+
+        Returns:
+            The response, or the call if the method has a stream of responses.
+
+        Raises:
+            RemoteError: The call has failed. A stream raises gRPC's errors when it is read.
+        """
+        method = _METHODS[name]
+        kind = self.channel.unary_stream if method.server_streaming else self.channel.unary_unary
+        path = f"/{method.containing_service.full_name}/{name}"
+        send = kind(path, response_deserializer=GetMessageClass(method.output_type).FromString)
+        request = GetMessageClass(method.input_type)(**fields).SerializeToString()
+        try:
+            return send(request, timeout=timeout_s, metadata=metadata)
+        except grpc.RpcError as error:
+            raise from_rpc_error(error) from None
+
+    def reason(self, name: str, metadata: Any = (), /, **fields: Any) -> str:
+        """Like `call`, but wait for the end, and return why it has failed; "" if it has not."""
+        try:
+            answer = self.call(name, metadata, **fields)
+        except RemoteError as error:
+            return error.reason
+        return reason_of_stream(answer) if _METHODS[name].server_streaming else ""
+
+    def wait_for_nodes(self, count: int, metadata: Any = ()) -> None:
+        """Wait until so many agents have registered. An agent serves before it has done so."""
+        wait_for(f"{count} nodes", lambda: len(self.call("ListNodes", metadata).nodes) >= count)
+
     def cluster(self) -> cluster_pb2.Cluster:
         """Call GetCluster."""
-        stub = cluster_pb2_grpc.ClusterServiceStub(self.channel)
-        return stub.GetCluster(cluster_pb2.GetClusterRequest(), timeout=WAIT_S)
+        return self.call("GetCluster")
 
     def create(
         self,
@@ -355,7 +414,29 @@ def cluster(directory: Path, size: int, *flags: str, start: bool = True) -> Iter
             made.close()  # includes nodes that the block has added
 
 
-def reason_of(error: grpc.RpcError) -> tuple[str, float | None]:
-    """Return the reason in the ErrorInfo of a failed call, and the seconds of its RetryInfo."""
-    remote = from_rpc_error(error)
-    return remote.reason, remote.retry_after_s
+@contextmanager
+def fake_agent(directory: Path, name: str, made: Cluster, *flags: str) -> Iterator[None]:
+    """Run an agent with the fake runtime for the block, which begins when its node is READY."""
+    arguments = [
+        "-c", "from prism_agent.main import main; main()", f"--name={name}", "--runtime=fake",
+        f"--data-dir={directory / name}", "--listen=127.0.0.1:0", "--metrics=127.0.0.1:0",
+        "--control=" + ",".join(node.api for node in made.nodes), *flags,
+    ]  # fmt: skip
+    with (directory / f"{name}.log").open("ab") as log:
+        process = forks.start("prism-agent", arguments, environment(), log, cwd=directory)
+    try:
+        wait_for(f"the agent {name}", lambda: not made.nodes[0].reason("GetNode", node=name))
+        yield
+    finally:
+        process.terminate()  # SIGKILL would leave the agent's cgroup behind
+        process.wait(WAIT_S)
+
+
+def reason_of_stream(call: Iterator[Any]) -> str:
+    """Read a stream to its end, and return why it has failed; "" if it has not."""
+    try:
+        for _ in call:
+            pass
+    except grpc.RpcError as error:
+        return from_rpc_error(error).reason
+    return ""

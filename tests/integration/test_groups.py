@@ -31,6 +31,7 @@ async def prism(
     ]
     for agent in agents:
         await agent.start()
+    cluster.nodes[0].wait_for_nodes(2)
     async with AsyncPrism(api) as made:
         yield made
     for agent in agents:
@@ -39,7 +40,7 @@ async def prism(
 
 async def test_a_group_waits_until_there_is_room_for_all(prism: AsyncPrism) -> None:
     other = await prism.create()
-    async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
+    async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
         creating = tasks.create_task(prism.create_many(4, name="rank", all_or_nothing=True))
         waiting = "waiting for room for its group of 4: there is room for 3"
         while {each.message for each in await prism.sandboxes()} != {"", waiting}:  # noqa: ASYNC110

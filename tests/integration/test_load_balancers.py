@@ -1,7 +1,6 @@
 """A cluster behind the load balancers that deploy/haproxy.cfg and deploy/nginx.conf configure."""
 
 import asyncio
-import json
 import socket
 import ssl
 import subprocess
@@ -12,6 +11,7 @@ import psutil
 import pytest
 
 from prism_cli.access.authority import create_authority, issue
+from prism_client import AsyncPrism
 from tests.cli.test_terminal import TerminalSession
 from tests.integration import harness
 from tests.integration.agent.conftest import why_no_sandboxes
@@ -20,7 +20,7 @@ from tests.ports import free_port
 from tests.proxies import start_proxy
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
-ECHO = Path(__file__).parent / "gateway" / "echo_server.py"
+ECHO = (Path(__file__).parent / "gateway" / "echo_server.py").read_text()
 DOMAIN = "sandboxes.example.org"
 
 
@@ -94,19 +94,11 @@ async def test_terminal_survives_the_loss_of_its_control_node(program: str, tmp_
         session: TerminalSession | None = None
         try:
             await agent.start()
-
-            def prismctl(*words: str) -> str:
-                command = [sys.executable, "-m", "prism_cli", "sandbox", *words]
-                return subprocess.check_output(
-                    command, env=environment, text=True, timeout=harness.WAIT_S
-                ).strip()
-
-            made = await asyncio.to_thread(prismctl, "create", "web", "--wait", "-o", "json")
-            host = f"8000-{json.loads(made)['id']}.{DOMAIN}"
-            await asyncio.to_thread(prismctl, "cp", str(ECHO), "web:/tmp/server.py")
-            await asyncio.to_thread(
-                prismctl, "exec", "-d", "web", "--", "python3", "/tmp/server.py"
-            )
+            async with AsyncPrism(balancer.api) as prism:
+                web = await prism.create(name="web")
+                await web.files.write("/tmp/server.py", ECHO)
+                await web.start("python3 /tmp/server.py")
+            host = f"8000-{web.id}.{DOMAIN}"
             session = TerminalSession(("sandbox", "exec", "-it", "web", "--", "sh"), environment)
             session.press_keys(b"echo $((6 * 7))\n")
             await asyncio.to_thread(session.wait_for_output, b"42")

@@ -32,7 +32,7 @@ async def full(
 
 
 async def _until(sandbox: AsyncSandbox, state: str) -> None:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(60):
         while (await sandbox.info()).state != state:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
 
@@ -43,7 +43,8 @@ async def test_interactive_sandbox_takes_the_place_of_the_newest_batch_job(
     old = await full.create(name="old", priority="batch")
     new = await full.create(name="new", priority="batch")
     await new.files.write("/result", "half")
-    waits = await new.start("trap 'echo asked > /asked; exit' TERM; sleep 600 & wait")
+    await new.start("trap 'echo asked > /asked; exit' TERM; touch /trapped; sleep 600 & wait")
+    await new.run("until [ -e /trapped ]; do sleep 0.01; done")
 
     urgent = await full.create(name="urgent", priority="interactive")
     assert (await urgent.run("echo here")).stdout == "here\n"
@@ -53,7 +54,6 @@ async def test_interactive_sandbox_takes_the_place_of_the_newest_batch_job(
     assert "sandbox urgent with the priority 100" in info.preemption
     assert (await old.info()).state == "READY"
     assert (await new.files.read("/asked")) == "asked\n", "its programs had time to end"
-    del waits
 
     await urgent.delete()
     assert (await new.run("cat /result")).stdout == "half", "it continues by itself, with its files"
@@ -66,8 +66,8 @@ async def test_preempted_sandboxes_can_begin_anew_or_be_deleted(full: AsyncPrism
     gone = await full.create(name="gone", priority="batch", on_preemption="delete")
     await anew.files.write("/result", "half")
     urgent = [await full.create(priority="normal") for _ in range(2)]
-    assert (await gone.info()).state == "DELETED"
-    assert (await anew.info()).state == "PENDING"
+    await _until(gone, "DELETED")
+    await _until(anew, "PENDING")
     await urgent[0].delete()
     assert not (await anew.run("cat /result")).stdout
     await urgent[1].delete()

@@ -4,20 +4,16 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
-from prism.project.v1 import project_pb2
-from prism.region.v1 import region_pb2
-from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncPrism, PrismError
-from prism_client.aio.connection import Connection
-from prism_client.config import load_config
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
 from tests.integration.conftest import prismctl
-from tests.integration.test_regions import until
+from tests.integration.harness import until, wait_for
 
 
 @dataclass
@@ -26,31 +22,24 @@ class Regions:
 
     us: harness.Cluster
     eu: harness.Cluster
-    api: str
-
-    def connect(self, region: str = "", project: str = "") -> Connection:
-        return Connection(load_config(self.api, None, None, project, region))
+    #: A follower of us takes the calls, so they go through the leader too.
+    node: harness.ControlNode
 
     def run(self, *arguments: str) -> str:
-        done = prismctl(self.api, *arguments)
+        done = prismctl(self.node.api, *arguments)
         return done.stdout + done.stderr
 
-    async def until_room(self, *rooms: int) -> None:
-        async def has_room() -> bool:
-            request = region_pb2.ListRegionsRequest()
-            found = await connection.call(lambda stubs: stubs.regions.ListRegions, request)
-            return tuple(each.room for each in found.regions) == rooms
+    def wait_for_room(self, *rooms: int) -> None:
+        def found() -> tuple[int, ...]:
+            return tuple(each.room for each in self.node.call("ListRegions").regions)
 
-        connection = self.connect()
-        await until(has_room)
-        await connection.close()
+        wait_for(f"room for {rooms}", lambda: found() == rooms)
 
 
 @pytest.fixture
 async def regions(tmp_path: Path) -> AsyncIterator[Regions]:
     with harness.cluster(tmp_path / "us", 3) as us, harness.cluster(tmp_path / "eu", 1) as eu:
-        # A follower takes the calls, so they go through the leader too.
-        made = Regions(us, eu, us.followers()[0].api)
+        made = Regions(us, eu, us.followers()[0])
         agents = [
             AgentProcess(
                 tmp_path / f"agent-{name}", ",".join(node.api for node in cluster.nodes),
@@ -61,36 +50,34 @@ async def regions(tmp_path: Path) -> AsyncIterator[Regions]:
         await asyncio.gather(*(agent.start() for agent in agents))
         try:
             assert made.run("region", "join", "eu", eu.nodes[0].api, "--here", "us") == "eu\n"
-            await made.until_room(4, 2)
+            made.wait_for_room(4, 2)
             yield made
         finally:
             await asyncio.gather(*(agent.clear() for agent in agents))
 
 
 async def test_a_full_region_passes_work_on_and_never_twice(regions: Regions) -> None:
-    async with AsyncPrism(regions.api, region="any") as prism:
+    async with AsyncPrism(regions.node.api, region="any") as prism:
         many = await prism.create_many(5)
         assert Counter([(await each.info()).node for each in many]) == {"us-1": 2, "eu-1": 3}
-        async with AsyncPrism(regions.api, region="us") as other:
+        async with AsyncPrism(regions.node.api, region="us") as other:
             for each in many:  # the id says where it is
                 assert (await other.connect(each.id)).name == each.name
-        await regions.until_room(1, 0)
-        request = pb.CreateSandboxRequest(request_id="once")
-        connection = regions.connect("any")
-        first = await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
+        regions.wait_for_room(1, 0)
+        anywhere = (("prism-region", "any"),)
+        first = regions.node.call("CreateSandbox", anywhere, request_id="once")
         assert first.region == "eu"
         await prism.delete_many(many)
-    await regions.until_room(3, 2)
+    regions.wait_for_room(3, 2)
     regions.us.leader().kill()
-    again = await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
-    assert again.id == first.id
-    await connection.close()
+    regions.node = regions.us.followers()[0]
+    assert regions.node.call("CreateSandbox", anywhere, request_id="once").id == first.id
     assert regions.run("--region", "e*", "create", "web") == "eu/web\n"
     assert regions.run("create", "eu/job", "-l", "job=1") == "eu/job\n"
     assert regions.run("rm", "--selector", "job=1", "--all-regions") == "eu/job\n"
     assert "no region is called asia-*" in regions.run("--region", "asia-*", "create")
 
-    async with AsyncPrism(regions.api, region="eu") as prism:
+    async with AsyncPrism(regions.node.api, region="eu") as prism:
 
         async def is_direct() -> bool:
             await prism.sandboxes()
@@ -104,30 +91,16 @@ async def test_a_full_region_passes_work_on_and_never_twice(regions: Regions) ->
 
 async def test_a_project_keeps_to_its_regions_and_to_one_quota(regions: Regions) -> None:
     regions.run("project", "create", "health", "--regions", "e*", "--sandboxes", "2")
-    connection = regions.connect("eu")
-
-    async def is_known() -> bool:
-        request = project_pb2.ListProjectsRequest()
-        found = await connection.call(lambda stubs: stubs.projects.ListProjects, request)
-        return len(found.projects) == 2
-
-    await until(is_known)
-    await connection.close()
+    eu = regions.eu.nodes[0]
+    wait_for("eu knows the project", lambda: not eu.reason("GetProject", name="health"))
     assert regions.run("--project", "health", "create", "a") == "eu/a\n"
     for refused in (("create", "us/b"), ("volume", "create", "v")):
         assert "this is us: use --region eu" in regions.run("--project", "health", *refused)
 
     regions.run("project", "update", "health", "--regions", "any")
-    connection = regions.connect(project="health")
-
-    async def is_counted() -> bool:
-        request = project_pb2.GetProjectRequest()
-        project = await connection.call(lambda stubs: stubs.projects.GetProject, request)
-        return bool(project.usage_elsewhere.sandboxes == 1)
-
-    await until(is_counted)
-    await connection.close()
-    async with AsyncPrism(regions.api, project="health") as prism:
+    get = partial(regions.node.call, "GetProject", name="health")
+    wait_for("us counts the sandbox", lambda: get().usage_elsewhere.sandboxes == 1)
+    async with AsyncPrism(regions.node.api, project="health") as prism:
         assert (await (await prism.create()).info()).node == "us-1"
         with pytest.raises(PrismError, match="2 of 2 sandboxes in use"):
             await prism.create()
@@ -135,12 +108,10 @@ async def test_a_project_keeps_to_its_regions_and_to_one_quota(regions: Regions)
     assert "Sandboxes" in regions.run("region", "info", "eu")
     assert regions.run("region", "leave") == "us\n"
     assert "1 of 2" in regions.run("project", "info", "health")
-    wrong = regions.run("region", "join", "asia", regions.eu.nodes[0].api, "--here", "us")
+    wrong = regions.run("region", "join", "asia", eu.api, "--here", "us")
     assert "has not joined: it is the region eu already" in wrong
     assert "HERE" not in regions.run("region", "ls")
     for _ in range(2):  # also a region that was removed while it ran
-        assert (
-            regions.run("region", "join", "eu", regions.eu.nodes[0].api, "--here", "us") == "eu\n"
-        )
+        assert regions.run("region", "join", "eu", eu.api, "--here", "us") == "eu\n"
         assert "no effect in eu" in regions.run("project", "update", "default", "--weight", "2")
         assert regions.run("region", "rm", "eu") == "eu\n"

@@ -12,9 +12,7 @@ import grpc
 import pytest
 import pytest_asyncio
 from prism.image.v1 import image_pb2
-from prism.node.v1 import node_pb2
-from prism.project.v1 import project_pb2, project_pb2_grpc
-from prism.region.v1 import region_pb2, region_pb2_grpc, transfer_pb2_grpc
+from prism.region.v1 import transfer_pb2_grpc
 
 from prism_agent.images import skopeo
 from prism_client import AsyncPrism, NotFoundError, PrismError
@@ -67,20 +65,7 @@ class Regions:
 
     def is_reported(self, image: str) -> bool:
         """Return whether the control node of east has learned that its node has an image."""
-        request = node_pb2.GetNodeRequest(node="e1")
-        return image in str(self.east.nodes.GetNode(request, metadata=bearer(self.token, "red")))
-
-    def project(self, name: str) -> project_pb2.Project:
-        """Return a project as west knows it."""
-        stub = project_pb2_grpc.ProjectServiceStub(self.west.channel)
-        request = project_pb2.GetProjectRequest(name=name)
-        return stub.GetProject(request, timeout=harness.WAIT_S, metadata=bearer(self.token))
-
-    def update(self, project: str, **fields: Any) -> None:
-        """Change a project in east."""
-        request = project_pb2.UpdateProjectRequest(name=project, **fields)
-        stub = project_pb2_grpc.ProjectServiceStub(self.east.channel)
-        stub.UpdateProject(request, timeout=harness.WAIT_S, metadata=bearer(self.token))
+        return image in str(self.east.call("GetNode", bearer(self.token, "red"), node="e1"))
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -100,18 +85,15 @@ async def regions(
                 directory / name, api, f"--name={name}", f"--label=n={name}", *flags
             )
             await stack.enter_async_context(running(agent))
+        east.wait_for_nodes(1)
+        west.leader().wait_for_nodes(2)
         token = create(east, "root", Role.OPERATOR)
-        options: dict[str, Any] = {"timeout": harness.WAIT_S, "metadata": bearer(token)}
         for name in ("red", "blue"):
-            request = project_pb2.CreateProjectRequest(name=name)
-            project_pb2_grpc.ProjectServiceStub(east.channel).CreateProject(request, **options)
-        join = region_pb2.JoinRegionRequest(
-            name="west",
-            api_addresses=[node.api for node in west.nodes],
-            token=create(west.leader(), "root", Role.OPERATOR),
-            here="east",
-        )
-        region_pb2_grpc.RegionServiceStub(east.channel).JoinRegion(join, **options)
+            east.call("CreateProject", bearer(token), name=name)
+        addresses = [node.api for node in west.nodes]
+        its_token = create(west.leader(), "root", Role.OPERATOR)
+        join = {"name": "west", "api_addresses": addresses, "token": its_token, "here": "east"}
+        east.call("JoinRegion", bearer(token), **join)
         follower = west.followers()[0]
         harness.wait_for("west knows the projects", lambda: not failure(follower, token, "blue"))
         yield Regions(east, follower, token, base, taken)
@@ -185,8 +167,11 @@ async def test_a_snapshot_comes_with_its_image_and_its_settings(regions: Regions
         await east.snapshots.delete("first")
         with pytest.raises(NotFoundError):
             await east.snapshots.get("first")
-        regions.update("red", quota=project_pb2.Quota(snapshots=1))
-        harness.wait_for("west knows the quota", lambda: regions.project("red").quota.snapshots)
+        regions.east.call(
+            "UpdateProject", bearer(regions.token), name="red", quota={"snapshots": 1}
+        )
+        get = partial(regions.west.call, "GetProject", bearer(regions.token), name="red")
+        harness.wait_for("west knows the quota", lambda: get().quota.snapshots)
         with pytest.raises(PrismError, match="1 of 1 snapshots in use"):
             await west.snapshots.pull("second")
         await west.snapshots.delete("first")
@@ -200,7 +185,9 @@ async def test_the_sending_region_checks_the_policy(regions: Regions) -> None:
         await build(east, regions.base, APP, "secret")
         async with east.create(APP) as web:
             await web.snapshot("records")
-        regions.update("default", regions="east,eu-*")
+        regions.east.call(
+            "UpdateProject", bearer(regions.token), name="default", regions="east,eu-*"
+        )
         before = regions.sent("ReadLayer"), regions.sent("ReadSnapshot")
         for attempt in (
             lambda: west.create(APP),

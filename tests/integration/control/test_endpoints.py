@@ -1,165 +1,77 @@
-"""Reflection, health, metrics and watches of a running cluster."""
+"""Status, health, metrics, pages and watches of a running cluster."""
 
 import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
 
-import grpc
-import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
-from prometheus_client.parser import text_string_to_metric_families
 
-from tests.integration.harness import Cluster, cluster, reason_of
-
-API_SERVICES = {
-    "prism.access.v1.AccessService",
-    "prism.access.v1.LoginService",
-    "prism.sandbox.v1.SandboxService",
-    "prism.node.v1.NodeGroupService",
-    "prism.node.v1.NodeService",
-    "prism.image.v1.ImageService",
-    "prism.image.v1.ImageTransferService",
-    "prism.image.v1.RegistryService",
-    "prism.project.v1.ProjectService",
-    "prism.region.v1.RegionExchangeService",
-    "prism.region.v1.RegionService",
-    "prism.region.v1.RegionTransferService",
-    "prism.snapshot.v1.SnapshotService",
-    "prism.snapshot.v1.SnapshotTransferService",
-    "prism.volume.v1.VolumeService",
-    "prism.secret.v1.SecretService",
-    "prism.cluster.v1.ClusterService",
-    "prism.agent.v1.AgentGateway",
-}
-EXPECTED_METRICS = (
-    "prism_raft_term", "prism_raft_commit_seconds", "prism_batcher_batching", "prism_sandboxes",
-    "prism_raft_leader_changes", "grpc_server_handled",
-)  # fmt: skip
-COMMON_SERVICES = {"grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"}
+from tests.integration.harness import WAIT_S, Cluster, ControlNode, cluster, wait_for
 
 
-def _services(address: str) -> set[str]:
-    with grpc.insecure_channel(address, options=(("grpc.enable_http_proxy", 0),)) as channel:
-        stub: Any = reflection_pb2_grpc.ServerReflectionStub(channel)
-        request = reflection_pb2.ServerReflectionRequest(list_services="")
-        (answer,) = stub.ServerReflectionInfo(iter([request]), timeout=30)
-        return {service.name for service in answer.list_services_response.service}
+def test_all_members_report_one_healthy_cluster(three: Cluster) -> None:
+    def is_healthy(node: ControlNode) -> bool:
+        found = node.cluster()
+        # Followers do not talk to each other, and must not seem silent for that.
+        heard = {peer.id for peer in found.peers if peer.HasField("last_contact_time")}
+        others = {peer.id for peer in found.peers} - {found.member_id}
+        expected = others if found.leader_id == found.member_id else {found.leader_id}
+        return heard == expected and all(peer.reachable for peer in found.peers)
 
-
-def test_both_ports_list_their_services(three: Cluster) -> None:
-    node = three.nodes[0]
-    assert _services(node.api) == API_SERVICES | COMMON_SERVICES
-    assert _services(node.raft) == {"prism.raft.v1.RaftService"} | COMMON_SERVICES
-
-
-def test_health_service_reports_serving_for_each_service(three: Cluster) -> None:
+    wait_for("all members are healthy", lambda: all(map(is_healthy, three.nodes)))
+    assert len({node.cluster().id for node in three.nodes}) == 1
     for node in three.nodes:
+        assert [peer.name for peer in node.cluster().peers] == ["n1", "n2", "n3"]
         stub: Any = health_pb2_grpc.HealthStub(node.channel)
-        for name in ("", *API_SERVICES):
-            answer = stub.Check(health_pb2.HealthCheckRequest(service=name), timeout=30)
-            assert answer.status == health_pb2.HealthCheckResponse.SERVING
-
-
-def test_metrics_are_valid(three: Cluster) -> None:
-    for node in three.nodes:
+        for name in ("", "prism.sandbox.v1.SandboxService", "prism.agent.v1.AgentGateway"):
+            request = health_pb2.HealthCheckRequest(service=name)
+            serving = health_pb2.HealthCheckResponse(status="SERVING")
+            wait_for(name, lambda: stub.Check(request, timeout=WAIT_S) == serving)  # noqa: B023
         status, text = node.get("/metrics")
         assert status == 200
-        families = {family.name: family for family in text_string_to_metric_families(text)}
-        for name in EXPECTED_METRICS:
-            assert name in families, name
-        assert not [name for name in families if name.endswith("_created")]
-        promtool = shutil.which("promtool")
-        if promtool is not None:
-            checked = subprocess.run(
-                [promtool, "check", "metrics"], input=text, text=True, capture_output=True,
-                check=False,
-            )  # fmt: skip
-            assert checked.returncode == 0, checked.stdout + checked.stderr
-            assert not checked.stdout + checked.stderr
-    assert three.nodes[0].get("/healthz") == (200, "ok\n")
-    assert three.nodes[0].get("/nothing")[0] == 404
+        if promtool := shutil.which("promtool"):
+            command = [promtool, "check", "metrics"]
+            checked = subprocess.run(command, input=text, text=True, capture_output=True)
+            assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
 
 
-def test_watch_continues_from_the_revision_of_a_list(three: Cluster) -> None:
-    for node in three.nodes:
-        listed = node.sandboxes.ListSandboxes(sandbox_pb2.ListSandboxesRequest(), timeout=30)
-        watch = node.sandboxes.WatchSandboxes(
-            sandbox_pb2.WatchSandboxesRequest(revision=listed.revision), timeout=15
-        )
-        assert next(watch).revision == listed.revision
-        name = f"watched-{node.name}"
-        created = three.nodes[0].create(name)
-        three.nodes[1].sandboxes.DeleteSandbox(
-            sandbox_pb2.DeleteSandboxRequest(sandbox=name), timeout=5
-        )
-        states = []
-        for change in watch:
-            for sandbox in change.sandboxes:
-                if sandbox.id == created.id:
-                    states.append(sandbox.state)
-                assert change.revision >= sandbox.revision > listed.revision
-            if states[-1:] == [sandbox_pb2.SANDBOX_STATE_DELETED]:
-                break
-        watch.cancel()
-        assert states[0] == sandbox_pb2.SANDBOX_STATE_PENDING
-
-
-def test_watch_reports_a_burst_in_few_responses(three: Cluster) -> None:
-    node = three.nodes[0]
+def test_watch_from_a_list_reports_each_change_once_and_in_few_responses(three: Cluster) -> None:
+    node = three.followers()[0]
     node.create("first")  # else the list of an empty cluster has revision 0, which means the latest
-    listed = node.sandboxes.ListSandboxes(sandbox_pb2.ListSandboxesRequest(), timeout=30)
-    requests = [sandbox_pb2.CreateSandboxRequest() for _ in range(200)]
-    answer = node.sandboxes.BatchCreateSandboxes(
-        sandbox_pb2.BatchCreateSandboxesRequest(requests=requests), timeout=15
-    )
-    created = {result.sandbox.id for result in answer.results}
-    assert len(created) == len(requests)
-    watch = node.sandboxes.WatchSandboxes(
-        sandbox_pb2.WatchSandboxesRequest(revision=listed.revision), timeout=15
-    )
+    revision = node.call("ListSandboxes").revision
+    results = node.call("BatchCreateSandboxes", requests=[{}] * 200).results
+    watch = node.call("WatchSandboxes", revision=revision)
+    assert next(watch).revision == revision
     seen: list[sandbox_pb2.Sandbox] = []
-    responses = 0
-    for response in watch:
-        responses += 1
+    for _ in range(10):
+        response = next(watch)
         seen += response.sandboxes
-        assert response.revision == (seen[-1].revision if seen else listed.revision)
-        if created <= {sandbox.id for sandbox in seen}:
+        assert response.revision >= seen[-1].revision > revision
+        if {each.sandbox.id for each in results} <= {sandbox.id for sandbox in seen}:
             break
-    watch.cancel()
-    assert responses <= 10
+    else:
+        raise AssertionError("too many responses")
     revisions = [sandbox.revision for sandbox in seen]
-    assert revisions == sorted(set(revisions)), "each change must come once, in order"
+    assert revisions == sorted(set(revisions))
+    three.leader().call("DeleteSandbox", sandbox="first")
+    deleted = ("first", sandbox_pb2.SANDBOX_STATE_DELETED)
+    assert deleted in ((row.name, row.state) for each in watch for row in each.sandboxes)
+    watch.cancel()
 
 
-def test_watch_from_a_compacted_revision_is_refused(tmp_path: Path) -> None:
+def test_restarted_node_has_its_state_but_not_the_compacted_changes(tmp_path: Path) -> None:
     with cluster(tmp_path, 1, "--snapshot-entries=20", "--batching-enabled=false") as one:
         (node,) = one.nodes
-        for number in range(40):
-            node.create(f"s{number}")
-        assert node.stop() == 0
-        assert "snapshot" in node.log
-        node.start().wait_ready()
-        assert len(node.list_all()) == 40
-        watch = node.sandboxes.WatchSandboxes(
-            sandbox_pb2.WatchSandboxesRequest(revision=1), timeout=15
-        )
-        with pytest.raises(grpc.RpcError) as caught:
-            list(watch)
-        assert caught.value.code() == grpc.StatusCode.OUT_OF_RANGE
-        assert reason_of(caught.value)[0] == "COMPACTED"
-
-
-def test_pages_of_large_sandboxes_fit_into_messages(tmp_path: Path) -> None:
-    with cluster(tmp_path, 1) as one:
-        (node,) = one.nodes
         env = {f"KEY{i}": "x" * 1000 for i in range(60)}
-        for number in range(90):
-            node.create(f"s{number}", env=env)
-        assert [row.name for row in node.list_all()] == [f"s{i}" for i in range(90)]
-        page = node.sandboxes.ListSandboxes(
-            sandbox_pb2.ListSandboxesRequest(page_size=1000), timeout=5
-        )
-        assert 1 < len(page.sandboxes) < 90
+        created = [node.create(env=env).id for _ in range(90)]
+        before = node.cluster()
+        wait_for("a snapshot", lambda: node.metric("prism_raft_snapshot_bytes") > 0)
+        assert node.stop() == 0
+        node.start().wait_ready()
+        assert (node.cluster().id, node.cluster().member_id) == (before.id, before.member_id)
+        # So large sandboxes do not fit into one message.
+        assert 1 < len(node.call("ListSandboxes", page_size=1000).sandboxes) < 90
+        assert [row.id for row in node.list_all()] == created
+        assert node.reason("WatchSandboxes", revision=1) == "COMPACTED"

@@ -1,7 +1,6 @@
 """Images of two nodes through a control node: real stores, a real registry, and gRPC between."""
 
 import contextlib
-import subprocess
 import tarfile
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -141,6 +140,12 @@ async def test_image_is_pulled_to_one_node_or_to_all(
     assert dict(got.config.env) == {"PATH": "/bin", "A": "1"}
     assert got == await cluster.api.GetImage(pb.GetImageRequest(image=image.digest))
 
+    other = registry.push(busybox_image(tmp_path / "other", command=["b"]), "service/another:1")
+    await cluster.pull(image=other)
+    first = await cluster.api.ListImages(pb.ListImagesRequest(page_size=1))
+    (second,) = await cluster.list(page_token=first.next_page_token)
+    assert [*first.images[0].references, *second.references] == [other, reference]
+
 
 async def test_failed_pull_says_why_on_each_node(cluster: Cluster, registry: Registry) -> None:
     missing = f"{registry.address}/service/missing:1"
@@ -154,20 +159,6 @@ async def test_failed_pull_says_why_on_each_node(cluster: Cluster, registry: Reg
         assert error.status_code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_list_has_pages(cluster: Cluster, registry: Registry, tmp_path: Path) -> None:
-    layout = busybox_image(tmp_path / "layout", command=["a"])
-    other = busybox_image(tmp_path / "other", command=["b"])
-    names = [registry.push(layout, "service/b:1"), registry.push(other, "service/a:1")]
-    for name in names:
-        await cluster.pull(image=name, all_nodes=True)
-    first = await cluster.api.ListImages(pb.ListImagesRequest(page_size=1))
-    second = await cluster.api.ListImages(
-        pb.ListImagesRequest(page_size=1, page_token=first.next_page_token)
-    )
-    assert [*first.images[0].references, *second.images[0].references] == sorted(names)
-    assert not second.next_page_token
-
-
 async def test_image_is_removed_unless_a_sandbox_uses_it(
     cluster: Cluster, registry: Registry, tmp_path: Path
 ) -> None:
@@ -178,35 +169,22 @@ async def test_image_is_removed_unless_a_sandbox_uses_it(
     error = await failure(cluster.api.RemoveImage(request))
     assert error.reason == "IMAGE_IN_USE"
     assert len((await cluster.list())[0].copies) == 2
+    only_name = pb.RemoveImageRequest(image=reference, reference_only=True)
+    await cluster.api.RemoveImage(only_name)
+    assert [store.find(reference) for store in cluster.stores] == [None, None]
+    assert all(store.load(pulled[0].image.digest) for store in cluster.stores)
     cluster.in_use.clear()
+    await cluster.pull(image=reference, all_nodes=True)
     assert (await cluster.api.RemoveImage(request)).node_names == ["name-n1", "name-n2"]
     assert await cluster.list() == []
     error = await failure(cluster.api.RemoveImage(request))
     assert error.reason == "IMAGE_NOT_FOUND"
 
 
-async def test_only_the_reference_of_a_used_image_can_be_removed(
-    cluster: Cluster, registry: Registry, tmp_path: Path
-) -> None:
-    reference = registry.push(busybox_image(tmp_path / "layout"), "service/used:1")
-    pulled = await cluster.pull(image=reference, all_nodes=True)
-    digest = pulled[0].image.digest
-    cluster.in_use.add(digest)
-    request = pb.RemoveImageRequest(image=reference, reference_only=True)
-    assert (await cluster.api.RemoveImage(request)).node_names == ["name-n1", "name-n2"]
-    assert [store.find(reference) for store in cluster.stores] == [None, None]
-    assert all(store.load(digest) for store in cluster.stores)
-
-
-def save(layout: Path, archive: Path) -> Path:
-    """Write an image as `docker save` does."""
-    arguments = ["copy", "-q", f"oci:{layout}:latest", f"docker-archive:{archive}"]
-    subprocess.run(["skopeo", *arguments], check=True, timeout=60)
-    return archive
-
-
 async def test_archive_is_imported_on_all_nodes(cluster: Cluster, tmp_path: Path) -> None:
-    archive = save(busybox_image(tmp_path / "layout"), tmp_path / "image.tar")
+    archive = tmp_path / "layout.tar"
+    with tarfile.open(archive, "w") as file:
+        file.add(busybox_image(tmp_path / "layout"), ".")
     response = await cluster.import_file(archive, image="team/app:1")
     assert not response.failures
     (image,) = response.images
@@ -214,16 +192,6 @@ async def test_archive_is_imported_on_all_nodes(cluster: Cluster, tmp_path: Path
     assert len(image.copies) == 2
     (image,) = await cluster.list(node="n1")
     assert [copy.node_name for copy in image.copies] == ["name-n1"]
-
-
-async def test_tar_of_an_oci_layout_is_imported(cluster: Cluster, tmp_path: Path) -> None:
-    layout = busybox_image(tmp_path / "layout")
-    archive = tmp_path / "layout.tar"
-    with tarfile.open(archive, "w") as file:
-        file.add(layout, ".")
-    response = await cluster.import_file(archive, image="team/app:2")
-    assert not response.failures
-    assert len(response.images[0].copies) == 2
 
 
 async def test_invalid_archive_is_refused_and_leaves_nothing(

@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from prism.project.v1 import project_pb2, project_pb2_grpc
 
 from prism_client import Prism
 from prism_client.errors import ClientError
@@ -20,7 +19,7 @@ from prism_daemon import tokens
 from prism_daemon.caller import Role
 from tests.identity_provider import IdentityProvider, identity_provider, write_login_config
 from tests.integration.control.tokens import bearer, create
-from tests.integration.harness import ControlNode, cluster, run_prismctl
+from tests.integration.harness import ControlNode, cluster, run_prismctl, wait_for
 
 Ctl = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -32,15 +31,10 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ControlNod
         yield made.nodes[0]
 
 
-@pytest.fixture
-def ctl(node: ControlNode) -> Ctl:
-    """Run prismctl with arguments, standard input and environment."""
-    return partial(run_prismctl, PRISM_API=node.api)
-
-
 def test_first_token_closes_the_cluster_and_login_opens_it(
-    node: ControlNode, ctl: Ctl, tmp_path: Path
+    node: ControlNode, tmp_path: Path
 ) -> None:
+    ctl = partial(run_prismctl, PRISM_API=node.api)
     assert "needs no tokens yet" in ctl("login", text="x").stderr
     made = ctl("token", "create", "me", "--role", "operator")
     assert "from now on, every call to this cluster needs one" in made.stderr
@@ -91,26 +85,17 @@ def test_damaged_credentials_are_reported(tmp_path: Path, monkeypatch: pytest.Mo
         Prism("127.0.0.1:1")
 
 
-@pytest.fixture
-def provider() -> Iterator[IdentityProvider]:
-    with identity_provider() as made:
-        yield made
-
-
 def test_people_log_in_with_the_identity_provider(
-    provider: IdentityProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    config, audit = write_login_config(provider, tmp_path), tmp_path / "audit"
-    flags = (f"--login-config={config}", f"--audit-log={audit}")
-    with cluster(tmp_path, 1, *flags) as made:
+    audit = tmp_path / "audit"
+    with identity_provider() as provider, cluster(tmp_path, 1, start=False) as made:
         (node,) = made.nodes
+        config = write_login_config(provider, tmp_path)
+        node.start(f"--login-config={config}", f"--audit-log={audit}").wait_ready()
         operator = create(node, "operator", Role.OPERATOR)
-        projects = project_pb2_grpc.ProjectServiceStub(node.channel)
-        projects.CreateProject(
-            project_pb2.CreateProjectRequest(name="ml"), timeout=20, metadata=bearer(operator)
-        )
-
+        node.call("CreateProject", bearer(operator), name="ml")
         browser = f"{sys.executable} -c 'from urllib import request; import sys; "
         browser += "request.urlopen(sys.argv[1])' %s"
         ctl = partial(run_prismctl, PRISM_API=node.api, BROWSER=browser)
@@ -118,6 +103,7 @@ def test_people_log_in_with_the_identity_provider(
         assert "Logged in as alice@example.org, user of project ml." in done.stderr, done.stderr
         assert ctl("whoami", "-o", "name").stdout == "alice@example.org\n"
         assert ctl("sandbox", "create", "mine", "--no-wait").returncode == 0
+        wait_for("the line follows the answer", lambda: "/CreateSandbox" in audit.read_text())
         lines = [json.loads(line) for line in audit.read_text().splitlines()]
         assert [line["caller"] for line in lines if line["method"].endswith("/CreateSandbox")] == [
             "alice@example.org"
@@ -141,9 +127,7 @@ def test_people_log_in_with_the_identity_provider(
         assert ctl("token", "rm", name, PRISM_TOKEN=operator).returncode == 0
 
 
-def _check_renewal(
-    ctl: Callable[..., subprocess.CompletedProcess[str]], provider: IdentityProvider, path: Path
-) -> None:
+def _check_renewal(ctl: Ctl, provider: IdentityProvider, path: Path) -> None:
     """Check that a token is replaced before it expires, if the provider agrees."""
     before = json.loads(path.read_text())
     (key,) = (each for each in before if each.startswith("renewal "))

@@ -1,30 +1,24 @@
-"""Add, remove and replace members while the cluster serves; backup, restore and recovery."""
+"""Form a cluster, and change its members while it serves; backup, restore and recovery."""
 
-import subprocess
+import shutil
+import signal
 from pathlib import Path
 
-import grpc
 import pytest
-from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
+from prism.cluster.v1 import cluster_pb2
 
+from prism_common.errors import PrismError
+from tests.integration.conftest import prismctl
 from tests.integration.harness import (
     STALE,
-    WAIT_S,
-    Cluster,
     ControlNode,
     cluster,
     logs_on_failure,
-    reason_of,
-    run_prismctl,
     run_prismd,
     wait_for,
 )
 from tests.integration.load import Load
 from tests.runbooks import Machine
-
-
-def service(node: ControlNode) -> cluster_pb2_grpc.ClusterServiceStub:
-    return cluster_pb2_grpc.ClusterServiceStub(node.channel)
 
 
 def voters(node: ControlNode) -> set[str]:
@@ -34,57 +28,99 @@ def voters(node: ControlNode) -> set[str]:
     }
 
 
-def join(made: Cluster, directory: Path, name: str) -> ControlNode:
-    """Start a node that joins the cluster; return it when it is a voter."""
-    node = ControlNode(directory / name, name, [f"--join={made.nodes[0].raft}"])
-    made.nodes.append(node)
-    node.start().wait_ready()
-    leader = made.leader()
-    wait_for(f"{name} votes", lambda: name in voters(leader))
-    return node
-
-
 def remove(node: ControlNode, name: str) -> None:
-    service(node).RemovePeer(cluster_pb2.RemovePeerRequest(peer=name), timeout=WAIT_S)
+    """Remove a member, as soon as the previous change of members is finished."""
+    wait_for(f"{name} is removed", lambda: node.reason("RemovePeer", peer=name) != "NOT_READY")
+    wait_for(f"{name} is gone", lambda: name not in voters(node))
 
 
-def leave(made: Cluster, node: ControlNode) -> None:
-    """Remove a node through another one, and stop it."""
-    stays = next(n for n in made.running if n is not node)
-    made.nodes.remove(node)
-    remove(stays, node.name)
-    assert node.stop() == 0
+def test_node_killed_while_the_cluster_forms_rejoins_it(tmp_path: Path) -> None:
+    with cluster(tmp_path, 3, "--strict-join", start=False) as made:
+        first, second, third = made.nodes
+        for number in (signal.SIGTERM, signal.SIGINT):
+            first.start().wait_readyz(503, "no cluster yet: found 1 of 3 members")
+            first.signal(number)
+            assert first.wait() == 0
+        assert "Traceback" not in first.log
+        first.start()
+        second.start().wait_readyz(503, "2 of 3")
+        second.kill()
+        third.start().wait_readyz(503, "2 of 3")
+        second.start()
+        made.wait_ready()
+        assert len({node.cluster().id for node in made.nodes}) == 1
 
 
-def test_cluster_grows_to_seven_and_shrinks_to_three_while_serving(tmp_path: Path) -> None:
-    left: list[ControlNode] = []
-    with cluster(tmp_path, 3) as made, Load(made, clients=2, pause_s=0.01) as load:
-        made.nodes[0].create("before")
-        for name in ("n4", "n5", "n6", "n7"):
-            node = join(made, tmp_path, name)
-            node.create(f"by-{name}")
-            assert {s.name for s in node.list_all()} >= {"before", f"by-{name}"}
-        assert voters(made.leader()) == {f"n{number}" for number in range(1, 8)}
-        # Remove the leader and a follower, twice.
-        for _ in range(2):
-            left += [made.leader(), made.followers()[0]]
-            leader = left[-2]
-            stays = next(n for n in made.running if n is not leader)
-            made.nodes.remove(leader)
+def test_member_of_another_cluster_is_refused(tmp_path: Path) -> None:
+    with cluster(tmp_path / "one", 3) as one, cluster(tmp_path / "two", 1) as two:
+        foreign = two.nodes[0]
+        member = one.followers()[0]
+        leader = one.leader()
+        foreign.stop()
+        member.stop()
+        # Start a node with the other cluster's data at the address of a member.
+        impostor = ControlNode(tmp_path / "impostor", foreign.name)
+        impostor.data, impostor.raft = foreign.data, member.raft
+        with logs_on_failure(impostor):
+            impostor.start()
+            impostor.wait_readyz(200, "leads")
+            wait_for(
+                "the leader says so",
+                lambda: [w for w in leader.cluster().warnings if "is not this member's" in w],
+            )
+            assert "refuses this member" in leader.log
+            leader.create("still-works")
+            assert impostor.list_all() == []
+
+
+def test_member_that_lost_its_disk_is_refused_until_it_was_removed(tmp_path: Path) -> None:
+    with cluster(tmp_path, 3) as made:
+        wiped, other = made.followers()
+        other.create("kept")
+        wiped.kill()
+        shutil.rmtree(wiped.data)
+        assert "remove the old member" in wiped.start().wait_readyz(503, "formed without this")
+        assert wiped.cluster().id == ""
+        assert wiped.cluster().warnings
+        listed = prismctl(f"{wiped.api},{other.api}", "peer", "ls", "-o", "name")
+        assert sorted(listed.stdout.split()) == ["n1", "n2", "n3"], listed.stderr
+        wait_for(
+            "the leader says that it is away",
+            lambda: (
+                [p.name for p in made.leader().cluster().peers if not p.reachable] == [wiped.name]
+            ),
+        )
+        wiped.kill()
+        wiped.flags = (f"--join={other.raft}",)
+        refused = run_prismd(*wiped.address_flags, *wiped.flags)
+        assert refused.returncode == 1
+        assert f"prismctl peer rm {wiped.name}" in refused.stderr
+        remove(other, wiped.name)
+        wiped.start().wait_ready()
+        wait_for("it votes", lambda: wiped.name in voters(other))
+        assert [s.name for s in wiped.list_all()] == ["kept"]
+
+
+def test_cluster_grows_and_shrinks_while_serving(tmp_path: Path) -> None:
+    with cluster(tmp_path, 3) as made:
+        with Load(made) as load:
+            for name in ("n4", "n5"):
+                load.wait_for_writes()
+                node = ControlNode(tmp_path / name, name, [f"--join={made.nodes[0].raft}"])
+                made.nodes.append(node)
+                node.start().wait_ready()
+            wait_for("all vote", lambda: len(voters(made.leader())) == 5)
+            leader = made.leader()
+            follower, stays, *_ = (node for node in made.nodes if node is not leader)
             remove(stays, leader.name)
             leader.wait_readyz(503, "removed from the cluster")
             assert leader.stop() == 0
-            leave(made, left[-1])
-        assert voters(made.leader()) == {node.name for node in made.nodes}
-        assert len(made.nodes) == 3
-        load.stop()
-        made.nodes[0].create("after")
-        for node in made.nodes:
-            assert load.lost_and_duplicated(node) == (0, 0)
-            assert {"before", "by-n7", "after"} <= {s.name for s in node.list_all()}
-        assert len(load.acknowledged) > 50
-        for node in left:
-            node.close()
+            remove(stays, follower.name)
+            assert follower.stop() == 0
+            load.wait_for_writes()
+        assert voters(stays) == {node.name for node in made.running}
+        for node in made.running:
+            load.check(node)
 
 
 def test_single_node_with_a_new_address_can_be_joined(tmp_path: Path) -> None:
@@ -98,41 +134,13 @@ def test_single_node_with_a_new_address_can_be_joined(tmp_path: Path) -> None:
         moved.wait_ready()
         joined.start().wait_ready()
         wait_for("both vote", lambda: voters(moved) == voters(joined) == {"solo", "second"})
-
-        def removed() -> bool:
-            try:
-                remove(moved, "second")
-            except grpc.RpcError as error:
-                if reason_of(error)[0] != "NOT_READY":  # the previous change is not finished
-                    raise
-                return False
-            return True
-
-        wait_for("it may be removed", removed)
+        remove(moved, "second")
         # Nobody tells the removed member, but it finds out.
         joined.wait_readyz(503, "this member is being removed|was removed")
         assert "solo leads" in moved.wait_ready()
     finally:
         joined.close()
         moved.close()
-
-
-def test_lost_member_is_replaced_under_the_same_name(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3) as made:
-        made.nodes[0].create("kept")
-        lost = made.followers()[0]
-        lost.kill()
-        made.nodes.remove(lost)
-        again = ControlNode(tmp_path / "again", lost.name, [f"--join={made.nodes[0].raft}"])
-        with logs_on_failure(again):
-            refused = run_prismd(*again.address_flags, *again.flags)
-            assert refused.returncode == 1
-            assert f"prismctl peer rm {lost.name}" in refused.stderr
-            remove(made.leader(), lost.name)
-            again.start().wait_ready()
-            wait_for("it votes", lambda: lost.name in voters(made.leader()))
-            assert [s.name for s in again.list_all()] == ["kept"]
-        lost.close()
 
 
 def test_runbooks_replace_a_dead_control_node_and_remove_one(tmp_path: Path) -> None:
@@ -161,38 +169,6 @@ def test_runbooks_replace_a_dead_control_node_and_remove_one(tmp_path: Path) -> 
         assert not fresh.data.exists()
         assert [s.name for s in others[0].list_all()] == ["kept"]
         lost.close()
-
-
-def test_leadership_is_handed_over_within_an_election_timeout(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3) as made:
-        follower = made.followers()[0]
-        answer = service(follower).TransferLeadership(
-            cluster_pb2.TransferLeadershipRequest(peer=follower.name), timeout=WAIT_S
-        )
-        assert answer.leader_id == follower.cluster().member_id
-        assert made.leader() is follower
-        follower.create("under-the-new-leader")
-        with pytest.raises(grpc.RpcError) as refused:
-            service(follower).TransferLeadership(
-                cluster_pb2.TransferLeadershipRequest(peer="nobody"), timeout=WAIT_S
-            )
-        assert refused.value.code() is grpc.StatusCode.NOT_FOUND
-
-
-def test_invalid_membership_changes_are_refused_with_a_reason(tmp_path: Path) -> None:
-    with cluster(tmp_path, 1) as made:
-        node = made.nodes[0]
-        with pytest.raises(grpc.RpcError) as refused:
-            remove(node, node.name)
-        assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-        assert "remove the last voter" in refused.value.details()
-        with pytest.raises(grpc.RpcError) as refused:
-            service(node).AddPeer(
-                cluster_pb2.AddPeerRequest(raft_address="127.0.0.1:1"), timeout=WAIT_S
-            )
-        assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
-        assert "prismd --join" in refused.value.details()
-        assert reason_of(refused.value)[0] == "WRONG_STATE"
 
 
 def test_backup_is_restored_as_a_new_cluster(tmp_path: Path) -> None:
@@ -258,23 +234,20 @@ def test_recover_makes_a_surviving_member_the_whole_cluster(tmp_path: Path) -> N
         assert "alone" in {s.name for s in survivor.list_all()}
 
 
-def test_prismctl_shows_and_changes_members(tmp_path: Path) -> None:
-    def ctl(node: ControlNode, *arguments: str) -> subprocess.CompletedProcess[str]:
-        return run_prismctl(f"--api={node.api}", *arguments)
-
+def test_prismctl_changes_members_and_invalid_changes_are_refused(tmp_path: Path) -> None:
     with cluster(tmp_path, 1) as made:
-        node = made.nodes[0]
+        (node,) = made.nodes
+        with pytest.raises(PrismError, match="remove the last voter"):
+            node.call("RemovePeer", peer="n1")
+        with pytest.raises(PrismError, match="prismd --join"):
+            node.call("AddPeer", raft_address="127.0.0.1:1")
+        assert node.reason("TransferLeadership", peer="nobody") == "NOT_FOUND"
         # Nothing listens at its --join address. It learns of the cluster when it is added.
         second = ControlNode(tmp_path / "n2", "n2", ["--join=127.0.0.1:1"])
         made.nodes.append(second)
         second.start().wait_readyz(503, "")
-        added = ctl(node, "-o", "name", "peer", "add", second.raft)
-        assert (added.returncode, added.stdout.strip()) == (0, "n2"), added.stderr
+        assert prismctl(node.api, "-o", "name", "peer", "add", second.raft).stdout == "n2\n"
         wait_for("it votes", lambda: "n2" in voters(node))
-        moved = ctl(node, "peer", "transfer-leader", "n2")
-        assert (moved.returncode, moved.stdout.strip()) == (0, "n2"), moved.stderr
-        kept = tmp_path / "kept"
-        assert ctl(second, "backup", str(kept)).returncode == 0
-        assert kept.stat().st_size > 0
-        removed = ctl(second, "peer", "rm", "n1")
-        assert (removed.returncode, removed.stdout.strip()) == (0, "n1"), removed.stderr
+        assert prismctl(second.api, "peer", "transfer-leader", "n2").stdout == "n2\n"
+        assert made.leader() is second
+        assert prismctl(second.api, "peer", "rm", "n1").stdout == "n1\n"

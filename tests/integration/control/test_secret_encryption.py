@@ -5,22 +5,12 @@ import os
 import secrets
 from pathlib import Path
 
-import grpc
-import pytest
-from prism.image.v1 import image_pb2, image_pb2_grpc
-from prism.secret.v1 import secret_pb2, secret_pb2_grpc
-
-from tests.integration.harness import WAIT_S, ControlNode, cluster, reason_of, wait_for
+from tests.integration.harness import cluster, wait_for
 from tests.runbooks import commands, run
 
 #: Where the package has the keys.
 PATH = "/etc/prism/secrets.key"
 OLD, NEW, OTHER = (base64.b64encode(os.urandom(32)).decode() for _ in range(3))
-
-
-def store(node: ControlNode, name: str, value: str, *, replace: bool = False) -> None:
-    request = secret_pb2.CreateSecretRequest(name=name, value=value, replace=replace)
-    secret_pb2_grpc.SecretServiceStub(node.channel).CreateSecret(request, timeout=WAIT_S)
 
 
 def files_with(directory: Path, text: str) -> list[str]:
@@ -42,19 +32,16 @@ def test_secrets_are_encrypted_on_the_disk_and_survive_a_new_key(tmp_path: Path)
             key.write_text("\n".join(lines))
             node.start().wait_ready()
 
-        store(node, "KEY", value)
-        login = image_pb2.LoginRequest(registry="ghcr.io", username="me", password=password)
-        image_pb2_grpc.RegistryServiceStub(node.channel).Login(login, timeout=WAIT_S)
+        node.call("CreateSecret", name="KEY", value=value)
+        node.call("Login", registry="ghcr.io", username="me", password=password)
         assert files_with(node.data, "ghcr.io")
         assert files_with(node.data, value) == files_with(node.data, password) == []
 
         restart(NEW, OLD)
         wait_for("the new key", lambda: "encrypted 2 secrets and passwords" in node.log)
         # Only the same value is accepted without `replace`. So this node can decrypt it.
-        store(node, "KEY", value)
-        with pytest.raises(grpc.RpcError) as refused:
-            store(node, "KEY", password)
-        assert reason_of(refused.value)[0] == "ALREADY_EXISTS"
+        node.call("CreateSecret", name="KEY", value=value)
+        assert node.reason("CreateSecret", name="KEY", value=password) == "ALREADY_EXISTS"
 
         restart(OTHER)
         wait_for("a warning", lambda: "2 secrets and passwords" in str(node.cluster().warnings))
@@ -63,9 +50,7 @@ def test_secrets_are_encrypted_on_the_disk_and_survive_a_new_key(tmp_path: Path)
         key.write_text(NEW + "\n")
         (name,) = run([commands("If the key is lost")[0].replace(PATH, str(key))], tmp_path).split()
         assert f"lacks the key {name}" in str(node.cluster().warnings)
-        with pytest.raises(grpc.RpcError) as refused:
-            store(node, "SECOND", value)
-        assert reason_of(refused.value)[0] == "SECRETS_KEY_MISSING"
-        store(node, "KEY", value, replace=True)
+        assert node.reason("CreateSecret", name="SECOND", value=value) == "SECRETS_KEY_MISSING"
+        node.call("CreateSecret", name="KEY", value=value, replace=True)
         assert files_with(node.data, value) == []
         assert value not in node.log

@@ -5,17 +5,14 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-import grpc
 import lmdb
 import pytest
-from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
 
+from prism_common.errors import PrismError
 from tests.integration.harness import (
-    WAIT_S,
     ControlNode,
     cluster,
     logs_on_failure,
-    reason_of,
     wait_for,
 )
 from tests.runbooks import Machine
@@ -38,10 +35,8 @@ def test_follower_far_behind_receives_a_snapshot(tmp_path: Path) -> None:
         assert behind.stop() == 0
         behind.start().wait_ready()
         assert len(behind.list_all()) == 151
-        for node in made.nodes:
-            snapshots = list((node.data / "snapshots").iterdir())
-            assert len(snapshots) <= 2, snapshots
-            assert not [path for path in snapshots if path.suffix == ".partial"]
+        directories = [node.data / "snapshots" for node in made.nodes]
+        wait_for("old snapshots go", lambda: all(len(os.listdir(it)) <= 2 for it in directories))
 
 
 @pytest.fixture
@@ -79,12 +74,10 @@ def test_writes_are_refused_only_while_the_disk_is_full(tmp_path: Path, small_di
         # Less than the reserve is free, so a write is refused before it is proposed.
         ballast = _fill(small_disk, 8 * 2**20)
         node.wait_readyz(503, "the disk is full: writes are refused")
-        with pytest.raises(grpc.RpcError) as caught:
-            node.create("refused")
-        assert caught.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
-        reason, retry_after_s = reason_of(caught.value)
-        assert reason == "DISK_FULL"
-        assert retry_after_s
+        with pytest.raises(PrismError) as caught:
+            node.call("CreateSandbox")
+        assert caught.value.reason == "DISK_FULL"
+        assert caught.value.retry_after_s
         assert [row.id for row in node.list_all()] == kept
 
         assert node.metric('prism_batcher_rejected_total{op="create"}') == 1
@@ -138,38 +131,26 @@ def test_new_node_on_a_full_disk_exits_with_one_line(tmp_path: Path, small_disk:
         assert "Traceback" not in node.log
 
 
-def test_truncated_database_is_refused(tmp_path: Path) -> None:
-    with cluster(tmp_path, 1) as one:
+def test_damaged_snapshot_and_truncated_database_are_refused(tmp_path: Path) -> None:
+    with cluster(tmp_path, 1, "--snapshot-entries=10", "--batching-enabled=false") as one:
         (node,) = one.nodes
-        for number in range(30):
-            node.create(f"s{number}")
+        for _ in range(30):
+            node.create()
+        wait_for("a snapshot", lambda: node.metric("prism_raft_snapshot_bytes") > 0)
         assert node.stop() == 0
+        for snapshot in (node.data / "snapshots").glob("*.snapshot"):
+            content = bytearray(snapshot.read_bytes())
+            content[len(content) // 2] ^= 1
+            snapshot.write_bytes(content)
+        assert node.start().wait() == 1
+        assert "is corrupt" in node.log
+
         database = node.data / "log" / "data.mdb"
         with lmdb.open(str(database.parent), max_dbs=2, readonly=True) as environment:
             used = (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]
         os.truncate(database, used * 2 // 3 // 4096 * 4096)
-        node.start()
-        assert node.wait() == 1
+        assert node.start().wait() == 1
         assert "was truncated" in node.log
-        assert "Traceback" not in node.log
-
-
-def test_snapshot_with_a_flipped_bit_is_refused(tmp_path: Path) -> None:
-    with cluster(tmp_path, 1, "--snapshot-entries=10", "--batching-enabled=false") as one:
-        (node,) = one.nodes
-        for number in range(30):
-            node.create(f"s{number}")
-        assert node.stop() == 0
-        # There may be two, if it was stopped before it removed the older one.
-        snapshots = list((node.data / "snapshots").glob("*.snapshot"))
-        assert 1 <= len(snapshots) <= 2
-        for snapshot in snapshots:
-            content = bytearray(snapshot.read_bytes())
-            content[len(content) // 2] ^= 1
-            snapshot.write_bytes(content)
-        node.start()
-        assert node.wait() == 1
-        assert "is corrupt" in node.log
         assert "Traceback" not in node.log
 
 
@@ -179,9 +160,7 @@ def test_leader_with_a_full_disk_transfers_leadership(tmp_path: Path, small_disk
         small.data = small_disk / "data"
         made.start()
         if made.leader() is not small:
-            cluster_pb2_grpc.ClusterServiceStub(small.channel).TransferLeadership(
-                cluster_pb2.TransferLeadershipRequest(peer=small.name), timeout=WAIT_S
-            )
+            small.call("TransferLeadership", peer=small.name)
         assert made.leader() is small
         kept = small.create("before").id
         _fill(small_disk, 8 * 2**20)

@@ -1,6 +1,5 @@
 """A whole cluster by mutual TLS: members, an agent, and prismctl."""
 
-import json
 import shutil
 import subprocess
 import threading
@@ -12,9 +11,6 @@ from typing import Self
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from prism.image.v1 import image_pb2, image_pb2_grpc
-from prism.node.v1 import node_pb2
-from prism.raft.v1 import raft_pb2, raft_pb2_grpc
 
 from prism_client import Prism
 from prism_common.errors import StartupError
@@ -23,6 +19,7 @@ from prism_common.rpc.tls import PeerRole
 from tests import certificates
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
+from tests.integration.control.tokens import Method, call
 from tests.runbooks import commands, run
 
 
@@ -36,61 +33,10 @@ def _prismctl(
     )  # fmt: skip
 
 
-async def test_members_agents_and_clients_authenticate_by_certificates(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made = tmp_path / "certificates"
-    certificates.make(made)
-    certificates.make(made, "agent/test-node")
+@pytest.fixture(autouse=True)
+def _own_identity(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Forget after each test which certificate this process uses."""
     monkeypatch.setattr(tls, "_identity", None)
-    tls.set_identity(PeerRole.CLIENT, certificates.files(made, "client"))
-    with harness.cluster(tmp_path, 3, *certificates.flags(made, "control")) as cluster:
-        control = ",".join(node.api for node in cluster.nodes)
-        agent = AgentProcess(
-            tmp_path / "agent", control, "--runtime=fake",
-            *certificates.flags(made, "agent-test-node"),
-        )  # fmt: skip
-        try:
-            await agent.start()
-            # The follower forwards the create to the leader, and GetHealth goes on to the agent.
-            api = cluster.followers()[0].api
-            created = _prismctl(api, made, "sandbox", "create", "one", "--wait", "-o", "json")
-            assert created.returncode == 0, created.stderr
-            assert json.loads(created.stdout)["name"] == "one"
-            health = cluster.leader().nodes.GetHealth(
-                node_pb2.GetHealthRequest(node="test-node"), timeout=harness.WAIT_S
-            )
-            assert health.checks
-        finally:
-            await agent.end()
-        # The Raft port refuses a client's certificate.
-        credentials = tls.channel_credentials()
-        assert credentials is not None
-        options = (tls.target_name_option(PeerRole.CONTROL),)
-        with (
-            grpc.secure_channel(cluster.nodes[0].raft, credentials, options) as channel,
-            pytest.raises(grpc.RpcError) as caught,
-        ):
-            raft_pb2_grpc.RaftServiceStub(channel).Discover(
-                raft_pb2.DiscoverRequest(), timeout=harness.WAIT_S
-            )
-        assert harness.reason_of(caught.value)[0] == "PERMISSION_DENIED"
-        # An agent gets the credentials for registries in its own session, and may not change them.
-        monkeypatch.setattr(tls, "_identity", None)
-        tls.set_identity(PeerRole.AGENT, certificates.files(made, "agent"))
-        credentials = tls.channel_credentials()
-        assert credentials is not None
-        login = image_pb2.LoginRequest(registry="ghcr.io", username="me", password="x")
-        with grpc.secure_channel(cluster.nodes[0].api, credentials, options) as channel:
-            registries = image_pb2_grpc.RegistryServiceStub(channel)
-            for call, request in (
-                (registries.Login, login),
-                (registries.Logout, image_pb2.LogoutRequest()),
-                (registries.ListLogins, image_pb2.ListLoginsRequest()),
-            ):
-                with pytest.raises(grpc.RpcError) as caught:
-                    call(request, timeout=harness.WAIT_S)
-                assert harness.reason_of(caught.value)[0] == "PERMISSION_DENIED"
 
 
 class _Client:
@@ -132,7 +78,6 @@ async def test_authority_is_replaced_while_the_cluster_serves(
     names = ("control", "agent-test-node", "client")
     certificates.make(old, "control", "agent/test-node", "client", days=100)
     shutil.copytree(old, live)
-    monkeypatch.setattr(tls, "_identity", None)
     tls.set_identity(PeerRole.CLIENT, certificates.files(live, "client"))
     for flag in certificates.flags(live, "client"):
         variable, _, value = flag.removeprefix("--").partition("=")
@@ -190,11 +135,12 @@ async def test_authority_is_replaced_while_the_cluster_serves(
             leader.start().wait_ready()
             created = _prismctl(leader.api, live, "sandbox", "create", "--wait")
             assert created.returncode == 0, created.stderr
+            assert leader.call("GetHealth", node="test-node").checks  # it calls the agent
         finally:
             await agent.end()
 
 
-def test_cli_reads_its_certificate_from_the_context_file(tmp_path: Path) -> None:
+def test_certificates_of_clients_agents_and_guests_allow_different_things(tmp_path: Path) -> None:
     made = tmp_path / "certificates"
     certificates.make(made)
     with harness.cluster(tmp_path, 1, *certificates.flags(made, "control")) as cluster:
@@ -209,7 +155,16 @@ def test_cli_reads_its_certificate_from_the_context_file(tmp_path: Path) -> None
         info = harness.run_prismctl("info", XDG_CONFIG_HOME=str(tmp_path))
         assert info.returncode == 0, info.stderr
         assert "Leader:" in info.stdout
-        _check_guest(cluster.nodes[0].api, made)
+        # The Raft port refuses a client's certificate.
+        tls.set_identity(PeerRole.CLIENT, given)
+        with harness.open_blocking_channel(node.raft, ()) as channel:
+            discover = Method("/prism.raft.v1.RaftService/Discover", "unary_unary")
+            assert call(channel, discover).reason == "PERMISSION_DENIED"
+        # An agent gets the credentials for registries in its own session, and may not change them.
+        tls.set_identity(PeerRole.AGENT, certificates.files(made, "agent"))
+        for method in ("Login", "Logout", "ListLogins"):
+            assert node.reason(method) == "PERMISSION_DENIED"
+        _check_guest(node.api, made)
 
 
 def _check_guest(api: str, made: Path) -> None:
@@ -228,21 +183,20 @@ def _check_guest(api: str, made: Path) -> None:
     assert "the token is incomplete" in refused.stderr
 
 
-async def test_a_node_group_gets_certificates_and_renews_them(
+def test_a_node_group_gets_certificates_and_renews_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made, nodes = tmp_path / "certificates", tmp_path / "nodes"
     certificates.make(made)
-    monkeypatch.setattr(tls, "_identity", None)
     tls.set_identity(PeerRole.CLIENT, certificates.files(made, "client"))
     key = f"--tls-ca-key={made / 'ca-key.pem'}"
     monkeypatch.setenv("LOCAL_NODES_DIRECTORY", str(nodes))
     with harness.cluster(tmp_path, 1, *certificates.flags(made, "control"), key) as cluster:
-        call = partial(_prismctl, cluster.nodes[0].api, made)
+        ctl = partial(_prismctl, cluster.nodes[0].api, made)
         options = ("--option=runtime=fake", "--idle=1s")
-        created = call("group", "create", "cpu", "--provider=local", "--max=1", *options)
+        created = ctl("group", "create", "cpu", "--provider=local", "--max=1", *options)
         assert created.returncode == 0, created.stderr
-        assert call("create", "one").returncode == 0
+        assert ctl("create", "one").returncode == 0
         (directory,) = nodes.iterdir()
 
         def is_renewed() -> bool:
@@ -256,34 +210,31 @@ async def test_a_node_group_gets_certificates_and_renews_them(
 
         in_a_month_s = time.time() + 30 * 86400
         harness.wait_for("a longer certificate", is_renewed)
-        assert call("rm", "one").returncode == 0
+        assert ctl("rm", "one").returncode == 0
         harness.wait_for("the end of the node", lambda: not list(nodes.iterdir()))
 
 
-async def test_regions_trust_each_other_by_their_authorities(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_regions_trust_each_other_by_their_authorities(tmp_path: Path) -> None:
     made = {name: tmp_path / name for name in ("east", "west")}
     for directory in made.values():
         certificates.make(directory)
     both = "".join((directory / "ca.pem").read_text() for directory in made.values())
     for directory in made.values():
         (directory / "ca.pem").write_text(both)
-    monkeypatch.setattr(tls, "_identity", None)
     tls.set_identity(PeerRole.CLIENT, certificates.files(made["east"], "client"))
     east, west = (
         harness.cluster(tmp_path / f"{name}-data", 1, *certificates.flags(directory, "control"))
         for name, directory in made.items()
     )
     with east as first, west as second:
-        call = partial(_prismctl, first.nodes[0].api, made["east"])
-        joined = call("region", "join", "west", second.nodes[0].api, "--here", "east")
+        ctl = partial(_prismctl, first.nodes[0].api, made["east"])
+        joined = ctl("region", "join", "west", second.nodes[0].api, "--here", "east")
         assert joined.returncode == 0, joined.stderr
-        created = call("create", "west/web", "--no-wait")
+        created = ctl("create", "west/web", "--no-wait")
         assert created.returncode == 0, created.stderr
-        assert "west/web" in call("ls", "--all-regions").stdout
+        assert "west/web" in ctl("ls", "--all-regions").stdout
         # The other region answers that it has none. Otherwise the message would go on.
-        assert call("snapshot", "info", "none").stderr.endswith("see `prismctl snapshot ls`\n")
+        assert ctl("snapshot", "info", "none").stderr.endswith("see `prismctl snapshot ls`\n")
         # The other one also calls this one.
         listed = _prismctl(
             second.nodes[0].api, made["west"], "ls", "--region", "east", "-o", "name"

@@ -11,17 +11,14 @@ import grpc
 import pytest
 from prism.access.v1 import access_pb2 as pb
 from prism.access.v1 import access_pb2_grpc
-from prism.project.v1 import project_pb2, project_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_common.rpc.status import from_rpc_error
+from prism_common.errors import PrismError
 from prism_control.api.access import rules
 from prism_daemon import tokens
 from prism_daemon.caller import Role
 from tests.integration.control.tokens import (
-    LIST_SANDBOXES,
     TIMEOUT_S,
-    access,
     bearer,
     call,
     create,
@@ -29,7 +26,7 @@ from tests.integration.control.tokens import (
     methods,
     socket_channel,
 )
-from tests.integration.harness import Cluster, ControlNode, cluster, wait_for
+from tests.integration.harness import ControlNode, cluster, reason_of_stream, wait_for
 
 
 @pytest.fixture(scope="module")
@@ -43,9 +40,8 @@ def open_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlNode]
 def operator(open_node: ControlNode) -> str:
     """The first token; from now on the node is closed."""
     assert failure(open_node) == ""
-    with pytest.raises(grpc.RpcError) as caught:
+    with pytest.raises(PrismError, match="must have the role operator"):
         create(open_node, "first", Role.ADMIN)
-    assert "must have the role operator" in from_rpc_error(caught.value).message
     return create(open_node, "first", Role.OPERATOR)
 
 
@@ -80,124 +76,72 @@ def test_a_role_allows_exactly_the_methods_of_the_table(node: ControlNode, opera
         assert failure(node, secret) == ""
 
 
-def test_invalid_tokens_are_refused(node: ControlNode, operator: str) -> None:
-    last = "0" if operator[-1] != "0" else "1"
-    for wrong in (
-        operator[:-1] + last,
-        tokens.create_token(),
-        "x",
-        operator.swapcase(),
-        "x" * 5000,
-    ):
+def test_invalid_expired_and_rotated_tokens_are_refused(node: ControlNode, operator: str) -> None:
+    short = create(node, "short", Role.USER, operator, ttl_s=1)
+    old = create(node, "turns", Role.USER, operator)
+    assert failure(node, old) == ""
+    assert failure(node, node.call("RotateToken", bearer(operator), token="turns").secret) == ""
+    misspelled = operator[:-1] + ("0" if operator[-1] != "0" else "1")
+    for wrong in (old, misspelled, tokens.create_token(), "x", operator.swapcase(), "x" * 5000):
         assert failure(node, wrong) == "UNAUTHENTICATED"
-    for metadata in ((("authorization", operator),), (("authorization", "Basic " + operator),)):
-        error = call(node.channel, LIST_SANDBOXES, metadata)
-        assert error is not None
-        assert operator not in str(error.status)
-    secret = create(node, "short", Role.USER, operator, ttl_s=1)
-    wait_for("the token expires", lambda: failure(node, secret) == "UNAUTHENTICATED")
+    for header in (operator, f"Basic {operator}"):
+        with pytest.raises(PrismError) as caught:
+            node.call("ListSandboxes", (("authorization", header),))
+        assert operator not in str(caught.value.status)
+    wait_for("the token expires", lambda: failure(node, short) == "UNAUTHENTICATED")
 
 
 def test_token_is_valid_for_its_project_only(node: ControlNode, operator: str) -> None:
-    projects = project_pb2_grpc.ProjectServiceStub(node.channel)
     for name in ("web", "other"):
-        request = project_pb2.CreateProjectRequest(name=name)
-        projects.CreateProject(request, timeout=TIMEOUT_S, metadata=bearer(operator))
+        node.call("CreateProject", bearer(operator), name=name)
     admin = create(node, "web-admin", Role.ADMIN, operator, project="web")
     assert failure(node, admin, "web") == ""
     assert failure(node, admin, "other") == "PERMISSION_DENIED"
     assert failure(node, operator, "other") == ""
-    me = access(node).GetCaller(pb.GetCallerRequest(), timeout=TIMEOUT_S, metadata=bearer(admin))
+    me = node.call("GetCaller", bearer(admin))
     assert (me.name, me.role, me.project) == ("web-admin", pb.ROLE_ADMIN, "web")
     everybody = create(node, "default-user", Role.USER, operator, project="default")
-    assert access(node).GetCaller(pb.GetCallerRequest(), metadata=bearer(everybody)).project == ""
+    assert node.call("GetCaller", bearer(everybody)).project == ""
     # An admin manages the tokens of its own project, but not those of others, nor operators.
     create(node, "web-user", Role.USER, admin)
-    listed = access(node).ListTokens(
-        pb.ListTokensRequest(), timeout=TIMEOUT_S, metadata=bearer(admin)
-    )
-    assert [token.name for token in listed.tokens] == ["web-admin", "web-user"]
-    assert listed.tokens[0].HasField("last_use_time")
-    for role, project in ((Role.OPERATOR, ""), (Role.USER, "other")):
-        with pytest.raises(grpc.RpcError) as caught:
-            create(node, "more", role, admin, project=project)
-        assert from_rpc_error(caught.value).reason == "PERMISSION_DENIED"
-    with pytest.raises(grpc.RpcError) as caught:
-        access(node).RevokeToken(
-            pb.RevokeTokenRequest(token="first"), timeout=TIMEOUT_S, metadata=bearer(admin)
-        )
-    assert from_rpc_error(caught.value).reason == "NOT_FOUND"
+    listed = node.call("ListTokens", bearer(admin)).tokens
+    assert [token.name for token in listed] == ["web-admin", "web-user"]
+    assert listed[0].HasField("last_use_time")
+    for more in ({"role": Role.OPERATOR}, {"role": Role.USER, "project": "other"}):
+        assert node.reason("CreateToken", bearer(admin), name="more", **more) == "PERMISSION_DENIED"
+    assert node.reason("RevokeToken", bearer(admin), token="first") == "NOT_FOUND"
 
 
-def test_projects_use_the_same_names_for_their_tokens(node: ControlNode, operator: str) -> None:
-    projects = project_pb2_grpc.ProjectServiceStub(node.channel)
-    secrets = {}
+def test_names_of_tokens_belong_to_a_project_and_hide_no_id(
+    node: ControlNode, operator: str
+) -> None:
+    secrets = []
     for project in ("east", "west"):
-        request = project_pb2.CreateProjectRequest(name=project)
-        projects.CreateProject(request, timeout=TIMEOUT_S, metadata=bearer(operator))
+        node.call("CreateProject", bearer(operator), name=project)
         admin = create(node, "boss", Role.ADMIN, operator, project=project)
-        secrets[project] = create(node, "ci", Role.USER, admin)
-        with pytest.raises(grpc.RpcError) as caught:
-            create(node, "ci", Role.USER, admin)
-        assert from_rpc_error(caught.value).reason == "ALREADY_EXISTS"
-    # An operator has to say which one is meant.
-    revoke = pb.RevokeTokenRequest(token="ci")
-    with pytest.raises(grpc.RpcError) as caught:
-        access(node).RevokeToken(revoke, timeout=TIMEOUT_S, metadata=bearer(operator))
-    assert "several projects have a token 'ci'" in from_rpc_error(caught.value).message
-    access(node).RevokeToken(revoke, timeout=TIMEOUT_S, metadata=bearer(operator, "east"))
-    assert [failure(node, secret) for secret in secrets.values()] == ["UNAUTHENTICATED", ""]
+        secrets.append(create(node, "ci", Role.USER, admin))
+        assert node.reason("CreateToken", bearer(admin), name="ci", role=1) == "ALREADY_EXISTS"
+    with pytest.raises(PrismError, match="several projects have a token 'ci'"):
+        node.call("RevokeToken", bearer(operator), token="ci")
+    node.call("RevokeToken", bearer(operator, "east"), token="ci")
+    assert [failure(node, secret) for secret in secrets] == ["UNAUTHENTICATED", ""]
+    leaked = node.call("GetCaller", bearer(secrets[1])).token_id
+    create(node, leaked, Role.USER, admin)
+    node.call("RevokeToken", bearer(operator), token=leaked)
+    assert failure(node, secrets[1]) == "UNAUTHENTICATED"
 
 
-def test_rotated_token_has_a_new_secret(node: ControlNode, operator: str) -> None:
-    old = create(node, "turns", Role.USER, operator)
-    request = pb.RotateTokenRequest(token="turns")
-    new = access(node).RotateToken(request, timeout=TIMEOUT_S, metadata=bearer(operator)).secret
-    assert (failure(node, old), failure(node, new)) == ("UNAUTHENTICATED", "")
-
-
-def test_watch_ends_when_its_token_is_revoked(node: ControlNode, operator: str) -> None:
-    secret = create(node, "watcher", Role.VIEWER, operator)
-    watch = node.sandboxes.WatchSandboxes(
-        sandbox_pb2.WatchSandboxesRequest(), timeout=TIMEOUT_S, metadata=bearer(secret)
-    )
-    watch.initial_metadata()
-    request = pb.RevokeTokenRequest(token="watcher")
-    access(node).RevokeToken(request, timeout=TIMEOUT_S, metadata=bearer(operator))
-    with pytest.raises(grpc.RpcError) as caught:
-        for _ in watch:
-            pass
-    assert from_rpc_error(caught.value).reason == "UNAUTHENTICATED"
-    assert caught.value.code() is grpc.StatusCode.UNAUTHENTICATED
-
-
-def test_create_that_waits_for_quota_ends_with_its_token(node: ControlNode, operator: str) -> None:
-    projects = project_pb2_grpc.ProjectServiceStub(node.channel)
-    limited = project_pb2.CreateProjectRequest(name="limited")
-    limited.quota.sandboxes = 1
-    projects.CreateProject(limited, timeout=TIMEOUT_S, metadata=bearer(operator))
-    secret = create(node, "eager", Role.USER, operator, project="limited")
+def test_watch_and_waiting_create_end_with_their_token(node: ControlNode, operator: str) -> None:
+    node.call("CreateProject", bearer(operator), name="limited", quota={"sandboxes": 1})
+    eager = bearer(create(node, "eager", Role.USER, operator, project="limited"))
+    node.call("CreateSandbox", eager)
     request = sandbox_pb2.CreateSandboxRequest(wait_for_quota=True)
-    first = node.sandboxes.CreateSandbox(request, timeout=TIMEOUT_S, metadata=bearer(secret))
-    waiting = node.sandboxes.CreateSandbox.future(request, timeout=30, metadata=bearer(secret))
-    revoke = pb.RevokeTokenRequest(token="eager")
-    access(node).RevokeToken(revoke, timeout=TIMEOUT_S, metadata=bearer(operator))
-    with pytest.raises(grpc.RpcError) as caught:
-        waiting.result()
-    assert from_rpc_error(caught.value).reason == "UNAUTHENTICATED"
-    node.sandboxes.DeleteSandbox(
-        sandbox_pb2.DeleteSandboxRequest(sandbox=first.id),
-        timeout=TIMEOUT_S,
-        metadata=bearer(operator, "limited"),
-    )
-
-
-def test_socket_in_the_data_directory_needs_no_token(node: ControlNode) -> None:
-    assert stat.S_IMODE((node.data / "api.sock").stat().st_mode) == 0o600
-    with socket_channel(node) as channel:
-        stub = access_pb2_grpc.AccessServiceStub(channel)
-        me = stub.GetCaller(pb.GetCallerRequest(), timeout=TIMEOUT_S)
-        assert me.role == pb.ROLE_OPERATOR
+    waiting = node.sandboxes.CreateSandbox.future(request, timeout=TIMEOUT_S, metadata=eager)
+    watch = node.call("WatchSandboxes", eager)
+    next(watch)
+    node.call("RevokeToken", bearer(operator), token="eager")
+    assert reason_of_stream(watch) == "UNAUTHENTICATED"
+    assert waiting.code() is grpc.StatusCode.UNAUTHENTICATED
 
 
 def test_secrets_are_neither_logged_nor_stored(node: ControlNode, operator: str) -> None:
@@ -207,42 +151,36 @@ def test_secrets_are_neither_logged_nor_stored(node: ControlNode, operator: str)
             assert operator.encode() not in path.read_bytes(), path
 
 
-def test_restarted_node_refuses_calls_without_a_token_from_the_start(
-    tmp_path: Path, slack: int
-) -> None:
+def test_all_nodes_refuse_a_revoked_token_also_without_a_leader(tmp_path: Path) -> None:
     with cluster(tmp_path, 3) as three:
-        _check_revocation(three, slack)
+        lonely = three.followers()[0]
+        others = [node for node in three.nodes if node is not lonely]
+        operator = create(lonely, "first", Role.OPERATOR)
+        # The socket needs no token, also if the call is forwarded to the leader.
+        assert stat.S_IMODE((lonely.data / "api.sock").stat().st_mode) == 0o600
+        with socket_channel(lonely) as channel:
+            request = pb.CreateTokenRequest(name="user", role=pb.ROLE_USER)
+            stub = access_pb2_grpc.AccessServiceStub(channel)
+            user = stub.CreateToken(request, timeout=TIMEOUT_S).secret
+        assert [failure(node, user) for node in three.nodes] == [""] * 3
+        others[0].call("RevokeToken", bearer(operator), token="user")
+        promised_s = time.monotonic() + 1
 
+        def is_refused() -> bool:
+            is_due = time.monotonic() > promised_s
+            reasons = {failure(node, user) for node in three.nodes}
+            assert not is_due or "" not in reasons
+            return reasons == {"UNAUTHENTICATED"}
 
-def _check_revocation(three: Cluster, slack: int) -> None:
-    first = three.nodes[0]
-    operator = create(first, "first", Role.OPERATOR)
-    user = create(first, "user", Role.USER, operator)
-    for node in three.nodes:
-        wait_for(f"{node.name} knows the token", lambda node=node: failure(node, user) == "")
-    lonely = next(node for node in three.nodes if not node.leads)
-    others = [node for node in three.nodes if node is not lonely]
-    # A call through the socket of a follower is forwarded to the leader.
-    with socket_channel(lonely) as channel:
-        stub = access_pb2_grpc.AccessServiceStub(channel)
-        stub.CreateToken(
-            pb.CreateTokenRequest(name="by-socket", role=pb.ROLE_USER), timeout=TIMEOUT_S
-        )
-    request = pb.RevokeTokenRequest(token="user")
-    access(others[0]).RevokeToken(request, timeout=TIMEOUT_S, metadata=bearer(operator))
-    revoked_s = time.monotonic()
-    for node in three.nodes:
-        wait_for(f"{node.name} refuses it", lambda node=node: failure(node, user) != "")
-    assert time.monotonic() - revoked_s < slack
-    # Without contact to the others, a node can no longer check a token, also after a restart.
-    for node in others:
-        node.kill()
-    wait_for("it notices", lambda: failure(lonely, operator) == "NO_LEADER")
-    lonely.kill()
-    lonely.start()
-    wait_for("it listens", lambda: (lonely.data / "api.sock").exists() and lonely.get("/readyz")[0])
-    for secret in ("", user, operator):
-        assert failure(lonely, secret) in ("NO_LEADER", "UNAUTHENTICATED")
-    for node in others:
-        node.start()
-    assert failure(three.wait_ready().nodes[0], operator) == ""
+        wait_for("all refuse it", is_refused)
+        # Without contact to the others, a node can no longer check a token, also after a restart.
+        for node in others:
+            node.kill()
+        wait_for("it notices", lambda: failure(lonely, operator) == "NO_LEADER")
+        lonely.kill()
+        lonely.start().wait_readyz(503, "voters|leader")
+        assert failure(lonely) in ("NO_LEADER", "UNAUTHENTICATED")
+        for node in others:
+            node.start()
+        three.wait_ready()
+        assert (failure(lonely, operator), failure(lonely, user)) == ("", "UNAUTHENTICATED")

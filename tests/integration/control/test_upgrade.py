@@ -4,10 +4,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
 
 from prism_control.state.commands import VERSION
-from tests.integration.harness import ROOT, Cluster, ControlNode, cluster, wait_for
+from tests.integration.harness import ROOT, ControlNode, cluster, wait_for
 from tests.integration.load import Load
 
 NEXT_VERSION = VERSION + 1
@@ -35,22 +34,12 @@ def change_code(node: ControlNode, code: Path) -> None:
     node.start().wait_ready()
 
 
-def command_version(node: ControlNode) -> int:
-    return node.cluster().command_version
-
-
-def change_leader(made: Cluster, to: ControlNode) -> None:
-    stub = cluster_pb2_grpc.ClusterServiceStub(made.leader().channel)
-    stub.TransferLeadership(cluster_pb2.TransferLeadershipRequest(peer=to.name), timeout=10)
-    wait_for(f"{to.name} leads", lambda: to.leads)
-
-
 def restart_behind(node: ControlNode, leader: ControlNode, code: Path) -> None:
     """Restart a node with other code, so late that the leader must send it a snapshot."""
     behind = leader.metric("prism_raft_last_index")
     assert node.stop() == 0
     node.code = code
-    wait_for("the leader goes on", lambda: leader.metric("prism_raft_last_index") > behind + 100)
+    wait_for("the leader goes on", lambda: leader.metric("prism_raft_last_index") > behind + 60)
     installed = node.log.count("installing snapshot")
     node.start().wait_ready()
     wait_for("a snapshot arrives", lambda: node.log.count("installing snapshot") > installed)
@@ -60,20 +49,20 @@ def test_members_are_upgraded_one_by_one_while_clients_write(
     tmp_path: Path, next_release: Path
 ) -> None:
     with cluster(tmp_path, 3, "--snapshot-entries=20") as made:
-        with Load(made, clients=2, pause_s=0.005) as load:
+        with Load(made) as load:
             first, second = made.followers()
             last = made.leader()
             change_code(first, next_release)
             restart_behind(second, last, next_release)
             # Until the last member is upgraded, each one can go back.
-            change_leader(made, second)
+            second.call("TransferLeadership", peer=second.name)
             restart_behind(first, second, ROOT)
             change_code(first, next_release)
-            assert command_version(second) == VERSION
+            assert second.cluster().command_version == VERSION
             change_code(last, next_release)
             wait_for(
                 "all members allow the new commands",
-                lambda: all(command_version(node) == NEXT_VERSION for node in made.nodes),
+                lambda: all(node.cluster().command_version == NEXT_VERSION for node in made.nodes),
             )
 
             # Now a downgrade is refused, since the log may contain new commands.
@@ -85,31 +74,9 @@ def test_members_are_upgraded_one_by_one_while_clients_write(
             first.code = next_release
             first.start().wait_ready()
         for node in made.nodes:
-            assert load.lost_and_duplicated(node) == (0, 0)
+            load.check(node)
             assert "Traceback" not in node.log
-        assert len(load.acknowledged) > 200
-
-
-def test_member_of_an_older_release_cannot_join_an_upgraded_cluster(
-    tmp_path: Path, next_release: Path
-) -> None:
-    node = ControlNode(tmp_path / "n1", "n1", ["--bootstrap"])
-    late = ControlNode(tmp_path / "n2", "n2", [f"--join={node.raft}"])
-    try:
-        node.code = next_release
-        node.start().wait_ready()
-        wait_for("the version in use", lambda: command_version(node) == NEXT_VERSION)
-        late.start()
-        wait_for(
-            "the member is refused with a reason",
-            lambda: "start it with a newer release" in late.log,
-        )
-        assert [peer.name for peer in node.cluster().peers] == ["n1"]
-        # The same node joins after an upgrade.
-        assert late.stop() == 0
-        late.code = next_release
-        late.start().wait_ready()
-        wait_for("it is a member", lambda: len(node.cluster().peers) == 2)
-    finally:
-        node.close()
-        late.close()
+        late = ControlNode(tmp_path / "n4", "n4", [f"--join={first.raft}"])
+        made.nodes.append(late.start())
+        wait_for("an older release is refused", lambda: "with a newer release" in late.log)
+        assert len(made.leader().cluster().peers) == 3

@@ -11,7 +11,6 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
     ProtoReflectionDescriptorDatabase,
 )
-from prism.access.v1 import access_pb2 as pb
 from prism.access.v1 import access_pb2_grpc
 
 from prism_common.rpc.status import RemoteError, from_rpc_error
@@ -27,9 +26,6 @@ class Method:
 
     path: str
     kind: str
-
-
-LIST_SANDBOXES = Method("/prism.sandbox.v1.SandboxService/ListSandboxes", "unary_unary")
 
 
 def methods(channel: grpc.Channel) -> Iterator[Method]:
@@ -76,14 +72,10 @@ def create(
     node: ControlNode, name: str, role: int, by: str = "", project: str = "", ttl_s: int = 0
 ) -> str:
     """Create a token and return its secret."""
-    request = pb.CreateTokenRequest(name=name, role=pb.Role.ValueType(role), project=project)
-    if ttl_s:
-        request.ttl.seconds = ttl_s
-    metadata = bearer(by) if by else ()
-    return access(node).CreateToken(request, timeout=TIMEOUT_S, metadata=metadata).secret
+    metadata, ttl = bearer(by) if by else (), {"seconds": ttl_s} if ttl_s else None
+    return node.call("CreateToken", metadata, name=name, role=role, project=project, ttl=ttl).secret
 
 
 def failure(node: ControlNode, secret: str = "", project: str = "") -> str:
     """Return the reason why ListSandboxes fails with a token; empty if it succeeds."""
-    error = call(node.channel, LIST_SANDBOXES, bearer(secret, project) if secret else ())
-    return "" if error is None else error.reason
+    return node.reason("ListSandboxes", bearer(secret, project) if secret else ())

@@ -20,7 +20,7 @@ from tests import certificates
 from tests.integration import harness
 from tests.integration.agent.conftest import running, why_no_sandboxes
 from tests.integration.agent.process import AgentProcess
-from tests.integration.control.tokens import create
+from tests.integration.control.tokens import bearer, create
 from tests.integration.gateway.client import GatewayClient
 from tests.ports import free_port
 from tests.security.tenancy import teams
@@ -53,8 +53,7 @@ class Arena:
         """Create another project for an attack, with one sandbox and a token."""
         admin = teams.add_project(self.operator, name)
         secret = create(self.node, f"{name}-token", role, self.operator.secret, name)
-        request = pb.CreateSandboxRequest(wait_until=pb.WAIT_UNTIL_READY)
-        return Red(secret, admin.sandbox("CreateSandbox", request).id)
+        return Red(secret, admin.call("CreateSandbox", wait_until=pb.WAIT_UNTIL_READY).id)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +89,7 @@ async def arena(secured: Path, tmp_path_factory: pytest.TempPathFactory) -> Asyn
         )  # fmt: skip
         with _gateway(node, secured, operator) as gateway:
             async with running(agent):
+                node.wait_for_nodes(1, bearer(operator.secret))
                 blue = teams.add_project(operator, "blue")
                 names = teams.furnish(blue, tmp_path_factory.mktemp("blue"))
                 harness.wait_for("the gateway", gateway.is_ready)

@@ -6,7 +6,6 @@ All things of blue contain the word `SECRET` where only blue may see it.
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -14,13 +13,8 @@ from typing import Any, Final
 import grpc
 from google.protobuf import text_format
 from google.protobuf.message import Message
-from prism.access.v1 import access_pb2, access_pb2_grpc
 from prism.image.v1 import image_pb2, image_pb2_grpc
-from prism.project.v1 import project_pb2, project_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
-from prism.sandbox.v1 import sandbox_pb2_grpc
-from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
-from prism.volume.v1 import volume_pb2, volume_pb2_grpc
 
 from prism_daemon.caller import Role
 from tests.image_builder import busybox_image
@@ -81,22 +75,21 @@ class Team:
     node: harness.ControlNode
     secret: str
 
-    def call(self, stub: Any, method: str, request: Any) -> Any:
+    def call(self, method: str, **fields: Any) -> Any:
         """Return the response, or all responses of a stream."""
-        answer = getattr(stub(self.node.channel), method)(
-            request, timeout=TIMEOUT_S, metadata=bearer(self.secret)
-        )
+        answer = self.node.call(method, bearer(self.secret), **fields)
         return answer if isinstance(answer, Message) else list(answer)
 
-    def sandbox(self, method: str, request: Any) -> Any:
-        return self.call(sandbox_pb2_grpc.SandboxServiceStub, method, request)
+    def send(self, method: Any, request: Message) -> Any:
+        """Call the method of a stub that takes a stream of requests."""
+        return method(iter([request]), timeout=TIMEOUT_S, metadata=bearer(self.secret))
 
     def run(self, sandbox: str, *argv: str, request_id: str = "", detach: bool = False) -> str:
         """Run a command in a sandbox, and return the id of the exec."""
         start = pb.ExecStart(
             sandbox=sandbox, argv=argv, env={"KEY": PASSWORD}, request_id=request_id, detach=detach
         )
-        responses = self.sandbox("Exec", iter([pb.ExecRequest(start=start)]))
+        responses = list(self.send(self.node.sandboxes.Exec, pb.ExecRequest(start=start)))
         assert detach or responses[-1].exit.exit_code == 0, responses
         return str(responses[0].started.exec_id)
 
@@ -108,8 +101,7 @@ def operator(node: harness.ControlNode) -> Team:
 
 def add_project(boss: Team, name: str) -> Team:
     """Create a project, and return its administrator."""
-    request = project_pb2.CreateProjectRequest(name=name)
-    boss.call(project_pb2_grpc.ProjectServiceStub, "CreateProject", request)
+    boss.call("CreateProject", name=name)
     return Team(boss.node, create(boss.node, f"{name}-ci", Role.ADMIN, boss.secret, name))
 
 
@@ -123,33 +115,25 @@ def furnish(team: Team, directory: Path) -> Names:
     )
     archive = layout.with_suffix(".tar")
     subprocess.run(["tar", "-cf", archive, "-C", layout, "."], check=True)
-    parts = [image_pb2.ImportImageRequest(image=IMAGE, data=archive.read_bytes())]
-    (image,) = team.call(image_pb2_grpc.ImageServiceStub, "ImportImage", iter(parts)).images
-    create_volume = volume_pb2.CreateVolumeRequest(name="blue-files", size_bytes=64 << 20)
-    volume = team.call(volume_pb2_grpc.VolumeServiceStub, "CreateVolume", create_volume)
+    request = image_pb2.ImportImageRequest(image=IMAGE, data=archive.read_bytes())
+    images = image_pb2_grpc.ImageServiceStub(team.node.channel)
+    (image,) = team.send(images.ImportImage, request).images
+    volume = team.call("CreateVolume", name="blue-files", size_bytes=64 << 20)
     spec = pb.SandboxSpec(image=IMAGE, env={"KEY": PASSWORD}, labels={"note": SECRET})
     spec.network.private.name = "blue-net"
     spec.network.private.hostnames.append("web")
     spec.volumes.add(name=volume.name, path="/data")
     spec.main_process.SetInParent()
-    sandbox = team.sandbox(
-        "CreateSandbox",
-        pb.CreateSandboxRequest(
-            name="blue-web", spec=spec, request_id="blue-request",
-            wait_until=pb.WAIT_UNTIL_READY,
-        ),
-    )  # fmt: skip
+    ready = {"request_id": "blue-request", "wait_until": pb.WAIT_UNTIL_READY}
+    sandbox = team.call("CreateSandbox", name="blue-web", spec=spec, **ready)
     wait = f"until wget -qO- http://127.0.0.1:{PORT}; do sleep 0.02; done"
     team.run(sandbox.id, "sh", "-c", wait)
     running = team.run(
         sandbox.id, "sh", "-c", f"echo {SECRET}; exec sleep 1000",
         request_id="blue-request", detach=True,
     )  # fmt: skip
-    save = snapshot_pb2.CreateSnapshotRequest(sandbox=sandbox.id, name="blue-saved")
-    saved = team.call(snapshot_pb2_grpc.SnapshotServiceStub, "CreateSnapshot", save)
-    (token,) = team.call(
-        access_pb2_grpc.AccessServiceStub, "ListTokens", access_pb2.ListTokensRequest()
-    ).tokens
+    saved = team.call("CreateSnapshot", sandbox=sandbox.id, name="blue-saved")
+    (token,) = team.call("ListTokens").tokens
     return Names(
         sandbox=(sandbox.name, sandbox.id),
         exec=(running,),
@@ -166,39 +150,22 @@ def furnish(team: Team, directory: Path) -> Names:
 def inventory(team: Team, names: Names) -> str:
     """Return all that a team has, as text. It is the same again if nobody has changed anything."""
     sandbox = names.sandbox[0]
-    volumes = team.call(
-        volume_pb2_grpc.VolumeServiceStub, "ListVolumes", volume_pb2.ListVolumesRequest()
-    ).volumes
+    volumes = team.call("ListVolumes").volumes
     for volume in volumes:
         # The kernel writes files to the disk some seconds after a program has written them.
         volume.ClearField("used_bytes")
-    log = pb.StreamLogsRequest(sandbox=sandbox)
-    found: Iterator[Any] = iter(
-        (
-            team.sandbox("ListSandboxes", pb.ListSandboxesRequest()).sandboxes,
-            team.sandbox("ListExecs", pb.ListExecsRequest(sandbox=sandbox)).execs,
-            team.sandbox("StreamLogs", log),
-            team.sandbox("ListFiles", pb.ListFilesRequest(sandbox=sandbox, path="/")).files,
-            team.sandbox("ReadFile", pb.ReadFileRequest(sandbox=sandbox, path="/data/file")),
-            team.call(
-                image_pb2_grpc.ImageServiceStub, "ListImages", image_pb2.ListImagesRequest()
-            ).images,
-            team.call(
-                snapshot_pb2_grpc.SnapshotServiceStub,
-                "ListSnapshots",
-                snapshot_pb2.ListSnapshotsRequest(),
-            ).snapshots,
-            volumes,
-            team.call(
-                project_pb2_grpc.ProjectServiceStub, "GetProject", project_pb2.GetProjectRequest()
-            ),
-        )
+    messages = (
+        *team.call("ListSandboxes").sandboxes,
+        *team.call("ListExecs", sandbox=sandbox).execs,
+        *team.call("StreamLogs", sandbox=sandbox),
+        *team.call("ListFiles", sandbox=sandbox, path="/").files,
+        *team.call("ReadFile", sandbox=sandbox, path="/data/file"),
+        *team.call("ListImages").images,
+        *team.call("ListSnapshots").snapshots,
+        *volumes,
+        team.call("GetProject"),
     )
-    parts = []
-    for each in found:
-        messages = [each] if isinstance(each, Message) else each
-        parts += [text_format.MessageToString(message) for message in messages]
-    return "\n".join(parts)
+    return "\n".join(map(text_format.MessageToString, messages))
 
 
 def channel(address: str, credentials: grpc.ChannelCredentials, role: str) -> grpc.Channel:
