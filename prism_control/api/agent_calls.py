@@ -3,7 +3,7 @@
 import asyncio
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeVar
 
 import grpc.aio
 from google.protobuf import descriptor_pool
@@ -13,16 +13,17 @@ from prism.image.v1 import image_pb2
 from prism_common.errors import InvalidArgumentError, NodeUnreachableError, PrismError
 from prism_common.rpc.status import RemoteError, failure_from_metadata, from_rpc_error, to_status
 from prism_control.api import validation
-from prism_control.api.forward import time_left_s
+from prism_control.api.forward import Context, time_left_s
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState
 from prism_daemon import caller
 from prism_rpc.call import ServerCall
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Response = TypeVar("Response")
 Answer = TypeVar("Answer")
 
+#: Timeout for a short call to an agent, which normally takes milliseconds.
+AGENT_TIMEOUT_S: Final = 5.0
 #: Nodes that are asked at the same time.
 _CALLS_MAX: Final = 64
 
@@ -33,12 +34,6 @@ def call_options(timeout_s: float | None) -> dict[str, Any]:
     The agent needs the client for its limits, and the rest for its logs.
     """
     return {"timeout": timeout_s, "metadata": caller.agent_metadata()}
-
-
-def stream_timeout_s(context: Context) -> float | None:
-    """Return the seconds until a stream's deadline, or None if it has none."""
-    remaining: float | None = context.time_remaining()
-    return remaining
 
 
 async def call_agent(call: Awaitable[Response], node_name: str) -> Response:
@@ -69,7 +64,7 @@ def open_call(
         context: The client's call; its deadline applies.
     """
     kind = method_kind(method)
-    timeout_s = time_left_s(context) if kind == "unary_unary" else stream_timeout_s(context)
+    timeout_s = time_left_s(context) if kind == "unary_unary" else context.time_remaining()
     call = getattr(channel, kind)(method, request_serializer=encode)
     return call(requests, **call_options(timeout_s))
 
@@ -125,6 +120,13 @@ async def read_first(requests: AsyncIterator[Any], context: ServerCall) -> Any:
         raise InvalidArgumentError("this call needs at least one message")
     context.leave_encoded()
     return first
+
+
+async def chain(first: Message, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    """Yield the messages of a client, of which the first one was read already."""
+    yield first
+    async for request in rest:
+        yield request
 
 
 async def early_failure(call: grpc.aio.Call) -> RemoteError | None:

@@ -2,28 +2,23 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
-import grpc.aio
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
-from prism.node.v1 import node_pb2
 
 from prism_common import limits
 from prism_common.errors import (
     InvalidArgumentError,
-    NotLeaderError,
     NotServedError,
     PermissionDeniedError,
 )
 from prism_common.names import validate_id, validate_labels, validate_name
 from prism_common.rpc import tls
-from prism_control.api.forward import LeaderView, wait_for_leader
+from prism_control.api.forward import Context, LeaderView, not_leader, wait_for_leader
 from prism_control.scaling.authority import NodeAuthority
 from prism_control.state.machine import Machine
 from prism_control.state.model import CERTIFIED_LABEL
 from prism_daemon import caller
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _ID_LENGTH_MAX: Final = 64
 _ADDRESS_LENGTH_MAX: Final = 260
@@ -53,9 +48,6 @@ class SessionServer(Protocol):
     ) -> None:
         """Serve a registered agent until its session ends."""
 
-    def add_reported(self, node: node_pb2.Node) -> None:
-        """Set the fields of a node that are not replicated, if its session is on this member."""
-
 
 class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
     """Implements AgentGateway on a control node.
@@ -78,10 +70,6 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
         self._view = view
         self._sessions = sessions
         self._machine = machine
-
-    def add_reported(self, node: node_pb2.Node) -> None:
-        """Set the fields of a node that are not replicated, if its session is on this member."""
-        self._sessions.add_reported(node)
 
     async def Session(  # type: ignore[override]  # uses context.write and yields nothing
         self, request_iterator: AsyncIterator[agent_pb2.SessionRequest], context: Context
@@ -138,12 +126,7 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
 
     def _check_leads(self) -> None:
         if not self._view.leads:
-            address = self._view.leader_api_address
-            raise NotLeaderError(
-                "this control node is not the leader",
-                retry_after_s=0.5,
-                metadata={"leader": address} if address else {},
-            )
+            raise not_leader(self._view, retry_after_s=0.5)
 
 
 async def _read_register(

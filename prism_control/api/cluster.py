@@ -7,21 +7,18 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol
 
-import grpc.aio
 from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
 
 from prism_common.addresses import parse_address
-from prism_common.errors import NoLeaderError, NotFoundError, NotLeaderError, PrismError
+from prism_common.errors import NoLeaderError, NotLeaderError, PrismError
 from prism_control.api import validation
-from prism_control.api.forward import Forwarder, time_left_s
+from prism_control.api.context import wait_for_writes
+from prism_control.api.forward import Context, Forwarder, accept_missing, time_left_s
 from prism_control.raft.types import Member, MemberId
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
-
 _RAFT_PORT: Final = 4200
-_BARRIER_TIMEOUT_S: Final = 6.0
 #: Pause between two responses of a watch.
 _WATCH_PAUSE_S: Final = 1.0
 #: How long a watch waits for the leader, which answers in milliseconds. Without its answer, the
@@ -147,9 +144,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.RemovePeerResponse:
         """Remove a member."""
         validation.check_reference(request.peer, "peer")
-        return await self._view.forwarder.call(
-            request, context, self._remove, resolve_retry=_resolve_removal
-        )
+        return await self._view.forwarder.call(request, context, self._remove, accept_missing)
 
     async def _remove(
         self, request: cluster_pb2.RemovePeerRequest, left_s: float
@@ -175,15 +170,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.BackupRequest, context: Context
     ) -> AsyncIterator[cluster_pb2.BackupResponse]:
         """Stream a consistent copy of the state that contains all acknowledged writes."""
-        try:
-            async with asyncio.timeout(min(time_left_s(context), _BARRIER_TIMEOUT_S)):
-                await self._view.read_barrier()
-        except TimeoutError:
-            raise NoLeaderError(
-                "no leader confirmed the read in time: a backup needs a majority of the control "
-                "nodes",
-                retry_after_s=1.0,
-            ) from None
+        await wait_for_writes(self._view.read_barrier, time_left_s(context))
         records = iter(self._view.backup())
         while (data := await asyncio.to_thread(next, records, None)) is not None:
             yield cluster_pb2.BackupResponse(data=data)
@@ -227,20 +214,3 @@ def _without_times(status: cluster_pb2.Cluster) -> cluster_pb2.Cluster:
     for peer in copy.peers:
         peer.ClearField("last_contact_time")
     return copy
-
-
-def _resolve_removal(
-    outcome: cluster_pb2.RemovePeerResponse | PrismError,
-) -> cluster_pb2.RemovePeerResponse:
-    """Return the response to a removal that was sent again.
-
-    "No such member" then means that the first attempt succeeded.
-
-    Raises:
-        PrismError: The member was not removed.
-    """
-    if not isinstance(outcome, PrismError):
-        return outcome
-    if outcome.reason != NotFoundError.reason:
-        raise outcome
-    return cluster_pb2.RemovePeerResponse()

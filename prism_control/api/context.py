@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2
@@ -11,7 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_common.errors import NoLeaderError, NotFoundError, PrismError
 from prism_common.names import shorten
 from prism_common.rpc.channels import ChannelPool
-from prism_control.api.forward import Forwarder, time_left_s
+from prism_control.api.forward import Context, Forwarder, time_left_s
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
@@ -74,7 +74,7 @@ class ApiContext:
         return self.machine()
 
 
-async def latest_machine(api: ApiContext, context: grpc.aio.ServicerContext[Any, Any]) -> Machine:
+async def latest_machine(api: ApiContext, context: Context) -> Machine:
     """Return the state with all writes that were acknowledged before a call.
 
     Raises:

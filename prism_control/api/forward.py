@@ -4,11 +4,10 @@ import asyncio
 import functools
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import grpc
 import grpc.aio
-from google.protobuf import empty_pb2
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
@@ -28,6 +27,7 @@ from prism_daemon.caller import ORIGIN, PROJECT, client
 from prism_daemon.notifier import Notifier
 from prism_rpc.deadlines import Deadlines
 
+Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response")
 
@@ -88,7 +88,7 @@ async def wait_for_leader(view: LeaderView, timeout_s: float) -> None:
         return
 
 
-def time_left_s(context: grpc.aio.ServicerContext[Any, Any]) -> float:
+def time_left_s(context: Context) -> float:
     """Return the seconds until a call's deadline, or 60 if the call has none."""
     remaining = context.time_remaining()
     return _CALL_TIMEOUT_S if remaining is None else max(remaining, 0.0)
@@ -118,14 +118,14 @@ def _return_or_raise(outcome: Response | PrismError) -> Response:
     return outcome
 
 
-def accept_missing(outcome: empty_pb2.Empty | PrismError) -> empty_pb2.Empty:
+def accept_missing(outcome: Any) -> Any:
     """Accept that something is missing after an attempt that may have removed it.
 
-    Pass this as `resolve_retry` to `Forwarder.call`.
+    Pass this as `resolve_retry` to `Forwarder.call`, if the response has no fields.
     """
     if isinstance(outcome, PrismError) and outcome.reason != NotFoundError.reason:
         raise outcome
-    return empty_pb2.Empty()
+    return b""
 
 
 class Forwarder:
@@ -185,7 +185,7 @@ class Forwarder:
                 if self._view.leads:
                     outcome = await _run_local(self._deadlines, left_s, local(request, left_s))
                 elif forwarded:
-                    raise self._not_leader()
+                    raise not_leader(self._view)
                 elif address := self._view.leader_api_address:
                     outcome = await self._forward(request, address, left_s, metadata)
             except PrismError as error:
@@ -206,9 +206,7 @@ class Forwarder:
                 await wait_for_leader(self._view, leader_deadline_s - time.monotonic())
         raise unknown or _no_leader(time.monotonic() >= deadline_s)
 
-    async def leader_channel(
-        self, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> grpc.aio.Channel | None:
+    async def leader_channel(self, context: Context) -> grpc.aio.Channel | None:
         """Return the channel for a stream that the leader must serve; None if this member leads.
 
         Raises:
@@ -219,7 +217,7 @@ class Forwarder:
         if self._view.leads:
             return None
         if caller.metadata_text(caller.metadata.get(), FORWARDED):
-            raise self._not_leader()
+            raise not_leader(self._view)
         if not self._view.leader_api_address:
             raise _no_leader(deadline_passed=False)
         return self._pool.get(self._view.leader_api_address)
@@ -275,13 +273,15 @@ class Forwarder:
         except TimeoutError:
             return
 
-    def _not_leader(self) -> NotLeaderError:
-        address = self._view.leader_api_address
-        return NotLeaderError(
-            "this control node is not the leader",
-            retry_after_s=_PAUSE_S,
-            metadata={"leader": address} if address else {},
-        )
+
+def not_leader(view: LeaderView, retry_after_s: float = _PAUSE_S) -> NotLeaderError:
+    """Return the error for a call that only the leader serves. It names the leader."""
+    address = view.leader_api_address
+    return NotLeaderError(
+        "this control node is not the leader",
+        retry_after_s=retry_after_s,
+        metadata={"leader": address} if address else {},
+    )
 
 
 @functools.cache

@@ -1,8 +1,7 @@
 """NodeGroupService: the node groups in the replicated state (docs/adr/0115)."""
 
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-import grpc.aio
 from google.protobuf import empty_pb2
 from prism.node.v1 import node_group_pb2 as pb
 from prism.node.v1 import node_group_pb2_grpc
@@ -10,14 +9,13 @@ from prism.node.v1 import node_group_pb2_grpc
 from prism_common.errors import InvalidArgumentError, NotFoundError
 from prism_common.names import validate_name
 from prism_control.api.context import ApiContext, commit, latest_machine
+from prism_control.api.forward import Context
 from prism_control.api.validation import parse_duration_ms
 from prism_control.encoding.rows import amounts_proto, duration, timestamp
 from prism_control.scaling.schedules import parse_schedule
 from prism_control.state.machine import Machine
 from prism_control.state.model import pairs
 from prism_control.state.node_groups import GroupNote, NodeGroupRow, PutNodeGroup, RemoveNodeGroup
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 NODES_MAX: Final = 1000
 #: The names of nodes have nine characters more.

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeVar
 
 import grpc.aio
 from google.protobuf import empty_pb2
@@ -12,7 +12,7 @@ from prism.node.v1 import node_pb2, node_pb2_grpc
 from prism_common.errors import NodeUnreachableError
 from prism_common.rpc.status import from_rpc_error
 from prism_control.api import validation
-from prism_control.api.agent_calls import find_node
+from prism_control.api.agent_calls import AGENT_TIMEOUT_S, find_node
 from prism_control.api.context import (
     ApiContext,
     commit,
@@ -20,7 +20,7 @@ from prism_control.api.context import (
     image_owner,
     latest_machine,
 )
-from prism_control.api.forward import time_left_s
+from prism_control.api.forward import Context, time_left_s
 from prism_control.batching.rates import WatchRates
 from prism_control.encoding.rows import node_proto
 from prism_control.state import commands
@@ -30,7 +30,6 @@ from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState, ResourceAmounts
 from prism_control.state.results import NodeOk
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Response = TypeVar("Response")
 
 #: Events that a watch reads from the state at a time.
@@ -39,8 +38,6 @@ _EVENTS_PER_READ_MAX: Final = 500
 _COMPARE_INTERVAL_S: Final = 1.0
 #: Longest deadline of a drain: more than planned maintenance of a machine takes.
 _DRAIN_S_MAX: Final = 7 * 24 * 3600.0
-#: Timeout for a call to an agent, which normally takes milliseconds.
-_AGENT_TIMEOUT_S: Final = 5.0
 
 
 class NodeServicer(node_pb2_grpc.NodeServiceServicer):
@@ -107,7 +104,7 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         row = find_node(await latest_machine(self._api, context), request.node)
         call = choose(node_pb2_grpc.NodeServiceStub(self._api.channel_to(row)))
         try:
-            return await call(type(request)(), timeout=min(time_left_s(context), _AGENT_TIMEOUT_S))
+            return await call(type(request)(), timeout=min(time_left_s(context), AGENT_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
             raise NodeUnreachableError(
                 f"the agent of node {row.name} at {row.address} does not answer: "
@@ -160,23 +157,17 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         self, request: node_pb2.CordonNodeRequest, context: Context
     ) -> node_pb2.Node:
         """Stop placing new sandboxes on a node."""
-        validation.check_reference(request.node, "node")
-
-        async def cordon(request: node_pb2.CordonNodeRequest, left_s: float) -> node_pb2.Node:
-            return await self._submit(commands.CordonNode(request.node, cordoned=True))
-
-        return await self._api.forwarder.call(request, context, cordon)
+        return await self._change(
+            request, context, commands.CordonNode(request.node, cordoned=True)
+        )
 
     async def UncordonNode(
         self, request: node_pb2.UncordonNodeRequest, context: Context
     ) -> node_pb2.Node:
         """Allow new sandboxes on a node again, and cancel its drain."""
-        validation.check_reference(request.node, "node")
-
-        async def uncordon(request: node_pb2.UncordonNodeRequest, left_s: float) -> node_pb2.Node:
-            return await self._submit(commands.CordonNode(request.node, cordoned=False))
-
-        return await self._api.forwarder.call(request, context, uncordon)
+        return await self._change(
+            request, context, commands.CordonNode(request.node, cordoned=False)
+        )
 
     async def DeleteNode(
         self, request: node_pb2.DeleteNodeRequest, context: Context
@@ -194,26 +185,20 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         self, request: node_pb2.DrainNodeRequest, context: Context
     ) -> node_pb2.Node:
         """Cordon a node, and move or stop its sandboxes until the deadline."""
+        deadline_ms = validation.parse_duration_ms(request.deadline, "deadline", 0, _DRAIN_S_MAX)
+        return await self._change(request, context, commands.DrainNode(request.node, deadline_ms))
+
+    async def _change(self, request: Any, context: Context, command: Command) -> node_pb2.Node:
+        """Let the leader commit a command for the node of a request, and return the node."""
         validation.check_reference(request.node, "node")
-        self._deadline_ms(request)
 
-        async def drain(request: node_pb2.DrainNodeRequest, left_s: float) -> node_pb2.Node:
-            return await self._submit(commands.DrainNode(request.node, self._deadline_ms(request)))
+        async def propose(_: object, left_s: float) -> node_pb2.Node:
+            result = await commit(self._api, command, 256)
+            if not isinstance(result, NodeOk):
+                raise TypeError(f"{type(command).__name__} was answered by {type(result).__name__}")
+            return self._proto(self._api.machine(), result.node)
 
-        return await self._api.forwarder.call(request, context, drain)
-
-    @staticmethod
-    def _deadline_ms(request: node_pb2.DrainNodeRequest) -> int:
-        return validation.parse_duration_ms(
-            request.deadline if request.HasField("deadline") else None,
-            "deadline", 0, _DRAIN_S_MAX,
-        )  # fmt: skip
-
-    async def _submit(self, command: Command) -> node_pb2.Node:
-        result = await commit(self._api, command, 256)
-        if not isinstance(result, NodeOk):
-            raise TypeError(f"{type(command).__name__} was answered by {type(result).__name__}")
-        return self._proto(self._api.machine(), result.node)
+        return await self._api.forwarder.call(request, context, propose)
 
     def _proto(self, machine: Machine, row: NodeRow) -> node_pb2.Node:
         # Only the leader knows when it last heard from a node. The replicated time is set when the

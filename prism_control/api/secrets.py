@@ -6,9 +6,8 @@ No method returns a value. The functions check secrets, and their uses in the sp
 import contextlib
 import re
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Final
 
-import grpc.aio
 from google.protobuf import empty_pb2
 from msgspec.structs import replace
 from prism.sandbox.v1 import sandbox_pb2
@@ -33,15 +32,13 @@ from prism_control.api.context import (
     full_name,
     latest_machine,
 )
-from prism_control.api.forward import accept_missing
+from prism_control.api.forward import Context, accept_missing
 from prism_control.api.waiter import wait_if_leaving
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.model import SecretUse, Spec, plain_name
 from prism_control.state.results import Refused
 from prism_control.state.secrets import PutSecret, RemoveSecret, SecretRow
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 #: A header with a place for the value. The characters of the name are those of RFC 9110.
 _HEADER: Final = re.compile(r"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64}): ?([ -~]{0,256})")

@@ -1,9 +1,8 @@
 """VolumeService: the volumes in the replicated state (docs/adr/0060)."""
 
 from collections.abc import Sequence
-from typing import Any, Final, TypeAlias
+from typing import Final
 
-import grpc.aio
 from google.protobuf import empty_pb2
 from prism.volume.v1 import volume_pb2 as pb
 from prism.volume.v1 import volume_pb2_grpc
@@ -21,15 +20,13 @@ from prism_control.api.context import (
     full_name,
     latest_machine,
 )
-from prism_control.api.forward import accept_missing
+from prism_control.api.forward import Context, accept_missing
 from prism_control.api.validation import format_size
 from prism_control.api.waiter import wait_if_leaving
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.model import SHARED_VOLUMES_LABEL, NodeRow, NodeState, plain_name
 from prism_control.state.volumes import CreateVolume, RemoveVolume, VolumeRow
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 #: Time after which a list of volumes does not wait for the sizes on a node.
 _USAGE_TIMEOUT_S: Final = 2.0
@@ -55,20 +52,13 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
             )
         name, volume_id = full_name(request.name), generate_id("vol")
 
-        def make_command() -> CreateVolume:
-            directory = _shared_directory(self._api.machine()) if request.shared else ""
-            return CreateVolume(name, volume_id, size_bytes, directory)
-
         async def create(request: pb.CreateVolumeRequest, left_s: float) -> pb.Volume:
-            command = make_command()
+            directory = _shared_directory(self._api.machine()) if request.shared else ""
+            command = CreateVolume(name, volume_id, size_bytes, directory)
             await commit(self._api, command, request.ByteSize())
             return _find(self._api.machine(), request.name)
 
-        return await self._api.forwarder.call(
-            request,
-            context,
-            create,
-        )
+        return await self._api.forwarder.call(request, context, create)
 
     async def GetVolume(self, request: pb.GetVolumeRequest, context: Context) -> pb.Volume:
         """Return one volume."""

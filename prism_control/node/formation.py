@@ -7,7 +7,7 @@ and saves what this node has accepted.
 import asyncio
 import logging
 import secrets
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
 import grpc.aio
@@ -110,15 +110,7 @@ class ClusterFormation:
         Raises:
             StartupError: The time is over.
         """
-        pool = channels.ChannelPool()
-        try:
-            async with asyncio.timeout(_STRICT_TIMEOUT_S if strict else None):
-                while not await self._try_to_form(pool):  # noqa: ASYNC110 - it polls the peers
-                    await asyncio.sleep(_RETRY_INTERVAL_S)
-        except TimeoutError:
-            raise StartupError(f"--strict-join: no cluster yet: {self.waiting_for}") from None
-        finally:
-            await pool.close()
+        await self._repeat(self._try_to_form, strict, "no cluster yet")
 
     async def join_cluster(self, strict: bool) -> None:
         """Join a running cluster; return once it has added this member, at first as a learner.
@@ -130,13 +122,18 @@ class ClusterFormation:
             StartupError: The time is over, or the cluster has a member with the same name or
                 address.
         """
+        await self._repeat(self._try_to_join, strict, "not joined yet")
+
+    async def _repeat(
+        self, attempt: Callable[[channels.ChannelPool], Awaitable[bool]], strict: bool, problem: str
+    ) -> None:
         pool = channels.ChannelPool()
         try:
             async with asyncio.timeout(_STRICT_TIMEOUT_S if strict else None):
-                while not await self._try_to_join(pool):  # noqa: ASYNC110 - it polls the peers
+                while not await attempt(pool):  # noqa: ASYNC110 - it polls the peers
                     await asyncio.sleep(_RETRY_INTERVAL_S)
         except TimeoutError:
-            raise StartupError(f"--strict-join: not joined yet: {self.waiting_for}") from None
+            raise StartupError(f"--strict-join: {problem}: {self.waiting_for}") from None
         finally:
             await pool.close()
 

@@ -22,6 +22,7 @@ from prism_control.api.cluster import ClusterView
 from prism_control.api.context import ApiContext
 from prism_control.api.forward import Forwarder
 from prism_control.api.login.service import LoginServicer
+from prism_control.api.nodes import NodeServicer
 from prism_control.api.regions.calls import RegionCalls
 from prism_control.api.regions.placing import RegionPlacer
 from prism_control.api.regions.router import RegionRouter, is_elsewhere
@@ -376,6 +377,7 @@ class ControlNode:
             view,
             AccessServicer(context, authority, self._peers, self._other_apis),
             LoginServicer(context, self._settings.login),
+            NodeServicer(context, dispatcher.add_reported),
             GatewayServicer(self, dispatcher, context.machine, self._settings.node_authority),
             RegionServicer(context, own, self._cluster_id, self._regions, self._peers),
             RegionPlacer(context, own, self._regions, self._region_calls),

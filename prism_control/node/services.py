@@ -46,6 +46,7 @@ def add_services(
     view: ClusterView,
     access: AccessServicer,
     login: LoginServicer,
+    nodes: NodeServicer,
     gateway: GatewayServicer,
     regions: RegionServicer,
     placer: RegionPlacer,
@@ -59,6 +60,7 @@ def add_services(
         view: What this member knows about the cluster.
         access: Creates and checks tokens.
         login: Logs people in with an identity provider.
+        nodes: Shows and changes nodes.
         gateway: Serves the sessions of the agents.
         regions: Connects this cluster with others.
         placer: Chooses the regions of new sandboxes.
@@ -67,7 +69,6 @@ def add_services(
     quota = StoredQuota(context)
     copies = CopyTable(context, quota, OtherRegions(context, peers))
     images = ImageServicer(context, quota, copies)
-    nodes = NodeServicer(context, gateway.add_reported)
     sandboxes = SandboxServicer(context, quota, placer)
     for register, servicer in (
         (sandbox_pb2_grpc.add_SandboxServiceServicer_to_server, sandboxes),

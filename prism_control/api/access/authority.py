@@ -48,10 +48,6 @@ _CONFIRM_INTERVAL_S: Final = 0.3
 _CONFIRM_TIMEOUT_S: Final = 3.0
 #: File in the data directory. It exists while this node knows that the cluster needs no tokens.
 _OPEN_FILE: Final = "no-tokens"
-#: Tokens whose identity is kept. Few clusters have more in use at the same time.
-_KNOWN_MAX: Final = 1024
-#: Longer values of `authorization` contain many spaces besides the token, and are not kept.
-_KNOWN_LENGTH_MAX: Final = 100
 #: The identity of all callers of a cluster that needs no tokens.
 _ANYBODY: Final = Caller()
 
@@ -107,9 +103,6 @@ class Authority:
         #: Monotonic time before which all acknowledged writes are in the copy.
         self._confirmed_s = float("-inf")
         self._confirming: asyncio.Task[None] | None = None
-        #: What the tokens in use prove, by `authorization` and the project of the call. An entry is
-        #: valid while the copy has the same row (docs/adr/0087).
-        self._known: dict[tuple[str, str], _Proof] = {}
         #: The long calls that are made with a token or a ticket.
         self._long_calls: dict[ServerCall, _Proof] = {}
         self.last_uses = LastUses(directory)
@@ -153,13 +146,12 @@ class Authority:
             if tls.is_enabled() and proves_role(context, PeerRole.GUEST):
                 raise _refused("this certificate allows nothing without a token")
             return Caller(project=project) if project else _ANYBODY
-        proof = self._recall(table, authorization, project)
-        if proof is None and (token := tokens.from_metadata(authorization)):
+        proof = None
+        if token := tokens.from_metadata(authorization):
             try:
                 proof = await self._prove(table, token, project, method)
             except UnauthenticatedError as error:
                 raise await self._wrong_tokens.refuse(context.peer(), error) from None
-            self._remember(authorization, project, proof)
         caller = self._certified(project, context) if proof is None else proof.caller
         if caller.role < needed:
             identity.set(caller)  # the audit log says whose call was refused
@@ -191,25 +183,6 @@ class Authority:
             "this cluster has tokens, so an agent without TLS must run on the same machine as the "
             "control node, as root or as the same user; otherwise use TLS"
         )
-
-    def _recall(self, table: TokenTable, authorization: str, project: str) -> _Proof | None:
-        """Return what a token has proved before, if it is still valid; otherwise None."""
-        proof = self._known.get((authorization, project))
-        if proof is None:
-            return None
-        row, now_s = proof.row, time.time()
-        if table.by_digest.get(row.digest) is not row or 0 < row.expire_ms <= now_s * 1000:
-            return None
-        self.last_uses.times_s[row.id] = now_s
-        return proof
-
-    def _remember(self, authorization: str, project: str, proof: _Proof) -> None:
-        """Keep what a token has proved. Tickets are checked each time."""
-        if proof.end_s != float("inf") or len(authorization) > _KNOWN_LENGTH_MAX:
-            return
-        if len(self._known) >= _KNOWN_MAX:
-            self._known.clear()
-        self._known[authorization, project] = proof
 
     async def _prove(self, table: TokenTable, token: str, project: str, method: str) -> _Proof:
         """Return what a token or a ticket proves.

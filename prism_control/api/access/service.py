@@ -8,7 +8,7 @@ import math
 import secrets
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import grpc.aio
 from google.protobuf import duration_pb2, empty_pb2
@@ -35,7 +35,7 @@ from prism_control.api.context import (
     find_exact_sandbox,
     latest_machine,
 )
-from prism_control.api.forward import accept_missing, forwarded_metadata
+from prism_control.api.forward import Context, accept_missing, forwarded_metadata
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.model import plain_name
@@ -43,8 +43,6 @@ from prism_control.state.secrets import TICKET_KEY, PutSecret, SecretRow
 from prism_control.state.tokens import PutToken, RemoveToken, TokenRow
 from prism_daemon import caller, tickets, tokens
 from prism_daemon.caller import Role
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _ROLES: Final = frozenset(map(int, Role))
 #: How long ListTokens waits for the other control nodes.
@@ -108,17 +106,7 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         async def create(request: pb.CreateTokenRequest, left_s: float) -> pb.CreateTokenResponse:
             check_project(self._api.machine(), project)
             self._check_new(request.name, project)
-            secret = tokens.create_token()
-            now_ms = time.time_ns() // 1_000_000
-            row = TokenRow(
-                generate_id("tk"),
-                f"{project}/{request.name}" if project else request.name,
-                request.role,
-                project,
-                tokens.digest(secret),
-                now_ms,
-                now_ms + ttl_ms if ttl_ms else 0,
-            )
+            row, secret = new_token(generate_id("tk"), request.name, request.role, project, ttl_ms)
             return await self._put(PutToken(row), secret)
 
         return await self._api.forwarder.call(request, context, create)
@@ -132,20 +120,10 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
 
         async def rotate(request: pb.RotateTokenRequest, left_s: float) -> pb.CreateTokenResponse:
             row = self._find(request.token)
-            secret = tokens.create_token()
-            now_ms = time.time_ns() // 1_000_000
             valid_ms = ttl_ms
             if valid_ms is None:
                 valid_ms = row.expire_ms - row.create_ms if row.expire_ms else 0
-            fresh = TokenRow(
-                row.id,
-                row.name,
-                row.role,
-                row.project,
-                tokens.digest(secret),
-                now_ms,
-                now_ms + valid_ms if valid_ms else 0,
-            )
+            fresh, secret = new_token(row.id, plain_name(row.name), row.role, row.project, valid_ms)
             return await self._put(PutToken(fresh, rotate=True), secret)
 
         return await self._api.forwarder.call(request, context, rotate)
@@ -299,6 +277,14 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
             )
         _check_may_manage(me, found[0].role, found[0].project)
         return found[0]
+
+
+def new_token(key: str, name: str, role: int, project: str, valid_ms: int) -> tuple[TokenRow, str]:
+    """Return a token with a new secret, and the secret. With `valid_ms` 0, it never expires."""
+    secret, now_ms = tokens.create_token(), time.time_ns() // 1_000_000
+    name = f"{project}/{name}" if project else name
+    expire_ms = now_ms + valid_ms if valid_ms else 0
+    return TokenRow(key, name, role, project, tokens.digest(secret), now_ms, expire_ms), secret
 
 
 def _may_manage(me: caller.Caller, role: int, project: str) -> bool:

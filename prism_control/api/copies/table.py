@@ -7,19 +7,16 @@ leader, the nodes ask again.
 import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final
 
 from prism_common.errors import CopyInProgressError
 from prism_common.image_names import SHARED, SNAPSHOT, short_name, split_owner
 from prism_common.names import generate_id
 from prism_control.api.context import ApiContext
 from prism_control.api.copies.regions import OtherRegions, Sender
+from prism_control.api.projects.expected_images import WAITING
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeState, SandboxState
-
-#: States of sandboxes that may still need their image or snapshot.
-WAITING: Final = frozenset({SandboxState.PENDING, SandboxState.SCHEDULED, SandboxState.STARTING})
+from prism_control.state.model import NodeState
 
 
 @dataclass(slots=True)

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from typing import Any, Final, TypeAlias
+from typing import Final
 
 import grpc.aio
 from prism.image.v1 import image_pb2 as pb
@@ -13,17 +13,17 @@ from prism_common.errors import InvalidArgumentError, PrismError, WrongStateErro
 from prism_common.image_names import SNAPSHOT, add_owner, snapshot_name, split_owner
 from prism_common.rpc.status import from_rpc_error
 from prism_control.api.agent_calls import (
+    AGENT_TIMEOUT_S,
     call_options,
     find_node,
     for_each_node,
     or_failure,
     pass_on,
     ready_nodes,
-    stream_timeout_s,
 )
 from prism_control.api.context import ApiContext, current_project
 from prism_control.api.copies.table import CopyTable
-from prism_control.api.forward import forwarded_metadata
+from prism_control.api.forward import Context, forwarded_metadata
 from prism_control.api.images.references import agent_of, forget_older, show
 from prism_control.api.images.search import digest_of, find_images
 from prism_control.api.projects.quota import Room, StoredQuota
@@ -33,12 +33,8 @@ from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow
 from prism_daemon import caller
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
-
 #: Nodes that pull an image at the same time, so that they do not overload its registry.
 _PULLS_MAX: Final = 16
-#: Timeout for a short call to an agent, which normally takes milliseconds.
-_AGENT_TIMEOUT_S: Final = 5.0
 
 
 class Pulls:
@@ -90,7 +86,7 @@ class Pulls:
         *,
         reports_failures: bool,
     ) -> None:
-        owner, options = split_owner(request.image)[0], call_options(stream_timeout_s(context))
+        owner, options = split_owner(request.image)[0], call_options(context.time_remaining())
         # gRPC allows one write at a time.
         lock = asyncio.Lock()
 
@@ -125,7 +121,7 @@ class Pulls:
         """
         try:
             here, _ = await find_snapshot(
-                self._api, machine, with_owner(owner, name), _AGENT_TIMEOUT_S
+                self._api, machine, with_owner(owner, name), AGENT_TIMEOUT_S
             )
         except PrismError:
             return
@@ -149,7 +145,7 @@ async def _pass_on(
     """Let the leader serve a pull."""
     stub: image_pb2_grpc.ImageServiceAsyncStub = image_pb2_grpc.ImageServiceStub(leader)
     metadata = forwarded_metadata(caller.metadata.get())
-    call = stub.PullImage(request, timeout=stream_timeout_s(context), metadata=metadata)
+    call = stub.PullImage(request, timeout=context.time_remaining(), metadata=metadata)
     try:
         async for response in call:
             await context.write(response)

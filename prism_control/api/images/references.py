@@ -2,19 +2,15 @@
 
 import logging
 from collections.abc import Iterable
-from typing import Final
 
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_common.image_names import SHARED, split_owner
-from prism_control.api.agent_calls import ask_some, call_agent, call_options
+from prism_control.api.agent_calls import AGENT_TIMEOUT_S, ask_some, call_agent, call_options
 from prism_control.api.context import ApiContext
 from prism_control.state.model import NodeRow
 
 logger = logging.getLogger(__name__)
-
-#: Timeout for a short call to an agent, which normally takes milliseconds.
-_AGENT_TIMEOUT_S: Final = 5.0
 
 
 def show(image: image_pb2.Image, owner: str) -> bool:
@@ -48,7 +44,7 @@ async def forget_older(api: ApiContext, image: str, nodes: Iterable[NodeRow]) ->
     request = image_pb2.RemoveImageRequest(image=image, reference_only=True)
 
     async def forget(node: NodeRow) -> None:
-        call = agent_of(api, node).RemoveImage(request, **call_options(_AGENT_TIMEOUT_S))
+        call = agent_of(api, node).RemoveImage(request, **call_options(AGENT_TIMEOUT_S))
         await call_agent(call, node.name)
 
     for failure in (await ask_some(nodes, forget))[1]:

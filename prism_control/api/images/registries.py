@@ -4,9 +4,8 @@ They are a part of the replicated state (docs/adr/0047). No method returns a pas
 credentials of the default project are those of the cluster.
 """
 
-from typing import Any, Final, TypeAlias
+from typing import Final
 
-import grpc.aio
 from google.protobuf import empty_pb2
 from msgspec.structs import replace
 from prism.image.v1 import image_pb2, image_pb2_grpc
@@ -21,14 +20,12 @@ from prism_control.api.context import (
     current_project,
     latest_machine,
 )
-from prism_control.api.forward import accept_missing
+from prism_control.api.forward import Context, accept_missing
 from prism_control.encoding.rows import timestamp
 from prism_control.encoding.secret_cipher import login_name
 from prism_control.state.commands import RemoveRegistryLogin, SetRegistryLogin
 from prism_control.state.model import RegistryLogin
 from prism_daemon import caller
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _USERNAME_BYTES_MAX: Final = 256
 #: Tokens of cloud providers have up to 5 KB.

@@ -10,7 +10,13 @@ from prism.image.v1 import image_pb2_grpc
 from prism_common.errors import NotFoundError, PrismError, WrongStateError
 from prism_common.image_names import SHARED, add_owner, short_name, split_owner, without_owner
 from prism_common.names import shorten
-from prism_control.api.agent_calls import ask_some, call_agent, call_options, ready_nodes
+from prism_control.api.agent_calls import (
+    AGENT_TIMEOUT_S,
+    ask_some,
+    call_agent,
+    call_options,
+    ready_nodes,
+)
 from prism_control.api.context import ApiContext
 from prism_control.state.machine import Machine
 from prism_control.state.model import IMAGE_LABEL, NodeRow, NodeState
@@ -18,8 +24,6 @@ from prism_control.state.model import IMAGE_LABEL, NodeRow, NodeState
 #: An image, and a node that has it.
 Found: TypeAlias = tuple[pb.FindImageResponse, NodeRow]
 
-#: Timeout for a short call to an agent, which normally takes milliseconds.
-_AGENT_TIMEOUT_S: Final = 5.0
 #: Images that readers have found lately.
 _FOUND_MAX: Final = 10_000
 
@@ -68,7 +72,7 @@ async def find_images(
     async def ask(node: NodeRow) -> Found:
         agent: image_pb2_grpc.ImageTransferServiceAsyncStub
         agent = image_pb2_grpc.ImageTransferServiceStub(api.channel_to(node))
-        call = agent.FindImage(request, **call_options(_AGENT_TIMEOUT_S))
+        call = agent.FindImage(request, **call_options(AGENT_TIMEOUT_S))
         return await call_agent(call, node.name), node
 
     if nodes is None:

@@ -3,9 +3,8 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-import grpc.aio
 from google.protobuf.message import Message
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
@@ -26,6 +25,7 @@ from prism_common.image_names import (
 from prism_common.names import HOST_IMAGE, shorten
 from prism_control.api import validation
 from prism_control.api.agent_calls import (
+    AGENT_TIMEOUT_S,
     ask_nodes,
     call_agent,
     call_options,
@@ -35,7 +35,6 @@ from prism_control.api.agent_calls import (
     pass_on,
     read_first,
     ready_nodes,
-    stream_timeout_s,
 )
 from prism_control.api.context import (
     ApiContext,
@@ -46,7 +45,7 @@ from prism_control.api.context import (
     latest_machine,
 )
 from prism_control.api.copies.table import CopyTable
-from prism_control.api.forward import time_left_s
+from prism_control.api.forward import Context, time_left_s
 from prism_control.api.images.pulls import Pulls
 from prism_control.api.images.references import agent_of, forget_older, show
 from prism_control.api.images.users import wait_unused
@@ -57,11 +56,7 @@ from prism_control.state.model import NodeRow
 from prism_daemon import caller
 from prism_rpc.call import ServerCall
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
-
 _SERVICE: Final = "/prism.image.v1.ImageService/"
-#: Timeout for a short call to an agent, which normally takes milliseconds.
-_AGENT_TIMEOUT_S: Final = 5.0
 #: Timeout for the removal of an image. Its files may be many.
 _REMOVE_TIMEOUT_S: Final = 120.0
 #: Parts of an archive that wait for one node while faster nodes have them already.
@@ -97,7 +92,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         """List the images of one node or of all."""
         size = validation.parse_page_size(request.page_size)
         after = validation.parse_page_token(request.page_token)
-        timeout_s = min(time_left_s(context), _AGENT_TIMEOUT_S)
+        timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
 
         async def ask(node: NodeRow) -> Sequence[image_pb2.Image]:
             call = agent_of(self._api, node).ListImages(
@@ -118,7 +113,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     ) -> image_pb2.Image:
         """Return an image with the nodes that have it."""
         _check_image(request.image)
-        timeout_s = min(time_left_s(context), _AGENT_TIMEOUT_S)
+        timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
 
         async def ask(node: NodeRow) -> image_pb2.Image:
             call = agent_of(self._api, node).GetImage(
@@ -150,7 +145,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
 
         async def find(node: NodeRow) -> image_pb2.Image:
             request = image_pb2.GetImageRequest(image=agent_request.image)
-            call = agent_of(self._api, node).GetImage(request, **call_options(_AGENT_TIMEOUT_S))
+            call = agent_of(self._api, node).GetImage(request, **call_options(AGENT_TIMEOUT_S))
             return await call_agent(call, node.name)
 
         async def remove(node: NodeRow) -> str:
@@ -222,7 +217,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         async with self._room(machine, split_owner(request.image)[1]) as room:
             request.size_bytes_max = room.bytes_max
             call = agent_of(self._api, node).CommitSandbox(
-                request, **call_options(stream_timeout_s(context))
+                request, **call_options(context.time_remaining())
             )
             image = await call_agent(call, node.name)
             room.added.add(image.digest)
@@ -261,7 +256,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             project_logins_only=is_limited,
         )
         call = agent_of(self._api, node).PushImage(
-            agent_request, **call_options(stream_timeout_s(context))
+            agent_request, **call_options(context.time_remaining())
         )
         return await call_agent(call, node.name)
 

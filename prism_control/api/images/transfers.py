@@ -2,9 +2,8 @@
 
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
-import grpc.aio
 from prism.image.v1 import image_pb2 as pb
 from prism.image.v1 import image_pb2_grpc
 
@@ -21,20 +20,16 @@ from prism_common.image_names import (
 )
 from prism_common.names import shorten
 from prism_control.api import validation
-from prism_control.api.agent_calls import open_call, pass_on
+from prism_control.api.agent_calls import AGENT_TIMEOUT_S, open_call, pass_on
 from prism_control.api.context import ApiContext, latest_machine
 from prism_control.api.copies.regions import Sender
 from prism_control.api.copies.table import Copy, CopyTable
+from prism_control.api.forward import Context
 from prism_control.api.images.search import FoundImages, digest_of, find_images, latest, not_found
 from prism_control.api.snapshots.search import find_in_cluster_or_registry
 from prism_control.api.snapshots.transfers import authenticate_node
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
-
-#: Timeout for a short call to an agent, which normally takes milliseconds.
-_AGENT_TIMEOUT_S: Final = 5.0
 
 
 class _Need(NamedTuple):
@@ -134,9 +129,7 @@ class ImageTransferServicer(image_pb2_grpc.ImageTransferServiceServicer):
             name = snapshot.removeprefix(SNAPSHOT)
             # Another sandbox may wait for a snapshot that is lost.
             with contextlib.suppress(PrismError):
-                found = await find_in_cluster_or_registry(
-                    self._api, machine, name, _AGENT_TIMEOUT_S
-                )
+                found = await find_in_cluster_or_registry(self._api, machine, name, AGENT_TIMEOUT_S)
                 # Snapshots of several projects can have the same image.
                 is_same_owner = split_owner(snapshot)[0] == split_owner(wanted)[0]
                 if found.image_digest == request.digest and is_same_owner:

@@ -7,9 +7,8 @@ import re
 import ssl
 import time
 from dataclasses import replace
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-import grpc.aio
 from prism.access.v1 import login_pb2 as pb
 from prism.access.v1 import login_pb2_grpc
 
@@ -20,17 +19,16 @@ from prism_common.errors import (
     WrongStateError,
 )
 from prism_common.names import generate_id
-from prism_control.api.access.service import to_proto
+from prism_control.api.access.service import new_token, to_proto
 from prism_control.api.context import DEFAULT_PROJECT, ApiContext, commit
+from prism_control.api.forward import Context
 from prism_control.api.login.config import LoginConfigFile
 from prism_control.api.login.person import Person, identify
 from prism_control.api.login.provider import PendingError, Provider
-from prism_control.state.tokens import LOGIN_MARK, PutToken, RemoveToken, TokenRow
-from prism_daemon import tokens
+from prism_control.state.tokens import LOGIN_MARK, PutToken, RemoveToken
 
 logger = logging.getLogger(__name__)
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _TEXT_LENGTH_MAX: Final = 16 * 1024
 _VERIFIER: Final = re.compile(r"[A-Za-z0-9._~-]{43,128}")
@@ -123,19 +121,9 @@ class LoginServicer(login_pb2_grpc.LoginServiceServicer):
     ) -> pb.FinishLoginResponse:
         role, project = person.choose(project)
         await self._remove_old_tokens(person.name)
-        secret = tokens.create_token()
         key = generate_id("tk")
         name = f"{person.name}{LOGIN_MARK}{key[-8:]}"
-        now_ms = time.time_ns() // 1_000_000
-        row = TokenRow(
-            key,
-            f"{project}/{name}" if project else name,
-            role,
-            project,
-            tokens.digest(secret),
-            now_ms,
-            now_ms + session_s * 1000,
-        )
+        row, secret = new_token(key, name, role, project, session_s * 1000)
         await commit(self._api, PutToken(row), 300)
         others = sorted(each or DEFAULT_PROJECT for each in person.roles if each != project)
         return pb.FinishLoginResponse(

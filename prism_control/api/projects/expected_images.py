@@ -13,8 +13,8 @@ from prism_control.state.model import IMAGE_LABEL, Pairs, SandboxState
 
 #: How long the image of a create counts that has not created its sandbox yet.
 _CREATE_S: Final = 60.0
-#: States of sandboxes that may still pull their image.
-_WAITING: Final = frozenset({SandboxState.PENDING, SandboxState.SCHEDULED, SandboxState.STARTING})
+#: States of sandboxes that may still need their image or snapshot.
+WAITING: Final = frozenset({SandboxState.PENDING, SandboxState.SCHEDULED, SandboxState.STARTING})
 
 #: The creates that need an image: the ids of their sandboxes, and until when each one counts
 #: although there is no such sandbox yet.
@@ -87,7 +87,7 @@ def _may_pull(machine: Machine, creates: _Creates) -> bool:
     while creates:
         sandbox_id, end_s = creates[0]
         row = machine.sandbox_by_id(sandbox_id)
-        if end_s > now_s if row is None else row.state in _WAITING:
+        if end_s > now_s if row is None else row.state in WAITING:
             creates.rotate(-1)  # otherwise the ones behind it would stay as long as it waits
             return True
         creates.popleft()

@@ -22,7 +22,13 @@ from prism_common.errors import PrismError
 from prism_common.image_names import SNAPSHOT, add_owner, parse_image, split_owner
 from prism_common.limits import MIB
 from prism_common.names import HOST_IMAGE
-from prism_control.api.agent_calls import ask_nodes, call_agent, call_options, or_failure
+from prism_control.api.agent_calls import (
+    AGENT_TIMEOUT_S,
+    ask_nodes,
+    call_agent,
+    call_options,
+    or_failure,
+)
 from prism_control.api.context import ApiContext, image_owner
 from prism_control.api.projects.expected_images import ExpectedImages
 from prism_control.state.commands import Command, CreateSandbox
@@ -33,8 +39,6 @@ from prism_control.state.projects import NO_QUOTA, Quota
 
 logger = logging.getLogger(__name__)
 
-#: Timeout for a short call to an agent, which normally takes milliseconds.
-_AGENT_TIMEOUT_S: Final = 5.0
 #: Timeout for the removal of something that exceeds the quota. Its files may be many.
 _REMOVE_TIMEOUT_S: Final = 60.0
 #: Reasons of an agent that has nothing to remove.
@@ -89,7 +93,7 @@ class StoredQuota:
         owner, found = image_owner(machine, project), StoredAmounts()
 
         async def ask(node: NodeRow) -> None:
-            channel, options = self._api.channel_to(node), call_options(_AGENT_TIMEOUT_S)
+            channel, options = self._api.channel_to(node), call_options(AGENT_TIMEOUT_S)
             if images:
                 list_images = image_pb2_grpc.ImageServiceStub(channel).ListImages
                 image_call = list_images(image_pb2.ListImagesRequest(), **options)

@@ -1,8 +1,7 @@
 """ProjectService: groups of sandboxes that cannot see each other, with their quotas."""
 
-from typing import Any, Final, TypeAlias
+from typing import Final
 
-import grpc.aio
 from google.protobuf import empty_pb2
 from msgspec.structs import asdict
 from prism.project.v1 import project_pb2 as pb
@@ -22,7 +21,7 @@ from prism_control.api.context import (
     image_owner,
     latest_machine,
 )
-from prism_control.api.forward import accept_missing
+from prism_control.api.forward import Context, accept_missing
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.projects.usage import list_usage
 from prism_control.api.waiter import wait_if_leaving
@@ -40,8 +39,6 @@ from prism_control.state.projects import (
 )
 from prism_control.state.results import ProjectOk
 from prism_daemon import caller
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _WEIGHT_MAX: Final = 1000
 #: Snapshots that the refusal to delete a project names.

@@ -15,9 +15,10 @@ from prism_common.errors import NotFoundError, PrismError, RegionUnreachableErro
 from prism_common.names import shorten
 from prism_common.rpc.call_end import CallEnd
 from prism_common.rpc.channels import ChannelPool
-from prism_common.rpc.status import RemoteError, from_rpc_error, to_status
+from prism_common.rpc.status import RemoteError, from_rpc_error
 from prism_control.api.agent_calls import early_failure, encode, method_kind
 from prism_control.api.forward import SAFE_TO_RESEND, regional_metadata
+from prism_control.api.sandboxes.batches import failed_item
 from prism_control.state.machine import Machine
 from prism_control.state.regions import RegionRow
 from prism_daemon import caller
@@ -133,7 +134,7 @@ class RegionCalls:
             except PrismError as error:
                 if len(parts) == 1:
                     raise
-                return [_failure(error)] * len(parts[region])
+                return [failed_item(error)] * len(parts[region])
             results = _Results.FromString(answer).results
             for result in results:
                 if result.HasField("sandbox"):
@@ -209,8 +210,3 @@ def no_region(name: str) -> NotFoundError:
     """Return the error for a region that does not exist."""
     text = f"there is no region {shorten(name)}: see `prismctl region ls`"
     return NotFoundError(text, field="region")
-
-
-def _failure(error: PrismError) -> sandbox_pb2.ItemResult:
-    status = to_status(error)
-    return sandbox_pb2.ItemResult(code=status.code, reason=error.reason, message=status.message)

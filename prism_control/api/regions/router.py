@@ -4,7 +4,7 @@ The first of these decides: the region before the name of a sandbox (`west/web`)
 id, the metadata `prism-region`. If a create names no single region, `placing` chooses one.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
@@ -14,7 +14,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_common.errors import WrongStateError
 from prism_common.regions import HERE, is_choice, tag_of_region, tag_of_sandbox
 from prism_control.api.access.rules import ROLES
-from prism_control.api.agent_calls import method_kind
+from prism_control.api.agent_calls import chain, method_kind
 from prism_control.api.context import current_project, wait_for_writes
 from prism_control.api.forward import REGION, time_left_s
 from prism_control.api.regions.calls import RegionCalls, no_region
@@ -201,10 +201,4 @@ async def _look_at_first(path: str, request: Any) -> tuple[Message | None, Any]:
     if isinstance(request, Message):
         return request, request
     first = await anext(request, None) if path.startswith(_SANDBOXES) else None
-    return first, request if first is None else _chain(first, request)
-
-
-async def _chain(first: Message, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
-    yield first
-    async for request in rest:
-        yield request
+    return first, request if first is None else chain(first, request)

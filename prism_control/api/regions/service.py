@@ -4,9 +4,8 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Final, TypeAlias
+from typing import Final
 
-import grpc.aio
 from google.protobuf import empty_pb2
 from msgspec.structs import replace
 from prism.region.v1 import region_pb2 as pb
@@ -25,7 +24,7 @@ from prism_common.names import shorten
 from prism_common.regions import tag_of_region, validate_region_name
 from prism_common.rpc.channels import ChannelPool
 from prism_control.api.context import ApiContext, commit
-from prism_control.api.forward import accept_missing
+from prism_control.api.forward import Context, accept_missing
 from prism_control.regions.directory import (
     OwnRegion,
     Summary,
@@ -39,8 +38,6 @@ from prism_control.regions.exchange import LEASE_MS, Contact, RegionExchange, ex
 from prism_control.scheduler.regions import Needs, count_room
 from prism_control.state.regions import REGIONS_MAX, LeaveRegions, PutRegions, RegionRow
 from prism_daemon import tokens
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _ADDRESSES_MAX: Final = 7
 #: What to do if the other cluster refuses a join, by the reason; empty: its message says it.

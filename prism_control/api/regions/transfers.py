@@ -4,9 +4,7 @@ This region decides what leaves it: each call checks who asks, and the policy of
 """
 
 from collections.abc import AsyncIterator
-from typing import Any, Final, TypeAlias
 
-import grpc.aio
 from prism.image.v1 import image_pb2
 from prism.region.v1 import transfer_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2
@@ -14,7 +12,7 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_common.errors import NotFoundError, PermissionDeniedError
 from prism_common.image_names import SHARED, add_owner, parse_image, short_name
 from prism_common.names import validate_name
-from prism_control.api.agent_calls import open_call, pass_on
+from prism_control.api.agent_calls import AGENT_TIMEOUT_S, open_call, pass_on
 from prism_control.api.context import (
     ApiContext,
     check_project,
@@ -23,16 +21,12 @@ from prism_control.api.context import (
     latest_machine,
 )
 from prism_control.api.copies.regions import check_policy
+from prism_control.api.forward import Context
 from prism_control.api.images.search import FoundImages, find_images, latest, not_found
 from prism_control.api.snapshots import search
 from prism_control.state.machine import Machine
 from prism_control.state.model import NODE_LABEL, NodeRow
 from prism_daemon import caller, tokens
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
-
-#: Timeout for a short call to an agent, which normally takes milliseconds.
-_AGENT_TIMEOUT_S: Final = 5.0
 
 
 class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
@@ -101,7 +95,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         if not request.snapshot:
             return False
         name = search.with_owner(owner, validate_name(request.snapshot, "snapshot"))
-        snapshot, _ = await search.find_snapshot(self._api, machine, name, _AGENT_TIMEOUT_S)
+        snapshot, _ = await search.find_snapshot(self._api, machine, name, AGENT_TIMEOUT_S)
         return snapshot.image_digest == request.digest
 
     async def GetSnapshot(
@@ -134,7 +128,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         validate_name(name, "name")
         machine, reader = await self._admit(context)
         name = search.with_owner(image_owner(machine), name)
-        snapshot, node = await search.find_snapshot(self._api, machine, name, _AGENT_TIMEOUT_S)
+        snapshot, node = await search.find_snapshot(self._api, machine, name, AGENT_TIMEOUT_S)
         if snapshot.origin:
             raise NotFoundError("this region has only a copy", reason=search.NOT_FOUND)
         check_policy(machine, current_project(), reader)

@@ -92,13 +92,14 @@ class BatchHandler:
             _create_commands, machine=self._api.machine(), region=self._api.region()
         )
         commands = await self._quota.check_creates(await self._chunks.map(create, requests))
-        if tracing.is_enabled():
-            _remember_trace(commands)
         valid = [
             each[0]
             for each in commands
             if not isinstance(each, PrismError) and isinstance(each[0], CreateSandbox)
         ]
+        if tracing.is_enabled():
+            for each in valid:  # their starts become a part of the current trace
+                tracing.remember(each.sandbox_id)
         await free_names(self._api, self._waiter, valid, deadline_s)
         if request.all_or_nothing or request.spread:
             outcomes = await self._submit_group(request, commands)
@@ -112,7 +113,9 @@ class BatchHandler:
                 outcome = outcomes[position] = machine.sandbox_by_id(outcome.id) or outcome
             if item.wait_until == sandbox_pb2.WAIT_UNTIL_READY and isinstance(outcome, SandboxRow):
                 # When the first sandbox is READY, most of the others are too.
-                wait = functools.partial(self._wait_ready, waits_for_node=item.wait_for_node)
+                wait = functools.partial(
+                    wait_created, self._api, self._waiter, waits_for_node=item.wait_for_node
+                )
                 outcomes[position] = self._waiter.get_if_ready(outcome.id) or await _wait_for(
                     outcome, wait, deadline_s
                 )
@@ -136,13 +139,6 @@ class BatchHandler:
             # The request has only names, but each sandbox may have 64 KiB of environment variables.
             response = b"".join(await self._chunks.map(_encode_short_outcomes, outcomes))
         return response
-
-    async def _wait_ready(
-        self, row: SandboxRow, deadline_s: float, *, waits_for_node: bool
-    ) -> SandboxRow:
-        return await wait_created(
-            self._api, self._waiter, row, deadline_s, waits_for_node=waits_for_node
-        )
 
     async def _submit_group(
         self,
@@ -231,13 +227,6 @@ def _create_commands(
         except PrismError as error:
             results.append(error)
     return results
-
-
-def _remember_trace(items: Iterable[_SizedCommand | PrismError]) -> None:
-    """Let the starts of new sandboxes be a part of the current trace."""
-    for item in items:
-        if not isinstance(item, PrismError) and isinstance(item[0], CreateSandbox):
-            tracing.remember(item[0].sandbox_id)
 
 
 def _delete_commands(
@@ -337,10 +326,12 @@ def resolve_batch_retry(outcome: bytes | PrismError) -> bytes:
     return response.SerializeToString()
 
 
+def failed_item(error: PrismError) -> sandbox_pb2.ItemResult:
+    """Return the result of an item that has failed."""
+    status = to_status(error)
+    return sandbox_pb2.ItemResult(code=status.code, reason=error.reason, message=status.message)
+
+
 def _encode_error(outcome: _Outcome) -> SandboxRow | bytes:
     """Return an error as an encoded ItemResult, and a row unchanged."""
-    if not isinstance(outcome, PrismError):
-        return outcome
-    status = to_status(outcome)
-    result = sandbox_pb2.ItemResult(code=status.code, reason=outcome.reason, message=status.message)
-    return result.SerializeToString()
+    return failed_item(outcome).SerializeToString() if isinstance(outcome, PrismError) else outcome

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import grpc.aio
 from google.protobuf.message import Message
@@ -26,6 +26,7 @@ from prism_control.api import validation
 from prism_control.api.agent_calls import (
     call_agent,
     call_options,
+    chain,
     early_failure,
     only,
     open_call,
@@ -33,15 +34,13 @@ from prism_control.api.agent_calls import (
     read_first,
 )
 from prism_control.api.context import ApiContext, current_project, find_exact_sandbox
-from prism_control.api.forward import time_left_s
+from prism_control.api.forward import Context, time_left_s
 from prism_control.api.waiter import SandboxWaiter, gone_error
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, SandboxRow, SandboxState
 from prism_daemon import caller
 from prism_rpc.call import ServerCall
 from prism_rpc.call_limiter import CallLimiter
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 #: Memory limits for the first messages of execs that wait until their sandbox runs.
 _WAITING_BYTES_PER_CLIENT_MAX: Final = 8 * MIB
@@ -90,7 +89,7 @@ def _passed_on(name: str, states: frozenset[SandboxState]) -> Any:
         requests = request
         if method.client_streaming:
             request = await read_first(requests, context)
-            requests = _chain(request, requests)
+            requests = chain(request, requests)
         named = getattr(request, "start", request)
         me, port = caller.identity.get(), getattr(named, "port", 0)
         me.check_port(named.sandbox, port)  # a ticket must not tell anything about other sandboxes
@@ -146,7 +145,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         row = await self._locate(start.sandbox, states, context)
         start.sandbox = row.id
         start.request_id = validation.check_request_id(start.request_id)
-        requests = _chain(first, request_iterator)
+        requests = chain(first, request_iterator)
         if row.state is SandboxState.READY:
             # The agent has reported it as READY. If it is gone by now, the exec must fail at once.
             start.wait_ready = False
@@ -319,9 +318,3 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
 
     def _stub(self, node: NodeRow) -> agent_pb2_grpc.AgentServiceAsyncStub:
         return agent_pb2_grpc.AgentServiceStub(self._api.channel_to(node))
-
-
-async def _chain(first: Message, rest: AsyncIterator[bytes]) -> AsyncIterator[Message | bytes]:
-    yield first
-    async for request in rest:
-        yield request

@@ -10,13 +10,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
-import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common import names
 from prism_common.errors import CompactedError, InvalidArgumentError, PrismError
 from prism_control.api import validation
 from prism_control.api.context import ApiContext, check_project, current_project
+from prism_control.api.forward import Context
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.sandboxes.batches import BatchHandler, check_batch, resolve_batch_retry
 from prism_control.api.sandboxes.data_path import DataPath
@@ -55,7 +55,6 @@ ChangeRequest = TypeVar(
     sandbox_pb2.ResumeSandboxRequest,
     sandbox_pb2.UpdateSandboxRequest,
 )
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 #: Takes a request and the seconds that are left for it, and returns the encoded response.
 _Create: TypeAlias = Callable[[Any, float], Awaitable[bytes]]
 

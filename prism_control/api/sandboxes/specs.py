@@ -126,15 +126,6 @@ def parse_new_network(request: sandbox_pb2.UpdateSandboxRequest) -> Egress | Non
     return rules
 
 
-def parse_spec(proto: sandbox_pb2.SandboxSpec) -> Spec:
-    """Return a spec as it is stored, with defaults filled in.
-
-    Raises:
-        InvalidArgumentError: A field is out of range. The error names the field and its range.
-    """
-    return _parse_encoded_spec(proto.SerializeToString())[0]
-
-
 @functools.lru_cache(maxsize=_SPECS_MAX)
 def _parse_encoded_spec(data: bytes) -> tuple[Spec, bytes]:
     """Return an encoded spec, and the fingerprint of a create request that has no other field."""
@@ -157,18 +148,15 @@ def _convert_spec(proto: sandbox_pb2.SandboxSpec) -> Spec:
             f"{proto.priority}",
             field="spec.priority",
         )
-    if proto.on_node_loss not in sandbox_pb2.OnNodeLoss.values():
-        raise InvalidArgumentError(
-            f"spec.on_node_loss: must be one of {', '.join(sandbox_pb2.OnNodeLoss.keys())}, not "
-            f"{proto.on_node_loss}",
-            field="spec.on_node_loss",
-        )
-    if proto.on_preemption not in sandbox_pb2.OnPreemption.values():
-        raise InvalidArgumentError(
-            f"spec.on_preemption: must be one of {', '.join(sandbox_pb2.OnPreemption.keys())}, not "
-            f"{proto.on_preemption}",
-            field="spec.on_preemption",
-        )
+    for field, enum in (
+        ("on_node_loss", sandbox_pb2.OnNodeLoss),
+        ("on_preemption", sandbox_pb2.OnPreemption),
+    ):
+        if (value := getattr(proto, field)) not in enum.values():
+            raise InvalidArgumentError(
+                f"spec.{field}: must be one of {', '.join(enum.keys())}, not {value}",
+                field=f"spec.{field}",
+            )
     requested = proto.limits
     # Who reserves more than the default limit wants a higher limit.
     cpu_millicores = _limit(
@@ -362,11 +350,7 @@ def _parse_path(path: str, field: str) -> str:
             field=field,
         )
     path = posixpath.normpath("/" + path.lstrip("/"))
-    if (
-        path == "/"
-        or path.startswith(tuple(f"{each}/" for each in _KERNEL_DIRECTORIES))
-        or (path in _KERNEL_DIRECTORIES)
-    ):
+    if path == "/" or f"/{path.split('/')[1]}" in _KERNEL_DIRECTORIES:
         raise InvalidArgumentError(
             f"{field}: {path} cannot be a volume: use a directory outside "
             f"{', '.join(_KERNEL_DIRECTORIES)}, such as /data",

@@ -7,10 +7,8 @@ its images, so that new sandboxes are placed where their snapshot is.
 import asyncio
 import contextlib
 from collections.abc import Sequence
-from typing import Any, Final, TypeAlias
+from typing import Final
 
-import grpc
-import grpc.aio
 from prism.image.v1 import image_pb2
 from prism.snapshot.v1 import snapshot_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2_grpc
@@ -25,10 +23,10 @@ from prism_common.image_names import SNAPSHOT, fork_name
 from prism_common.names import generate_id, validate_name
 from prism_control.api import validation
 from prism_control.api.agent_calls import (
+    AGENT_TIMEOUT_S,
     ask_nodes,
     call_agent,
     call_options,
-    stream_timeout_s,
 )
 from prism_control.api.context import (
     ApiContext,
@@ -39,8 +37,8 @@ from prism_control.api.context import (
     latest_machine,
 )
 from prism_control.api.copies.regions import OtherRegions
-from prism_control.api.copies.table import WAITING
-from prism_control.api.forward import time_left_s
+from prism_control.api.forward import Context, time_left_s
+from prism_control.api.projects.expected_images import WAITING
 from prism_control.api.projects.quota import Room, StoredQuota
 from prism_control.api.snapshots.search import (
     NOT_FOUND,
@@ -66,10 +64,6 @@ from prism_control.state.model import (
     plain_name,
 )
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
-
-#: Timeout for a short call to an agent, which normally takes milliseconds.
-_AGENT_TIMEOUT_S: Final = 5.0
 #: Timeout for the removal of a snapshot. Its disk may be large.
 _REMOVE_TIMEOUT_S: Final = 60.0
 #: How long to wait until a node's report about its snapshots is committed.
@@ -164,7 +158,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             await self._check_registry(machine, request.name, sandbox)
         request.sandbox, request.data_bytes_max = sandbox.id, room.bytes_max
         call = snapshots_of(self._api, node).CreateSnapshot(
-            request, **call_options(stream_timeout_s(context))
+            request, **call_options(context.time_remaining())
         )
         snapshot = await call_agent(call, node.name)
         room.added.add(snapshot.name)
@@ -185,7 +179,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             if node.id == own.id:
                 continue
             try:
-                await get_snapshot(self._api, node, name, _AGENT_TIMEOUT_S)
+                await get_snapshot(self._api, node, name, AGENT_TIMEOUT_S)
             except PrismError as error:
                 if error.reason == NOT_FOUND:
                     continue
@@ -205,7 +199,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         Raises:
             AlreadyExistsError: It has one.
         """
-        found = await find_in_registry(self._api, machine, name, _AGENT_TIMEOUT_S)
+        found = await find_in_registry(self._api, machine, name, AGENT_TIMEOUT_S)
         # A repeated request gets the snapshot that it has created.
         if found is not None and found.sandbox_id != sandbox.id:
             raise AlreadyExistsError(
@@ -234,7 +228,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         """List the snapshots of all nodes."""
         size = validation.parse_page_size(request.page_size)
         after = validation.parse_page_token(request.page_token)
-        timeout_s = min(time_left_s(context), _AGENT_TIMEOUT_S)
+        timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
 
         async def ask(node: NodeRow, in_registry: bool = False) -> Sequence[pb.Snapshot]:
             request = pb.ListSnapshotsRequest(in_registry=in_registry)
@@ -264,7 +258,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         validate_name(request.name, "name")
         machine, owner = await self._read(context)
         name = with_owner(owner, request.name)
-        timeout_s = min(time_left_s(context), _AGENT_TIMEOUT_S)
+        timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
         try:
             found = await find_in_cluster_or_registry(self._api, machine, name, timeout_s)
         except PrismError as error:

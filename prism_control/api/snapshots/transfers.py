@@ -2,9 +2,7 @@
 
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Any, Final, TypeAlias
 
-import grpc.aio
 from prism.snapshot.v1 import snapshot_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2_grpc
 
@@ -13,9 +11,10 @@ from prism_common.image_names import SNAPSHOT, add_owner, without_owner
 from prism_common.names import shorten
 from prism_common.rpc import tls
 from prism_control.api import validation
-from prism_control.api.agent_calls import open_call, pass_on
+from prism_control.api.agent_calls import AGENT_TIMEOUT_S, open_call, pass_on
 from prism_control.api.context import ApiContext, latest_machine
 from prism_control.api.copies.table import Copy, CopyTable
+from prism_control.api.forward import Context
 from prism_control.api.snapshots.search import (
     find_in_regions,
     find_in_registry,
@@ -26,11 +25,6 @@ from prism_control.api.snapshots.search import (
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, plain_name
 from prism_daemon import caller
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
-
-#: Timeout for a short call to an agent, which normally takes milliseconds.
-_AGENT_TIMEOUT_S: Final = 5.0
 
 
 class SnapshotTransferServicer(snapshot_pb2_grpc.SnapshotTransferServiceServicer):
@@ -82,7 +76,7 @@ class SnapshotTransferServicer(snapshot_pb2_grpc.SnapshotTransferServiceServicer
         except PrismError as error:
             failure = error
         # After this error, the node looks into its registry.
-        if await find_in_registry(self._api, machine, name, _AGENT_TIMEOUT_S) is not None:
+        if await find_in_registry(self._api, machine, name, AGENT_TIMEOUT_S) is not None:
             raise failure
         found, sender = await find_in_regions(self._copies.regions, machine, name, failure)
         # Another node may have made a whole copy during the search.
@@ -97,9 +91,9 @@ class SnapshotTransferServicer(snapshot_pb2_grpc.SnapshotTransferServiceServicer
         copy = self._copies.find((name.rpartition("/")[0], name))
         node = None if copy is None else machine.node(copy.node_id)
         if copy is None or node is None or node.id == reader.id:
-            return (await find_snapshot(self._api, machine, name, _AGENT_TIMEOUT_S))[1]
+            return (await find_snapshot(self._api, machine, name, AGENT_TIMEOUT_S))[1]
         try:
-            await get_snapshot(self._api, node, name, _AGENT_TIMEOUT_S)
+            await get_snapshot(self._api, node, name, AGENT_TIMEOUT_S)
         except PrismError:
             raise copy.in_progress() from None
         return node

@@ -9,7 +9,6 @@ import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -41,12 +40,6 @@ def _last(directory: Path) -> str:
     return next((line for line in reversed(lines) if line), "it has written nothing")
 
 
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 def _start(directory: Path, given: dict[str, Any]) -> None:
     if _pid(directory):
         return
@@ -60,7 +53,7 @@ def _start(directory: Path, given: dict[str, Any]) -> None:
         *_AGENT,
         f"--name={directory.name}", f"--data-dir={directory}",
         f"--control={','.join(given['control'])}",
-        f"--listen=127.0.0.1:{_free_port()}", f"--metrics=127.0.0.1:{_free_port()}",
+        "--listen=127.0.0.1:0", "--metrics=127.0.0.1:0",
         "--on-exit=delete",
         *(f"--tls-{kind}={directory}/{kind}.pem" for kind in files),
         *(f"--{key.replace('_', '-')}={value}" for key, value in options.items()),
