@@ -12,25 +12,21 @@ import grpc.aio
 import pytest
 from prism.image.v1 import image_pb2 as pb
 from prism.image.v1 import image_pb2_grpc
-from prometheus_client import CollectorRegistry
 
 from prism_agent.api.commits import Committer
 from prism_agent.api.images import ImageService
 from prism_agent.images.store import ImageStore
-from prism_common.addresses import Address
 from prism_common.rpc.channels import ChannelPool, open_channel
-from prism_common.rpc.status import RemoteError, from_rpc_error
 from prism_control.api.context import ApiContext
 from prism_control.api.copies.regions import OtherRegions
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.state.model import PULLS_IMAGES_LABEL
-from prism_rpc.call_guard import CallMetrics
-from prism_rpc.server import RpcServer
 from tests.image_builder import busybox_image
 from tests.registry import Registry, open_registries
 from tests.unit.control.state.builders import Driver, register
+from tests.unit.rpc.servers import failure, serving
 
 
 @dataclass
@@ -67,18 +63,6 @@ class Cluster:
         return await self.api.ImportImage(parts(), timeout=60)
 
 
-@contextlib.asynccontextmanager
-async def serve(add: Any, service: Any) -> AsyncIterator[str]:
-    server = RpcServer(Address("127.0.0.1", 0), "--listen", CallMetrics(CollectorRegistry()))
-    server.add(add, service)
-    address = str(server.bind())
-    await server.start()
-    try:
-        yield address
-    finally:
-        await server.stop(0)
-
-
 @pytest.fixture
 async def cluster(tmp_path: Path, registry: Registry) -> AsyncIterator[Cluster]:
     add = image_pb2_grpc.add_ImageServiceServicer_to_server
@@ -92,7 +76,7 @@ async def cluster(tmp_path: Path, registry: Registry) -> AsyncIterator[Cluster]:
             service = ImageService(
                 store, directory, None, (node_id, f"name-{node_id}"), cast("Committer", None)
             )
-            address = await stack.enter_async_context(serve(add, service))
+            address = str((await stack.enter_async_context(serving(add, service))).address)
             driver.run(register(node_id, address=address, labels=((PULLS_IMAGES_LABEL, ""),)))
 
         async def barrier() -> None:
@@ -107,16 +91,10 @@ async def cluster(tmp_path: Path, registry: Registry) -> AsyncIterator[Cluster]:
         node = cast("ApiContext", context)
         quota = StoredQuota(node)
         api = ImageServicer(node, quota, CopyTable(node, quota, OtherRegions(node, pool)))
-        channel = open_channel(await stack.enter_async_context(serve(add, api)))
+        channel = open_channel(str((await stack.enter_async_context(serving(add, api))).address))
         yield Cluster(image_pb2_grpc.ImageServiceStub(channel), stores, in_use)
         await channel.close()
         await pool.close()
-
-
-async def failure(call: Any) -> RemoteError:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call
-    return from_rpc_error(caught.value)
 
 
 async def test_image_is_pulled_to_one_node_or_to_all(

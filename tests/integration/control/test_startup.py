@@ -22,6 +22,7 @@ def test_startup_error_is_one_line_that_names_the_flag(tmp_path: Path) -> None:
 
     check("--api.*--insecure", "--api=0.0.0.0:1", "--advertise=h")
     check("--log-file.*No such file", "--log-file=/no/such/directory/log")
+    check("--audit-log", "--audit-log=/no/such/directory/log")
     check("--data-dir.*Not a directory", "--data-dir=/dev/null/x")
     with cluster(tmp_path, 1) as one:
         (node,) = one.nodes

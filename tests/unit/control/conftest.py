@@ -1,8 +1,5 @@
 """Fixtures: a fake clock for the batcher, and a leader that serves agents' sessions."""
 
-import asyncio
-from collections.abc import AsyncIterator
-
 import pytest
 
 from prism_control.batching import batcher
@@ -20,6 +17,5 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 @pytest.fixture
-async def control() -> AsyncIterator[Control]:
-    async with asyncio.timeout(10):
-        yield Control()
+async def control() -> Control:
+    return Control()

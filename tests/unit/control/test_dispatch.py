@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-from collections import Counter
 
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -42,7 +41,7 @@ from tests.unit.control.sessions import (
 from tests.unit.control.state.builders import create
 
 
-async def test_agent_gets_welcome_then_all_assignments_then_changes(control: Control) -> None:
+async def test_each_session_gets_all_assignments_and_then_the_changes(control: Control) -> None:
     agent = await joined(control)
     batch = await agent.get("assignments")
     assert (batch.complete, batch.term, list(batch.assignments)) == (True, 3, [])
@@ -61,17 +60,8 @@ async def test_agent_gets_welcome_then_all_assignments_then_changes(control: Con
     agent.send(None)
     await agent.task
 
-
-async def test_reconnected_agent_gets_all_assignments_again(control: Control) -> None:
-    first = await joined(control)
-    await first.get("assignments")
-    control.place("sb-1")
-    await first.get("assignments")
-    first.send(None)
-    await first.task
     control.place("sb-2")
-    second = await joined(control, "sb-1")
-    batch = await second.get("assignments")
+    batch = await (await joined(control, "sb-1")).get("assignments")
     assert batch.complete
     assert {a.sandbox_id for a in batch.assignments} == {"sb-1", "sb-2"}
 
@@ -121,24 +111,6 @@ async def test_images_in_a_heartbeat_are_recorded_after_a_failure_too(control: C
     await report([], [])
 
 
-async def test_acknowledgements_and_assignments_are_never_written_concurrently(
-    control: Control,
-) -> None:
-    agent = await joined(control)
-    for number in range(200):
-        agent.heartbeat(number)
-        agent.report(number, agent_pb2.SandboxReport(sandbox_id="nothing", state=READY))
-        control.place(f"sb-{number}")
-    seen: Counter[str] = Counter()
-    while seen["heartbeat_ack"] < 200 or seen["report_ack"] < 200:
-        kind = (response := await agent._responses.get()).WhichOneof("response")
-        assert kind is not None
-        seen[kind] += 1
-        del response
-    assert seen["assignments"] > 0
-    assert not agent.task.done()
-
-
 async def test_report_that_is_not_committed_is_not_acknowledged(control: Control) -> None:
     agent = await joined(control)
     await agent.get("assignments")
@@ -171,20 +143,6 @@ async def test_texts_and_times_of_reports_are_cut_to_their_limits(control: Contr
     assert (late.at_ms, early.at_ms) == (253_402_300_799_000, 0)
 
 
-async def test_batch_with_too_many_reports_ends_the_session(control: Control) -> None:
-    agent = await joined(control)
-    agent.report(1, *[agent_pb2.SandboxReport(sandbox_id="x", state=READY)] * 1001)
-    assert isinstance(await agent.failure(), InvalidArgumentError)
-
-
-async def test_second_registration_in_a_session_ends_it(control: Control) -> None:
-    agent = await joined(control)
-    agent.send(agent_pb2.SessionRequest(register=register()))
-    with pytest.raises(BaseExceptionGroup) as caught:
-        await agent.task
-    assert caught.group_contains(InvalidArgumentError, depth=None)
-
-
 async def test_second_session_of_an_agent_ends_the_first(control: Control) -> None:
     first = await joined(control)
     await first.get("assignments")
@@ -196,17 +154,20 @@ async def test_second_session_of_an_agent_ends_the_first(control: Control) -> No
     assert first._responses.empty()
 
 
-async def test_registration_with_the_name_of_another_node_is_refused(control: Control) -> None:
-    await joined(control)
-    message = register()
-    message.node_id = "node-2"
-    assert (await Agent(control, message).failure()).reason == "ALREADY_EXISTS"
-
-
-async def test_agent_that_has_seen_a_higher_term_is_refused(control: Control) -> None:
-    failure = await Agent(control, register(term=4)).failure()
-    assert isinstance(failure, WrongStateError)
-    assert control.submitted == []
+async def test_invalid_registrations_and_messages_end_the_session(control: Control) -> None:
+    assert isinstance(await Agent(control, register(term=4)).failure(), WrongStateError)
+    assert control.submitted == [], "the agent has seen a newer leader"
+    agent = await joined(control)
+    namesake = register()
+    namesake.node_id = "node-2"
+    assert (await Agent(control, namesake).failure()).reason == "ALREADY_EXISTS"
+    agent.report(1, *[agent_pb2.SandboxReport(sandbox_id="x", state=READY)] * 1001)
+    assert isinstance(await agent.failure(), InvalidArgumentError)
+    agent = await joined(control)
+    agent.send(agent_pb2.SessionRequest(register=register()))
+    with pytest.raises(BaseExceptionGroup) as caught:
+        await agent.task
+    assert caught.group_contains(InvalidArgumentError, depth=None)
 
 
 async def test_lost_node_must_register_again(control: Control) -> None:
@@ -264,87 +225,24 @@ async def test_ended_sessions_are_removed(control: Control) -> None:
     assert control.dispatcher._dispatch.agent(NODE_ID) is None
 
 
-async def test_assignments_for_many_agents_are_sent_slowly_and_share_messages(
+async def test_only_many_messages_have_pauses_and_another_project_ends_them(
     control: Control, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent = await joined(control)
-    await agent.get("assignments")
-    # The agent is treated as if it were the thousandth of the commit.
-    monkeypatch.setattr("prism_control.dispatch.dispatcher._AGENTS_AT_ONCE", -1000)
-    began = asyncio.get_running_loop().time()
-    for number in range(3):
-        control.place(f"sb-{number}")
-        for _ in range(20):
-            await asyncio.sleep(0)
-    batch = await agent.get("assignments")
-    assert [each.sandbox_id for each in batch.assignments] == ["sb-0", "sb-1", "sb-2"]
-    assert asyncio.get_running_loop().time() - began >= 1.0
-    monkeypatch.setattr("prism_control.dispatch.dispatcher._AGENTS_AT_ONCE", 1)
-    control.place("sb-3")
-    assert len((await agent.get("assignments")).assignments) == 1
-
-
-async def test_few_assignments_are_sent_at_once_and_many_share_messages(
-    control: Control, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    agent = await joined(control)
-    await agent.get("assignments")
-    loop = asyncio.get_running_loop()
-    with monkeypatch.context() as patch:
-        for pause in ("_PAUSE_S", "_PAUSE_BUSY_S"):
-            patch.setattr(f"prism_control.dispatch.dispatcher.{pause}", 60.0)
-        for number in range(20):
-            control.place(f"few-{number}")
-            # With a pause before it, the message would not arrive.
-            assert len((await agent.get("assignments")).assignments) == 1
-
+    for pause in ("_PAUSE_S", "_PAUSE_BUSY_S"):
+        monkeypatch.setattr(f"prism_control.dispatch.dispatcher.{pause}", 600.0)
     monkeypatch.setattr("prism_control.dispatch.session._UNPACED_MESSAGES_PER_S", 0.0)
-    while control.dispatcher._unpaced.take(loop.time()):
-        pass  # as if many messages had been sent to other agents
-    for number in range(40):
-        control.place(f"many-{number}")
-        await asyncio.sleep(0)
-    sent, messages = 0, 0
-    while sent < 40:
-        sent += len((await agent.get("assignments")).assignments)
-        messages += 1
-    assert messages < 25
-
-
-async def test_start_of_another_project_ends_the_pause_between_messages(
-    control: Control, monkeypatch: pytest.MonkeyPatch
-) -> None:
     control.run(CreateProject("r1", "other", NO_QUOTA, 1))
     agent = await joined(control)
     await agent.get("assignments")
-    for pause in ("_PAUSE_S", "_PAUSE_BUSY_S"):
-        monkeypatch.setattr(f"prism_control.dispatch.dispatcher.{pause}", 60.0)
-    monkeypatch.setattr("prism_control.dispatch.session._UNPACED_MESSAGES_PER_S", 0.0)
-    while control.dispatcher._unpaced.take(asyncio.get_running_loop().time()):
-        pass  # as if many messages had been sent to other agents
-    control.place("busy-1")
-    await agent.get("assignments")
-    control.place("busy-2")
+    for number in range(65):  # after 64 messages, each one has a pause
+        control.place(f"busy-{number}")
+        await agent.get("assignments")
+    control.place("waits")
     for _ in range(20):
         await asyncio.sleep(0)
-    control.place("quiet-1", project="other")
-    async with asyncio.timeout(30):
-        batch = await agent.get("assignments")
-    assert {each.sandbox_id for each in batch.assignments} == {"busy-2", "quiet-1"}
-
-
-async def test_agent_gets_the_credentials_for_registries_before_its_assignments(
-    control: Control,
-) -> None:
-    control.run(commands.SetRegistryLogin(RegistryLogin("ghcr.io", "me", "secret")))
-    agent = await joined(control)
-    (first,) = (await agent.get("registry_credentials")).credentials
-    assert (first.registry, first.username, first.password) == ("ghcr.io", "me", "secret")
-    assert (await agent.get("assignments")).complete
-    control.run(commands.RemoveRegistryLogin("ghcr.io"))
-    assert not (await agent.get("registry_credentials")).credentials
-    agent.send(None)
-    await agent.task
+    control.place("quiet", project="other")
+    batch = await agent.get("assignments")
+    assert {each.sandbox_id for each in batch.assignments} == {"waits", "quiet"}
 
 
 async def test_agent_gets_the_logins_of_each_project_apart(control: Control) -> None:

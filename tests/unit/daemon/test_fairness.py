@@ -6,22 +6,14 @@ from prism_daemon import fairness
 from prism_daemon.fairness import QuietOwners, SharedSlots
 
 
-async def test_one_client_leaves_slots_for_others() -> None:
+async def test_one_client_leaves_slots_for_others_and_gets_its_own_back() -> None:
     slots = SharedSlots(4)
-    async with slots.turn("hostile"), slots.turn("hostile"), asyncio.TaskGroup() as tasks:
-        waiting = tasks.create_task(slots.turn("hostile").__aenter__())
-        async with asyncio.timeout(30), slots.turn("other"):
-            assert not waiting.done()
-        waiting.cancel()
-
-
-async def test_a_free_slot_goes_to_who_waits() -> None:
-    slots = SharedSlots(2)
-    async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
-        async with slots.turn("a"):
-            waiting = tasks.create_task(slots.turn("a").__aenter__())
+    async with asyncio.timeout(30), asyncio.TaskGroup() as tasks, slots.turn("hostile"):
+        async with slots.turn("hostile"):
+            waiting = tasks.create_task(slots.turn("hostile").__aenter__())
             await asyncio.sleep(0)
-            assert not waiting.done()
+            async with slots.turn("other"):
+                assert not waiting.done()
         await waiting
 
 
@@ -33,13 +25,7 @@ def test_a_single_piece_of_work_beside_a_burst_is_quiet() -> None:
     assert not owners.record("busy", 0.101)
     assert not owners.record("quiet", 0.102), "it has just had work: this may be a burst"
     assert owners.record("quiet", 0.15)
-
-
-def test_nobody_is_quiet_without_other_owners() -> None:
-    owners = QuietOwners()
-    assert not owners.record("", 0)
-    assert not owners.record("", 1)
-    assert not owners.record("other", 2)
+    assert not owners.record("quiet", 2), "nobody else has work"
 
 
 def test_few_owners_are_remembered() -> None:

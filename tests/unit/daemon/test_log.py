@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from prism_common.errors import StartupError
 from prism_daemon import caller, log
 
 
@@ -36,24 +35,18 @@ def test_json_format_writes_one_object_per_line(tmp_path: Path) -> None:
     assert "ValueError: boom" in second["exception"]
 
 
-def test_console_format_shows_extra_fields(capsys: pytest.CaptureFixture[str]) -> None:
-    log.configure("warning", "console", None)
-    logging.getLogger("demo").warning("slow", extra={"took_s": 3})
-    line = capsys.readouterr().err
-    assert "WARNING demo: slow took_s=3" in line
-
-
 @pytest.mark.parametrize("log_format", ["console", "json"])
 def test_lines_about_a_request_have_its_id(
     log_format: log.Format, capsys: pytest.CaptureFixture[str]
 ) -> None:
     log.configure("info", log_format, None)
     token = caller.request_id.set("req-7")
-    logging.getLogger("demo").info("during the request")
+    logging.getLogger("demo").info("during the request", extra={"took_s": 3})
     caller.request_id.reset(token)
     logging.getLogger("demo").info("afterwards")
     first, second = capsys.readouterr().err.splitlines()
     assert "req-7" in first
+    assert "took_s" in first
     assert "request_id" not in second
 
 
@@ -69,8 +62,3 @@ def test_grpc_errors_about_cancelled_calls_are_not_logged(
     assert "CancelledError" not in shown
     assert "ExecuteBatchError" not in shown
     assert "ValueError: real" in shown
-
-
-def test_error_for_an_unwritable_log_file_names_the_flag() -> None:
-    with pytest.raises(StartupError, match="--log-file"):
-        log.configure("info", "console", "/no/such/directory/log")

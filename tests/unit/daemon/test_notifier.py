@@ -5,25 +5,16 @@ import pytest
 from prism_daemon.notifier import KeyedNotifier, Notifier
 
 
-async def test_notify_wakes_current_waiters_but_not_later_ones() -> None:
-    notifier = Notifier()
-    waiters = [asyncio.ensure_future(notifier.wait()) for _ in range(3)]  # noqa: TID251
-    await asyncio.sleep(0)
-    notifier.notify()
-    await asyncio.gather(*waiters)
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.01):
-            await notifier.wait()
-
-
-async def test_cancelled_waiter_is_removed() -> None:
-    notifier = Notifier()
-    for _ in range(10):
+async def test_waiters_need_a_new_notification_and_leave_nothing_if_cancelled() -> None:
+    plain, keyed = Notifier(), KeyedNotifier()
+    plain.notify()
+    keyed.notify("a")
+    for wait in (plain.wait(), keyed.wait("a")):
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0):
-                await notifier.wait()
-    assert not notifier._waiters
-    notifier.notify()
+                await wait
+    assert not plain._waiters
+    assert not keyed._waiters
 
 
 async def test_keyed_notify_wakes_only_waiters_of_that_key() -> None:
@@ -38,15 +29,6 @@ async def test_keyed_notify_wakes_only_waiters_of_that_key() -> None:
         assert not other_key.done()
         notifier.notify_all()
     assert not notifier._waiters
-
-
-async def test_cancelled_keyed_waiter_is_removed() -> None:
-    notifier = KeyedNotifier()
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0):
-            await notifier.wait("a")
-    assert not notifier._waiters
-    notifier.notify("a")
 
 
 async def test_crowd_is_woken_in_turns() -> None:

@@ -4,11 +4,12 @@ import os
 import socket
 import subprocess
 import sys
-import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from prism_daemon import process
 from prism_daemon.process import notify_ready, take_lock
 
 _PROGRAM = """
@@ -29,23 +30,29 @@ def test_daemon_raises_its_soft_limit_of_open_files_to_the_hard_limit() -> None:
     assert result.stdout.split() == ["300", "300"]
 
 
-def test_lock_of_a_process_that_is_just_ending(tmp_path: Path) -> None:
-    earlier, later = (os.open(tmp_path / "lock", os.O_RDWR | os.O_CREAT) for _ in range(2))
-    take_lock(earlier)
-    end = threading.Timer(0.1, os.close, (earlier,))
-    end.start()
-    take_lock(later)
-    end.join()
-    os.close(later)
+def test_lock_waits_for_a_process_that_is_just_ending(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with (tmp_path / "lock").open("w") as earlier, (tmp_path / "lock").open("w") as later:
+        take_lock(earlier.fileno())
+        monkeypatch.setattr(process, "time", Mock(monotonic=float, sleep=lambda _: earlier.close()))
+        take_lock(later.fileno())
+        assert earlier.closed
 
 
-def test_lock_of_a_running_process_is_refused(tmp_path: Path) -> None:
-    running, other = (os.open(tmp_path / "lock", os.O_RDWR | os.O_CREAT) for _ in range(2))
-    take_lock(running)
-    with pytest.raises(BlockingIOError):
-        take_lock(other)
-    os.close(running)
-    os.close(other)
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.parametrize(
+    ("before", "prefix", "after"),
+    [(0, "", process.NICENESS), (5, "", 5), (0, "setpriv --bounding-set=-all --inh-caps=-all", 0)],
+    ids=["raised", "chosen by the administrator", "without permission"],
+)
+def test_priority_of_a_control_node(before: int, prefix: str, after: int) -> None:
+    program = "import os, prism_daemon.process as it; it.raise_priority(); print(os.nice(0))"
+    nice = ["nice", "-n", str(before - os.nice(0))]
+    assert (
+        int(subprocess.check_output([*nice, *prefix.split(), sys.executable, "-c", program]))
+        == after
+    )
 
 
 @pytest.mark.parametrize("kind", ["path", "abstract"])

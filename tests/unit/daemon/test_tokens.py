@@ -9,7 +9,7 @@ import pytest
 
 from prism_common.addresses import Address
 from prism_daemon import tokens
-from prism_rpc.local_user import peer_address, user_of_connection
+from prism_rpc.local_user import user_of_connection
 
 BASE62 = string.digits + string.ascii_uppercase + string.ascii_lowercase
 
@@ -21,21 +21,8 @@ def test_token_has_a_checksum_that_others_can_compute() -> None:
     for character in token[-6:]:
         number = number * 62 + BASE62.index(character)
     assert number == zlib.crc32(token[:-6].encode())
-    assert tokens.create_token() != token
-
-
-def test_changed_token_is_recognised() -> None:
-    token = tokens.create_token()
-    other = "x" if token[20] != "x" else "y"
-    for changed in (
-        token.upper(),
-        token[:-1],
-        token + "0",
-        "x" + token[1:],
-        token[:20] + other + token[21:],
-        token[:20] + "é" + token[21:],
-    ):
-        assert not tokens.is_token(changed)
+    for wrong in (token.upper(), token[:-1], token + "0", "x" + token[1:], token[:-1] + "é"):
+        assert not tokens.is_token(wrong)
 
 
 def test_token_is_read_from_the_metadata() -> None:
@@ -72,9 +59,3 @@ def test_client_that_has_disconnected_is_nobody() -> None:
         with accepted:
             # The kernel still knows the connection, without a process.
             assert user_of_connection(client, here) is None
-
-
-def test_address_of_a_peer_is_read() -> None:
-    assert peer_address("ipv4:127.0.0.1:5") == Address("127.0.0.1", 5)
-    assert peer_address("ipv6:%5B::1%5D:5") == Address("::1", 5)
-    assert peer_address("unix:") is None

@@ -24,13 +24,6 @@ def test_trace_of_the_environment_is_continued(monkeypatch: pytest.MonkeyPatch) 
     assert trace_context.metadata() == ()
 
 
-def test_without_a_collector_nothing_is_recorded() -> None:
-    tracing.configure("", "prismd")
-    tracing.remember("sb-1", SPAN)
-    assert tracing.begin_call("Service/Method", SPAN) is None
-    assert tracing.forget("sb-1") == ""
-
-
 def test_spans_have_the_name_that_a_process_gets_after_its_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -2,9 +2,10 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import grpc.aio
 import pytest
@@ -12,16 +13,13 @@ from google.protobuf import empty_pb2
 from prism.access.v1 import access_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2_grpc
-from prometheus_client import CollectorRegistry
 
-from prism_common.addresses import Address
-from prism_common.errors import NotFoundError, PermissionDeniedError, StartupError
+from prism_common.errors import NotFoundError, PermissionDeniedError
 from prism_common.rpc import channels
 from prism_daemon import audit, caller
 from prism_daemon.audit import AuditLog
 from prism_daemon.caller import Caller, Role
-from prism_rpc.call_guard import CallMetrics
-from prism_rpc.server import RpcServer
+from tests.unit.rpc.servers import serving
 
 Context = grpc.aio.ServicerContext[Any, Any]
 SECRET = "do-not-write-this"
@@ -53,35 +51,20 @@ class Servicer(sandbox_pb2_grpc.SandboxServiceServicer):
             yield pb.ExecResponse(started=pb.ExecStarted(exec_id="ex-1"))
 
 
-class Server:
-    """A server with an audit log. Callers with the project `locked` are refused."""
+async def identify(method: str, context: Context) -> Caller:
+    """Refuse callers with the project `locked`."""
+    me = Caller("ci", Role.USER, caller.metadata_text(caller.metadata.get(), caller.PROJECT))
+    if me.project == "locked":
+        caller.identity.set(me)
+        raise PermissionDeniedError("no")
+    return me
 
-    def __init__(self, directory: Path) -> None:
-        self.path = directory / "audit.log"
-        self.reads = False
 
-    async def start(self) -> None:
-        self.log = AuditLog(str(self.path), with_reads=self.reads)
-        self.rpc = RpcServer(
-            Address("127.0.0.1", 0),
-            "--api",
-            CallMetrics(CollectorRegistry()),
-            identify=self._identify,
-            audit=self.log,
-        )
-        self.rpc.add(sandbox_pb2_grpc.add_SandboxServiceServicer_to_server, Servicer())  # type: ignore[abstract]
-        self.rpc.bind()
-        await self.rpc.start()
-        self.channel = channels.open_channel(str(self.rpc.address))
-        self.stub = sandbox_pb2_grpc.SandboxServiceStub(self.channel)
+class Server(NamedTuple):
+    """A client of a server, and the audit log of the server."""
 
-    async def _identify(self, method: str, context: Context) -> Caller:
-        project = caller.metadata_text(caller.metadata.get(), caller.PROJECT)
-        me = Caller("ci", Role.USER, project)
-        if project == "locked":
-            caller.identity.set(me)
-            raise PermissionDeniedError("no")
-        return me
+    stub: Any
+    path: Path
 
     async def lines(self, count: int) -> list[Line]:
         """Return the lines when there are enough: a line follows the answer to its call."""
@@ -91,13 +74,21 @@ class Server:
         return [json.loads(text) for text in texts]
 
 
+@asynccontextmanager
+async def audited(path: Path, *, with_reads: bool = False) -> AsyncIterator[Server]:
+    add = sandbox_pb2_grpc.add_SandboxServiceServicer_to_server
+    log = AuditLog(str(path), with_reads=with_reads)
+    async with (
+        serving(add, Servicer(), identify=identify, audit=log) as server,
+        channels.open_channel(str(server.address)) as channel,
+    ):
+        yield Server(sandbox_pb2_grpc.SandboxServiceStub(channel), path)
+
+
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[Server]:
-    made = Server(tmp_path)
-    await made.start()
-    yield made
-    await made.channel.close()
-    await made.rpc.stop(0)
+    async with audited(tmp_path / "audit.log") as made:
+        yield made
 
 
 async def test_create_is_recorded_with_its_caller_and_without_contents(server: Server) -> None:
@@ -170,23 +161,11 @@ async def test_reads_are_recorded_only_on_request_or_if_refused(
     (line,) = await server.lines(1)
     assert (line["result"], line["caller"]) == ("PERMISSION_DENIED", "ci")
     assert line["target"] == {"sandbox": "web"}
-    (tmp_path / "reads").mkdir()
-    other = Server(tmp_path / "reads")
-    other.reads = True
-    await other.start()
-    await other.stub.GetSandbox(request, timeout=30)
-    (line,) = await other.lines(1)
+    async with audited(tmp_path / "reads", with_reads=True) as other:
+        await other.stub.GetSandbox(pb.GetSandboxRequest(sandbox="prism_abc"), timeout=30)
+        (line,) = await other.lines(1)
     assert line["method"].endswith("/GetSandbox")
-    await other.channel.close()
-    await other.rpc.stop(0)
-
-
-def test_token_in_place_of_a_name_is_not_written() -> None:
-    target: dict[str, object] = {}
-    audit._describe(
-        pb.GetSandboxRequest(sandbox="prism_abc"), target, frozenset({"sandbox"}), frozenset()
-    )
-    assert target == {"sandbox": "(a token)"}
+    assert line["target"]["sandbox"] == "(a token)"  # somebody has put it in place of a name
 
 
 def test_flood_of_refusals_is_counted_but_not_written(
@@ -218,15 +197,9 @@ def test_renamed_file_is_replaced_after_reopen(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-def test_file_that_cannot_be_written_names_the_flag() -> None:
-    with pytest.raises(StartupError, match="--audit-log"):
-        AuditLog("/does/not/exist")
-
-
 @pytest.mark.parametrize("name", ["Exec", "Backup", "ExportImage", "CreateToken", "ForwardPort"])
 def test_calls_that_give_power_are_not_reads(name: str) -> None:
-    is_read: Callable[[str], bool] = audit.is_read
-    assert not is_read(f"/prism.x.v1.X/{name}")
+    assert not audit.is_read(f"/prism.x.v1.X/{name}")
 
 
 def test_unknown_values_of_enums_are_recorded_as_numbers() -> None:

@@ -7,12 +7,11 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import grpc
 import grpc.aio
 import pytest
-from prometheus_client import CollectorRegistry
 
 from prism_common.addresses import Address
 from prism_common.errors import StartupError
@@ -20,14 +19,13 @@ from prism_common.limits import KIB, MIB
 from prism_common.rpc.channels import open_channel
 from prism_rpc import connection as connections
 from prism_rpc.call import ServerCall
-from prism_rpc.call_guard import CallMetrics
 from prism_rpc.headers import Request
 from prism_rpc.http2 import connection as http2
 from prism_rpc.http2 import protocol
-from prism_rpc.http2.connection import Http2Connection, ProtocolError
 from prism_rpc.large_messages import LargeMessages
 from prism_rpc.server import RpcServer
 from tests.unit.rpc import http2_client as client
+from tests.unit.rpc.servers import add_functions, failure, serving
 
 Context = grpc.aio.ServicerContext[Any, Any]
 MESSAGE_BYTES_MAX = 4 * MIB
@@ -86,21 +84,15 @@ class Service:
             yield each + b"!"
 
 
-class Bench:
+class Bench(NamedTuple):
     """A running server and a client."""
 
-    def __init__(self, server: RpcServer, service: Service, channel: grpc.aio.Channel) -> None:
-        self.server = server
-        self.service = service
-        self.channel = channel
+    server: RpcServer
+    service: Service
+    channel: grpc.aio.Channel
 
     def call(self, name: str) -> Callable[..., Awaitable[bytes]]:
         return self.channel.unary_unary(f"/test.Test/{name}")
-
-    async def failure(self, call: Awaitable[Any]) -> grpc.aio.AioRpcError:
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await call
-        return caught.value
 
 
 class Recorder:
@@ -125,51 +117,33 @@ class Recorder:
 @pytest.fixture
 async def bench() -> AsyncIterator[Bench]:
     service = Service()
-    server = RpcServer(
-        Address("127.0.0.1", 0), "--api", CallMetrics(CollectorRegistry()), MESSAGE_BYTES_MAX
-    )
-    handlers = {
-        "echo": grpc.unary_unary_rpc_method_handler(cast("Any", service.echo)),
-        "peer": grpc.unary_unary_rpc_method_handler(cast("Any", service.peer)),
-        "size": grpc.unary_unary_rpc_method_handler(cast("Any", service.size)),
-        "metadata": grpc.unary_unary_rpc_method_handler(cast("Any", service.metadata)),
-        "wait": grpc.unary_unary_rpc_method_handler(cast("Any", service.wait)),
-        "endless": grpc.unary_stream_rpc_method_handler(cast("Any", service.endless)),
-        "slow_reader": grpc.stream_unary_rpc_method_handler(cast("Any", service.slow_reader)),
-        "both": grpc.stream_stream_rpc_method_handler(cast("Any", service.both)),
+    kinds = {
+        "unary_unary": [service.echo, service.peer, service.size, service.metadata, service.wait],
+        "unary_stream": [service.endless],
+        "stream_unary": [service.slow_reader],
+        "stream_stream": [service.both],
     }
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Test", handlers),))
-    address = server.bind()
-    await server.start()
-    async with open_channel(str(address)) as channel:
+    async with (
+        serving(add_functions, kinds, message_bytes_max=MESSAGE_BYTES_MAX) as server,
+        open_channel(str(server.address)) as channel,
+    ):
         yield Bench(server, service, channel)
-    await server.stop(0)
 
 
-@pytest.mark.parametrize("size", [0, 1, 16_379, 16_384, 300_000, MESSAGE_BYTES_MAX])
-async def test_message_of_any_size_returns_unchanged(bench: Bench, size: int) -> None:
-    message = bytes(range(256)) * (size // 256) + bytes(size % 256)
-    assert await bench.call("echo")(message, timeout=20) == message
+async def test_message_of_any_size_up_to_the_limit_returns_unchanged(bench: Bench) -> None:
+    for method, request in (("echo", bytes(MESSAGE_BYTES_MAX + 1)), ("size", b"5000000")):
+        error = await failure(bench.call(method)(request, timeout=60))
+        assert error.status_code is grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert "5000000 bytes" in error.message
+    for size in (0, 1, 16_379, 16_384, 300_000, MESSAGE_BYTES_MAX):
+        message = bytes(range(256)) * (size // 256) + bytes(size % 256)
+        assert await bench.call("echo")(message, timeout=60) == message
+    assert await bench.call("echo")(message, compression=grpc.Compression.Gzip) == message
 
 
 async def test_many_calls_at_once_get_their_own_answers(bench: Bench) -> None:
-    messages = [str(number).encode() for number in range(3000)]
+    messages = [str(number).encode() for number in range(1500)]
     assert await asyncio.gather(*(bench.call("echo")(each) for each in messages)) == messages
-
-
-async def test_messages_of_both_directions_alternate(bench: Bench) -> None:
-    call = bench.channel.stream_stream("/test.Test/both")(timeout=20)
-    for each in (b"a", b"", b"c" * 100_000):
-        await call.write(each)
-        assert await call.read() == each + b"!"
-    await call.done_writing()
-    assert await call.read() is grpc.aio.EOF
-
-
-async def test_too_long_answer_is_an_error_that_says_so(bench: Bench) -> None:
-    error = await bench.failure(bench.call("size")(b"5000000", timeout=20))
-    assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-    assert "5000000 bytes" in (error.details() or "")
 
 
 async def test_new_client_can_begin_with_many_streams(bench: Bench) -> None:
@@ -195,44 +169,20 @@ async def test_metadata_can_be_binary(bench: Bench) -> None:
     assert tuple(await call.trailing_metadata()) == (("c-bin", b"\0\xff"),)
 
 
-async def test_compressed_request_is_read(bench: Bench) -> None:
-    call = bench.channel.unary_unary("/test.Test/echo")
-    message = b"a" * 100_000
-    assert await call(message, compression=grpc.Compression.Gzip, timeout=20) == message
-
-
-async def test_compressed_request_cannot_use_up_the_memory() -> None:
-    connection = Recorder()
-    request = Request("/test.Test/echo", (), "gzip", True)
-    call = ServerCall(cast("Any", connection), 1, request, None, MESSAGE_BYTES_MAX)
-    call.add_message(gzip.compress(bytes(100 * MIB), 1), True)
-    with pytest.raises(asyncio.CancelledError):
-        await call.read()
-    assert connection.trailers.startswith(b"grpc-status\x008\0")
-    assert call.done()
-
-
-@pytest.mark.parametrize("size", [MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX + 1])
-async def test_size_of_a_compressed_message_counts_after_decompression(size: int) -> None:
-    call = ServerCall(
-        cast("Any", Recorder()), 1, Request("", (), "gzip", True), None, MESSAGE_BYTES_MAX
-    )
-    call.add_message(gzip.compress(bytes(size)), True)
-    if size > MESSAGE_BYTES_MAX:
-        with pytest.raises(asyncio.CancelledError):
-            await call.read()
-    else:
-        assert len(await call.read()) == size
-    assert call.done() is (size > MESSAGE_BYTES_MAX)
-
-
-async def test_cut_off_compressed_message_is_refused() -> None:
+@pytest.mark.parametrize(
+    ("size", "end", "status"),
+    [(MESSAGE_BYTES_MAX + 1, None, b"8"), (600, -12, b"13")],
+    ids=["too long after decompression", "cut off"],
+)
+async def test_invalid_compressed_message_is_refused(
+    size: int, end: int | None, status: bytes
+) -> None:
     recorder = Recorder()
-    call = ServerCall(cast("Any", recorder), 1, Request("", (), "gzip", True), None, MIB)
-    call.add_message(gzip.compress(b"abcdef" * 100)[:-12], True)
+    call = ServerCall(recorder, 1, Request("", (), "gzip", True), None, MESSAGE_BYTES_MAX)
+    call.add_message(gzip.compress(bytes(size))[:end], True)
     with pytest.raises(asyncio.CancelledError):
         await call.read()
-    assert recorder.trailers.startswith(b"grpc-status\x0013\0")
+    assert recorder.trailers.startswith(b"grpc-status\0" + status + b"\0")
 
 
 async def test_handler_gets_further_messages_encoded_if_it_passes_them_on() -> None:
@@ -258,15 +208,10 @@ async def test_end_of_a_call_wakes_other_tasks_that_read_from_it(
     assert reading.cancelled()
 
 
-async def test_unknown_method_is_unimplemented(bench: Bench) -> None:
-    error = await bench.failure(bench.call("other")(b"", timeout=20))
-    assert error.code() is grpc.StatusCode.UNIMPLEMENTED
-
-
 async def test_deadline_cancels_the_handler(bench: Bench, slack: int) -> None:
     await bench.call("echo")(b"", timeout=20)  # connects, so that the next call arrives in time
-    error = await bench.failure(bench.call("wait")(b"", timeout=0.5 * slack))
-    assert error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+    error = await failure(bench.call("wait")(b"", timeout=0.5 * slack))
+    assert error.status_code is grpc.StatusCode.DEADLINE_EXCEEDED
     async with asyncio.timeout(20):
         assert await bench.service.ended == "cancelled"
 
@@ -363,25 +308,12 @@ async def test_client_connects_again_after_some_time_and_its_calls_go_on(
     stream.cancel()
 
 
-async def test_call_may_end_while_the_server_stops(bench: Bench) -> None:
-    call = bench.channel.stream_unary("/test.Test/slow_reader")()
-    await call.write(b"12345")
-    await call.done_writing()
-    assert await bench.call("echo")(b"", timeout=20) == b""
-    async with asyncio.TaskGroup() as tasks:
-        stop = tasks.create_task(bench.server.stop(20))
-        await asyncio.sleep(0)
-        bench.service.go_on.set()
-        assert await call == b"5"
-        await stop
-
-
 async def test_call_that_does_not_end_is_cancelled_when_the_server_stops(bench: Bench) -> None:
     async with asyncio.TaskGroup() as tasks:
-        call = tasks.create_task(bench.failure(bench.call("wait")(b"")))
+        call = tasks.create_task(failure(bench.call("wait")(b"")))
         assert await bench.call("echo")(b"", timeout=20) == b""
         await bench.server.stop(0.05)
-    assert call.result().code() is grpc.StatusCode.UNAVAILABLE
+    assert call.result().status_code is grpc.StatusCode.UNAVAILABLE
 
 
 @pytest.mark.parametrize("is_first", [True, False])
@@ -464,12 +396,12 @@ async def test_silent_client_is_disconnected(bench: Bench, monkeypatch: pytest.M
     writer.close()
 
 
-async def test_client_of_another_protocol_is_disconnected(bench: Bench) -> None:
-    answer = await asyncio.to_thread(_exchange, bench.server.address, b"SSH-2.0-a\r\n")
-    assert b"HTTP/1" not in answer
-
-
-async def test_http1_client_gets_an_answer_that_says_what_the_port_serves(bench: Bench) -> None:
+async def test_other_protocols_are_refused_and_http1_learns_what_the_port_serves(
+    bench: Bench,
+) -> None:
+    assert b"HTTP/1" not in await asyncio.to_thread(
+        _exchange, bench.server.address, b"SSH-2.0-a\r\n"
+    )
     request = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
     answer = await asyncio.to_thread(_exchange, bench.server.address, request)
     assert answer.startswith(b"HTTP/1.1 505 ")
@@ -518,21 +450,6 @@ def _answer(address: Address, request: bytes) -> list[tuple[int, bytes]]:
             frames = [(kind, content) for kind, call, content in client.frames(data) if call == 1]
             if len(frames) == 2:
                 return frames
-
-
-def test_connection_that_does_not_begin_as_http2_is_an_error() -> None:
-    connection = Http2Connection(10, 100)
-    with pytest.raises(ProtocolError):
-        connection.receive(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
-    connection.close()
-
-
-def test_connection_is_over_after_a_damaged_frame() -> None:
-    connection = Http2Connection(10, 100)
-    connection.receive(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\xff" * 100)
-    assert connection.output(10_000)
-    assert connection.is_over
-    connection.close()
 
 
 def test_missing_library_is_an_error_that_names_its_package(

@@ -8,22 +8,6 @@ import uvloop
 from prism_rpc.deadlines import Deadlines
 
 
-async def test_late_calls_end_and_others_do_not() -> None:
-    deadlines, ended = Deadlines(), list[str]()
-    now_s = asyncio.get_running_loop().time()
-    done = asyncio.Event()
-    deadlines.add(now_s + 0.06, lambda: asyncio.get_running_loop().call_soon(done.set))
-    deadlines.add(now_s + 60, lambda: ended.append("much later"))
-    deadlines.add(now_s + 0.03, lambda: ended.append("second"))
-    deadlines.add(now_s + 0.01, lambda: ended.append("first"))
-    removed = deadlines.add(now_s + 0.02, lambda: ended.append("removed"))
-    deadlines.remove(removed)
-    async with asyncio.timeout(20):
-        await done.wait()
-    assert sorted(ended) == ["first", "second"]
-    deadlines.close()
-
-
 async def test_deadlines_that_have_passed_do_not_cause_a_check_each(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -55,7 +39,9 @@ def test_uvloop_ends_several_calls_that_are_late_from_the_beginning() -> None:
         now_s = asyncio.get_running_loop().time()
         deadlines.add(now_s, lambda: ended.append("first"))
         deadlines.add(now_s - 1, lambda: ended.append("second"))
-        deadlines.add(now_s - 2, done.set)
+        deadlines.add(now_s + 600, lambda: ended.append("much later"))
+        deadlines.remove(deadlines.add(now_s, lambda: ended.append("removed")))
+        deadlines.add(now_s + 0.03, done.set)
         async with asyncio.timeout(20):
             await done.wait()
         deadlines.close()
@@ -64,20 +50,12 @@ def test_uvloop_ends_several_calls_that_are_late_from_the_beginning() -> None:
     assert uvloop.run(end_all()) == ["first", "second"]
 
 
-async def test_work_is_cancelled_at_its_deadline() -> None:
-    deadlines = Deadlines()
-    end_s = asyncio.get_running_loop().time() + 0.01
+async def test_work_is_late_at_its_deadline_but_not_if_others_cancel_it() -> None:
+    deadlines, now_s = Deadlines(), asyncio.get_running_loop().time()
     with pytest.raises(TimeoutError):
-        await deadlines.run(end_s, asyncio.Event().wait())
-    assert await deadlines.run(end_s + 60, asyncio.sleep(0, "done")) == "done"
-    deadlines.close()
-
-
-async def test_work_that_is_cancelled_by_others_is_not_late() -> None:
-    deadlines = Deadlines()
-    end_s = asyncio.get_running_loop().time() + 60
+        await deadlines.run(now_s + 0.01, asyncio.Event().wait())
     async with asyncio.TaskGroup() as tasks:
-        task = tasks.create_task(deadlines.run(end_s, asyncio.Event().wait()))
+        task = tasks.create_task(deadlines.run(now_s + 600, asyncio.Event().wait()))
         await asyncio.sleep(0)
         task.cancel()
     assert task.cancelled()

@@ -79,7 +79,9 @@ class Service:
 
 
 @pytest.mark.parametrize("proxy", ["", "nginx", "haproxy"])
-async def test_grpcurl_and_server_understand_each_other(proxy: str, tmp_path: Path) -> None:
+async def test_grpcurl_and_server_understand_each_other(
+    proxy: str, tmp_path: Path, slack: int
+) -> None:
     server = RpcServer(Address("127.0.0.1", 0), "--api", CallMetrics(CollectorRegistry()), 4 * MIB)
     address, process = server.bind(), None
     if proxy:
@@ -120,7 +122,8 @@ async def test_grpcurl_and_server_understand_each_other(proxy: str, tmp_path: Pa
             flags = ("-max-msg-sz", str(4 * MIB))
             assert await call("Echo", *texts, flags=flags) == (0, texts)
             late = grpc.StatusCode.DEADLINE_EXCEEDED.value[0]
-            assert await call("Wait", "", flags=("-max-time", "0.1")) == (late, [])
+            # This time includes the connection.
+            assert await call("Wait", "", flags=("-max-time", str(0.4 * slack))) == (late, [])
             # The server refuses the call before it has read the messages.
             refused = grpc.StatusCode.PERMISSION_DENIED.value[0]
             assert await call("Refuse", *texts) == (refused, [])

@@ -9,26 +9,22 @@ import struct
 from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
-import grpc
-import grpc.aio
 import pytest
-from prometheus_client import CollectorRegistry
 
-from prism_common.addresses import Address
 from prism_common.limits import KIB, MIB
 from prism_common.rpc import tls
 from prism_common.rpc.channels import open_channel
 from prism_common.rpc.tls import PeerRole
 from prism_rpc import connection as connections
 from prism_rpc import listener
-from prism_rpc.call_guard import CallMetrics
 from prism_rpc.connection import ClientConnection, Clients
 from prism_rpc.http2.connection import EventType, Http2Connection, ProtocolError
 from prism_rpc.server import RpcServer
 from tests import certificates
 from tests.unit.rpc import http2_client as client
+from tests.unit.rpc.servers import add_functions, serving
 
 
 @contextlib.contextmanager
@@ -172,14 +168,6 @@ def test_clients_cannot_take_the_memory_of_another_server(http2: Http2Connection
             assert not resets(connection)
 
 
-async def serve(service: dict[str, grpc.RpcMethodHandler]) -> RpcServer:
-    server = RpcServer(Address("127.0.0.1", 0), "--api", CallMetrics(CollectorRegistry()))
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Test", service),))
-    server.bind()
-    await server.start()
-    return server
-
-
 class RawClient:
     """A connection on which a test sends any bytes."""
 
@@ -206,6 +194,11 @@ class RawClient:
         """Wait for the headers that end a call."""
         await self.content(client.HEADERS, call, client.END_STREAM)
 
+    async def echo(self, call: int, *headers: tuple[bytes, bytes]) -> None:
+        """Make a valid call."""
+        self.writer.write(client.request(call, *headers) + client.message(call, b"", is_last=True))
+        await self.wait_ended(call)
+
 
 @pytest.fixture
 async def server() -> AsyncIterator[RpcServer]:
@@ -220,15 +213,9 @@ async def server() -> AsyncIterator[RpcServer]:
         while True:
             yield bytes(64 * KIB)
 
-    made = await serve(
-        {
-            "endless": grpc.unary_stream_rpc_method_handler(cast("Any", endless)),
-            "echo": grpc.unary_unary_rpc_method_handler(cast("Any", echo)),
-            "idle": grpc.stream_unary_rpc_method_handler(cast("Any", idle)),
-        }
-    )
-    yield made
-    await made.stop(0)
+    kinds = {"unary_stream": [endless], "unary_unary": [echo], "stream_unary": [idle]}
+    async with serving(add_functions, kinds) as made:
+        yield made
 
 
 async def test_client_that_disconnects_at_once_does_not_look_like_a_local_one(
@@ -266,9 +253,7 @@ async def test_client_that_sends_but_does_not_read_is_disconnected(server: RpcSe
 
 async def test_damaged_binary_metadata_does_not_end_the_connection(server: RpcServer) -> None:
     raw = await RawClient.open(server)
-    raw.writer.write(client.request(1, (b"a-bin", b"\xff\xfe")))
-    raw.writer.write(client.message(1, b"", is_last=True))
-    await raw.wait_ended(1)
+    await raw.echo(1, (b"a-bin", b"\xff\xfe"))
     raw.writer.close()
 
 
@@ -305,8 +290,7 @@ async def test_messages_that_nobody_reads_are_limited(
     monkeypatch.setattr(connections, "STORED_BYTES_MAX", MIB)
     raw = await RawClient.open(server)
     # The limits of clients that may make calls apply from the first one on.
-    raw.writer.write(client.request(1) + client.message(1, b"", is_last=True))
-    await raw.wait_ended(1)
+    await raw.echo(1)
     for call in range(3, 43, 2):
         raw.writer.write(client.request(call, path=b"/test.Test/idle"))
         for _ in range(3):
@@ -328,8 +312,7 @@ async def test_idle_connections_make_room_for_new_ones(
     busy.writer.write(client.request(1))
     idle = [await RawClient.open(server) for _ in range(4)]
     newest = await RawClient.open(server)
-    newest.writer.write(client.request(1) + client.message(1, b"", is_last=True))
-    await newest.wait_ended(1)
+    await newest.echo(1)
     busy.writer.write(client.message(1, b"", is_last=True))
     await busy.wait_ended(1)
     async with asyncio.timeout(20):
@@ -345,16 +328,14 @@ async def test_clients_that_prove_nothing_replace_each_other(
 ) -> None:
     monkeypatch.setattr(listener, "STRANGERS_MAX", 3)
     valid = await RawClient.open(server)
-    valid.writer.write(client.request(1) + client.message(1, b"", is_last=True))
-    await valid.wait_ended(1)
+    await valid.echo(1)
     silent = [await RawClient.open(server) for _ in range(8)]
     async with asyncio.timeout(20):
         for each in silent[:5]:
             with contextlib.suppress(ConnectionError):
                 await each.reader.read()
     assert len(server._clients.strangers) == 3
-    valid.writer.write(client.request(3) + client.message(3, b"", is_last=True))
-    await valid.wait_ended(3)
+    await valid.echo(3)
     for each in (valid, *silent):
         each.writer.close()
 
@@ -394,13 +375,11 @@ async def test_failed_tls_handshake_leaves_no_connection(
     certificates.make(tmp_path, "control")
     monkeypatch.setattr(tls, "_identity", None)
     tls.set_identity(PeerRole.CONTROL, certificates.files(tmp_path, "control"))
-    server = await serve({})
-    raw = await RawClient.open(server)
-    async with asyncio.timeout(20):
+    async with serving(add_functions, {}) as server, asyncio.timeout(20):
+        raw = await RawClient.open(server)
         with contextlib.suppress(ConnectionError):
             await raw.reader.read()
         while "the client does not use TLS" not in caplog.text:  # noqa: ASYNC110 - a log
             await asyncio.sleep(0.01)
     raw.writer.close()
-    await server.stop(0)
     assert not opened

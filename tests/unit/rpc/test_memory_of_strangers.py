@@ -38,9 +38,10 @@ def server() -> Iterator[AttackedServer]:
 
 
 def connect(server: AttackedServer) -> socket.socket:
-    made = socket.create_connection(server.address, timeout=_PATIENCE_S)
+    made = socket.create_connection(server.address, timeout=60)
     made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     made.sendall(client.BEGINNING)
+    made.settimeout(_PATIENCE_S)
     return made
 
 
@@ -79,8 +80,10 @@ def expanding_calls(
         block = b"\xc0\xbf" + b"\xbe" * times
 
 
-def check_valid_caller(server: AttackedServer) -> None:
-    """Check that a client with a token is served."""
+def check(
+    server: AttackedServer, connections: Iterable[Iterable[bytes]], *, reads: bool = True
+) -> None:
+    """Send parts on each connection. Check the memory, and that a client with a token is served."""
 
     async def call() -> None:
         async with open_channel("{}:{}".format(*server.address)) as channel:
@@ -90,25 +93,27 @@ def check_valid_caller(server: AttackedServer) -> None:
             )
             assert answer.id == "c"
 
-    asyncio.run(call())
+    with contextlib.ExitStack() as stack:
+        for parts in connections:
+            attacker = stack.enter_context(connect(server))
+            if reads:
+                attack(attacker, parts)
+            else:
+                with contextlib.suppress(OSError):
+                    attacker.sendall(b"".join(parts))
+        asyncio.run(call())
+        assert server.growth < GROWTH_MAX
 
 
 def test_headers_that_grow_when_they_are_read(server: AttackedServer) -> None:
-    with connect(server) as attacker:
-        attack(attacker, expanding_calls(METHOD, 6000))
-        check_valid_caller(server)
-    assert server.growth < GROWTH_MAX
+    check(server, [expanding_calls(METHOD, 6000)])
 
 
 def test_headers_of_calls_that_anybody_may_make(server: AttackedServer) -> None:
     request = health_pb2.HealthCheckRequest().SerializeToString()
-    with contextlib.ExitStack() as stack:
-        for _ in range(10):
-            calls = enumerate(expanding_calls(_WATCH, 600))
-            parts = (call + client.message(2 * number + 1, request) for number, call in calls)
-            attack(stack.enter_context(connect(server)), parts)
-        check_valid_caller(server)
-        assert server.growth < GROWTH_MAX
+    calls = enumerate(expanding_calls(_WATCH, 600))
+    parts = [call + client.message(2 * number + 1, request) for number, call in calls]
+    check(server, [parts] * 10)
 
 
 def test_compressed_messages_of_unknown_callers(server: AttackedServer) -> None:
@@ -118,10 +123,7 @@ def test_compressed_messages_of_unknown_callers(server: AttackedServer) -> None:
     for call in range(1, 121, 2):
         data += client.request(call, (b"grpc-encoding", b"gzip"), path=METHOD.encode())
         data += client.frame(client.DATA, client.END_STREAM, call, content)
-    with connect(server) as attacker:
-        attack(attacker, [data])
-        check_valid_caller(server)
-    assert server.growth < GROWTH_MAX
+    check(server, [[data]])
 
 
 def test_incomplete_messages_of_unknown_callers(server: AttackedServer) -> None:
@@ -133,28 +135,17 @@ def test_incomplete_messages_of_unknown_callers(server: AttackedServer) -> None:
             yield client.frame(client.DATA, 0, call, b"\0" + (3 * MIB).to_bytes(4) + part)
             yield client.frame(client.DATA, 0, call, part) * 40
 
-    with contextlib.ExitStack() as stack:
-        for _ in range(4):
-            attack(stack.enter_context(connect(server)), messages())
-        check_valid_caller(server)
-        assert server.growth < GROWTH_MAX
+    check(server, [messages() for _ in range(4)])
 
 
 def test_strangers_cannot_use_up_the_memory_for_new_clients(server: AttackedServer) -> None:
     request = health_pb2.HealthCheckRequest().SerializeToString()
-    with contextlib.ExitStack() as stack:
-        # Many calls take most of the memory, and single ones the rest.
-        for calls in [99] * 50 + [1] * 50:
-            attack(
-                stack.enter_context(connect(server)),
-                (
-                    client.request(call, path=_WATCH.encode())
-                    + client.message(call, request, is_last=True)
-                    for call in range(1, 2 * calls, 2)
-                ),
-            )
-        check_valid_caller(server)
-        assert server.growth < GROWTH_MAX
+    calls = [
+        client.request(call, path=_WATCH.encode()) + client.message(call, request, is_last=True)
+        for call in range(1, 2 * 99, 2)
+    ]
+    # Many calls take most of the memory, and single ones the rest.
+    check(server, [calls] * 50 + [calls[:1]] * 50)
 
 
 def test_headers_that_the_server_remembers(server: AttackedServer) -> None:
@@ -163,8 +154,7 @@ def test_headers_that_the_server_remembers(server: AttackedServer) -> None:
         calls = list(expanding_calls(METHOD, 2000, (b"a", b""), 290))
         for first in range(0, len(calls), 90):
             attack(attacker, calls[first : first + 90])
-        check_valid_caller(server)
-    assert server.growth < GROWTH_MAX
+        check(server, [])
 
 
 def test_answers_that_unknown_callers_do_not_read(server: AttackedServer) -> None:
@@ -175,33 +165,16 @@ def test_answers_that_unknown_callers_do_not_read(server: AttackedServer) -> Non
         client.request(call, path=_REFLECTION.encode()) + client.message(call, request) * 100
         for call in range(1, 121, 2)
     )
-    with contextlib.ExitStack() as stack:
-        for _ in range(10):
-            attacker = stack.enter_context(connect(server))
-            with contextlib.suppress(OSError):
-                attacker.sendall(data)
-        check_valid_caller(server)
-        assert server.growth < GROWTH_MAX
+    check(server, [[data]] * 10, reads=False)
 
 
 def test_header_blocks_without_end(server: AttackedServer) -> None:
     field = b"\0" + client.text(b"a") + client.text(b"x" * 15_000)
     block = client.frame(client.HEADERS, 0, 1, b"\x83\x86" + field)
-    with contextlib.ExitStack() as stack:
-        for _ in range(100):
-            attacker = stack.enter_context(connect(server))
-            with contextlib.suppress(OSError):
-                attacker.sendall(block + client.frame(client.CONTINUATION, 0, 1, field) * 100)
-        check_valid_caller(server)
-        assert server.growth < GROWTH_MAX
+    parts = [block, client.frame(client.CONTINUATION, 0, 1, field) * 100]
+    check(server, [parts] * 100, reads=False)
 
 
-@pytest.mark.parametrize("kind", [client.PING, client.SETTINGS])
-def test_floods_of_frames_that_need_an_answer(server: AttackedServer, kind: int) -> None:
-    content = bytes(8) if kind == client.PING else b""
-    flood = client.frame(kind, 0, 0, content) * 1_000_000
-    with connect(server) as attacker:
-        with contextlib.suppress(OSError):
-            attacker.sendall(flood)
-        check_valid_caller(server)
-    assert server.growth < GROWTH_MAX
+def test_floods_of_frames_that_need_an_answer(server: AttackedServer) -> None:
+    frames = client.frame(client.PING, 0, 0, bytes(8)), client.frame(client.SETTINGS, 0, 0)
+    check(server, [[frame * 1_000_000] for frame in frames], reads=False)

@@ -4,25 +4,21 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncIterator, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 import grpc.aio
 import pytest
 import uvloop
-from prometheus_client import CollectorRegistry
 
 from prism_common import limits
-from prism_common.addresses import Address
 from prism_common.errors import WrongStateError
 from prism_common.limits import MIB
 from prism_common.rpc import tls
-from prism_common.rpc.status import from_rpc_error
 from prism_common.rpc.tls import PeerRole
-from prism_rpc.call_guard import CallMetrics
 from prism_rpc.outgoing_stream import OutgoingStream, open_stream
-from prism_rpc.server import RpcServer
 from tests import certificates
+from tests.unit.rpc.servers import add_functions, failure, serving
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -31,13 +27,11 @@ class Service:
     """Echoes messages; does not read while `is_reading` is unset."""
 
     def __init__(self) -> None:
-        self.received = 0
         self.is_reading = asyncio.Event()
         self.is_reading.set()
 
     async def echo(self, requests: AsyncIterator[bytes], _: Context) -> AsyncIterator[bytes]:
         async for each in requests:
-            self.received += 1
             yield each
             await self.is_reading.wait()
 
@@ -49,12 +43,11 @@ class Service:
         """End the call at once."""
 
 
-class Bench:
+class Bench(NamedTuple):
     """A running server."""
 
-    def __init__(self, service: Service, address: str) -> None:
-        self.service = service
-        self.address = address
+    service: Service
+    address: str
 
     async def open(self, method: str) -> OutgoingStream:
         return await open_stream(self.address, f"/test.Test/{method}", 4 * MIB)
@@ -71,15 +64,9 @@ def identity(tmp_path_factory: pytest.TempPathFactory) -> tls.Identity:
 async def bench(identity: tls.Identity, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bench]:
     monkeypatch.setattr(tls, "_identity", identity)
     service = Service()
-    streams: dict[str, Any] = {"echo": service.echo, "refuse": service.refuse, "end": service.end}
-    handlers = {name: grpc.stream_stream_rpc_method_handler(each) for name, each in streams.items()}
-    generic = grpc.method_handlers_generic_handler("test.Test", handlers)
-    server = RpcServer(Address("127.0.0.1", 0), "--raft", CallMetrics(CollectorRegistry()))
-    server.add_generic_rpc_handlers((generic,))
-    address = str(server.bind())
-    await server.start()
-    yield Bench(service, address)
-    await server.stop(0)
+    kinds = {"stream_stream": [service.echo, service.refuse, service.end]}
+    async with serving(add_functions, kinds) as server:
+        yield Bench(service, str(server.address))
 
 
 async def test_messages_of_any_size_arrive_in_order(bench: Bench) -> None:
@@ -108,25 +95,15 @@ async def test_write_waits_while_the_server_does_not_read(bench: Bench) -> None:
     stream.abort()
 
 
-async def test_end_of_the_call_without_an_error(bench: Bench) -> None:
+async def test_end_of_the_call_keeps_its_status(bench: Bench) -> None:
     stream = await bench.open("end")
     assert await stream.read() is None
     await stream.write(b"too late")  # is ignored
-
-
-async def test_missing_method(bench: Bench) -> None:
     stream = await bench.open("missing")
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await stream.read()
-    assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
-
-
-async def test_refusal_keeps_its_reason(bench: Bench) -> None:
+    assert (await failure(stream.read())).status_code is grpc.StatusCode.UNIMPLEMENTED
     stream = await bench.open("refuse")
     await stream.write(b"hello")
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await stream.read()
-    error = from_rpc_error(caught.value)
+    error = await failure(stream.read())
     assert (error.reason, error.message) == ("GIVEN_UP", "not a member: ü")
 
 

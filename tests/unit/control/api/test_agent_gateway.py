@@ -9,24 +9,19 @@ from typing import Any
 import grpc.aio
 import pytest
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
-from prometheus_client import CollectorRegistry
 
 from prism_agent.registration import registration_messages
 from prism_common import limits
-from prism_common.addresses import Address
 from prism_common.errors import (
     PrismError,
 )
 from prism_common.rpc import channels, tls
-from prism_common.rpc.status import from_rpc_error
 from prism_common.rpc.tls import PeerRole
 from prism_control.api.agent_gateway import GatewayServicer
 from prism_control.encoding.rows import node_proto
 from prism_control.state import commands
 from prism_control.state.model import CERTIFIED_LABEL, ResourceAmounts, SandboxState
 from prism_daemon.notifier import Notifier
-from prism_rpc.call_guard import CallMetrics
-from prism_rpc.server import RpcServer
 from tests import certificates
 from tests.unit.control.sessions import (
     NODE_ID,
@@ -35,6 +30,7 @@ from tests.unit.control.sessions import (
     register,
     report_ready,
 )
+from tests.unit.rpc.servers import failure, serving
 
 
 class View:
@@ -46,16 +42,10 @@ class View:
 @asynccontextmanager
 async def _served(control: Control, view: View | None = None) -> AsyncIterator[str]:
     """Serve AgentGateway for the block; yield its address."""
-    server = RpcServer(Address("127.0.0.1", 0), "--api", CallMetrics(CollectorRegistry()))
-    server.add(
-        agent_pb2_grpc.add_AgentGatewayServicer_to_server,
-        GatewayServicer(view or View(), control.dispatcher, lambda: control.machine),
-        PeerRole.AGENT,
-    )
-    address = server.bind()
-    await server.start()
-    yield str(address)
-    await server.stop(0)
+    add = agent_pb2_grpc.add_AgentGatewayServicer_to_server
+    servicer = GatewayServicer(view or View(), control.dispatcher, lambda: control.machine)
+    async with serving(add, servicer, PeerRole.AGENT) as server:
+        yield str(server.address)
 
 
 @pytest.fixture
@@ -68,9 +58,7 @@ async def gateway(control: Control) -> AsyncIterator[tuple[View, agent_pb2_grpc.
 async def _refused(stub: Any, request: agent_pb2.SessionRequest) -> PrismError:
     call = stub.Session(timeout=30)
     await call.write(request)
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call.read()
-    return from_rpc_error(caught.value)
+    return await failure(call.read())
 
 
 async def test_session_over_grpc_under_load(
@@ -117,8 +105,8 @@ async def test_error_for_an_invalid_registration_names_the_field(
 ) -> None:
     message = register()
     change(message)
-    failure = await _refused(gateway[1], agent_pb2.SessionRequest(register=message))
-    assert (failure.reason, failure.field) == ("INVALID_ARGUMENT", field)
+    error = await _refused(gateway[1], agent_pb2.SessionRequest(register=message))
+    assert (error.reason, error.field) == ("INVALID_ARGUMENT", field)
 
 
 async def test_registration_with_many_sandboxes_arrives_in_parts(
@@ -146,55 +134,28 @@ async def test_registration_with_many_sandboxes_arrives_in_parts(
     assert len(registered.reports) == 90_002
 
 
-async def test_registration_with_few_sandboxes_is_one_message() -> None:
-    message = register(0, "i1", *(f"sb-{number:026}" for number in range(1000)))
-    (only,) = registration_messages(message)
-    assert only.register == message
-
-
-async def test_registration_is_limited_in_bytes(
+async def test_session_must_begin_soon_with_a_registration_of_limited_size(
     gateway: tuple[View, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    _, stub = gateway
+    beat = agent_pb2.SessionRequest(heartbeat={})
+    assert (await _refused(stub, beat)).reason == "INVALID_ARGUMENT"
+    many = agent_pb2.SessionRequest(register_part={"sandboxes": [{}] * 200_001})
+    assert (await _refused(stub, many)).field == "register.sandboxes"
     monkeypatch.setattr("prism_control.api.agent_gateway._REGISTER_BYTES_MAX", 1000)
-    part = agent_pb2.RegisterPart(sandboxes=register(0, "i1", *map(str, range(200))).sandboxes)
-    failure = await _refused(gateway[1], agent_pb2.SessionRequest(register_part=part))
-    assert (failure.reason, failure.field) == ("INVALID_ARGUMENT", "register.sandboxes")
-
-
-async def test_registration_is_limited_in_sandboxes(gateway: tuple[View, Any]) -> None:
-    part = agent_pb2.RegisterPart(sandboxes=[agent_pb2.SandboxReport()] * 200_001)
-    failure = await _refused(gateway[1], agent_pb2.SessionRequest(register_part=part))
-    assert (failure.reason, failure.field) == ("INVALID_ARGUMENT", "register.sandboxes")
-
-
-async def test_follower_refuses_the_first_part_of_a_registration(gateway: tuple[View, Any]) -> None:
-    view, stub = gateway
-    view.leads = False
-    part = agent_pb2.SessionRequest(register_part=agent_pb2.RegisterPart())
-    assert (await _refused(stub, part)).reason == "NOT_LEADER"
-
-
-async def test_session_must_begin_with_a_registration(gateway: tuple[View, Any]) -> None:
-    beat = agent_pb2.SessionRequest(heartbeat=agent_pb2.Heartbeat())
-    assert (await _refused(gateway[1], beat)).reason == "INVALID_ARGUMENT"
-
-
-async def test_stream_without_a_registration_is_closed(
-    gateway: tuple[View, Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
+    large = agent_pb2.SessionRequest(register_part={"sandboxes": [{"message": "x" * 1000}]})
+    assert (await _refused(stub, large)).field == "register.sandboxes"
     monkeypatch.setattr("prism_control.api.agent_gateway._REGISTER_TIMEOUT_S", 0.05)
-    call = gateway[1].Session()
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call.read()
-    assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+    assert (await failure(stub.Session().read())).reason == "DEADLINE_EXCEEDED"
 
 
-async def test_error_of_a_follower_names_the_leader(gateway: tuple[View, Any]) -> None:
+@pytest.mark.parametrize("first", [{"register": register()}, {"register_part": {}}])
+async def test_error_of_a_follower_names_the_leader(gateway: tuple[View, Any], first: Any) -> None:
     view, stub = gateway
     view.leads, view.leader_api_address = False, "leader:8008"
-    failure = await _refused(stub, agent_pb2.SessionRequest(register=register()))
-    assert (failure.reason, failure.metadata) == ("NOT_LEADER", {"leader": "leader:8008"})
-    assert failure.retry_after_s
+    error = await _refused(stub, agent_pb2.SessionRequest(**first))
+    assert (error.reason, error.metadata) == ("NOT_LEADER", {"leader": "leader:8008"})
+    assert error.retry_after_s
 
 
 async def test_certificate_of_a_node_registers_only_that_node(
@@ -226,18 +187,16 @@ async def test_certificate_of_a_node_registers_only_that_node(
             assert CERTIFIED_LABEL not in node_proto(node, ResourceAmounts(), 0).labels
         # A certificate that names no node is not enough for this node any more.
         for node_id in (NODE_ID, "nd-00000000000000000003"):
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
-                await answer("agent", "worker", node_id)
-            assert "worker has a certificate of its own" in (refused.value.details() or "")
+            refused = await failure(answer("agent", "worker", node_id))
+            assert "worker has a certificate of its own" in refused.message
         # With a certificate for both names, the node can change its name.
         assert (await answer("agent-worker_w2", "w2", NODE_ID)).HasField("welcome")
         assert (await answer("agent-worker_w2", "worker", NODE_ID)).HasField("welcome")
         # Another node cannot register with this node's name, and not with this node's id either.
         for name in ("worker", "other"):
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
-                await answer("agent-other", name, NODE_ID)
-            assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
-            assert "is for node other, not for worker" in (refused.value.details() or "")
+            refused = await failure(answer("agent-other", name, NODE_ID))
+            assert refused.status_code is grpc.StatusCode.PERMISSION_DENIED
+            assert "is for node other, not for worker" in refused.message
         assert (await answer("agent-other", "other", "nd-00000000000000000002")).HasField("welcome")
 
 
@@ -246,6 +205,6 @@ async def test_node_of_another_cluster_is_not_registered(
 ) -> None:
     message = register()
     message.cluster_id = "another"
-    failure = await _refused(gateway[1], agent_pb2.SessionRequest(register=message))
-    assert "use a new --data-dir" in failure.message
+    error = await _refused(gateway[1], agent_pb2.SessionRequest(register=message))
+    assert "use a new --data-dir" in error.message
     assert control.machine.nodes() == []

@@ -2,16 +2,15 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
+from types import SimpleNamespace
 from typing import Any
 
 import grpc.aio
 import pytest
 from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
-from prometheus_client import CollectorRegistry
 
-from prism_common.addresses import Address
 from prism_common.errors import (
-    AlreadyExistsError,
     DeadlineError,
     DiskFullError,
     NoLeaderError,
@@ -25,8 +24,8 @@ from prism_control.api import forward
 from prism_control.api.forward import FORWARDED, Forwarder
 from prism_daemon import caller
 from prism_daemon.notifier import Notifier
-from prism_rpc.call_guard import CallMetrics
 from prism_rpc.server import RpcServer
+from tests.unit.rpc.servers import serving
 
 Answer = Callable[[], Awaitable[sandbox_pb2.Sandbox]]
 
@@ -44,20 +43,6 @@ class View:
         self.changed.notify()
 
 
-class FakeContext:
-    """The parts of a gRPC context that the forwarder uses."""
-
-    def __init__(self, timeout_s: float | None = 30.0, forwarded: bool = False) -> None:
-        self._timeout_s = timeout_s
-        self._metadata = ((FORWARDED, "1"),) if forwarded else ()
-
-    def time_remaining(self) -> float | None:
-        return self._timeout_s
-
-    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
-        return self._metadata
-
-
 class Leader(sandbox_pb2_grpc.SandboxServiceServicer):
     """The API of another node: gives the answers of the test, and records the requests."""
 
@@ -67,6 +52,7 @@ class Leader(sandbox_pb2_grpc.SandboxServiceServicer):
         self.clients: list[str] = []
         self.answers: list[Answer] = []
         self.address = ""
+        self.server: RpcServer | None = None
         self.reached = asyncio.Event()
 
     async def CreateSandbox(
@@ -99,11 +85,11 @@ def fail_with(error: Exception) -> Answer:
 
 
 class Bench:
-    def __init__(self) -> None:
+    def __init__(self, stack: AsyncExitStack) -> None:
+        self._stack = stack
         self.view = View()
         self.pool = ChannelPool()
         self.forwarder = Forwarder(self.view, self.pool)
-        self.servers: list[RpcServer] = []
         self.here: list[Answer] = [self.local_yes]
         self.local_calls = 0
 
@@ -113,12 +99,9 @@ class Bench:
     async def leader(self, *answers: Answer) -> Leader:
         servicer = Leader()  # type: ignore[abstract]  # only one method is called
         servicer.answers = list(answers) or [succeed]
-        metrics = CallMetrics(CollectorRegistry())
-        server = RpcServer(Address("127.0.0.1", 0), "--api", metrics)
-        server.add(sandbox_pb2_grpc.add_SandboxServiceServicer_to_server, servicer)
-        servicer.address = str(server.bind())
-        await server.start()
-        self.servers.append(server)
+        add = sandbox_pb2_grpc.add_SandboxServiceServicer_to_server
+        servicer.server = await self._stack.enter_async_context(serving(add, servicer))
+        servicer.address = str(servicer.server.address)
         return servicer
 
     async def call(self, timeout_s: float | None = 30.0, forwarded: bool = False) -> str:
@@ -128,7 +111,10 @@ class Bench:
             self.local_calls += 1
             return await (self.here.pop(0) if len(self.here) > 1 else self.here[0])()
 
-        context: Any = FakeContext(timeout_s, forwarded)
+        marks = ((FORWARDED, "1"),) if forwarded else ()
+        context = SimpleNamespace(
+            time_remaining=lambda: timeout_s, invocation_metadata=lambda: marks
+        )
         request = sandbox_pb2.CreateSandboxRequest(request_id="r1")
         answer: Any = await self.forwarder.call(request, context, local)
         if isinstance(answer, bytes):
@@ -144,22 +130,16 @@ async def bench(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bench]:
     monkeypatch.setattr(forward, "_LEADER_WAIT_S", 60.0)
     monkeypatch.setattr(forward, "_PAUSE_S", 0.01)
     monkeypatch.setattr(forward, "_OLD_LEADER_GRACE_S", 0.05)
-    made = Bench()
-    yield made
-    await made.pool.close()
-    for server in made.servers:
-        await server.stop(0)
+    async with AsyncExitStack() as stack:
+        made = Bench(stack)
+        yield made
+        await made.pool.close()
 
 
 @pytest.fixture
 def impatient(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """Calls wait only for a moment until there is a leader."""
     monkeypatch.setattr(forward, "_LEADER_WAIT_S", 0.4)
-
-
-async def test_leader_serves_the_call_itself(bench: Bench) -> None:
-    bench.view.become(leads=True)
-    assert await bench.call() == "here"
 
 
 async def test_new_leader_that_is_not_ready_yet_does_other_work_meanwhile(bench: Bench) -> None:
@@ -176,42 +156,28 @@ async def test_new_leader_that_is_not_ready_yet_does_other_work_meanwhile(bench:
     assert await bench.call() == "here"
 
 
-async def test_follower_forwards_with_the_deadline_and_a_mark(bench: Bench) -> None:
-    leader = await bench.leader()
-    bench.view.become(leader=leader.address)
-    assert await bench.call(timeout_s=30.0) == "remote"
-    ((request_id, marked, left_s),) = leader.requests
-    assert (request_id, marked) == ("r1", True)
-    assert left_s is not None
-    assert 0 < left_s <= 30.05  # gRPC rounds deadlines
-
-
-async def test_forwarded_call_names_the_client(
+async def test_follower_repeats_the_request_with_its_client_a_deadline_and_a_mark(
     bench: Bench,
 ) -> None:
-    leader = await bench.leader()
+    leader = await bench.leader(fail_with(NotLeaderError("no")), succeed)
     bench.view.become(leader=leader.address)
     token = caller.client.set("ipv4:10.0.0.1:5")
     try:
-        assert await bench.call() == "remote"
+        assert await bench.call(timeout_s=None) == "remote"
     finally:
         caller.client.reset(token)
-    assert leader.clients == ["ipv4:10.0.0.1:5"]
+    assert leader.clients == ["ipv4:10.0.0.1:5"] * 2
+    for request_id, is_marked, left_s in leader.requests:
+        assert (request_id, is_marked) == ("r1", True)
+        assert 0 < left_s < 61  # gRPC rounds deadlines up
 
 
-async def test_call_without_a_deadline_gets_one(bench: Bench) -> None:
-    leader = await bench.leader()
-    bench.view.become(leader=leader.address)
-    await bench.call(timeout_s=None)
-    assert (leader.requests[0][2] or 0) > 30
-
-
-async def test_error_of_the_leader_is_returned_unchanged(bench: Bench) -> None:
-    leader = await bench.leader(fail_with(AlreadyExistsError("taken", metadata={"a": "b"})))
+async def test_error_of_the_leader_is_returned_unchanged_and_without_a_retry(bench: Bench) -> None:
+    leader = await bench.leader(fail_with(QueueFullError("full", retry_after_s=0.5)))
     bench.view.become(leader=leader.address)
     with pytest.raises(PrismError) as caught:
         await bench.call()
-    assert (caught.value.reason, caught.value.metadata) == ("ALREADY_EXISTS", {"a": "b"})
+    assert (caught.value.reason, caught.value.retry_after_s) == ("QUEUE_FULL", 0.5)
     assert len(leader.requests) == 1
 
 
@@ -226,46 +192,16 @@ async def test_forwarded_call_is_never_forwarded_again(bench: Bench) -> None:
     assert await bench.call(forwarded=True) == "here"
 
 
-async def test_call_is_repeated_after_not_leader_errors(bench: Bench) -> None:
-    leader = await bench.leader(
-        fail_with(NotLeaderError("no")), fail_with(NotLeaderError("no")), succeed
-    )
-    bench.view.become(leader=leader.address)
-    assert await bench.call() == "remote"
-    assert [request[0] for request in leader.requests] == ["r1"] * 3
-
-
-async def test_call_waits_for_an_election(bench: Bench) -> None:
+@pytest.mark.usefixtures("impatient")
+async def test_call_waits_for_an_election_but_only_for_a_while(bench: Bench) -> None:
+    with pytest.raises(DeadlineError):
+        await bench.call(timeout_s=0.05)
+    with pytest.raises(NoLeaderError):
+        await bench.call(timeout_s=600)
     task = bench.start()
     await asyncio.sleep(0)
     bench.view.become(leads=True)
     assert await task == "here"
-
-
-@pytest.mark.usefixtures("impatient")
-async def test_call_fails_after_a_while_without_a_leader(bench: Bench) -> None:
-    with pytest.raises(NoLeaderError) as caught:
-        async with asyncio.timeout(30):
-            await bench.call(timeout_s=60)
-    assert caught.value.retry_after_s
-    assert bench.local_calls == 0
-
-
-async def test_deadline_without_a_leader_is_a_deadline_error(bench: Bench) -> None:
-    with pytest.raises(DeadlineError):
-        await bench.call(timeout_s=0.05)
-
-
-async def test_request_is_resent_with_the_same_id_after_a_lost_connection(bench: Bench) -> None:
-    first = await bench.leader(hang)
-    second = await bench.leader()
-    bench.view.become(leader=first.address)
-    task = bench.start()
-    await first.reached.wait()
-    await bench.servers[0].stop(0)
-    bench.view.become(leader=second.address)
-    assert await task == "remote"
-    assert first.requests[0][0] == second.requests[0][0] == "r1"
 
 
 @pytest.mark.usefixtures("impatient")
@@ -275,7 +211,7 @@ async def test_lost_connection_without_a_new_leader_is_an_unknown_outcome(bench:
     bench.view.become(leader=first.address)
     task = bench.start()
     await first.reached.wait()
-    await bench.servers[0].stop(0)
+    await first.server.stop(0)
     bench.view.become()
     with pytest.raises(OutcomeUnknownError) as caught:
         await task
@@ -295,15 +231,6 @@ async def test_refusal_after_an_unknown_outcome_is_still_unknown(
     assert caught.value.reason == "OUTCOME_UNKNOWN"
 
 
-async def test_full_queue_is_returned_without_a_retry(bench: Bench) -> None:
-    leader = await bench.leader(fail_with(QueueFullError("full", retry_after_s=0.5)))
-    bench.view.become(leader=leader.address)
-    with pytest.raises(PrismError) as caught:
-        await bench.call()
-    assert (caught.value.reason, caught.value.retry_after_s) == ("QUEUE_FULL", 0.5)
-    assert len(leader.requests) == 1
-
-
 async def test_call_continues_at_the_new_leader_after_a_local_step_down(bench: Bench) -> None:
     leader = await bench.leader()
 
@@ -316,12 +243,17 @@ async def test_call_continues_at_the_new_leader_after_a_local_step_down(bench: B
     assert await bench.call() == "remote"
 
 
-async def test_hanging_leader_is_abandoned_when_another_is_elected(bench: Bench) -> None:
+@pytest.mark.parametrize("is_dead", [False, True])
+async def test_hanging_or_dead_leader_is_abandoned_for_the_next_one(
+    bench: Bench, is_dead: bool
+) -> None:
     hung = await bench.leader(hang)
     other = await bench.leader()
     bench.view.become(leader=hung.address)
     task = bench.start(timeout_s=100)
     await hung.reached.wait()
+    if is_dead:
+        await hung.server.stop(0)
     bench.view.become(leader=other.address)
     async with asyncio.timeout(30):
         assert await task == "remote"
@@ -363,12 +295,14 @@ async def test_long_attempt_does_not_count_as_time_without_a_leader(bench: Bench
     assert bench.local_calls == 2
 
 
-async def test_local_call_that_exceeds_the_deadline_is_an_unknown_outcome(bench: Bench) -> None:
+async def test_local_call_that_exceeds_the_deadline_is_an_unknown_outcome(
+    bench: Bench, slack: int
+) -> None:
     bench.here = [hang]
     bench.view.become(leads=True)
     with pytest.raises(OutcomeUnknownError, match="deadline"):
         async with asyncio.timeout(30):
-            await bench.call(timeout_s=0.1)
+            await bench.call(timeout_s=0.1 * slack)
 
 
 async def test_cancelled_call_cancels_the_forwarded_call(bench: Bench) -> None:

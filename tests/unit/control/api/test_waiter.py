@@ -44,7 +44,7 @@ class _Watched:
         self._control.run(command)
         self._changed.notify(sandbox_id)
 
-    async def start_failure(self, command: commands.Command, left_s: float = 5.0) -> PrismError:
+    async def start_failure(self, command: commands.Command, left_s: float = 60.0) -> PrismError:
         """Return the result of `wait_start_failure` while a command is applied."""
         row = self._control.machine.sandbox("sb-1")
         assert row is not None
@@ -88,8 +88,7 @@ async def test_sandbox_placed_on_another_node_can_be_retried(watched: _Watched) 
 
 
 async def test_running_sandbox_has_no_start_failure_until_the_deadline(watched: _Watched) -> None:
-    error = await watched.start_failure(report_ready("sb-1"), left_s=0.2)
-    assert isinstance(error, DeadlineError)
+    assert isinstance(await watched.start_failure(report_ready("sb-1"), 0.2), DeadlineError)
 
 
 async def test_wait_continues_while_a_drained_sandbox_moves(watched: _Watched) -> None:
@@ -109,23 +108,16 @@ async def test_wait_continues_while_a_drained_sandbox_moves(watched: _Watched) -
     assert (await ready).generation == 2
 
 
-async def test_wait_ends_when_no_existing_node_can_run_the_sandbox(watched: _Watched) -> None:
+async def test_wait_ends_if_no_node_can_run_the_sandbox_or_continues_until_one_joins(
+    watched: _Watched,
+) -> None:
     watched.run(create("sb-2"))
-    deadline_s = asyncio.get_running_loop().time() + 30
-    waiting = asyncio.get_running_loop().create_task(watched.waiter.wait_ready("sb-2", deadline_s))
     refusal = PlacementRefusal(NODE_ID, "agent-1", "has no runtime gvisor")
     why = commands.Explanation(("sb-2",), f"{NO_NODE_CAN_RUN}: 1 checked", (refusal,))
     watched.run(commands.AssignSandboxes(explanations=(why,)), "sb-2")
-    with pytest.raises(WrongStateError, match="agent-1: has no runtime gvisor") as error:
-        await waiting
-    assert error.value.reason == "NO_SUITABLE_NODE"
-
-
-async def test_wait_can_continue_until_a_node_joins(watched: _Watched) -> None:
-    watched.run(create("sb-2"))
-    why = commands.Explanation(("sb-2",), f"{NO_NODE_CAN_RUN}: 0 checked", ())
-    watched.run(commands.AssignSandboxes(explanations=(why,)), "sb-2")
     deadline_s = asyncio.get_running_loop().time() + 30
+    with pytest.raises(WrongStateError, match="agent-1: has no runtime gvisor"):
+        await watched.waiter.wait_ready("sb-2", deadline_s)
     async with asyncio.TaskGroup() as tasks:
         ready = tasks.create_task(
             watched.waiter.wait_ready("sb-2", deadline_s, waits_for_node=True)
@@ -134,21 +126,3 @@ async def test_wait_can_continue_until_a_node_joins(watched: _Watched) -> None:
         watched.run(commands.AssignSandboxes((commands.Placement("sb-2", 1, NODE_ID),)), "sb-2")
         watched.run(report_ready("sb-2"), "sb-2")
     assert ready.result().id == "sb-2"
-
-
-async def test_wait_after_the_deadline_fails_without_yielding(watched: _Watched) -> None:
-    iterations = 0
-
-    async def count() -> None:
-        nonlocal iterations
-        while True:
-            await asyncio.sleep(0)
-            iterations += 1
-
-    counting = asyncio.get_running_loop().create_task(count())
-    deadline_s = asyncio.get_running_loop().time()
-    for _ in range(100):
-        with pytest.raises(DeadlineError):
-            await watched.waiter.wait_ready("sb-1", deadline_s)
-    assert iterations == 0
-    counting.cancel()

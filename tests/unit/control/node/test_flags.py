@@ -58,52 +58,26 @@ def _settings(**changes: object) -> NodeSettings:
     return make_settings(**(flags | changes))  # type: ignore[arg-type]
 
 
-def test_default_ports() -> None:
-    made = _settings()
-    assert (made.raft, made.api) == (Address("127.0.0.1", 4200), Address("::1", 1))
-    assert made.metrics == Address("::1", 9420)
-
-
-def test_duplicate_join_addresses_are_removed() -> None:
-    made = _settings(bootstrap_expect=3, join="a, b:4200,a:4200, ,c:1,")
-    assert made.join == ("a:4200", "b:4200", "c:1")
-
-
-def test_bootstrap_expect_1_means_bootstrap() -> None:
+def test_flags_have_short_forms() -> None:
+    made = _settings(bootstrap_expect=3, join="a, b:1,a:4200, ,", advertise="[fe80::1]")
+    assert (made.raft, made.metrics) == (Address("127.0.0.1", 4200), Address("::1", 9420))
+    assert (made.join, made.advertise) == (("a:4200", "b:1"), "fe80::1")
     assert _settings(bootstrap_expect=1).bootstrap
 
 
-def test_join_may_omit_the_nodes_own_address() -> None:
-    assert _settings(bootstrap_expect=3, join="a,b").bootstrap_expect == 3
-
-
-def test_wildcard_address_with_advertise_is_accepted() -> None:
-    made = _settings(api="0.0.0.0:1", exposed=True, advertise="node1.example.com")
-    assert made.advertise == "node1.example.com"
-    assert _settings(api="[::]:1", exposed=True, advertise="[fe80::1]").advertise == "fe80::1"
-
-
-@pytest.mark.parametrize("expect", [2, 4])
-def test_even_cluster_size_causes_a_warning(expect: int, caplog: pytest.LogCaptureFixture) -> None:
-    join = ",".join(f"h{n}" for n in range(expect))
-    main._warn(_settings(bootstrap_expect=expect, join=join), insecure=False)
-    assert f"tolerates no more failures than one of {expect - 1}" in caplog.text
-
-
-def test_loopback_address_with_remote_peers_causes_a_warning(
-    caplog: pytest.LogCaptureFixture,
+@pytest.mark.parametrize(
+    ("flags", "warning"),
+    [
+        ({"join": "127.0.0.1:4201,localhost:4202"}, ""),
+        ({"join": "node2", "advertise": "node1"}, ""),
+        ({"join": "127.0.0.1:4201,node2"}, "only from this machine, but --join names node2:4200"),
+        ({"join": "localhost", "bootstrap_expect": 2}, "no more failures than one of 1"),
+        ({"api": "10.0.0.1:1", "exposed": True}, "without authentication"),
+    ],
+)
+def test_doubtful_flags_cause_a_warning(
+    flags: dict[str, object], warning: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    main._warn(_settings(join="127.0.0.1:4201,localhost:4202"), insecure=False)
-    main._warn(_settings(join="node2", advertise="node1"), insecure=False)
-    assert not caplog.records
-    main._warn(_settings(join="127.0.0.1:4201,node2"), insecure=False)
-    assert "--raft: 127.0.0.1:4200 can be reached only from this machine" in caplog.text
-    assert "--join names node2:4200" in caplog.text
-
-
-def test_insecure_exposed_address_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    main._warn(_settings(api="10.0.0.1:1", exposed=True), insecure=True)
-    assert "without authentication" in caplog.text
-    caplog.clear()
-    main._warn(_settings(), insecure=True)
-    assert caplog.text == ""
+    main._warn(_settings(**flags), insecure=True)
+    assert len(caplog.records) == bool(warning)
+    assert warning in caplog.text

@@ -55,10 +55,12 @@ async def until(condition: Any) -> None:
             await asyncio.sleep(0.001)
 
 
-async def test_all_texts_get_the_first_key_once() -> None:
+async def test_all_texts_get_the_first_key_and_damaged_ones_hold_up_nothing() -> None:
     leader, old = Leader(), SecretCipher([OLD])
     login = RegistryLogin("ghcr.io", "me", "password")
     leader.driver.run(
+        PutSecret(SecretRow("A", old.encrypt("ANOTHER", "hunter2"))),
+        PutSecret(SecretRow("B", old.encrypt("B", "hunter2")[:12])),
         PutSecret(SecretRow("PLAIN", "hunter2")),
         PutSecret(SecretRow("OLD", old.encrypt("OLD", "hunter3"))),
         PutSecret(SecretRow(TICKET_KEY, "key")),
@@ -71,7 +73,9 @@ async def test_all_texts_get_the_first_key_once() -> None:
         await asyncio.sleep(0.01)
     assert len(leader.submitted) == 3
     new = SecretCipher([NEW])
-    texts = [new.decrypt(row.name, row.value) for row in leader.machine.secrets()]
+    texts = [
+        new.decrypt(row.name, row.value) for row in leader.machine.secrets() if row.name not in "AB"
+    ]
     assert texts == ["key", "hunter3", "hunter2"]
     assert [row.update_ms for row in leader.machine.secrets()] == updated_ms
     (stored,) = leader.machine.registry_logins()
@@ -90,17 +94,3 @@ async def test_a_secret_without_its_key_is_counted_until_it_is_stored_again() ->
         await until(lambda: cipher.unreadable == 0)
         assert cipher.explain_unreadable() == ""
     assert leader.submitted == []
-
-
-async def test_a_damaged_secret_does_not_hold_up_the_others() -> None:
-    leader, old = Leader(), SecretCipher([OLD])
-    damaged = old.encrypt("ANOTHER", "hunter2")
-    leader.driver.run(
-        PutSecret(SecretRow("A", damaged)),
-        PutSecret(SecretRow("B", damaged[:12])),
-        PutSecret(SecretRow("C", old.encrypt("C", "hunter3"))),
-    )
-    async with leader.running(SecretCipher([NEW, OLD])):
-        await until(lambda: leader.submitted)
-    secret = leader.machine.secret("C")
-    assert SecretCipher([NEW]).decrypt("C", secret.value) == "hunter3"

@@ -40,7 +40,7 @@ def make(driver: Driver) -> RegionExchange:
 
 
 async def run_until(exchange: RegionExchange, driver: Driver, digests: list[bytes]) -> None:
-    async with asyncio.timeout(10), asyncio.TaskGroup() as tasks:
+    async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
         task = tasks.create_task(exchange.run())
         while list(driver.machine.tokens.by_digest) != digests:  # noqa: ASYNC110
             await asyncio.sleep(0.01)

@@ -75,6 +75,13 @@ class Fleet(Leader):
         if gone:
             self.run(ChangeInstances(gone=tuple(gone)))
 
+    def grow_for(self, *keys: str) -> None:
+        """Create sandboxes, start nodes for them, and place them."""
+        self.run(*map(create, keys))
+        self.plan()
+        self.boot()
+        assert len(self.placed()) == len(keys)
+
     def end(self, *keys: str) -> None:
         for key in keys:
             self.run(c.DeleteSandbox("", b"", key, grace_ms=0))
@@ -136,10 +143,7 @@ def test_no_group_grows_beyond_its_limit_or_for_what_it_cannot_run():
 
 def test_a_superfluous_node_leaves_when_its_sandboxes_have_ended():
     fleet = Fleet(group())
-    fleet.run(*(create(f"s{k}") for k in range(4)))
-    fleet.plan()
-    fleet.boot()
-    assert len(fleet.placed()) == 4
+    fleet.grow_for("s0", "s1", "s2", "s3")
     by_node: dict[str, list[str]] = {}
     for key in ("s0", "s1", "s2", "s3"):
         by_node.setdefault(fleet.driver.sandbox(key).node_id, []).append(key)
@@ -163,10 +167,7 @@ def test_a_superfluous_node_leaves_when_its_sandboxes_have_ended():
 
 def test_a_leaving_node_is_taken_back_before_a_new_one_starts():
     fleet = Fleet(group())
-    fleet.run(*(create(f"s{k}") for k in range(4)))
-    fleet.plan()
-    fleet.boot()
-    fleet.placed()
+    fleet.grow_for("s0", "s1", "s2", "s3")
     ended = {fleet.driver.sandbox(f"s{k}").node_id: f"s{k}" for k in range(4)}
     fleet.end(*ended.values())
     fleet.plan(2 * MINUTE)
@@ -218,10 +219,7 @@ def test_a_machine_that_never_comes_is_replaced():
 
 def test_sandboxes_of_a_machine_that_was_taken_away_are_lost_at_once():
     fleet = Fleet(group())
-    fleet.run(create("s"))
-    fleet.plan()
-    fleet.boot()
-    fleet.placed()
+    fleet.grow_for("s")
     fleet.report(ObservedState.READY, "s")
     (row,) = fleet.driver.machine.instances()
     assert fleet.driver.machine.node(row.name).state is NodeState.READY
@@ -283,10 +281,7 @@ def test_a_hostile_machine_changes_nothing_for_the_others():
 
 def test_a_sandbox_that_needs_more_than_most_machines_offer_does_not_start_one_after_the_other():
     fleet = Fleet(group())
-    fleet.run(create("s1"), create("s2"))
-    fleet.plan()
-    fleet.boot()
-    assert len(fleet.placed()) == 2
+    fleet.grow_for("s1", "s2")
     fleet.run(create("whole", cpu_millicores=SMALL.cpu_millicores))
     started = 0
     for _ in range(20):
@@ -409,10 +404,7 @@ def test_a_schedule_starts_nodes_before_they_are_needed():
 
 def test_the_history_shows_the_numbers_and_what_was_decided():
     fleet = Fleet(group())
-    fleet.run(*(create(f"s{k}") for k in range(3)))
-    fleet.plan()
-    fleet.boot()
-    fleet.placed()
+    fleet.grow_for("s0", "s1", "s2")
     fleet.plan(10_000)
     (known,) = fleet.driver.machine.node_groups()
     assert [note.counts for note in known.notes] == [(0, 2, 0, 3), (2, 0, 0, 0)]

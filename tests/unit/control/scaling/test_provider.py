@@ -5,12 +5,12 @@ import json
 import time
 from pathlib import Path
 
-import psutil
 import pytest
 
 from prism_control.scaling import provider
 from prism_control.scaling.provider import ProviderError, Providers
 from prism_control.state.node_groups import NodeGroupRow
+from tests.integration.harness import wait_for
 
 GROUP = NodeGroupRow("cpu", "mycloud", 5, options=(("type", "big"),))
 
@@ -36,11 +36,6 @@ async def test_a_program_gets_the_details_and_lists_machines(tmp_path: Path) -> 
     }  # fmt: skip
 
 
-async def test_a_program_says_why_a_machine_cannot_start(tmp_path: Path) -> None:
-    providers = write_provider(tmp_path, "echo cpu-1; echo '! no image'; echo '! more'; echo cpu-2")
-    assert await providers.existing(GROUP) == ({"cpu-1", "cpu-2"}, set(), set(), "no image")
-
-
 async def test_failures_say_why(tmp_path: Path) -> None:
     providers = write_provider(tmp_path, "echo no more machines of this type >&2; exit 3")
     with pytest.raises(ProviderError, match="no more machines of this type"):
@@ -59,10 +54,15 @@ async def test_a_program_that_hangs_ends_with_all_that_it_has_started(
     with pytest.raises(ProviderError, match="`list` did not end within"):
         await providers.existing(GROUP)
     assert time.monotonic() - start_s < 30
-    pid = int((tmp_path / "pid").read_text())
-    async with asyncio.timeout(10):
-        while psutil.pid_exists(pid) and psutil.Process(pid).status() != "zombie":  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    command = Path(f"/proc/{int((tmp_path / 'pid').read_text())}/cmdline")
+
+    def has_ended() -> bool:
+        try:
+            return not command.read_bytes()  # a zombie has none
+        except OSError:
+            return True
+
+    wait_for("the end of its child", has_ended)
 
 
 async def test_a_program_cannot_fill_the_memory_of_a_control_node(tmp_path: Path) -> None:
@@ -73,8 +73,8 @@ async def test_a_program_cannot_fill_the_memory_of_a_control_node(tmp_path: Path
 
 
 async def test_problems_cannot_control_the_terminal_of_an_operator(tmp_path: Path) -> None:
-    providers = write_provider(tmp_path, r"printf '! no\033[2J image\n'")
-    assert (await providers.existing(GROUP)).problem == "no [2J image"
+    providers = write_provider(tmp_path, r"printf '! no\033[2J image\n! more\ncpu-1\n'")
+    assert await providers.existing(GROUP) == ({"cpu-1"}, set(), set(), "no [2J image")
     providers = write_provider(tmp_path, r"printf 'no\033]0;x\007\nimage' >&2; exit 1")
     with pytest.raises(ProviderError, match=r"^no ]0;x image$"):
         await providers.existing(GROUP)

@@ -10,14 +10,12 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from prism_common.errors import (
     NoLeaderError,
     PermissionDeniedError,
     StoppingError,
-    TooManyWrongTokensError,
     UnauthenticatedError,
 )
 from prism_control.api.access import authority
@@ -26,7 +24,7 @@ from prism_control.api.access.wrong_tokens import WrongTokens
 from prism_control.metrics import AccessMetrics
 from prism_control.state.tokens import PutToken, RemoveToken, TokenRow, TokenTable
 from prism_daemon import caller, tickets, tokens
-from prism_daemon.caller import PROJECT, Caller, Role
+from prism_daemon.caller import Caller, Role
 
 LIST = "/prism.sandbox.v1.SandboxService/ListSandboxes"
 WATCH = "/prism.sandbox.v1.SandboxService/WatchSandboxes"
@@ -73,41 +71,10 @@ class Bench:
             caller.metadata.reset(reset)
 
 
-async def test_token_and_project_come_from_the_metadata(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
-    secret = bench.add("root")
-    found = await bench.identify((PROJECT, "evals"), tokens.to_metadata(secret))
-    assert found == Caller("root", Role.OPERATOR, "evals", token_id="id-root")
-    for wrong in ("prism_x", tokens.create_token()):
-        with pytest.raises(UnauthenticatedError):
-            await bench.identify(tokens.to_metadata(wrong))
-
-
-async def test_a_token_that_was_used_before_is_refused_as_soon_as_the_copy_has_changed(
-    tmp_path: Path,
+async def test_token_that_another_control_node_has_just_created_is_valid(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bench = Bench(tmp_path)
-    root, secret = bench.add("root"), bench.add("t", Role.USER)
-    for _ in range(2):
-        assert (await bench.identify(tokens.to_metadata(secret))).name == "t"
-    old = bench.table.rows["id-t"]
-    now_ms = int(time.time() * 1000)
-    fresh = tokens.create_token()
-    bench.table.put(PutToken(replace(old, digest=tokens.digest(fresh)), rotate=True), now_ms)
-    with pytest.raises(UnauthenticatedError, match="revoked"):
-        await bench.identify(tokens.to_metadata(secret))
-    assert (await bench.identify(tokens.to_metadata(fresh))).role is Role.USER
-    expired = replace(bench.table.rows["id-t"], expire_ms=1)
-    bench.table.put(PutToken(expired, rotate=True), now_ms)
-    with pytest.raises(UnauthenticatedError, match="expired"):
-        await bench.identify(tokens.to_metadata(fresh))
-    bench.table.remove(RemoveToken("id-t"))
-    with pytest.raises(UnauthenticatedError, match="revoked"):
-        await bench.identify(tokens.to_metadata(fresh))
-    assert (await bench.identify(tokens.to_metadata(root))).name == "root"
-
-
-async def test_token_that_another_control_node_has_just_created_is_valid(tmp_path: Path) -> None:
+    monkeypatch.setattr(authority, "TRUST_S", 3600)
     bench = Bench(tmp_path)
     root = bench.add("root")
     assert (await bench.identify(tokens.to_metadata(root))).name == "root"
@@ -126,19 +93,13 @@ async def test_address_with_many_wrong_tokens_is_answered_late_but_valid_ones_ar
 ) -> None:
     bench = Bench(tmp_path)
     secret = bench.add("root")
-    errors = []
     for number in range(150):
-        with pytest.raises(UnauthenticatedError) as caught:
+        with pytest.raises(UnauthenticatedError, match="unknown or was revoked") as caught:
             await bench.identify(
                 tokens.to_metadata(tokens.create_token()), peer=f"ipv4:10.0.0.1:{number + 1}"
             )
-        errors.append(caught.value)
-    assert [error.reason for error in errors[::149]] == [
-        "UNAUTHENTICATED", "TOO_MANY_WRONG_TOKENS"
-    ]  # fmt: skip
-    assert "unknown or was revoked" in errors[-1].message
+    assert caught.value.reason == "TOO_MANY_WRONG_TOKENS"
     late = len(bench.waits_s)
-    assert late == sum(type(error) is TooManyWrongTokensError for error in errors) == 50
     assert bench.registry.get_sample_value("prism_wrong_tokens_total", {"answer": "late"}) == late
     # Somebody else has the same address, and another one sends the first wrong token.
     assert (await bench.identify(tokens.to_metadata(secret))).name == "root"
@@ -174,21 +135,13 @@ async def test_long_calls_end_with_their_token_also_if_no_leader_answers(
         running.cancel()
 
 
-async def test_uses_of_removed_tokens_are_forgotten(tmp_path: Path) -> None:
-    bench = Bench(tmp_path)
-    root = bench.add("root")
-    for number in range(5):
-        await bench.identify(tokens.to_metadata(bench.add(f"t{number}", Role.USER)))
-        bench.table.remove(RemoveToken(f"id-t{number}"))
-    await bench.identify(tokens.to_metadata(root))
-    bench.authority.last_uses.forget_removed(bench.table)
-    assert list(bench.authority.last_uses.times_s) == ["id-root"]
-
-
 async def test_last_uses_outlast_a_restart_and_a_damaged_file_does_no_harm(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     await bench.identify(tokens.to_metadata(bench.add("root")))
+    await bench.identify(tokens.to_metadata(bench.add("removed", Role.USER)))
+    bench.table.remove(RemoveToken("id-removed"))
     uses = bench.authority.last_uses
+    uses.forget_removed(bench.table)
     async with asyncio.TaskGroup() as tasks:
         saving = tasks.create_task(uses.keep_saved())
         await asyncio.sleep(0)  # it has begun

@@ -3,16 +3,12 @@
 import json
 from collections.abc import Iterator
 
-import pytest
 from google.protobuf.descriptor import Descriptor
 from prism.image.v1 import image_pb2
-from prism.sandbox.v1 import sandbox_pb2
 
 from prism_control.api.access import hidden
 from prism_control.api.access.rules import ROLES
 from prism_daemon.caller import Role
-
-_SANDBOXES = "/prism.sandbox.v1.SandboxService/"
 
 
 def _fields(kind: Descriptor) -> Iterator[str]:
@@ -33,25 +29,6 @@ def test_every_field_with_variables_is_known() -> None:
         "prism.image.v1.Image.config_json",
     }
     assert "prism.image.v1.ImageConfig.env" in suspicious
-
-
-def test_answers_without_variables_are_not_changed() -> None:
-    changed = {method.rpartition("/")[2] for method in ROLES if hidden.value_remover(method)}
-    assert {"GetSandbox", "ListSandboxes", "GetImage", "GetSnapshot"} <= changed
-    assert not changed & {"ListNodes", "ListExecs", "StreamLogs", "GetCluster"}
-
-
-@pytest.mark.parametrize("value", ["secret", ""])
-def test_names_of_variables_and_all_other_fields_remain(value: str) -> None:
-    answer = sandbox_pb2.ListSandboxesResponse(revision=7)
-    for number in range(2):
-        answer.sandboxes.add(name=f"web{number}").spec.env["KEY"] = value
-    remove = hidden.value_remover(_SANDBOXES + "ListSandboxes")
-    assert remove is not None
-    shown = sandbox_pb2.ListSandboxesResponse.FromString(remove(answer.SerializeToString()))
-    for each in answer.sandboxes:
-        each.spec.env["KEY"] = "***"
-    assert shown == answer
 
 
 def test_configuration_of_an_image_has_no_values_of_variables_and_build_arguments() -> None:

@@ -44,21 +44,14 @@ async def opened() -> AsyncIterator[Bench]:
         bench.end.set()
 
 
-async def test_allowance_of_an_address_comes_back() -> None:
-    async with opened() as bench:
-        assert [await bench.is_late("ipv4:10.0.0.1:1") for _ in range(101)] == [
-            *[False] * 100,
-            True,
-        ]
-        bench.now_s = 2.0
-        assert [await bench.is_late("ipv4:10.0.0.1:1") for _ in range(3)] == [False, False, True]
-
-
-async def test_ipv6_network_counts_as_one_address() -> None:
+async def test_ipv6_network_counts_as_one_address_and_its_allowance_comes_back() -> None:
     async with opened() as bench:
         late = [await bench.is_late(f"ipv6:%5B2001:db8::{n + 1:x}%5D:1") for n in range(101)]
         assert late[-1]
         assert not await bench.is_late("ipv6:%5B2001:db8:0:1::1%5D:1")
+        bench.now_s = 2.0
+        late = [await bench.is_late("ipv6:%5B2001:db8::1%5D:1") for _ in range(3)]
+        assert late == [False, False, True]
 
 
 async def test_only_some_answers_wait_so_that_they_cannot_use_up_the_memory() -> None:

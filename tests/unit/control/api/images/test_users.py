@@ -4,7 +4,7 @@ import pytest
 from prism.image.v1 import image_pb2
 
 from prism_common.errors import WrongStateError
-from prism_control.api.images.users import check_unused, leaving_users, wait_unused
+from prism_control.api.images.users import check_unused, wait_unused
 from prism_control.state.model import SandboxState
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from tests.unit.control.state.builders import Driver
@@ -50,21 +50,10 @@ def test_an_image_can_lose_one_of_its_names() -> None:
     check_unused(machine, "python:3", [found(NAME, in_use=False)])
 
 
-def test_sandboxes_that_are_being_deleted_are_counted(driver: Driver) -> None:
-    driver.create_in_state(SandboxState.DELETING, "s1", image="python:3")
-    assert leaving_users(driver.machine, "python:3", [found(NAME)]) is None  # s9 stays
-    alone = Driver()
-    alone.create_in_state(SandboxState.DELETING, "s1", image="python:3")
-    assert leaving_users(alone.machine, "python:3", [found(NAME)]) == 1
-    alone.create_in_state(SandboxState.DELETING, "s2", image="snapshot://a")
-    assert leaving_users(alone.machine, "python:3", [found(NAME)]) == 2
-    alone = Driver()
-    assert leaving_users(alone.machine, "node:22", [found("docker.io/library/node:22")]) == 0
-
-
-async def test_removal_waits_for_a_sandbox_that_is_being_deleted() -> None:
+@pytest.mark.parametrize("image", ["python:3", "snapshot://a"])
+async def test_removal_waits_for_a_sandbox_that_is_being_deleted(image: str) -> None:
     driver, asked = Driver(), 0
-    driver.create_in_state(SandboxState.DELETING, "s1", image="python:3")
+    driver.create_in_state(SandboxState.DELETING, "s1", image=image)
 
     async def ask() -> tuple[list[image_pb2.Image], None]:
         nonlocal asked

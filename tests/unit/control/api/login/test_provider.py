@@ -33,13 +33,11 @@ async def check(idp: IdentityProvider, client: Provider, token: object) -> dict[
     return await verify(token, client._keys, client.config, "n")
 
 
-async def test_a_valid_token_is_accepted(idp: IdentityProvider, client: Provider) -> None:
+async def test_a_token_with_a_wrong_claim_is_refused(
+    idp: IdentityProvider, client: Provider
+) -> None:
     assert (await check(idp, client, idp.sign("n")))["email"] == "alice@example.org"
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
+    for changes in (
         {"nonce": "other"},
         {"nonce": None},
         {"iss": "https://evil.example"},
@@ -50,14 +48,9 @@ async def test_a_valid_token_is_accepted(idp: IdentityProvider, client: Provider
         {"exp": None},
         {"iat": 4_000_000_000},
         {"sub": None},
-    ],
-    ids=str,
-)
-async def test_a_token_with_a_wrong_claim_is_refused(
-    idp: IdentityProvider, client: Provider, changes: dict[str, Any]
-) -> None:
-    with pytest.raises(UnauthenticatedError):
-        await check(idp, client, idp.sign(**{"nonce": "n", **changes}))
+    ):
+        with pytest.raises(UnauthenticatedError):
+            await check(idp, client, idp.sign(**{"nonce": "n", **changes}))
 
 
 async def test_a_token_with_another_signature_is_refused(
@@ -81,6 +74,7 @@ async def test_a_token_with_another_signature_is_refused(
 async def test_a_new_key_is_fetched_but_not_for_each_unknown_one(
     idp: IdentityProvider, client: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(keys, "_REFRESH_INTERVAL_S", 3600)
     await check(idp, client, idp.sign("n"))
     idp.rotate()
     before = idp.fetched.count("/realm/keys")
@@ -109,7 +103,12 @@ async def test_a_login_belongs_to_who_has_begun_it(idp: IdentityProvider, client
         await client.redeem_code("code-0", "v" * 43, "http://127.0.0.1:1/callback", "challenge")
 
 
-async def test_groups_can_come_from_the_user_info(idp: IdentityProvider, client: Provider) -> None:
+async def test_a_device_waits_for_the_person_whose_groups_can_be_in_the_user_info(
+    idp: IdentityProvider, client: Provider
+) -> None:
+    assert (await client.start_device_login())["user_code"] == "ABCD-EFGH"
+    with pytest.raises(PendingError):
+        await client.redeem_device_code("device")
     idp.approved = True
     idp.claims = {"email": "alice@example.org"}
     idp.user_info = {"groups": ["ml"], "email": "other@example.org"}
@@ -124,18 +123,12 @@ async def test_groups_can_come_from_the_user_info(idp: IdentityProvider, client:
         await client.redeem_device_code("device")
 
 
-async def test_a_device_waits_for_the_person(idp: IdentityProvider, client: Provider) -> None:
-    assert (await client.start_device_login())["user_code"] == "ABCD-EFGH"
-    with pytest.raises(PendingError):
-        await client.redeem_device_code("device")
-
-
 async def test_a_provider_that_hangs_costs_a_bounded_time_and_few_calls(
     idp: IdentityProvider, client: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(provider, "_TIMEOUT_S", 0.3)
     monkeypatch.setattr(turns, "_CALLS_MAX", 2)
-    monkeypatch.setattr(turns, "_WAIT_S", 0.1)
+    monkeypatch.setattr(turns, "_WAIT_S", 0)
     idp.hangs.set()
     outcomes = await asyncio.gather(
         *(client.refresh("refresh") for _ in range(3)), return_exceptions=True

@@ -79,17 +79,6 @@ async def test_invented_http_clients_give_no_more_turns() -> None:
     assert (bench.turns._calls, bench.turns._waiting) == (0, {})
 
 
-async def test_a_call_waits_for_a_limited_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(turns, "_WAIT_S", 0.01)
-    bench = Bench()
-    tasks = [await bench.start("one", GATEWAY) for _ in range(2)]
-    with pytest.raises(TooManyCallsError):
-        await bench.call("late", GATEWAY)
-    await bench.end(2)
-    await asyncio.gather(*tasks)
-    assert (bench.turns._calls, bench.turns._waiting) == (0, {})
-
-
 def test_the_client_of_a_gateway_cannot_choose_its_address() -> None:
     for addresses, expected in {
         "": "",

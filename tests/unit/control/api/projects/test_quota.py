@@ -11,35 +11,12 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_common.errors import PrismError, QuotaExceededError
 from prism_common.image_names import add_owner, split_owner
-from prism_control.api.projects.quota import StoredAmounts, StoredQuota
+from prism_control.api.projects.expected_images import ExpectedImages
+from prism_control.api.projects.quota import StoredQuota
 from prism_control.state import commands as c
 from prism_control.state.model import IMAGE_LABEL, ObservedState
 from prism_control.state.projects import CreateProject, Quota
 from tests.unit.control.state.builders import Driver, create, register
-
-
-async def test_nodes_are_asked_once_for_all_images_of_a_batch(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    asked = []
-
-    async def measure(_: Any, __: Any, project: str, **___: Any) -> StoredAmounts:
-        asked.append(project)
-        return StoredAmounts({"digest": 1}, {"docker.io/library/old:1": "digest"})
-
-    monkeypatch.setattr(StoredQuota, "measure", measure)
-    machine = SimpleNamespace(
-        project=lambda _: SimpleNamespace(quota=Quota(images=4)),
-        nodes=list,
-        is_answered=lambda *_: False,
-        sandbox_by_id=lambda _: None,
-    )
-    api: Any = SimpleNamespace(machine=lambda: machine)
-    items = [(create(f"s{number}", image=f"new:{number}"), 1) for number in range(5)]
-    checked = await StoredQuota(api).check_creates(items)
-    assert checked[:3] == items[:3]
-    assert [type(each) for each in checked[3:]] == [QuotaExceededError] * 2
-    assert len(asked) == 1
 
 
 class Agent:
@@ -137,11 +114,13 @@ async def test_a_client_cannot_keep_too_much_by_cancelling_its_call(
             await asyncio.sleep(0)
 
 
-async def test_creates_of_the_same_new_image_count_once() -> None:
-    agent = Agent(Quota(images=1))
-    items = [[(create(f"s{number}", image="python:3", project="p"), 1)] for number in range(3)]
-    checked = await asyncio.gather(*map(agent.quota.check_creates, items))
-    assert checked == items
+async def test_each_new_image_counts_once_and_only_until_a_node_has_it() -> None:
+    agent = Agent(Quota(images=2))
+    items = [(create(f"s{k}", image=f"new:{k // 2}", project="p"), 1) for k in range(5)]
+    checked = await asyncio.gather(*(agent.quota.check_creates([each]) for each in items))
+    assert [type(each) for (each,) in checked] == [tuple] * 4 + [QuotaExceededError]
+    agent.driver.run(register("n2", labels=((f"{IMAGE_LABEL}new:0", ""),)))
+    assert await agent.quota.check_creates(items[4:]) == items[4:]
 
 
 async def test_hundreds_of_new_images_do_not_stop_the_leader() -> None:
@@ -171,3 +150,26 @@ async def test_a_misspelled_image_counts_only_until_its_sandbox_has_failed() -> 
     assert isinstance(await check(right), QuotaExceededError)  # it pulls the image
     driver.report(ObservedState.FAILED, "s1")
     assert not isinstance(await check(right), PrismError)
+
+
+def test_creates_that_have_ended_take_no_memory_while_another_one_waits() -> None:
+    driver, expected = Driver(), ExpectedImages()
+    driver.run(create("waits", image="python:3"))
+    expected.add("", "python:3")
+    expected.record_create("", "python:3", "waits")
+    for number in range(100):
+        driver.run(create(f"s{number}", image="python:3"))
+        expected.record_create("", "python:3", f"s{number}")
+        driver.run(c.DeleteSandbox("", b"", f"s{number}", force=True))
+        assert expected.has(driver.machine, "", "python:3")
+    assert len(expected._creates[""]["python:3"]) < 5
+
+
+def test_removed_nodes_take_no_memory() -> None:
+    driver, expected = Driver(), ExpectedImages()
+    driver.run(register("n1"))
+    assert not expected.is_on_node(driver.machine, "python:3")
+    driver.run(c.LoseNode("n1", "i1", 0), register("n2", name="name-n1"))
+    assert not expected.is_on_node(driver.machine, "python:3")
+    expected.update(driver.machine, "")
+    assert expected._labels.keys() == {"n2"}

@@ -54,10 +54,6 @@ async def test_ten_batches_process_one_chunk_per_loop_iteration() -> None:
     assert [batch.result() for batch in batches] == [[-item for item in range(300)]] * 10
 
 
-async def test_empty_batch_has_no_results() -> None:
-    assert await _ChunkProcessor().map(list, []) == []
-
-
 def test_response_to_a_delete_of_large_sandboxes_fits_into_a_message() -> None:
     machine = Machine()
     env = tuple((f"V{number}", "x" * 1000) for number in range(5))

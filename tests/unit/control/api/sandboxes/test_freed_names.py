@@ -30,27 +30,22 @@ async def try_name(driver: Driver, request_id: str = "") -> Any:
     return driver.run_one(command)
 
 
-async def test_the_name_of_a_sandbox_that_never_started_is_free() -> None:
+@pytest.mark.parametrize(
+    ("state", "request_id", "holder"),
+    [
+        (SandboxState.FAILED, "", "s2"),
+        (SandboxState.DELETING, "", "s2"),
+        (SandboxState.FAILED, "rq-1", "s1"),  # a repeated request gets the sandbox that failed
+        (SandboxState.READY, "", "s1"),
+        (SandboxState.STOPPED, "", "s1"),
+        (SandboxState.LOST, "", "s1"),
+    ],
+)
+async def test_who_has_the_name(state: SandboxState, request_id: str, holder: str) -> None:
     driver = Driver()
-    driver.create_in_state(SandboxState.FAILED)
-    assert isinstance(await try_name(driver), Ok)
-    assert driver.sandbox("s1").state is SandboxState.DELETED
-    assert driver.sandbox("name-s1").id == "s2"
-
-
-async def test_a_new_sandbox_waits_for_the_name_of_one_that_is_being_deleted() -> None:
-    driver = Driver()
-    driver.create_in_state(SandboxState.DELETING)
-    assert isinstance(await try_name(driver), Ok)
-    assert driver.sandbox("name-s1").id == "s2"
-
-
-@pytest.mark.parametrize("state", [SandboxState.READY, SandboxState.STOPPED, SandboxState.LOST])
-async def test_a_sandbox_that_has_started_keeps_its_name(state: SandboxState) -> None:
-    driver = Driver()
-    driver.create_in_state(state)
-    assert not isinstance(await try_name(driver), Ok)
-    assert driver.sandbox("name-s1").id == "s1"
+    driver.create_in_state(state, request_id="rq-1")
+    await try_name(driver, request_id)
+    assert driver.sandbox("name-s1").id == holder
 
 
 async def test_a_sandbox_with_files_keeps_its_name_after_a_failed_start() -> None:
@@ -58,10 +53,3 @@ async def test_a_sandbox_with_files_keeps_its_name_after_a_failed_start() -> Non
     driver.create_in_state(SandboxState.READY)
     driver.report(ObservedState.FAILED)
     assert not isinstance(await try_name(driver), Ok)
-
-
-async def test_a_repeated_request_returns_the_sandbox_that_failed() -> None:
-    driver = Driver()
-    driver.create_in_state(SandboxState.FAILED, request_id="rq-1")
-    await try_name(driver, "rq-1")
-    assert driver.sandbox("name-s1").id == "s1"

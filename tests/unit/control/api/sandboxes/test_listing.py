@@ -1,146 +1,105 @@
-"""ListSandboxes: contents of pages, read barriers, and pages that are prepared in advance."""
+"""ListSandboxes: read barriers, long searches, and invalid requests."""
 
 import asyncio
+from typing import Any
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.errors import InvalidArgumentError
+from prism_control.api import validation
 from prism_control.api.sandboxes import listing
-from prism_control.api.sandboxes.listing import Listing
 from prism_control.state import commands, search
 from prism_control.state.machine import Machine
 from tests.unit.control.state.builders import create
 
+#: Searches for the oldest sandbox, from the newest on.
+OLDEST = {"label_selector": {"number": "0"}, "newest_first": True}
+
 
 class Member:
-    """A state with a Listing; counts the read barriers."""
+    """A state with sandboxes; counts the read barriers."""
 
     def __init__(self, count: int) -> None:
         self.machine = Machine()
         self.barriers = 0
-        self.listing = Listing(lambda: self.machine)
+        self.listing = listing.Listing(lambda: self.machine)
         for number in range(count):
             self.add(number)
 
     def add(self, number: int) -> None:
-        index = self.machine.applied_index + 1
-        labels = (("number", str(number)),)
-        item = create(f"sb-{number}", name=f"name-{number}", labels=labels)
-        self.machine.apply(index, commands.Proposal(1000 + index, (item,)))
+        item = create(f"sb-{number}", labels=(("number", str(number)),))
+        self.machine.apply(number + 1, commands.Proposal(1000 + number, (item,)))
 
     async def read_machine(self) -> Machine:
         self.barriers += 1
         return self.machine
 
-    async def page(self, token: str = "", size: int = 2) -> sandbox_pb2.ListSandboxesResponse:
-        request = sandbox_pb2.ListSandboxesRequest(page_size=size, page_token=token)
+    async def page(self, **fields: Any) -> sandbox_pb2.ListSandboxesResponse:
+        request = sandbox_pb2.ListSandboxesRequest(**fields)
         data = await self.listing.page(request, self.read_machine)
         await asyncio.sleep(0)  # the next page is prepared in the next iteration of the loop
         return sandbox_pb2.ListSandboxesResponse.FromString(data)
 
 
-def ids(page: sandbox_pb2.ListSandboxesResponse) -> list[str]:
-    return [sandbox.id for sandbox in page.sandboxes]
+async def test_later_pages_need_a_read_barrier_only_on_a_member_with_an_older_state() -> None:
+    token = (await Member(7).page(page_size=2)).next_page_token
+    for member, barriers in ((Member(7), 0), (Member(6), 1)):
+        assert (await member.page(page_token=token)).sandboxes[0].id == "sb-2"
+        assert member.barriers == barriers
 
 
-async def test_only_the_first_page_needs_a_read_barrier() -> None:
-    member = Member(7)
-    page = await member.page()
-    found = ids(page)
-    while page.next_page_token:
-        page = await member.page(page.next_page_token)
-        found += ids(page)
-    assert found == [f"sb-{number}" for number in range(7)]
-    assert member.barriers == 1
-
-
-async def test_member_with_an_older_state_than_the_first_page_needs_a_read_barrier() -> None:
-    token = (await Member(7).page()).next_page_token
-    behind = Member(6)
-    await behind.page(token)
-    assert behind.barriers == 1
-
-
-async def test_prepared_page_is_not_used_after_a_change() -> None:
-    member = Member(6)
-    second = await member.page((await member.page()).next_page_token)
-    assert member.listing._prepared, "no page was prepared"
-    member.add(6)
-    third = await member.page(second.next_page_token, size=2)
-    assert (ids(third), third.revision) == (["sb-4", "sb-5"], 7)
-    assert ids(await member.page(third.next_page_token)) == ["sb-6"]
-
-
-async def test_prepared_page_is_used_only_for_the_same_query() -> None:
-    member = Member(8)
-    second = await member.page((await member.page()).next_page_token)
-    assert len(ids(await member.page(second.next_page_token, size=3))) == 3
-
-
-async def test_no_page_is_prepared_while_the_state_changes() -> None:
-    member = Member(6)
-    token = (await member.page()).next_page_token
-    member.add(6)
-    await member.page(token)
-    assert not member.listing._prepared
-
-
-async def test_number_of_prepared_pages_is_limited() -> None:
+async def test_prepared_pages_are_few_and_only_used_for_the_same_query_and_state() -> None:
     member = Member(40)
-    for size in range(1, 11):
-        await member.page((await member.page(size=size)).next_page_token, size=size)
-    assert len(member.listing._prepared) == listing._PREPARED_MAX
+
+    async def third_token(size: int) -> str:
+        token = (await member.page(page_size=size)).next_page_token
+        return (await member.page(page_size=size, page_token=token)).next_page_token
+
+    tokens = [await third_token(size) for size in range(1, 11)]
+    assert 0 < len(member.listing._prepared) < 10
+    assert len((await member.page(page_size=3, page_token=tokens[-1])).sandboxes) == 3
+    member.add(40)
+    assert (await member.page(page_size=10, page_token=tokens[-1])).revision == 41
 
 
-async def search_oldest(member: Member, token: str = "") -> sandbox_pb2.ListSandboxesResponse:
-    """Search for the oldest sandbox, from the newest on."""
-    request = sandbox_pb2.ListSandboxesRequest(
-        label_selector={"number": "0"}, newest_first=True, page_token=token
-    )
-    page = await member.listing.page(request, member.read_machine)
-    return sandbox_pb2.ListSandboxesResponse.FromString(page)
-
-
-async def test_search_goes_on_until_it_has_examined_all_sandboxes(
+async def test_long_search_lets_others_work_and_returns_in_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(search, "_BLOCK_SIZE", 10)
     monkeypatch.setattr(search, "ROWS_READ_MAX", 1)
-    page = await search_oldest(Member(100))
-    assert (ids(page), page.next_page_token) == (["sb-0"], "")
-
-
-async def test_other_calls_are_served_during_a_search(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(search, "_BLOCK_SIZE", 10)
-    monkeypatch.setattr(search, "ROWS_READ_MAX", 1)
+    monkeypatch.setattr(listing, "_SEARCH_S_MAX", 0)
     member = Member(100)
+    first = await member.page(**OLDEST)
+    assert not first.sandboxes
+    monkeypatch.setattr(listing, "_SEARCH_S_MAX", 3600)
     async with asyncio.TaskGroup() as group:
-        searching = group.create_task(search_oldest(member))
+        searching = group.create_task(member.page(page_token=first.next_page_token, **OLDEST))
         await asyncio.sleep(0)
         assert not searching.done()
         member.add(100)
     page = searching.result()
-    assert (ids(page), page.revision) == (["sb-0"], 100), "a watch would miss the change"
+    assert ([each.id for each in page.sandboxes], page.next_page_token) == (["sb-0"], "")
+    assert page.revision == 100, "a watch would miss the change"
 
 
-async def test_long_search_returns_in_time_and_can_be_continued(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(search, "_BLOCK_SIZE", 10)
-    monkeypatch.setattr(search, "ROWS_READ_MAX", 1)
-    monkeypatch.setattr(listing, "_SEARCH_S_MAX", 0.0)
-    member = Member(15)
-    first = await search_oldest(member)
-    assert ids(first) == []
-    second = await search_oldest(member, first.next_page_token)
-    assert (ids(second), second.next_page_token) == (["sb-0"], "")
+@pytest.mark.parametrize(
+    ("field", "values"),
+    [
+        ("states", [[77]]),
+        ("page_size", [-1, 1001]),
+        ("page_token", ["!", "é", "\0", "/w", "AAAAA", "A" * 1_048_577]),
+    ],
+)
+async def test_error_for_an_invalid_request_names_the_field(field: str, values: list[Any]) -> None:
+    for value in values:
+        with pytest.raises(InvalidArgumentError) as caught:
+            await Member(0).page(**{field: value})
+        assert caught.value.field == field
+        assert len(caught.value.message) < 200
 
 
-async def test_error_for_an_unknown_state_names_the_field() -> None:
-    request = sandbox_pb2.ListSandboxesRequest()
-    request.states.append(77)  # type: ignore[arg-type]
-    member = Member(0)
-    with pytest.raises(InvalidArgumentError) as caught:
-        await member.listing.page(request, member.read_machine)
-    assert caught.value.field == "states"
+@pytest.mark.parametrize("token", ["!", "é", "/w", "A" * 1_048_577], ids=len)
+def test_invalid_token_of_other_lists_is_refused(token: str) -> None:
+    with pytest.raises(InvalidArgumentError, match=r"^page_token: .{1,200}$"):
+        validation.parse_page_token(token)

@@ -1,4 +1,4 @@
-"""WatchCluster, WatchNodes, and the usage in WatchSandboxes."""
+"""WatchCluster, WatchNodes and WatchSandboxes."""
 
 import asyncio
 import itertools
@@ -11,7 +11,7 @@ from prism.cluster.v1 import cluster_pb2
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_common.errors import InvalidArgumentError, NoLeaderError
+from prism_common.errors import CompactedError, InvalidArgumentError, NoLeaderError
 from prism_control.api import cluster, nodes
 from prism_control.api.cluster import ClusterServicer
 from prism_control.api.nodes import NodeServicer
@@ -23,18 +23,16 @@ from prism_control.state import commands as c
 from prism_control.state.model import SandboxState
 from prism_daemon.caller import Caller, identity
 from prism_daemon.notifier import Notifier
-from tests.unit.control.state.builders import Driver, register
+from tests.unit.control.state.builders import Driver, create, register
 
 CALL: Any = SimpleNamespace(time_remaining=lambda: None)
 
 
 @pytest.fixture(autouse=True)
-async def fast_watches(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
+def fast_watches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "_WATCH_PAUSE_S", 0.001)
     monkeypatch.setattr(nodes, "_COMPARE_INTERVAL_S", 0.001)
     monkeypatch.setattr(service, "_USAGE_INTERVAL_S", 0.001)
-    async with asyncio.timeout(10):
-        yield
 
 
 def _api(driver: Driver, changed: Notifier) -> Any:
@@ -121,6 +119,25 @@ async def test_watch_of_a_sandbox_sends_its_usage(monkeypatch: pytest.MonkeyPatc
     request = sandbox_pb2.WatchSandboxesRequest(with_usage=True)
     with pytest.raises(InvalidArgumentError, match="with_usage: only possible for one sandbox"):
         await anext(servicer.WatchSandboxes(request, CALL))
+
+
+async def test_change_during_a_progress_response_is_sent_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(service, "_PROGRESS_INTERVAL_S", 0.01)
+    driver, changed = Driver(), Notifier()
+    api = _api(driver, changed)
+    servicer = SandboxServicer(api, StoredQuota(api))
+    with pytest.raises(CompactedError, match="revision 7 does not exist yet, the latest is 0"):
+        await anext(servicer.WatchSandboxes(sandbox_pb2.WatchSandboxesRequest(revision=7), CALL))
+    watch = servicer.WatchSandboxes(sandbox_pb2.WatchSandboxesRequest(), CALL)
+    for _ in range(2):  # the first response, and one without a change
+        assert (await anext(watch)).revision == 0
+    monkeypatch.setattr(service, "_PROGRESS_INTERVAL_S", 3600.0)
+    driver.run(create("s1"))
+    changed.notify()
+    async with asyncio.timeout(30):
+        assert b"s1" in await anext(watch)
 
 
 async def test_cluster_is_sent_when_it_has_changed() -> None:

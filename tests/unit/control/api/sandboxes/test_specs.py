@@ -1,0 +1,208 @@
+"""The spec of a sandbox: what is refused, how it is stored, and which nodes can run it."""
+
+from typing import Any
+
+import pytest
+from google.protobuf import duration_pb2
+from prism.agent.v1 import agent_pb2
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_common import limits
+from prism_common.errors import InvalidArgumentError
+from prism_common.rpc.status import RemoteError, to_status
+from prism_control.api import validation
+from prism_control.api.sandboxes import specs
+from prism_control.encoding.rows import node_labels, node_proto, spec_proto
+from prism_control.scheduler.views import NodeView, shape_of
+from prism_control.state.model import NO_RESOURCES
+from tests.unit.control.state.builders import Driver, register
+
+Spec = sandbox_pb2.SandboxSpec
+INVALID_PATHS = ("data", "/x/../../etc", "/", "/proc", "//sys//fs", "/x\n", "/" + "x" * 2000)
+
+
+def parse(spec: Spec) -> Any:
+    return specs.parse_create(sandbox_pb2.CreateSandboxRequest(spec=spec))[0]
+
+
+def limit(**amounts: int) -> Spec:
+    return Spec(limits=sandbox_pb2.Limits(**amounts))
+
+
+def seconds(value: int, nanos: int = 0) -> duration_pb2.Duration:
+    return duration_pb2.Duration(seconds=value, nanos=nanos)
+
+
+def egress(**fields: Any) -> Spec:
+    return Spec(network={"mode": sandbox_pb2.NETWORK_MODE_EGRESS, **fields})
+
+
+def volumes(*texts: str) -> Spec:
+    parts = (text.split(":") for text in texts)
+    return Spec(volumes=[{"name": name, "path": path} for name, path in parts])
+
+
+@pytest.mark.parametrize(
+    ("spec", "field"),
+    [
+        *((Spec(image=name), "spec.image") for name in ("../etc", "a//b", "-x", "é", "x" * 99_999)),
+        (Spec(runtime="docker"), "spec.runtime"),
+        (Spec(priority=-1001), "spec.priority"),
+        (Spec(on_node_loss=9), "spec.on_node_loss"),  # type: ignore[arg-type]
+        (limit(cpu_millicores=-1), "spec.limits.cpu_millicores"),
+        (limit(cpu_millicores=limits.CPU_MILLICORES_MAX + 1), "spec.limits.cpu_millicores"),
+        (limit(memory_bytes=1), "spec.limits.memory_bytes"),
+        (limit(memory_bytes=2**63 - 1), "spec.limits.memory_bytes"),
+        (limit(disk_bytes=limits.DISK_BYTES_MIN - 1), "spec.limits.disk_bytes"),
+        (limit(processes_max=1), "spec.limits.processes_max"),
+        (limit(open_files_max=15), "spec.limits.open_files_max"),
+        (limit(output_bytes_per_second=1023), "spec.limits.output_bytes_per_second"),
+        (Spec(env={"A=B": "x"}), "spec.env"),
+        (Spec(env={"A": "\0"}), "spec.env"),
+        (Spec(env={"A": "x" * limits.ENV_BYTES_MAX}), "spec.env"),
+        (Spec(labels={"-": "x"}), "spec.labels"),
+        (Spec(labels={f"k{i}": "" for i in range(65)}), "spec.labels"),
+        (Spec(node_selector={"a": "b c"}), "spec.node_selector"),
+        (Spec(ttl=seconds(-1)), "spec.ttl"),
+        (Spec(ttl=seconds(0, 999_999)), "spec.ttl"),
+        (Spec(ttl=seconds(limits.TTL_S_MAX, 1)), "spec.ttl"),
+        (Spec(ttl=seconds(2**62)), "spec.ttl"),
+        (Spec(idle_timeout=seconds(0, -1)), "spec.idle_timeout"),
+        (Spec(devices={"gpu": 1}), "spec.devices"),
+        (Spec(devices={"a.b/c": 0}), "spec.devices"),
+        (Spec(devices={"a.b/c": 2**62}), "spec.devices"),
+        (Spec(devices={f"a.b/c{number}": 1 for number in range(17)}), "spec.devices"),
+        (Spec(devices={"a.b/c": 1}, runtime="gvisor"), "spec.devices"),
+        (Spec(main_process={}), "spec.main_process"),  # the image host has no command
+        (Spec(main_process={"args": ["a\0b"]}), "spec.main_process.args"),
+        (Spec(main_process={"args": ["x" * 40_000]}), "spec.main_process.args"),
+        (Spec(network={"mode": 7}), "spec.network.mode"),
+        (Spec(network={"rules": [{"cidr": "1.1.1.1"}]}), "spec.network.mode"),
+        (egress(rules=[{"cidr": "1.1.1.1"}] * 33), "spec.network.rules"),
+        (egress(rules=[{"cidr": "fe80::/10"}]), "spec.network.rules[0].cidr"),
+        (egress(rules=[{"cidr": "1.1.1.1"}, {}]), "spec.network.rules[1].cidr"),
+        (egress(names=[{"name": "a"}] * 33), "spec.network.names"),
+        (egress(names=[{"name": "a b"}]), "spec.network.names[0].name"),
+        (egress(names=[{"name": "a", "protocol": 9}]), "spec.network.names[0].protocol"),
+        (egress(names=[{"name": "a", "ports": [{"last": 5}]}]), "spec.network.names[0].ports"),
+        *((volumes(f"a:{path}"), "spec.volumes") for path in INVALID_PATHS),
+        (volumes("../a:/x"), "spec.volumes"),
+        (volumes("a:/x", "b:/x/"), "spec.volumes"),
+        (volumes(*(f"a:/{number}" for number in range(17))), "spec.volumes"),
+        (Spec(labels={f"label-{number}": "x" * 60 for number in range(10_000)}), "spec"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_error_for_a_value_out_of_range_names_the_field(spec: Spec, field: str) -> None:
+    with pytest.raises(InvalidArgumentError) as caught:
+        parse(spec)
+    assert caught.value.field == field
+    # The field is also in the gRPC status, which must be small enough for the trailers.
+    status = to_status(caught.value)
+    assert RemoteError(status).field == field
+    assert status.ByteSize() < 4000
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        limit(
+            cpu_millicores=limits.CPU_MILLICORES_MAX,
+            memory_bytes=limits.MEMORY_BYTES_MAX,
+            disk_bytes=limits.DISK_BYTES_MAX,
+            processes_max=limits.PROCESSES_MAX,
+            open_files_max=limits.OPEN_FILES_MAX,
+            output_bytes_per_second=limits.OUTPUT_BYTES_PER_SECOND_MAX,
+        ),
+        limit(cpu_millicores=1, memory_bytes=limits.MEMORY_BYTES_MIN,
+              disk_bytes=limits.DISK_BYTES_MIN, processes_max=2, open_files_max=16),
+        Spec(devices={"nvidia.com/gpu": 256, "node.local/fuse": 1}),
+        Spec(priority=-1000, ttl=seconds(limits.TTL_S_MAX), idle_timeout=seconds(0, 1_000_000)),
+    ],
+    ids=["maximum", "minimum", "devices", "times"],
+)  # fmt: skip
+def test_limits_of_each_range_are_valid(spec: Spec) -> None:
+    parse(spec)
+
+
+@pytest.mark.parametrize(
+    ("spec", "text"),
+    [
+        (limit(memory_bytes=5000 * limits.GIB), "must be 16 MiB to 4 TiB, not 5000 GiB"),
+        (limit(memory_bytes=64), "not 64 bytes"),
+        (limit(memory_bytes=1_000_000), "not 1 MB"),
+        (limit(memory_bytes=2**20 + 1), "not 1.0 MiB"),
+        (Spec(ttl=seconds(86_400 * 1000 + 43_200)), "at most 366 days, not 1000.5 days"),
+    ],
+)
+def test_errors_show_amounts_as_people_write_them(spec: Spec, text: str) -> None:
+    with pytest.raises(InvalidArgumentError, match=text):
+        parse(spec)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["memory_bytes", "processes_max", "open_files_max", "output_bytes_per_second"],
+)
+def test_update_refuses_limits_that_are_too_low_or_cannot_change(name: str) -> None:
+    with pytest.raises(InvalidArgumentError, match=f"^limits.{name}: "):
+        specs.parse_new_limits(sandbox_pb2.Limits(**{name: 1}))
+
+
+def test_equivalent_specs_are_stored_in_one_form() -> None:
+    assert parse(Spec(network={"mode": sandbox_pb2.NETWORK_MODE_NONE})) == parse(Spec())
+    assert not spec_proto(parse(Spec())).HasField("network")
+    given = egress(
+        rules=[
+            {"cidr": "10.1.2.3", "ports": [{"first": 9}, {"first": 8}]},
+            {"cidr": "2001:DB8:0::7"},
+        ],
+        names=[{"name": "*.EXAMPLE.org.", "protocol": sandbox_pb2.TRANSPORT_PROTOCOL_TCP}],
+    )
+    stored = egress(
+        rules=[
+            {"cidr": "10.1.2.3/32", "ports": [{"first": 8, "last": 9}]},
+            {"cidr": "2001:db8::7/128"},
+        ],
+        names=[{"name": "*.example.org", "protocol": sandbox_pb2.TRANSPORT_PROTOCOL_TCP}],
+    )
+    assert spec_proto(parse(given)).network == stored.network
+    # Outer directories come first.
+    found = parse(volumes("a:/x/y/", "b://x/./", "a:/data")).volumes
+    assert [each.path for each in found] == ["/data", "/x", "/x/y"]
+
+
+def test_fingerprint_ignores_request_id_waiting_and_order_of_maps() -> None:
+    def fingerprint(env: dict[str, str], **fields: Any) -> bytes:
+        request = sandbox_pb2.CreateSandboxRequest(spec=Spec(env=env), **fields)
+        found = specs.parse_create(request)[1]
+        assert found == validation.fingerprint(request, "wait_until")  # whether cached or not
+        return found
+
+    env = {f"K{i}": "v" for i in range(50)}
+    same = fingerprint(dict(reversed(env.items())), request_id="b", wait_until="WAIT_UNTIL_READY")
+    assert same == fingerprint(env, request_id="a")
+    assert len({same, fingerprint(env, name="web"), fingerprint({**env, "K1": "w"})}) == 3
+
+
+@pytest.mark.parametrize(
+    ("offer", "spec", "refusal"),
+    [
+        ({"images": ["app:1"]}, Spec(image="app:1"), ""),
+        ({"pulls_images": True}, Spec(image="app:1"), ""),
+        ({"images": ["app:2"]}, Spec(image="app:1"), "has no image app:1, and cannot pull images"),
+        ({"egress": {"ready": True}}, egress(), ""),
+        ({"egress": {"message": "no nft"}}, egress(), "cannot provide a network: no nft"),
+    ],
+)
+def test_node_must_have_the_image_and_the_network(offer: Any, spec: Spec, refusal: str) -> None:
+    driver, message = Driver(), agent_pb2.Register(labels={"disk": "ssd"}, **offer)
+    driver.run(register(labels=node_labels(message)))
+    row, shape = driver.machine.node("n1"), shape_of(parse(spec))
+    view = NodeView(row, NO_RESOURCES, "")
+    assert view.matches(shape_of(parse(Spec())))
+    assert view.matches(shape) is not bool(refusal)
+    assert not refusal or view.refusal(shape) == refusal
+    # Users see what the node offers in fields, and not as labels.
+    shown = node_proto(row, NO_RESOURCES, 0)
+    assert all(getattr(shown, field) == getattr(message, field) for field in ("labels", *offer))
