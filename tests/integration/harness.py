@@ -415,7 +415,9 @@ def cluster(directory: Path, size: int, *flags: str, start: bool = True) -> Iter
 
 
 @contextmanager
-def fake_agent(directory: Path, name: str, made: Cluster, *flags: str) -> Iterator[None]:
+def fake_agent(
+    directory: Path, name: str, made: Cluster, *flags: str, metadata: Any = ()
+) -> Iterator[None]:
     """Run an agent with the fake runtime for the block, which begins when its node is READY."""
     arguments = [
         "-c", "from prism_agent.main import main; main()", f"--name={name}", "--runtime=fake",
@@ -425,7 +427,9 @@ def fake_agent(directory: Path, name: str, made: Cluster, *flags: str) -> Iterat
     with (directory / f"{name}.log").open("ab") as log:
         process = forks.start("prism-agent", arguments, environment(), log, cwd=directory)
     try:
-        wait_for(f"the agent {name}", lambda: not made.nodes[0].reason("GetNode", node=name))
+        wait_for(
+            f"the agent {name}", lambda: not made.nodes[0].reason("GetNode", metadata, node=name)
+        )
         yield
     finally:
         process.terminate()  # SIGKILL would leave the agent's cgroup behind

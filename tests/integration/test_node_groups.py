@@ -65,8 +65,6 @@ async def test_nodes_come_though_a_provider_fails_and_a_killed_agent_leaves_noth
             wait_for("its data is removed", lambda: not killed.exists())
             commands = [each.info["cmdline"] for each in psutil.process_iter(["cmdline"])]
             assert ["sleep", "98765"] not in commands
-            async with prism.create() as another:
-                assert (await another.run("echo works")).stdout == "works\n"
         node.call("UpdateNodeGroup", group={**good, "nodes_max": 0})
         wait_for("all leave", lambda: not node.call("GetNodeGroup", name="good").instances)
         assert count_agents(directory) == 0

@@ -38,7 +38,7 @@ def test_projects_use_their_own_login_or_pull_with_that_of_the_cluster(tmp_path:
 
         # The agent gets this login with its registration, and the next one later.
         node.call("Login", red, **login)
-        with fake_agent(tmp_path, "worker", made, f"--registries={settings}"):
+        with fake_agent(tmp_path, "worker", made, f"--registries={settings}", metadata=operator):
             wait_for("the login of red", lambda: pull(red) == "")
             assert (push(red), pull(blue)) == ("", "IMAGE_DENIED")
             assert not node.call("ListLogins", blue).logins

@@ -6,7 +6,9 @@ and all paths of the gateway.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -15,6 +17,7 @@ from prism_daemon.caller import Role
 from prism_gateway.rest.routes import read_routes
 from tests.integration.control.tokens import bearer, create
 from tests.security.tenancy import rpcs, teams
+from tests.security.tenancy.answers import Answer
 from tests.security.tenancy.conftest import Arena
 from tests.security.tenancy.requests import requests
 from tests.security.tenancy.teams import PASSWORD
@@ -29,24 +32,33 @@ _WITH_VALUES = frozenset(
 )
 
 
-def _call_api(arena: Arena, secret: str) -> Iterator[tuple[str, str]]:
-    """Make all calls for viewers with a token, and yield their names and answers."""
-    own = arena.names.sandbox[1]
+def _call_api(arena: Arena, secret: str) -> list[tuple[str, str]]:
+    """Make all calls for viewers with a token, and return their names and answers."""
+    own, metadata = arena.names.sandbox[1], bearer(secret)
     with teams.channel(arena.node.api, arena.guest, "control") as channel:
-        for method in rpcs.methods(channel):
-            if f"/{method.containing_service.full_name}/{method.name}" in _FOR_VIEWERS:
-                for request in requests(method, arena.names, own):
-                    yield method.name, rpcs.send(channel, method, request, bearer(secret)).text
+        return _at_once(
+            (method.name, partial(rpcs.send, channel, method, request, metadata))
+            for method in rpcs.methods(channel)
+            if f"/{method.containing_service.full_name}/{method.name}" in _FOR_VIEWERS
+            for request in requests(method, arena.names, own)
+        )
 
 
-def _call_rest(arena: Arena, secret: str, paths: frozenset[str]) -> Iterator[tuple[str, str]]:
+def _call_rest(arena: Arena, secret: str, paths: frozenset[str]) -> list[tuple[str, str]]:
     """Do the same through the REST API, for the given methods."""
     headers = {"Authorization": f"Bearer {secret}"}
-    for route in read_routes():
-        if f"/{route.rpc.containing_service.full_name}/{route.rpc.name}" in paths:
-            for request in requests(route.rpc, arena.names, arena.names.sandbox[1]):
-                answer = send(arena.gateway.address, to_http(route, request), headers)
-                yield route.rpc.name, answer.text
+    return _at_once(
+        (route.rpc.name, partial(send, arena.gateway.address, to_http(route, request), headers))
+        for route in read_routes()
+        if f"/{route.rpc.containing_service.full_name}/{route.rpc.name}" in paths
+        for request in requests(route.rpc, arena.names, arena.names.sandbox[1])
+    )
+
+
+def _at_once(calls: Iterable[tuple[str, Callable[[], Answer]]]) -> list[tuple[str, str]]:
+    """Make calls in threads, because each stream is read for a while."""
+    with ThreadPoolExecutor(8) as pool:
+        return list(pool.map(lambda call: (call[0], call[1]().text), calls))
 
 
 async def test_viewers_see_variables_without_their_values(arena: Arena) -> None:
@@ -56,7 +68,7 @@ async def test_viewers_see_variables_without_their_values(arena: Arena) -> None:
     )
     for call in (_call_api, lambda *who: _call_rest(*who, _FOR_VIEWERS)):
         assert {name for name, text in call(arena, user) if PASSWORD in text} == _WITH_VALUES
-        answers = list(call(arena, viewer))
+        answers = call(arena, viewer)
         assert {name for name, text in answers if PASSWORD in text} == set()
         for variable in ("KEY", "IMAGE_KEY"):
             assert any(variable in text for _, text in answers)
@@ -66,7 +78,7 @@ async def test_no_other_door_shows_viewers_the_values(arena: Arena) -> None:
     viewer = create(arena.node, "blue-guest", Role.VIEWER, arena.operator.secret, "blue")
     address, own_tools = arena.gateway.address, mcp_headers(viewer)
     others = frozenset(ROLES) - _FOR_VIEWERS
-    answers = [(name, text) for name, text in _call_rest(arena, viewer, others)]
+    answers = _call_rest(arena, viewer, others)
     answers += [
         (call, send(address, request, {"X-API-Key": viewer}).text)
         for call, request in e2b_requests(arena.names)
