@@ -2,6 +2,7 @@
 
 import base64
 import os
+import re
 import secrets
 from pathlib import Path
 
@@ -38,7 +39,9 @@ def test_secrets_are_encrypted_on_the_disk_and_survive_a_new_key(tmp_path: Path)
         assert files_with(node.data, value) == files_with(node.data, password) == []
 
         restart(NEW, OLD)
-        wait_for("the new key", lambda: "encrypted 2 secrets and passwords" in node.log)
+        # The two may be encrypted in different rounds.
+        counts = re.compile(r"encrypted (\d) secrets and passwords")
+        wait_for("the new key", lambda: sum(map(int, counts.findall(node.log))) == 2)
         # Only the same value is accepted without `replace`. So this node can decrypt it.
         node.call("CreateSecret", name="KEY", value=value)
         assert node.reason("CreateSecret", name="KEY", value=password) == "ALREADY_EXISTS"

@@ -1,5 +1,7 @@
 """An image that is in use stays on all nodes."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 from prism.image.v1 import image_pb2
 
@@ -38,9 +40,11 @@ def test_error_names_the_sandboxes_that_use_the_image(driver: Driver, reference:
     assert "used by sandbox name-s1 on name-n1," in caught.value.message
 
 
-def test_users_of_other_projects_are_not_named(driver: Driver) -> None:
+async def test_users_of_other_projects_are_not_named(driver: Driver) -> None:
     with pytest.raises(WrongStateError, match="by another project on name-n1"):
-        check_unused(driver.machine, "python:3", [found(NAME)])
+        await wait_unused(
+            lambda: driver.machine, "python:3", AsyncMock(return_value=([found(NAME)], None))
+        )
 
 
 def test_an_image_can_lose_one_of_its_names() -> None:

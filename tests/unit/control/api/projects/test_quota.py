@@ -28,6 +28,7 @@ class Agent:
         self.owner = self.driver.machine.image_owner("p")
         #: Sizes by name: images by their digests with the owner, snapshots by their names.
         self.stored: dict[str, int] = {}
+        self.lists = 0
         api: Any = SimpleNamespace(machine=lambda: self.driver.machine, channel_to=lambda _: self)
         self.quota = StoredQuota(api)
 
@@ -41,6 +42,7 @@ class Agent:
     stream_unary = unary_stream = stream_stream = unary_unary
 
     def ListImages(self, _: Any) -> image_pb2.ListImagesResponse:
+        self.lists += 1
         found = image_pb2.ListImagesResponse()
         for name, size in self.stored.items():
             owner, digest = split_owner(name)
@@ -131,6 +133,7 @@ async def test_hundreds_of_new_images_do_not_stop_the_leader() -> None:
     start_s = time.process_time()
     assert await agent.quota.check_creates(items) == items
     assert time.process_time() - start_s < 5  # takes 0.1 s; comparing all with all took minutes
+    assert agent.lists == 10  # each node is asked once
 
 
 async def test_a_misspelled_image_counts_only_until_its_sandbox_has_failed() -> None:

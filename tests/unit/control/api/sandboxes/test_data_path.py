@@ -10,10 +10,13 @@ from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_common.errors import NoLeaderError, PermissionDeniedError, WrongStateError
+from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.sandboxes import data_path
 from prism_control.api.sandboxes.data_path import DataPath
+from prism_control.api.sandboxes.service import SandboxServicer
 from prism_control.state.model import SandboxState
 from prism_daemon import caller
+from prism_daemon.notifier import Notifier
 from tests.unit.control.state.builders import Driver
 
 
@@ -73,3 +76,11 @@ async def test_ticket_for_a_port_opens_nothing_else() -> None:
                 await reach(sandbox, state_with(SandboxState.READY))
     finally:
         caller.identity.reset(before)
+
+
+async def test_follower_does_not_judge_a_disk_limit_because_its_name_may_be_outdated() -> None:
+    old, forwarder = state_with(SandboxState.READY), AsyncMock()
+    api = SimpleNamespace(machine=lambda: old, changed=Notifier(), forwarder=forwarder)
+    smaller = pb.UpdateSandboxRequest(sandbox="web", limits={"disk_bytes": 1 << 20})
+    await SandboxServicer(api, StoredQuota(api)).UpdateSandbox(smaller, None)
+    forwarder.call.assert_awaited_once()

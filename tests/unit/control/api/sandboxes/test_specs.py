@@ -167,6 +167,8 @@ def test_equivalent_specs_are_stored_in_one_form() -> None:
         names=[{"name": "*.example.org", "protocol": sandbox_pb2.TRANSPORT_PROTOCOL_TCP}],
     )
     assert spec_proto(parse(given)).network == stored.network
+    main = Spec(main_process={"args": ["--port", "80"]})
+    assert spec_proto(parse(main)).main_process == main.main_process
     # Outer directories come first.
     found = parse(volumes("a:/x/y/", "b://x/./", "a:/data")).volumes
     assert [each.path for each in found] == ["/data", "/x", "/x/y"]
