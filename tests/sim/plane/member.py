@@ -18,6 +18,7 @@ from prism_control.batching.request_queue import BatchingSettings
 from prism_control.dispatch.dispatcher import Dispatcher
 from prism_control.driver.compaction import SnapshotPolicy
 from prism_control.driver.driver import Driver
+from prism_control.driver.interfaces import Disk
 from prism_control.driver.replica import Replica
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import BatcherMetrics, LeaderMetrics, RaftMetrics
@@ -72,7 +73,7 @@ class SimMember:
         self.batching = BatchingSettings(
             enabled=random.random() < 0.9,
             create_queue_size=random.choice((10, 12_000)),
-            threshold=random.choice((0, 50)),
+            threshold=random.choice((0, 15)),
             interval_ms=random.choice((0, 250)),
         )
         self.wall_clock_offset_s = 0.0
@@ -206,7 +207,7 @@ class SimMember:
             ChannelPool(),
         )
         self.driver, self.batcher, self.dispatcher = driver, batcher, dispatcher
-        self._plane.member_started(self)
+        self._plane.check_calls()  # ends the streams to its earlier process
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(driver.run(_Transport(self, epoch)))
             tasks.create_task(leadership.run())
@@ -319,16 +320,16 @@ class _CheckedReplica(Replica):
         return results
 
 
-class _Disk:
+class _Disk(Disk):
     """Replaces the disk thread. The event loop decides how long each call takes."""
 
     def __init__(self, member: SimMember) -> None:
         self._member = member
 
-    async def run(self, act: Callable[..., T], *args: Any) -> T:
-        """Call `act` after a delay. It is never called if the process crashes before."""
+    async def run(self, function: Callable[..., T], *args: Any) -> T:
+        """Call `function` after a delay. It is never called if the process crashes before."""
         await self._member.wait_for_disk()
-        return await asyncio.get_running_loop().run_in_executor(None, act, *args)
+        return await asyncio.get_running_loop().run_in_executor(None, function, *args)
 
     def close(self) -> None:
         """Do nothing: there is no thread."""

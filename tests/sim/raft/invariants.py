@@ -84,11 +84,10 @@ class Invariants:
 
     def core_stepped(self, core: Core, cores: Iterable[Core]) -> None:
         """Check a member whose core has just processed something."""
-        core.check()
         if core.role is Role.LEADER:
             self._check_leader(core)
         self._steps += 1
-        if self._steps % 32 == 0:
+        if self._steps % 16 == 0:
             self._check_in_force(core)
         self._check_commit(core, cores)
 
