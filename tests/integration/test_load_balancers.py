@@ -97,7 +97,7 @@ async def test_terminal_survives_the_loss_of_its_control_node(program: str, tmp_
             async with AsyncPrism(balancer.api) as prism:
                 web = await prism.create(name="web")
                 await web.files.write("/tmp/server.py", ECHO)
-                await web.start("python3 /tmp/server.py")
+                await web.start("python3 /tmp/server.py 8000")
             host = f"8000-{web.id}.{DOMAIN}"
             session = TerminalSession(("sandbox", "exec", "-it", "web", "--", "sh"), environment)
             session.press_keys(b"echo $((6 * 7))\n")
@@ -143,8 +143,8 @@ def use_socket(balancer: LoadBalancer, host: str) -> None:
             connection.sendall(client.send(events.Request(host=host, target="/chat")))
             if not isinstance(receive(), events.AcceptConnection):
                 return None  # the program in the sandbox has not started yet
-            connection.sendall(client.send(events.TextMessage("hello")))
+            connection.sendall(client.send(events.TextMessage("42")))
             answer = receive()
             return answer.data if isinstance(answer, events.TextMessage) else None
 
-    assert harness.wait_for("an echo", echo) == "/chat hello"
+    assert harness.wait_for("an echo", echo) == '["/chat", 42]'
