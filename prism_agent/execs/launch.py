@@ -54,7 +54,7 @@ def launch(
     try:
         descriptors.append(os.memfd_create("exec", os.MFD_CLOEXEC))
         os.write(descriptors[0], spec)
-        descriptors.append(_create_ring(exec_, prepared_ring).fileno())
+        descriptors.append(Ring.create(exec_.ring_path, exec_.ring_bytes, prepared_ring).fileno())
         piped = start.stdin and not exec_.record.terminal and shared is None
         if piped:
             read_end, write_end = os.pipe2(os.O_CLOEXEC)
@@ -83,12 +83,6 @@ def launch(
     finally:
         for descriptor in descriptors:
             os.close(descriptor)
-
-
-def _create_ring(exec_: Exec, prepared: Path | None) -> Ring:
-    if prepared is None:
-        return Ring.create(exec_.ring_path, exec_.ring_bytes)
-    return Ring.reuse(prepared, exec_.ring_path, exec_.ring_bytes)
 
 
 def _encode_spec(exec_: Exec, start: sandbox_pb2.ExecStart, context: ExecContext) -> bytes:

@@ -21,7 +21,7 @@ from prism_agent.linux.libc import check, libc
 
 _ALLOW: Final = 0x7FFF0000
 _ERRNO: Final = 0x00050000
-_NE, _LT, _EQ, _GT, _MASKED_EQ = 1, 2, 4, 6, 7
+_NE, _EQ, _GT, _MASKED_EQ = 1, 4, 6, 7
 #: The attribute SCMP_FLTATR_CTL_OPTIMIZE, and its value for a binary tree.
 _OPTIMIZE, _TREE = 8, 2
 

@@ -25,41 +25,22 @@ class Ring:
         self._descriptor = descriptor
 
     @classmethod
-    def create(cls, path: Path, capacity: int = limits.RING_BYTES) -> "Ring":
-        """Create a ring as an empty sparse file."""
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        try:
-            os.ftruncate(descriptor, protocol.RING_HEADER_BYTES + capacity)
-        except OSError:
-            os.close(descriptor)
-            raise
-        return cls(descriptor)
-
-    @classmethod
-    def reuse(cls, old: Path, path: Path, capacity: int) -> "Ring":
-        """Rename an old ring file, and empty it for a new exec.
-
-        On some file systems this saves a millisecond per exec, compared to creating and deleting
-        files. The file is renamed before it is emptied. An empty file under the old name would mean
-        that the old exec has never run.
+    def create(
+        cls, path: Path, capacity: int = limits.RING_BYTES, prepared: Path | None = None
+    ) -> "Ring":
+        """Create a ring as an empty sparse file.
 
         Args:
-            old: Ring of an ended exec. No reader may have it open, or open it later.
-            path: New name.
+            path: The new file.
             capacity: Bytes of output that the ring can hold.
-
-        Raises:
-            OSError: The ring cannot be reused. A file may exist at `path` nevertheless.
+            prepared: An unused ring to rename. On some file systems this saves a millisecond.
         """
-        os.rename(old, path)
-        descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
-        empty, size = bytes(protocol.RING_HEADER_BYTES), protocol.RING_HEADER_BYTES + capacity
+        if prepared is not None:
+            os.rename(prepared, path)
+        flags = os.O_NOFOLLOW if prepared is not None else os.O_CREAT | os.O_EXCL
+        descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o600)
         try:
-            # A prepared ring is empty already. Don't write then: a write may wait for the disk.
-            if os.pread(descriptor, len(empty), 0) != empty:
-                os.pwrite(descriptor, empty, 0)
-            if os.fstat(descriptor).st_size != size:
-                os.ftruncate(descriptor, size)
+            os.ftruncate(descriptor, protocol.RING_HEADER_BYTES + capacity)
         except OSError:
             os.close(descriptor)
             raise
