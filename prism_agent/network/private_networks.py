@@ -25,9 +25,9 @@ from prism_agent.network.policy import PEER, Policy
 from prism_agent.storage.record import Record
 from prism_common.egress import MEMBERS_MAX
 
-#: Addresses of the sandboxes in every private network, from the same range for benchmarks as the
-#: address for connections to other machines (`namespace.ADDRESS`), but apart from it.
-ADDRESSES: Final = IPv4Network("198.19.0.0/24")
+#: Addresses of the sandboxes in every private network, from the range for benchmarks. They must be
+#: apart from `namespace.ADDRESS`, and from 198.19.0.0/16, which the relay uses (`relay/tcp.c`).
+ADDRESSES: Final = IPv4Network("198.18.1.0/24")
 
 #: Runs a blocking function in the network namespace of a sandbox.
 RunInside: TypeAlias = Callable[[str, Callable[[], None]], Awaitable[None]]
