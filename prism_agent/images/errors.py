@@ -135,7 +135,7 @@ _RULES: Final = (
         "its data is damaged or not an image: push it to the registry again",
     ),
     _Rule(
-        r"unexpected EOF|connection reset|broken pipe|use of closed|stream error"
+        r"unexpected EOF|(?<=\": )EOF|connection reset|broken pipe|use of closed|stream error"
         r"|internal server error|bad gateway|service unavailable|gateway time"
         r"|error locating layer|layer not known",
         RegistryError,
