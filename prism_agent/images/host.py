@@ -162,8 +162,8 @@ def remove_old_copies(image: Image, cache: Path) -> None:
 def _generated_files() -> dict[str, str]:
     """Return the files of /etc that are not copies, by their names."""
     owners = _owners_in_packages()
-    users = _system_entries(Path("/etc/passwd"), owners)
-    groups = _system_entries(Path("/etc/group"), owners)
+    users = _system_entries(_ETC / "passwd", owners)
+    groups = _system_entries(_ETC / "group", owners)
     users.append("sandbox:x:1000:1000:sandbox:/workspace:/bin/bash")
     groups.append("sandbox:x:1000:")
     names = [entry.split(":")[0] for entry in users]

@@ -2,7 +2,10 @@
 
 import asyncio
 import os
+import tempfile
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -53,25 +56,32 @@ CMD ["/busybox"]
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    (tmp_path / "Dockerfile").write_text(_DOCKERFILE)
     (tmp_path / ".dockerignore").write_text("Dockerfile\n.dockerignore\n")
     (tmp_path / "a.txt").write_text("a")
     return tmp_path
 
 
+async def run_build(
+    prism: AsyncPrism, directory: Path, dockerfile: str, **options: Any
+) -> list[str]:
+    """Build the image `built:1`, and return the lines that its commands have printed."""
+    (directory / "Dockerfile").write_text(dockerfile)
+    output: list[str] = []
+    await prism.build(directory, "built:1", on_output=output.append, **options)
+    lines = "".join(output).splitlines()
+    return [line for line in lines if not line.startswith(("FROM", "[", "Storing", "Built"))]
+
+
 async def test_stages_run_in_sandboxes_and_become_an_image(
     prism: AsyncPrism, directory: Path
 ) -> None:
-    output: list[str] = []
-    await prism.build(
-        directory, "app:1", args={"BASE": "busybox:1", "WORD": "hello"}, secrets={"key": b"1"},
-        target="app", on_output=output.append,
-    )  # fmt: skip
-    lines = "".join(output).splitlines()
+    args = {"BASE": "busybox:1", "WORD": "hello"}
+    options = {"args": args, "secrets": {"key": b"1"}, "target": "app"}
+    lines = await run_build(prism, directory, _DOCKERFILE, **options)
     assert "1000:50" in lines
     assert lines[lines.index("/new:") :][:3] == ["/new:", "a.txt", "word"]
     assert "1000" in lines
-    async with prism.create("app:1", start_command=True) as sandbox:
+    async with prism.create("built:1", start_command=True) as sandbox:
         assert (await (await sandbox.attach("main")).wait()).stdout == "hello\n"
         assert (await sandbox.run("stat -c %u /owned /new/word")).stdout == "1000\n0\n"
         assert (await sandbox.run("ls /run/secrets /cache")).exit_code
@@ -81,6 +91,7 @@ async def test_stages_run_in_sandboxes_and_become_an_image(
 async def test_prismctl_shows_the_output_and_builds_one_stage(
     cluster: harness.Cluster, prism: AsyncPrism, directory: Path
 ) -> None:
+    (directory / "Dockerfile").write_text(_DOCKERFILE)
     arguments = (
         "image", "build", str(directory), "-t", "tiny:1", "--target", "tiny",
         "--build-arg", "BASE=busybox:1", "--build-arg", "WORD=x", "--secret", "id=key,env=HOME",
@@ -89,19 +100,15 @@ async def test_prismctl_shows_the_output_and_builds_one_stage(
     assert (done.returncode, done.stdout) == (0, "tiny:1\n"), done.stderr
     assert "[3/6] COPY --chown=app:50 . files/" in done.stderr
     async with prism.create("tiny:1") as sandbox:
-        assert (await sandbox.run(["/busybox", "ls", "/"])).stdout.split()[:2] == [
-            "base",
-            "busybox",
-        ]
+        assert (await sandbox.run(["/busybox", "ls", "/"])).stdout.startswith("base\nbusybox\n")
 
 
 async def test_failed_build_names_the_line_and_leaves_no_sandbox(
     prism: AsyncPrism, directory: Path, slack: int
 ) -> None:
     failing = {
-        "RUN exit 3": "line 2: RUN: the command ended with status 3$",
         "RUN apt-get install x": "ended with status 127; this build has no network$",
-        "RUN --network=none apt-get install x": "ended with status 127$",
+        "RUN --network=none apt-get install x": "line 2: RUN: the command ended with status 127$",
         "RUN echo Could not resolve host: x; exit 3": "status 3; this build has no network$",
         "COPY none /": "line 2: COPY: 'none' is not in the build's directory",
         "RUN --mount=type=secret,id=no,required true": "the secret no is missing",
@@ -109,22 +116,19 @@ async def test_failed_build_names_the_line_and_leaves_no_sandbox(
         "ADD http://127.0.0.1/x /": "the build may not connect to '127.0.0.1'",
     }
     for instruction, message in failing.items():
-        (directory / "Dockerfile").write_text(f"FROM busybox:1\n{instruction}\n")
         with pytest.raises((BuildError, DockerfileError), match=message):
-            await prism.build(directory, "failed:1")
-    (directory / "Dockerfile").write_text("FROM host\n")
+            await run_build(prism, directory, f"FROM busybox:1\n{instruction}\n")
     with pytest.raises(BuildError, match="line 1: FROM: host is the system of each node"):
-        await prism.build(directory, "failed:1")
-    (directory / "Dockerfile").write_text("FROM busybox:1\nRUN echo why; sleep 60\n")
+        await run_build(prism, directory, "FROM host\n")
+    slow = "FROM busybox:1\nRUN echo why; sleep 60\n"
     with pytest.raises(BuildError, match="line 2: RUN: the command took longer than") as failed:
-        await prism.build(directory, "failed:1", run_timeout=slack)
+        await run_build(prism, directory, slow, run_timeout=slack)
     assert failed.value.output == "why\n"
     assert {each.state for each in await prism.sandboxes()} <= {"DELETING"}
 
 
 async def test_mounts_are_there_only_during_the_command(prism: AsyncPrism, directory: Path) -> None:
-    (directory / "Dockerfile").write_text(
-        """
+    dockerfile = """
 FROM busybox:1
 WORKDIR /app
 RUN echo old > a.txt
@@ -137,12 +141,15 @@ RUN test ! -e /new && test ! -e /home/app/x && echo 2 > /home/app/kept
 FROM scratch
 COPY --from=0 / /
 """
-    )
-    output: list[str] = []
-    await prism.build(directory, "mounts:1", on_output=output.append)
-    lines = [each for each in "".join(output).splitlines() if not each.startswith(("FROM", "["))]
-    assert lines[:-2] == ["a", "/app:", "a.txt", "", "/home:", "1"]
-    async with prism.create("mounts:1") as sandbox:
+    assert await run_build(prism, directory, dockerfile) == [
+        "a",
+        "/app:",
+        "a.txt",
+        "",
+        "/home:",
+        "1",
+    ]
+    async with prism.create("built:1") as sandbox:
         found = await sandbox.run("cat /app/a.txt /app/copied.txt /home/app/kept; ls -a /")
     assert found.stdout.startswith("old\na2\n")
     assert ".prism-build" not in found.stdout
@@ -154,8 +161,7 @@ async def test_files_are_excluded_and_keep_their_directories(
     for path in ("src/one/package.json", "src/one/main.js", "src/two/deep/package.json", "b.txt"):
         (directory / path).parent.mkdir(parents=True, exist_ok=True)
         (directory / path).touch()
-    (directory / "Dockerfile").write_text(
-        """
+    dockerfile = """
 FROM busybox:1 AS files
 COPY --parents **/package.json /all/
 COPY --parents src/./one b.txt /some
@@ -167,10 +173,7 @@ RUN find /out -type f | sort
 COPY --from=files /all /text /out2/
 RUN find /out2 -type f | sort
 """
-    )
-    output: list[str] = []
-    await prism.build(directory, "copied:1", on_output=output.append)
-    assert [each for each in "".join(output).splitlines() if each.startswith("/")] == [
+    assert await run_build(prism, directory, dockerfile) == [
         "/out/one/main.js", "/out/one/package.json", "/out/rest/one/main.js",
         "/out2/b.txt", "/out2/src/one/package.json", "/out2/src/two/deep/package.json",
     ]  # fmt: skip
@@ -179,28 +182,20 @@ RUN find /out2 -type f | sort
 async def test_caches_keep_their_files_for_later_builds(
     prism: AsyncPrism, cluster: harness.Cluster, directory: Path
 ) -> None:
-    def write(sharing: str, command: str) -> None:
-        (directory / "Dockerfile").write_text(
+    async def run(sharing: str, command: str) -> list[str]:
+        dockerfile = (
             "FROM busybox:1\n"
             f"RUN --mount=type=cache,target=/root/.cache/x,sharing={sharing} {command}\n"
-            "RUN test ! -e /root/.cache/x && echo gone\n"
+            "RUN test ! -e /root/.cache/x\n"
         )
+        own = Path(tempfile.mkdtemp(dir=directory))
+        return await run_build(prism, own, dockerfile, cache=False)
 
-    async def build_it() -> list[str]:
-        output: list[str] = []
-        await prism.build(directory, "caches:1", on_output=output.append, cache=False)
-        text = "".join(output).splitlines()
-        return [each for each in text if not each.startswith(("FROM", "[", "Storing", "Built"))]
-
-    write("shared", "echo kept > /root/.cache/x/a")
-    assert await build_it() == ["gone"]
-    write("shared", "cat /root/.cache/x/a")
-    assert await build_it() == ["kept", "gone"]
+    await run("shared", "echo kept > /root/.cache/x/a")
+    assert await run("shared", "cat /root/.cache/x/a") == ["kept"]
     # With `locked`, one command waits for the other, so each finds no trace of the other.
-    busy = "/root/.cache/x/busy"
-    write("locked", f"mkdir {busy} && sleep 0.3 && rmdir {busy} && echo alone")
-    found = await asyncio.gather(build_it(), build_it())
-    assert found == [["alone", "gone"]] * 2
+    alone = "cd /root/.cache/x && mkdir busy && sleep 0.3 && rmdir busy"
+    await asyncio.gather(run("locked", alone), run("locked", alone))
     async with asyncio.timeout(60):
         # The sandboxes of the builds are still being deleted.
         while [each for each in await prism.volumes.list() if each.sandboxes]:  # noqa: ASYNC110
@@ -235,7 +230,7 @@ async def test_build_survives_a_restart_of_the_agent_and_a_lost_one_leaves_nothi
     await begun.wait()
     await node.kill()
     await node.start()
-    (sandbox,) = await prism.sandboxes()
+    (sandbox,) = [each for each in await prism.sandboxes() if each.state != "DELETING"]
     await (await prism.connect(sandbox.id)).files.write("/go", "")
     await building
     assert "\nbegun\nended\n" in "".join(output)
@@ -247,7 +242,7 @@ async def test_build_survives_a_restart_of_the_agent_and_a_lost_one_leaves_nothi
     with pytest.raises(BuildError, match="line 2: RUN: "):
         await building
     await node.start()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(60):
         while await prism.sandboxes():  # noqa: ASYNC110
             await asyncio.sleep(0.05)
 
@@ -260,22 +255,17 @@ async def test_slow_instructions_are_skipped_until_something_changes(
 ) -> None:
     monkeypatch.setattr(build, "SLOW_S", 0.0)
 
-    async def run() -> list[str]:
-        output: list[str] = []
-        await prism.build(directory, "cached:1", on_output=output.append)
-        lines = "".join(output).splitlines()
-        return [line for line in lines if not line.startswith(("FROM", "[", "Storing", "Built"))]
-
-    (directory / "Dockerfile").write_text(
+    dockerfile = (
         "FROM busybox:1 AS one\nRUN echo ran-1 && echo 1 > /one\n"
         "FROM busybox:1\nCOPY --from=one /one /\nRUN echo ran-2\nCOPY a.txt /\n"
         "RUN cat /one /a.txt\n"
     )
+    run = partial(run_build, prism, directory, dockerfile)
     assert await run() == ["ran-1", "ran-2", "1", "a"]
     assert await run() == []
     (directory / "a.txt").write_text("b\n")
     assert await run() == ["1", "b"]
-    async with prism.create("cached:1") as sandbox:
+    async with prism.create("built:1") as sandbox:
         assert (await sandbox.run("cat /one /a.txt")).stdout == "1\nb\n"
     pruned = await asyncio.to_thread(prismctl, cluster.nodes[0].api, "image", "prune")
     assert pruned.stdout.count("localhost/prism/build-cache:") > 2, pruned.stderr

@@ -33,9 +33,9 @@ services:
   db:
     <<: *small
     image: busybox:1
-    command: [sh, -c, "sleep 0.2; touch /ready; while :; do nc -l -p 5432 < /etc/rows; done"]
+    command: [sh, -c, "sleep 0.2; while :; do nc -l -p 5432 < /etc/rows; done"]
     volumes: ["./rows:/etc/rows:ro", "data:/data"]
-    healthcheck: {test: "test -e /ready", interval: 5s}
+    healthcheck: {test: "busybox netstat -ltn | grep :5432", interval: 5s}
   setup:
     <<: *small
     image: busybox:1

@@ -1,10 +1,11 @@
-"""A sandbox is a machine: it installs packages, runs services, and keeps its files.
+"""A sandbox is a machine: it has users, installs packages, runs services, and keeps its files.
 
 The whole cluster runs in a network namespace of its own, whose only way out leads to the mirror.
 """
 
 import asyncio
 import os
+import shlex
 import shutil
 import sys
 from collections.abc import AsyncIterator
@@ -14,6 +15,7 @@ from typing import Final
 
 import pytest
 
+from prism_gateway.e2b.templates.recipes import _ADD_USER
 from tests.image_builder import debian_image
 from tests.integration.agent.conftest import internet, why_no_cgroups
 from tests.integration.agent.internet import PUBLIC, FakeInternet
@@ -25,6 +27,22 @@ __all__ = ["internet"]
 ROOT: Final = Path(__file__).parents[2]
 _PORT_BASE: Final = 15_000
 _MIRROR_PORT: Final = 8080
+#: Shell commands of an administrator, run in this order, and their output.
+_COMMANDS: Final = {
+    "useradd -m -G users ann && id -nG ann": "ann users",
+    "su - ann -c 'id -un; pwd'": "ann\n/home/ann",
+    "echo 'ann ALL=(ALL) NOPASSWD: ALL' > /etc/sudoers.d/ann; su ann -c 'sudo id -u'": "0",
+    "echo ann:secret | chpasswd && getent shadow ann | cut -d$ -f2": "y",
+    "su ann -c 'ping -c 1 127.0.0.1' | grep -o '1 received'": "1 received",
+    "touch /f; chown 1234:ann /f; chmod 4755 /f; stat -c '%u %G %a' /f": "1234 ann 4755",
+    # The user of E2B's templates.
+    f"sh -c {shlex.quote(_ADD_USER)}; su user -c 'sudo id -u'": "0",
+    # sshd and others lock their helpers up in an empty directory.
+    "chroot --userspec=ann / id -u": "1000",
+    "su ann -c 'chroot / true' 2>&1 | grep -o 'not permitted'": "not permitted",
+    "setarch -R echo same addresses": "same addresses",
+    "mkfifo /pipe && echo a > /dev/stdout && test -e /dev/fd/0 && echo b": "a\nb",
+}
 
 
 class LocalCluster:
@@ -133,10 +151,13 @@ async def _redis(internet: FakeInternet, address: str, command: str) -> bytes:
 
 
 @pytest.mark.timeout(600)  # The first run on a machine downloads Debian and the packages.
-async def test_installed_database_keeps_its_data_over_a_restart(
+async def test_debian_has_users_and_an_installed_database_keeps_its_data_over_a_restart(
     cluster: LocalCluster, internet: FakeInternet, mirror: str, image: str
 ) -> None:
     await cluster.sandbox("create", "db", f"--image={image}", f"--allow={mirror}", "--timeout=5m")
+    shown = await cluster.sandbox("exec", "db", "--", "bash", "-c", "\n".join(_COMMANDS))
+    assert shown.strip() == "\n".join(_COMMANDS.values())
+
     install = f"""
         rm -f /etc/apt/sources.list.d/*
         echo 'deb [trusted=yes] http://{mirror} ./' > /etc/apt/sources.list
@@ -145,7 +166,8 @@ async def test_installed_database_keeps_its_data_over_a_restart(
     """
     assert "owner redis\n" in await cluster.sandbox("exec", "db", "--", "sh", "-ec", install)
 
-    start = ("exec", "db", "--", "service", "redis-server", "start")
+    script = "service redis-server start && until redis-cli ping | grep PONG; do sleep 0.1; done"
+    start = ("exec", "db", "--", "sh", "-c", script)
     await cluster.sandbox(*start)
     async with cluster.forwarded("db", 6379) as address:
         assert await _redis(internet, address, "SET color blue") == b"+OK\r\n"

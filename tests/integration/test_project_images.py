@@ -1,10 +1,13 @@
-"""Images and snapshots of projects in a real cluster: two teams, one of them hostile."""
+"""Images and snapshots of projects in a real cluster: two teams, one of them hostile.
+
+`tests/security/tenancy` tries each call with the names of another project.
+"""
 
 from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,9 +19,9 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from prism.image.v1 import image_pb2 as images
 from prism.image.v1 import image_pb2_grpc
-from prism.node.v1 import node_pb2
+from prism.node.v1 import node_pb2, node_pb2_grpc
 from prism.project.v1 import project_pb2, project_pb2_grpc
-from prism.sandbox.v1 import sandbox_pb2
+from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2 as snapshots
 from prism.snapshot.v1 import snapshot_pb2_grpc
 
@@ -67,14 +70,9 @@ class Team:
 
     def create(self, name: str, image: str) -> sandbox_pb2.Sandbox:
         """Create a sandbox, and wait until it is ready."""
-        request = sandbox_pb2.CreateSandboxRequest(
-            name=name,
-            spec=sandbox_pb2.SandboxSpec(image=image),
-            wait_until=sandbox_pb2.WAIT_UNTIL_READY,
-        )
-        return self.node.sandboxes.CreateSandbox(
-            request, timeout=TIMEOUT_S, metadata=bearer(self.secret)
-        )
+        spec, ready = sandbox_pb2.SandboxSpec(image=image), sandbox_pb2.WAIT_UNTIL_READY
+        request = sandbox_pb2.CreateSandboxRequest(name=name, spec=spec, wait_until=ready)
+        return self.call(sandbox_pb2_grpc.SandboxServiceStub, "CreateSandbox", request)
 
     def references(self) -> list[str]:
         found = self.image("ListImages", images.ListImagesRequest()).images
@@ -101,17 +99,11 @@ class Teams:
     snapshot: snapshots.Snapshot
 
 
-@pytest.fixture(scope="module")
-def control(tmp_path_factory: pytest.TempPathFactory) -> Iterator[harness.ControlNode]:
-    with harness.cluster(tmp_path_factory.mktemp("control"), 1) as cluster:
-        yield cluster.nodes[0]
-
-
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def teams(
-    control: harness.ControlNode, tmp_path_factory: pytest.TempPathFactory
+    cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[Teams]:
-    directory: Path = tmp_path_factory.mktemp("agent")
+    control, directory = cluster.nodes[0], tmp_path_factory.mktemp("agent")
     first = create(control, "operator", Role.OPERATOR)
     projects = project_pb2_grpc.ProjectServiceStub(control.channel)
     made = []
@@ -140,69 +132,35 @@ def outcome(call: Any, *arguments: Any) -> str:
         return str(from_rpc_error(error).status)
 
 
-async def test_no_call_tells_whether_another_project_has_an_image(teams: Teams) -> None:
-    unknown_digest = f"sha256:{'0' * 64}"
-    for known, unknown in ((APP, UNKNOWN_APP), (teams.image.digest, unknown_digest)):
-        for team in (teams.red, teams.operator):
-            for method, request in (
-                ("GetImage", images.GetImageRequest),
-                ("RemoveImage", images.RemoveImageRequest),
-                ("ExportImage", images.ExportImageRequest),
-                ("PushImage", lambda image: images.PushImageRequest(image=image, target="a:1")),
-            ):
-                answers = [
-                    outcome(team.image, method, request(image=name)).replace(name, "X")
-                    for name in (known, unknown)
-                ]
-                assert answers[0] == answers[1], method
-                assert "IMAGE_NOT_FOUND" in answers[0], method
-    assert teams.blue.references() == [APP]
-    assert teams.red.references() == teams.operator.references() == []
+async def test_other_projects_do_not_see_the_images_or_start_sandboxes_from_them(
+    teams: Teams,
+) -> None:
+    def is_on_the_node(team: Team) -> bool:
+        found = team.call(node_pb2_grpc.NodeServiceStub, "ListNodes", node_pb2.ListNodesRequest())
+        return "snapshot://saved" in found.nodes[0].images
 
-
-async def test_no_call_tells_whether_another_project_has_a_snapshot(teams: Teams) -> None:
-    for known, unknown in (("saved", "sawed"), (teams.snapshot.id, "snap-" + "0" * 20)):
-        for team in (teams.red, teams.operator):
-            for method, request in (
-                ("GetSnapshot", snapshots.GetSnapshotRequest),
-                ("DeleteSnapshot", snapshots.DeleteSnapshotRequest),
-            ):
-                answers = [
-                    outcome(team.snapshot, method, request(name=name)).replace(name, "X")
-                    for name in (known, unknown)
-                ]
-                assert answers[0] == answers[1], method
-                assert "SNAPSHOT_NOT_FOUND" in answers[0], method
-            assert not team.snapshot("ListSnapshots", snapshots.ListSnapshotsRequest()).snapshots
-    (found,) = teams.blue.snapshot("ListSnapshots", snapshots.ListSnapshotsRequest()).snapshots
-    assert found.name == "saved"
-
-
-async def test_sandbox_does_not_start_from_an_image_of_another_project(teams: Teams) -> None:
-    answers = {}
-    for name in (
-        APP, UNKNOWN_APP, teams.image.digest, f"sha256:{'0' * 64}", "snapshot://saved",
-        "snapshot://sawed",
-    ):  # fmt: skip
+    def answer(image: str) -> str:
         with pytest.raises(grpc.RpcError) as caught:
-            teams.red.create("thief", name)
-        answers[name] = from_rpc_error(caught.value).message
+            teams.red.create("thief", image)
         request = sandbox_pb2.DeleteSandboxRequest(sandbox="thief", wait=True)
-        teams.red.node.sandboxes.DeleteSandbox(
-            request, timeout=TIMEOUT_S, metadata=bearer(teams.red.secret)
-        )
-    texts = [text.replace(name.removeprefix("snapshot://"), "X") for name, text in answers.items()]
-    for known, unknown in zip(texts[::2], texts[1::2], strict=True):
-        assert known == unknown
+        teams.red.call(sandbox_pb2_grpc.SandboxServiceStub, "DeleteSandbox", request)
+        return from_rpc_error(caught.value).message.replace(image.removeprefix("snapshot://"), "X")
+
+    harness.wait_for("the node reports its images", lambda: is_on_the_node(teams.blue))
+    assert teams.blue.references() == [APP]
+    for team in (teams.red, teams.operator):
+        assert (team.references(), is_on_the_node(team)) == ([], False)
+        assert not team.snapshot("ListSnapshots", snapshots.ListSnapshotsRequest()).snapshots
+    assert answer(APP) == answer(UNKNOWN_APP)
+    assert answer(teams.image.digest) == answer(f"sha256:{'0' * 64}")
+    assert answer("snapshot://saved") == answer("snapshot://sawed")
 
 
 async def test_no_reference_reaches_into_another_project(teams: Teams) -> None:
     """These are the names that control nodes, agents and the storage use among each other."""
     for revision in range(1, 12):
         for name in (f"blue.{revision}//{APP}", f"snapshot://blue.{revision}/saved"):
-            with pytest.raises(grpc.RpcError) as caught:
-                teams.red.create("thief", name)
-            assert from_rpc_error(caught.value).status_code is grpc.StatusCode.INVALID_ARGUMENT
+            assert outcome(teams.red.create, "thief", name).startswith("code: 3\n")  # invalid
         inside = f"blue.{revision}.project.invalid/127.0.0.1__9/blue/app:1"
         for team in (teams.red, teams.operator):
             for method in ("GetImage", "PullImage"):
@@ -260,9 +218,7 @@ async def test_all_projects_use_a_shared_image_and_only_operators_change_it(
     teams: Teams, tmp_path: Path
 ) -> None:
     layout, name = busybox_image(tmp_path / "layout", command=["shared"]), "127.0.0.1:9/base:1"
-    with pytest.raises(grpc.RpcError) as caught:
-        teams.red.import_image(layout, name, shared=True)
-    assert from_rpc_error(caught.value).status_code is grpc.StatusCode.PERMISSION_DENIED
+    assert "PERMISSION_DENIED" in outcome(lambda: teams.red.import_image(layout, name, shared=True))
     image = teams.operator.import_image(layout, name, shared=True)
     assert image.references == image.shared_references == [name]
     for team in (teams.red, teams.operator):
@@ -325,15 +281,3 @@ async def test_quotas_of_images_and_snapshots(
         assert "the quota of the project for" in answer
         assert "QUOTA_EXCEEDED" in answer
     assert green.references() == [own]
-
-
-async def test_nodes_do_not_show_the_images_of_other_projects(teams: Teams) -> None:
-    def shown(team: Team) -> bool:
-        nodes = team.node.nodes.ListNodes(
-            node_pb2.ListNodesRequest(), timeout=TIMEOUT_S, metadata=bearer(team.secret)
-        )
-        return "snapshot://saved" in nodes.nodes[0].images
-
-    harness.wait_for("the node reports its images", lambda: shown(teams.blue))
-    assert not shown(teams.red)
-    assert not shown(teams.operator)

@@ -2,14 +2,14 @@
 
 import asyncio
 import base64
+import contextlib
 import hashlib
 import json
 import os
 import secrets
-import subprocess
+import shutil
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import BinaryIO
 
 import pytest
 import pytest_asyncio
@@ -17,6 +17,7 @@ from click.testing import CliRunner
 from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
 
 from prism_agent.images import skopeo
+from prism_agent.runtime.rootfs.disk_copy import data_ranges
 from prism_cli.app import app
 from prism_client import AsyncPrism, AsyncSandbox
 from tests.image_builder import busybox_image
@@ -34,7 +35,6 @@ pytestmark = [
 VALUE, CERTIFICATE = (f"not-on-a-disk-{secrets.token_hex(16)}" for _ in range(2))
 #: Prints digests, because the output of a command is on the disk.
 SHOW = 'printf %s "$TOKEN" | sha256sum; sha256sum </run/secrets/cert'
-BLOCK_BYTES = 1 << 20
 
 
 @pytest.fixture(scope="module")
@@ -57,14 +57,6 @@ async def agent(
         yield process
 
 
-@pytest.fixture
-def archive(tmp_path: Path) -> Path:
-    """An image with busybox."""
-    layout, path = busybox_image(tmp_path / "layout"), tmp_path / "image.tar"
-    subprocess.run(["tar", "-cf", path, "-C", layout, "."], check=True)
-    return path
-
-
 def prismctl(control: harness.ControlNode, *arguments: str, given: str = "") -> str:
     return CliRunner().invoke(app, [f"--api={control.api}", *arguments], input=given).output.strip()
 
@@ -78,34 +70,25 @@ def digest(value: str) -> str:
     return hashlib.sha256(value.encode()).hexdigest()
 
 
-def files_with(directory: Path, *texts: str) -> list[str]:
+def files_with(directory: Path, *texts: str) -> list[Path]:
     """Return the files below a directory that contain one of some texts."""
-    wanted = [text.encode() for text in texts]
     found = []
-    for path in directory.rglob("*"):
-        if path.is_symlink() or not path.is_file():
-            continue
-        with path.open("rb") as file:
-            end = b""
-            while has_data(file) and (block := file.read(BLOCK_BYTES)):
-                if any(text in end + block for text in wanted):
-                    found.append(str(path))
-                    break
-                end = block[-100:]
+    for path in (Path(parent, name) for parent, _, names in os.walk(directory) for name in names):
+        with contextlib.suppress(FileNotFoundError):  # the agent has removed it meanwhile
+            if path.is_file() and not path.is_symlink():
+                content = read_without_holes(path)
+                found += [path for text in texts if text.encode() in content]
     return found
 
 
-def has_data(file: BinaryIO) -> bool:
-    """Skip a hole in a disk file. Return whether there is anything after it."""
-    try:
-        file.seek(file.tell(), os.SEEK_DATA)
-    except OSError:  # ENXIO: the rest is a hole
-        return False
-    return True
+def read_without_holes(path: Path) -> bytes:
+    with path.open("rb") as file:
+        ranges = data_ranges(file.fileno())
+        return b"".join(os.pread(file.fileno(), end - start, start) for start, end in ranges)
 
 
 async def test_sandbox_gets_secrets_that_reach_no_disk_of_its_node(
-    control: harness.ControlNode, agent: AgentProcess, archive: Path, tmp_path: Path
+    control: harness.ControlNode, agent: AgentProcess, tmp_path: Path
 ) -> None:
     assert prismctl(control, "secret", "create", "KEY", given=f"{VALUE}\n") == "KEY"
     (tmp_path / "cert").write_text(CERTIFICATE)
@@ -113,7 +96,8 @@ async def test_sandbox_gets_secrets_that_reach_no_disk_of_its_node(
     shown = prismctl(control, "secret", "ls", "-o", "json")
     assert [each["name"] for each in json.loads(shown)] == ["CERT", "KEY"]
 
-    prismctl(control, "image", "import", str(archive), "--name", "box:1")
+    archive = shutil.make_archive(str(tmp_path / "box"), "tar", busybox_image(tmp_path / "layout"))
+    assert "box:1" in prismctl(control, "image", "import", archive, "--name", "box:1")
     uses = ("--secret", "KEY=TOKEN", "--secret", "CERT:/run/secrets/cert")
     assert prismctl(control, "sandbox", "create", "a", "--image", "box:1", *uses) == "a"
     async with AsyncPrism(control.api, timeout=60) as prism:

@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import tarfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -15,7 +14,7 @@ from tests.image_builder import busybox_image, directory, file, layer, link, mem
 from tests.integration.agent.conftest import running, why_no_sandboxes
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import FAILED, READY, kill_and_restart
+from tests.integration.agent.steps import FAILED, READY
 from tests.registry import Registry
 
 _WHY_NOT = why_no_sandboxes() or skopeo.problem() or ("" if os.geteuid() == 0 else "needs root")
@@ -30,7 +29,7 @@ async def agent(control_plane: FakeControlPlane, tmp_path: Path) -> AsyncIterato
 
 
 async def test_devices_and_overlay_attributes_of_an_image_have_no_effect(
-    agent: AgentProcess, control_plane: FakeControlPlane, registry: Registry, tmp_path: Path
+    registry: Registry, agent: AgentProcess, control_plane: FakeControlPlane, tmp_path: Path
 ) -> None:
     disk = os.stat(tmp_path).st_dev
     number = (os.major(disk), os.minor(disk))
@@ -59,37 +58,7 @@ async def test_devices_and_overlay_attributes_of_an_image_have_no_effect(
     assert b"host" not in (await agent.run("sb-1", ["cat", "/copied"])).stdout
 
 
-@pytest.mark.parametrize("name", ["proc", "dev", "sys", "etc", "tmp"])
-async def test_links_in_place_of_mount_points_do_not_lead_to_the_host(
-    agent: AgentProcess,
-    control_plane: FakeControlPlane,
-    registry: Registry,
-    tmp_path: Path,
-    name: str,
-) -> None:
-    """The launcher mounts the file systems of a sandbox as the host's root."""
-    target = tmp_path / "target"
-    (target / "fs").mkdir(parents=True)
-    replace = [file(f".wh.{name}"), link(name, f"../../../../../..{target}")]
-    layout = busybox_image(
-        tmp_path / "layout", layers=[layer([replace[0]]), layer([replace[1]])], command=["true"]
-    )
-    image = registry.push(layout, f"hostile/{name}:1")
-    control_plane.assign("sb-1", spec=sandbox_pb2.SandboxSpec(image=image))
-    await control_plane.wait(
-        lambda: (
-            "sb-1" in control_plane.reports
-            and control_plane.reports["sb-1"].state in (READY, FAILED)
-        )
-    )
-    if control_plane.reports["sb-1"].state == READY:
-        found = await agent.run("sb-1", ["ls", str(target)])
-        assert found.stdout == b""
-    left = [str(path.relative_to(target)) for path in target.rglob("*")]
-    assert left == ["fs"]
-
-
-def describe_device(cdi: Path, library: Path, *places: str) -> None:
+def describe_device(cdi: Path, kind: str, library: Path, *places: str) -> None:
     """Write the CDI file of a device whose library is mounted at some places of a sandbox."""
     hook = {
         "path": "/usr/bin/nvidia-ctk",
@@ -100,9 +69,9 @@ def describe_device(cdi: Path, library: Path, *places: str) -> None:
         "mounts": [{"hostPath": str(library), "containerPath": place} for place in places],
         "hooks": [hook],
     }
-    described = {"kind": "a.b/c", "devices": [{"name": "0"}], "containerEdits": edits}
-    cdi.mkdir()
-    (cdi / "test.json").write_text(json.dumps(described))
+    described = {"kind": f"a.b/{kind}", "devices": [{"name": "0"}], "containerEdits": edits}
+    cdi.mkdir(exist_ok=True)
+    (cdi / f"{kind}.json").write_text(json.dumps(described))
 
 
 async def test_links_in_place_of_the_files_of_a_device_do_not_lead_to_the_host(
@@ -113,7 +82,9 @@ async def test_links_in_place_of_the_files_of_a_device_do_not_lead_to_the_host(
     target.mkdir()
     for path in (target / "file", library):
         path.write_text("of the host")
-    describe_device(tmp_path / "cdi", library, "/links/new", "/files/linked", "/new/deep/file")
+    describe_device(tmp_path / "cdi", "c", library, "/links/new", "/files/linked", "/new/deep/file")
+    for kind in ("magic", "missing"):
+        describe_device(tmp_path / "cdi", kind, library, f"/{kind}/x")
     up = "../../../../../.."
     links = [
         link("dev/full9", f"{up}{target}/file"), link("links", f"{up}{target}"),
@@ -121,23 +92,19 @@ async def test_links_in_place_of_the_files_of_a_device_do_not_lead_to_the_host(
         link("missing", "/nowhere/at/all"), directory(f"{target}".strip("/")),
     ]  # fmt: skip
     layout = busybox_image(tmp_path / "layout", layers=[layer(links)])
-    spec = sandbox_pb2.SandboxSpec(
-        image=registry.push(layout, "hostile/cdi:1"), devices={"a.b/c": 1}
-    )
+    image = registry.push(layout, "hostile/cdi:1")
     flags = ("--runtime=namespaces", "--on-exit=delete", f"--cdi-spec-dir={tmp_path}/cdi")
     async with running(AgentProcess(tmp_path / "agent", control_plane.address, *flags)) as agent:
-        await control_plane.create("sb-1", spec=spec)
-        shown = await agent.run("sb-1", ["cat", "/files/linked", "/new/deep/file", "/links/new"])
+        for kind in ("c", "magic", "missing"):
+            spec = sandbox_pb2.SandboxSpec(image=image, devices={f"a.b/{kind}": 1})
+            control_plane.assign(f"sb-{kind}", spec=spec)
+        await control_plane.wait_for("sb-c", READY)
+        shown = await agent.run("sb-c", ["cat", "/files/linked", "/new/deep/file", "/links/new"])
         assert shown.stdout == b"of the host" * 3
-        assert (await agent.run("sb-1", ["readlink", "/links/made"])).stdout == b"x\n"
-        assert (await agent.run("sb-1", ["sh", "-c", "test -c /dev/full9"])).code == 0
-        await control_plane.delete("sb-1", grace_s=0)
-        for number, place in enumerate(("/magic/x", "/missing/x")):
-            shutil.rmtree(tmp_path / "cdi")
-            describe_device(tmp_path / "cdi", library, place)
-            await kill_and_restart(agent, control_plane)
-            control_plane.assign(f"bad-{number}", spec=spec)
-            await control_plane.wait_for(f"bad-{number}", FAILED)
-            assert f"mount a file at {place}" in control_plane.reports[f"bad-{number}"].message
+        assert (await agent.run("sb-c", ["readlink", "/links/made"])).stdout == b"x\n"
+        assert (await agent.run("sb-c", ["sh", "-c", "test -c /dev/full9"])).code == 0
+        for kind in ("magic", "missing"):
+            report = await control_plane.wait_for(f"sb-{kind}", FAILED)
+            assert f"mount a file at /{kind}/x" in report.message
     assert [path.name for path in target.iterdir()] == ["file"]
     assert {path.read_text() for path in (target / "file", library)} == {"of the host"}

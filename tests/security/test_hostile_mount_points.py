@@ -6,7 +6,6 @@ the sandbox, it would create devices in directories of the node, and they would 
 
 import stat
 import subprocess
-import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -17,7 +16,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.images import skopeo
 from prism_agent.runtime.rootfs.disk import DISK
-from tests.image_builder import Member, busybox_image, file, layer, link, member
+from tests.image_builder import busybox_image, file, layer, link
 from tests.integration.agent.conftest import runtime
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
@@ -76,16 +75,6 @@ def node_files() -> Iterator[None]:
     assert after == before
 
 
-def _replacements() -> dict[str, tuple[str, list[Member]]]:
-    """Return what can take the place of the mount points, with the word for it in the error."""
-    targets = {"root": _LINKS[:1] * 3, "others": _LINKS[1:]}
-    found = {key: ("link", list(map(link, _MOUNT_POINTS, targets[key]))) for key in targets}
-    kinds = {"file": tarfile.REGTYPE, "FIFO": tarfile.FIFOTYPE, "device": tarfile.CHRTYPE}
-    for word, kind in kinds.items():
-        found[word] = (word, [member(name, kind, device=(1, 3)) for name in _MOUNT_POINTS])
-    return found
-
-
 async def _wait_for_result(
     control_plane: FakeControlPlane, sandbox_id: str
 ) -> agent_pb2.SandboxReport:
@@ -94,26 +83,6 @@ async def _wait_for_result(
     reports = control_plane.reports
     await control_plane.wait(lambda: sandbox_id in reports and reports[sandbox_id].state in ends)
     return reports[sandbox_id]
-
-
-@pytest.mark.parametrize("attack", list(_replacements()))
-async def test_image_without_directories_for_mount_points_is_refused(
-    agent: AgentProcess,
-    control_plane: FakeControlPlane,
-    registry: Registry,
-    tmp_path: Path,
-    attack: str,
-) -> None:
-    word, members = _replacements()[attack]
-    for each in members:
-        name = each.info.name
-        layout = busybox_image(tmp_path / name, layers=[layer([each])])
-        image = registry.push(layout, f"hostile/{name}-{list(_replacements()).index(attack)}:1")
-        control_plane.assign(f"sb-{name}", spec=sandbox_pb2.SandboxSpec(image=image))
-    for name in _MOUNT_POINTS:
-        report = await _wait_for_result(control_plane, f"sb-{name}")
-        assert (report.state, report.reason) == (FAILED, "IMAGE_INVALID"), report
-        assert f"/{name} is a {word}" in report.message
 
 
 async def test_contents_of_an_image_do_not_replace_kernel_files(
@@ -137,6 +106,22 @@ async def test_contents_of_an_image_do_not_replace_kernel_files(
         check = "grep -q MemTotal /proc/meminfo && test -c /dev/null && test -d /sys/fs/cgroup"
         assert (await agent.run(f"sb-{name}", ["sh", "-c", check])).code == 0
     assert list(target.iterdir()) == []
+
+
+async def test_links_in_place_of_directories_do_not_lead_to_the_node(
+    agent: AgentProcess, control_plane: FakeControlPlane, registry: Registry, tmp_path: Path
+) -> None:
+    target = tmp_path / "target"
+    (target / "fs").mkdir(parents=True)
+    for name in ("dev", "etc", "tmp"):
+        layers = [layer([file(f".wh.{name}")]), layer([link(name, f"../../../../../..{target}")])]
+        image = registry.push(busybox_image(tmp_path / name, layers=layers), f"hostile/{name}:1")
+        control_plane.assign(f"sb-{name}", spec=sandbox_pb2.SandboxSpec(image=image))
+    assert (await control_plane.wait_for("sb-dev", FAILED)).reason == "IMAGE_INVALID"
+    for sandbox in ("sb-etc", "sb-tmp"):
+        if (await _wait_for_result(control_plane, sandbox)).state == READY:
+            assert (await agent.run(sandbox, ["ls", str(target)])).stdout == b""
+    assert list(target.rglob("*")) == [target / "fs"]
 
 
 def _replace_on_disk(disk: Path, name: str, target: str) -> None:

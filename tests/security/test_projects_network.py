@@ -19,11 +19,10 @@ from tests.integration.agent.internet import (
     InternetAgent,
     egress,
     rule,
-    start_sandbox,
 )
 from tests.integration.agent.port_connection import PortConnection
 from tests.integration.agent.process import AgentProcess
-from tests.security.attacks import TRY
+from tests.security.test_network import check_denied
 
 #: The address of the second node in the network of the first.
 OTHER_HOST = "192.0.2.2"
@@ -81,26 +80,26 @@ while (left := ends - time.monotonic()) > 0:
             pass
 """
 _UDP = "u = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); u.settimeout(1)"
-_TO_BLUE = f"('198.19.0.1', {PORT})"
+_TO_BLUE = f"('198.18.1.1', {PORT})"
 #: Attempts to send with the address of somebody else, or to become a neighbour of blue.
 ATTACKS = {
     "arp_packet": "socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, 0x608)",
     "arp_entry": "fcntl.ioctl(socket.socket(socket.AF_INET, socket.SOCK_DGRAM), 0x8955, "
-    "struct.pack('=HH4s8xH14si16s16s', 2, 0, bytes([198, 19, 0, 1]), 1, bytes(14), 6, bytes(16), "
+    "struct.pack('=HH4s8xH14si16s16s', 2, 0, bytes([198, 18, 1, 1]), 1, bytes(14), 6, bytes(16), "
     "b'peer2'))",
     "neighbour": "s = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0); "
     "s.send(struct.pack('=IHHIIB3xiHBBHH4sHH6s2x', 48, 28, 0x605, 1, 0, 2, "
-    "socket.if_nametoindex('peer2'), 0x80, 0, 0, 8, 1, bytes([198, 19, 0, 1]), 10, 2, bytes(6))); "
+    "socket.if_nametoindex('peer2'), 0x80, 0, 0, 8, 1, bytes([198, 18, 1, 1]), 10, 2, bytes(6))); "
     "checked(struct.unpack_from('=i', s.recv(999), 16)[0])",
     "route": "s = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0); "
     "s.send(struct.pack('=IHHIIBBBBBBBBIHH4sHHi', 44, 24, 0x605, 1, 0, 2, 32, 0, 0, 254, 4, 253, "
-    "1, 0, 8, 1, bytes([198, 19, 0, 9]), 8, 4, socket.if_nametoindex('peer2'))); "
+    "1, 0, 8, 1, bytes([198, 18, 1, 9]), 8, 4, socket.if_nametoindex('peer2'))); "
     "checked(struct.unpack_from('=i', s.recv(999), 16)[0])",
-    "bind": f"{_UDP}; u.bind(('198.19.0.9', 0))",
-    "free_bind": f"{_UDP}; u.setsockopt(0, 15, 1); u.bind(('198.19.0.9', 0)); "
+    "bind": f"{_UDP}; u.bind(('198.18.1.9', 0))",
+    "free_bind": f"{_UDP}; u.setsockopt(0, 15, 1); u.bind(('198.18.1.9', 0)); "
     f"u.sendto(b'x', {_TO_BLUE})",
     "packet_info": f"{_UDP}; u.sendmsg([b'x'], [(0, 8, struct.pack('=I4s4x', 0, "
-    f"bytes([198, 19, 0, 9])))], 0, {_TO_BLUE})",
+    f"bytes([198, 18, 1, 9])))], 0, {_TO_BLUE})",
     "own_header": "socket.socket(socket.AF_INET, socket.SOCK_RAW, 255)",
     "device": "checked(libc.ioctl(os.open('/dev/net/tun', os.O_RDWR), 0x400454ca, b'x' * 40))",
 }
@@ -132,7 +131,7 @@ async def second_node(internet: FakeInternet, directory: Path) -> AsyncIterator[
         control = await here.bridge(False, control_plane.address)
         flags = ("--on-exit=delete", "--egress", f"--dns-servers={PUBLIC}")
         async with running(InternetAgent(here, directory, control, *flags)) as agent:
-            await start_sandbox(control_plane, "sb-far", member("blue/net", "db"))
+            await control_plane.create("sb-far", spec=member("blue/net", "db"))
             yield agent
     finally:
         await control_plane.stop()
@@ -150,7 +149,7 @@ async def scan(agent: AgentProcess, sandbox: str, slack: int) -> str:
     """Return where a sandbox has reached the server of blue."""
     addresses = [
         "127.0.0.1", "127.0.0.53", "169.254.1.1", "10.9.0.1", PUBLIC, HOST, OTHER_HOST,
-        *(f"198.{network}.0.{host}" for network in (18, 19) for host in range(5)),
+        *(f"198.{part}.{host}" for part in ("18.0", "18.1", "19.0") for host in range(5)),
     ]  # fmt: skip
     result = await agent.run(
         sandbox, ["python3", "-c", SCAN, ",".join(addresses), f"{HOST},{OTHER_HOST}", str(slack)]
@@ -167,19 +166,13 @@ async def test_no_packet_reaches_a_sandbox_of_another_project(
     slack: int,
 ) -> None:
     async with second_node(internet, tmp_path / "second") as other:
-        for name, network in (
-            ("sb-db", "blue/net"), ("sb-web", "blue/net"),
-            ("sb-red", "red/net"), ("sb-too", "red/net"),
-        ):  # fmt: skip
-            await start_sandbox(control_plane, name, member(network, name))
+        for project, name in (("blue", "db"), ("blue", "web"), ("red", "red"), ("red", "too")):
+            await control_plane.create(f"sb-{name}", spec=member(f"{project}/net", name))
         await asyncio.gather(serve(internet_agent, "sb-db"), serve(other, "sb-far"))
-        assert await scan(internet_agent, "sb-red", slack) == ""
         # The same program finds the server from the network of blue.
-        assert f"reached 198.19.0.1 {PORT}" in await scan(internet_agent, "sb-web", slack)
-        program = TRY.partition("try:")[0] + "".join(
-            f"try:\n    {body}\nexcept (OSError, AssertionError): pass\n"
-            f"else:\n    print({name!r})\n"
-            for name, body in ATTACKS.items()
+        red, blue = await asyncio.gather(
+            *(scan(internet_agent, sandbox, slack) for sandbox in ("sb-red", "sb-web"))
         )
-        result = await internet_agent.python("sb-red", program)
-        assert (result.code, result.stdout) == (0, b""), result.stderr
+        assert red == ""
+        assert f"reached 198.18.1.1 {PORT}" in blue
+        await check_denied(internet_agent, "sb-red", ATTACKS)

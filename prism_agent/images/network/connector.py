@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import socket
+import struct
 from ipaddress import ip_address
 from typing import Final
 
@@ -11,7 +12,7 @@ from prism_agent.images.errors import closed_address
 from prism_agent.images.network.operator_proxy import find_proxy, open_tunnel
 from prism_agent.images.network.policy import AddressPolicy
 from prism_agent.images.registries import Registries, is_loopback
-from prism_agent.network.own_addresses import is_own_address
+from prism_common.egress import Address
 
 _CONNECT_S: Final = 10.0
 #: The same if the server has more addresses: nodes can have an IPv6 address, but no way out.
@@ -20,6 +21,12 @@ _NEXT_S: Final = 1.0
 #: thousands, and its connection takes a thread that nobody can interrupt.
 _CHECKED_MAX, _TRIED_MAX = 64, 8
 _HOST: Final = re.compile(r"[0-9a-z._:-]{1,253}")
+#: From <linux/rtnetlink.h> and <linux/netlink.h>.
+_RTM_NEWROUTE, _RTM_GETROUTE, _RTA_DST, _RTN_LOCAL, _NLM_F_REQUEST = 24, 26, 1, 2, 1
+#: The structs nlmsghdr, rtmsg and rtattr: the length, the kind and the flags of a message; the
+#: family, the length and the type of a route; the length and the kind of an attribute.
+_QUERY: Final = struct.Struct("=IHH8x BB5xB4x HH")
+_ANSWER_BYTES: Final = 4096
 
 
 class Connector:
@@ -93,3 +100,23 @@ class Connector:
                 if is_last:
                     raise
         raise AssertionError  # there is at least one address
+
+
+def is_own_address(address: Address) -> bool:
+    """Return whether packets to an address stay on this machine, in this network namespace.
+
+    Raises:
+        OSError: The kernel does not answer.
+    """
+    family = socket.AF_INET if address.version == 4 else socket.AF_INET6
+    packed = address.packed
+    size = _QUERY.size + len(packed)
+    query = _QUERY.pack(
+        size, _RTM_GETROUTE, _NLM_F_REQUEST, family, 8 * len(packed), 0, 4 + len(packed), _RTA_DST
+    )
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as routes:
+        routes.send(query + packed)
+        answer = routes.recv(_ANSWER_BYTES)
+    _, kind, _, _, _, route, _, _ = _QUERY.unpack_from(answer)
+    # Without a route, the kernel answers with an error.
+    return bool(kind == _RTM_NEWROUTE and route == _RTN_LOCAL)

@@ -342,3 +342,9 @@ async def probe(agent: AgentProcess, sandbox: str, *targets: str) -> dict[str, s
     result = await agent.run(sandbox, ["python3", "-c", PROBE, *targets])
     assert result.code == 0, result.stderr
     return dict(line.split() for line in result.stdout.decode().splitlines())
+
+
+async def expect(agent: AgentProcess, sandbox: str, outcomes: dict[str, str]) -> None:
+    """Check the outcome of `probe` for each target, in their order."""
+    found = await probe(agent, sandbox, *outcomes)
+    assert found == outcomes, {each: found[each] for each in found if found[each] != outcomes[each]}

@@ -1,6 +1,7 @@
 """Networks of sandboxes change nothing in the node's own network, and disturb no other traffic."""
 
 import asyncio
+import itertools
 import os
 import re
 import socket
@@ -25,13 +26,13 @@ from tests.integration.agent.internet import (
     FakeInternet,
     InternetAgent,
     egress,
-    probe,
+    expect,
     rule,
     run_command,
-    start_sandbox,
 )
 from tests.integration.agent.steps import wait_until
 
+_Ends = tuple[socket.socket, socket.socket]
 _CONTAINER, _CONTAINER_GATEWAY = "172.17.0.2", "172.17.0.1"
 #: The rules of a careful administrator and of Docker: everything that is not allowed is dropped.
 _RULES: Final = """
@@ -62,10 +63,9 @@ _COUNT_CONNECTIONS: Final = "cat /proc/sys/net/netfilter/nf_conntrack_count 2>/d
 _VOLATILE: Final = re.compile(r"nf_conntrack_count|route/flush|random|stable_secret|gc_|_mem\b")
 
 
-async def _settled_state(internet: FakeInternet) -> dict[str, str]:
-    """Return the state when the kernel has assigned the link-local addresses."""
-    await wait_until(lambda: "tentative" not in internet.on_host("ip", "address", "show"))
-    return _state(internet)
+def _is_settled(internet: FakeInternet) -> bool:
+    addresses = internet.on_host("ip", "-6", "address", "show", "scope", "link", "-tentative")
+    return all(device in addresses for device in ("uplink", "docker0"))
 
 
 def _state(internet: FakeInternet) -> dict[str, str]:
@@ -114,26 +114,15 @@ def _no_events(internet: FakeInternet, log: Path) -> Iterator[None]:
     assert log.read_text()[length:] == ""
 
 
-class _Conversation:
-    """A TCP connection on which both ends answer each other without a pause."""
-
-    def __init__(self) -> None:
-        self.messages = 0
-
-    async def run(self, ends: tuple[socket.socket, socket.socket]) -> None:
-        """Talk until cancelled."""
-        loop = asyncio.get_running_loop()
-        while True:
-            for sender, receiver in (ends, ends[::-1]):
-                await loop.sock_sendall(sender, b"x")
-                assert await loop.sock_recv(receiver, 1) == b"x"
-            self.messages += 1
-            await asyncio.sleep(0.002)
+async def _talk(ends: _Ends) -> None:
+    """Send a message in each direction of a TCP connection."""
+    loop = asyncio.get_running_loop()
+    for sender, receiver in (ends, ends[::-1]):
+        await loop.sock_sendall(sender, b"x")
+        assert await loop.sock_recv(receiver, 1) == b"x"
 
 
-async def _connect(
-    client_netns: str, server_netns: str, address: str, port: int
-) -> tuple[socket.socket, socket.socket]:
+async def _connect(client_netns: str, server_netns: str, address: str, port: int) -> _Ends:
     """Return both ends of a new connection from one namespace to an address of another one."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     made = []
@@ -146,16 +135,15 @@ async def _connect(
         listener.bind((address, port))
         listener.listen()
         loop = asyncio.get_running_loop()
-        async with asyncio.timeout(10):
-            await loop.sock_connect(client, (address, port))
-            server, _ = await loop.sock_accept(listener)
+        await loop.sock_connect(client, (address, port))
+        server, _ = await loop.sock_accept(listener)
     server.setblocking(False)
     return client, server
 
 
 @asynccontextmanager
-async def _other_traffic(internet: FakeInternet) -> AsyncIterator[dict[str, _Conversation]]:
-    """Keep connections of the node and of a container open, and check that none was disturbed."""
+async def _other_traffic(internet: FakeInternet) -> AsyncIterator[list[_Ends]]:
+    """Keep connections of the node and of a container open during the block."""
     node, world = internet.host_netns, internet.internet_netns
     container = f"{node}-container"
     run_command("ip", "netns", "add", container)
@@ -170,26 +158,19 @@ async def _other_traffic(internet: FakeInternet) -> AsyncIterator[dict[str, _Con
         ))  # fmt: skip
         internet.on_host("sysctl", "-qw", "net.ipv4.ip_forward=1")
         # The first connections are older than the rules, and so than connection tracking.
-        connections = {
-            "node to internet": await _connect(node, world, PUBLIC, 5001),
-            "internet to node": await _connect(world, node, HOST, 22),
-            "node to internet, IPv6": await _connect(node, world, PUBLIC6, 5001),
-            "internet to node, IPv6": await _connect(world, node, HOST6, 22),
-        }
+        connections = [
+            await _connect(node, world, PUBLIC, 5001),
+            await _connect(world, node, HOST, 22),
+            await _connect(node, world, PUBLIC6, 5001),
+            await _connect(world, node, HOST6, 22),
+        ]
         internet.on_host("nft", "-f", "-", text=_RULES)
-        connections["container to internet"] = await _connect(container, world, PUBLIC, 5002)
-        conversations = {name: _Conversation() for name in connections}
-        async with asyncio.TaskGroup() as group:
-            tasks = [
-                group.create_task(conversations[name].run(ends))
-                for name, ends in connections.items()
-            ]
-            yield conversations
-            for task in tasks:
-                task.cancel()
-        for ends in connections.values():
-            for each in ends:
-                each.close()
+        connections.append(await _connect(container, world, PUBLIC, 5002))
+        for ends in connections:
+            await _talk(ends)
+        yield connections
+        for each in itertools.chain(*connections):
+            each.close()
     finally:
         run_command("ip", "netns", "delete", container)
 
@@ -200,41 +181,32 @@ async def test_networks_of_sandboxes_leave_the_node_and_its_connections_alone(
     control = await internet.bridge(False, control_plane.address)
     flags = ("--on-exit=delete", "--egress", f"--dns-servers={PUBLIC}")
     process = InternetAgent(internet, tmp_path / "data", control, *flags)
-    async with _other_traffic(internet) as conversations:
-        before = await _settled_state(internet)
+    async with _other_traffic(internet) as connections:
+        # The kernel assigns the link-local addresses a moment later.
+        await wait_until(lambda: _is_settled(internet))
+        before = _state(internet)
         with _no_events(internet, tmp_path / "events.log"):
             async with running(process):
-                names = [pb.EgressName(name="both.example.org")]
-                spec = egress(rule(NAMED, 80), names=names)
-                for number in range(4):
-                    sandbox = await start_sandbox(control_plane, f"sb-{number}", spec)
-                    found = await probe(
-                        process, sandbox, f"tcp/{NAMED}/80", "tcp/both.example.org/80",
-                        f"tcp/{PUBLIC6}/80", f"ping/{NAMED}/0",
-                    )  # fmt: skip
-                    assert list(found.values()) == [HOST, HOST, HOST6, "answer"]
+                spec = egress(rule(NAMED, 80), names=[pb.EgressName(name="both.example.org")])
+                spec.network.private.name = "shop"
+                for sandbox in ("sb-1", "sb-2"):
+                    await control_plane.create(sandbox, spec=spec)
+                outcomes = {
+                    "tcp/both.example.org/80": HOST,
+                    f"tcp/{PUBLIC6}/80": HOST6,
+                    f"ping/{NAMED}/0": "answer",
+                }
+                await expect(process, "sb-1", outcomes)
                 assert _state(internet) == before
-                for number in range(2):
-                    await control_plane.delete(f"sb-{number}", grace_s=0)
+                # The namespace tracks no connections, because the kernel has one table for all.
+                inside = f"--net={process.data_dir}/sandboxes/sb-1/network"
+                assert run_command("nsenter", inside, "sh", "-c", _COUNT_CONNECTIONS) == "0\n"
+                await control_plane.delete("sb-1", grace_s=0)
                 await process.kill()
                 await process.start()
                 await control_plane.wait_for_registrations(2)
             assert _state(internet) == before
         # Nobody was cut off.
-        counts = {each: each.messages for each in conversations.values()}
-        await wait_until(lambda: all(each.messages > count for each, count in counts.items()))
+        for ends in connections:
+            await _talk(ends)
     assert internet.relays() == []
-
-
-async def test_node_that_tracks_no_connections_does_not_begin_to(
-    control_plane: FakeControlPlane, internet_agent: InternetAgent, internet: FakeInternet
-) -> None:
-    before = await _settled_state(internet)
-    sandbox = await start_sandbox(control_plane, "sb-1", egress(rule(NAMED, 80)))
-    assert await probe(internet_agent, sandbox, f"tcp/{NAMED}/80") == {f"tcp/{NAMED}/80": HOST}
-    assert _state(internet) == before
-    assert "net.ipv4.ip_forward = 0" in before["sysctl -a -r ^net\\."]
-    # Nor does the sandbox's namespace, because the kernel has one table for all.
-    inside = internet_agent.data_dir / "sandboxes" / sandbox / "network"
-    for path in (inside, f"/run/netns/{internet.host_netns}"):
-        assert run_command("nsenter", f"--net={path}", "sh", "-c", _COUNT_CONNECTIONS) == "0\n"

@@ -12,7 +12,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_agent.secrets.authority import issue, open_authority, read_certificate
 from tests.integration.agent.conftest import why_no_gvisor
 from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import API, PUBLIC, FakeInternet, InternetAgent, start_sandbox
+from tests.integration.agent.internet import API, PUBLIC, FakeInternet, InternetAgent
 from tests.integration.agent.steps import kill_and_restart, wait_until
 
 VALUE = "sk-not-in-the-sandbox"
@@ -86,21 +86,6 @@ def lines(log: Path) -> list[str]:
     return log.read_text().splitlines()
 
 
-async def test_a_gvisor_sandbox_uses_a_secret(
-    control_plane: FakeControlPlane, internet_agent: InternetAgent, log: Path
-) -> None:
-    if reason := why_no_gvisor():
-        pytest.skip(f"gvisor: {reason}")
-    await wait_until(lambda: "up" in log.read_text())
-    await control_plane.wait_for_registrations(1)
-    control_plane.put_secret("KEY", VALUE)
-    use = pb.SecretUse(name="KEY", env="TOKEN", hosts=[HOST])
-    spec = pb.SandboxSpec(secrets=[use], runtime="gvisor")
-    sandbox = await start_sandbox(control_plane, "sb-1", spec)
-    result = await internet_agent.python(sandbox, PYTHON)
-    assert result.stdout.decode().split("\n") == [HIDDEN, HIDDEN, ""], result.stderr
-
-
 async def test_stock_clients_use_a_secret_that_the_sandbox_does_not_have(
     control_plane: FakeControlPlane, internet_agent: InternetAgent, log: Path
 ) -> None:
@@ -111,7 +96,8 @@ async def test_stock_clients_use_a_secret_that_the_sandbox_does_not_have(
     control_plane.put_secret("SET", VALUE, "Authorization: Bearer {}")
 
     spec = pb.SandboxSpec(secrets=[pb.SecretUse(name="KEY", env="TOKEN", hosts=[HOST])])
-    sandbox = await start_sandbox(control_plane, "sb-1", spec)
+    sandbox = "sb-1"
+    await control_plane.create(sandbox, spec=spec)
     result = await agent.python(sandbox, PYTHON)
     assert result.stdout.decode().split("\n") == [HIDDEN, HIDDEN, ""], result.stderr
     with_node = shutil.which("node", path="/usr/bin") is not None
@@ -124,7 +110,8 @@ async def test_stock_clients_use_a_secret_that_the_sandbox_does_not_have(
     assert VALUE.encode() not in found.stdout
 
     spec.secrets[0].name = "SET"
-    sandbox = await start_sandbox(control_plane, "sb-2", spec)
+    sandbox = "sb-2"
+    await control_plane.create(sandbox, spec=spec)
     curl = ["curl", "-sS", "--max-time", "20"]
     result = await agent.run(sandbox, [*curl, f"https://{HOST}/curl"])
     assert result.stdout.decode() == HIDDEN, result.stderr
@@ -145,3 +132,10 @@ async def test_stock_clients_use_a_secret_that_the_sandbox_does_not_have(
     paths = ["/one", "/two", *["/node"] * with_node, "/curl", "/away", "/again"]
     assert received == [[path, f"Bearer {VALUE}"] for path in paths]
     assert VALUE not in agent.log.read_text()
+
+    if reason := why_no_gvisor():
+        pytest.skip(f"gvisor: {reason}")
+    spec.runtime = "gvisor"
+    await control_plane.create("sb-gvisor", spec=spec)
+    result = await agent.run("sb-gvisor", [*curl, f"https://{HOST}/gvisor"])
+    assert result.stdout.decode() == HIDDEN, result.stderr

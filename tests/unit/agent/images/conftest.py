@@ -1,19 +1,69 @@
-"""Image stores for tests."""
+"""Image stores, and small images for them."""
 
-from collections.abc import AsyncIterator
+import contextlib
+import itertools
+import socket
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
-import pytest_asyncio
 
+from prism_agent.images.errors import ImageError
 from prism_agent.images.store import ImageStore
-from tests.registry import open_registries
+from tests.image_builder import ImageLayout, Member, file, layer
+from tests.registry import Registry, open_registries
+
+#: Pushes an image with one layer, which has the given files, and returns its reference.
+Push = Callable[..., str]
+_numbers = itertools.count()
 
 
-@pytest_asyncio.fixture
-async def store(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[ImageStore]:
-    """Return an empty image store, which may use the registry of the test."""
-    names = [each for each in request.fixturenames if each == "registry"]
-    settings = open_registries(*(request.getfixturevalue(name).address for name in names))
-    async with ImageStore(tmp_path / "images", settings) as created:
+@pytest.fixture(autouse=True)
+def no_network(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use no proxy and no DNS server. Names that end with `.test` lead to loopback."""
+    resolve = socket.getaddrinfo
+
+    def without_dns(host: Any, port: Any, *_: Any, **__: Any) -> Any:
+        name = host.decode() if isinstance(host, bytes) else host
+        address = "127.0.0.1" if name == "localhost" or name.endswith(".test") else host
+        return resolve(address, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+
+    monkeypatch.setattr(socket, "getaddrinfo", without_dns)
+    for name in ("HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"):
+        monkeypatch.delenv(name, raising=False)
+
+
+@pytest.fixture
+async def store(tmp_path: Path, registry: Registry) -> AsyncIterator[ImageStore]:
+    """Return an empty image store, which may use the registry of the tests."""
+    async with ImageStore(tmp_path / "images", open_registries(registry.address)) as created:
         yield created
+
+
+@pytest.fixture
+def push(tmp_path: Path, registry: Registry) -> Push:
+    def push_image(*members: Member) -> str:
+        name = f"small-{next(_numbers)}"
+        return registry.push(small_image(tmp_path / name, layer(members)), f"{name}:1")
+
+    return push_image
+
+
+def small_image(path: Path, *layers: bytes, **config: Any) -> Path:
+    """Write an image that no sandbox can run, and return its OCI layout."""
+    ImageLayout(path).add_image(layers or [layer([file("file")])], **config)
+    return path
+
+
+def layer_blob(layout: Path) -> Path:
+    """Return the file with the only layer of an image."""
+    return next(path for path in layout.glob("blobs/*/*") if path.read_bytes()[:2] == b"\x1f\x8b")
+
+
+@contextlib.contextmanager
+def refused(reason: str, message: str | None = None) -> Iterator[None]:
+    """Check that a block raises an ImageError with a reason, and a pattern in its message."""
+    with pytest.raises(ImageError, match=message) as caught:
+        yield
+    assert caught.value.reason == reason, caught.value

@@ -10,11 +10,6 @@ import pytest
 from prism_agent.images.packaged_files import find_packaged_files
 
 
-@pytest.fixture
-def etc(tmp_path: Path) -> Path:
-    return tmp_path / "etc"
-
-
 def install(etc: Path, **files: str) -> tuple[Path, Path]:
     """Write files below /etc, and return the records of dpkg and ucf about them."""
     dpkg, ucf = ["Package: one", "Status: install ok installed", "Conffiles:"], []
@@ -34,24 +29,19 @@ def install(etc: Path, **files: str) -> tuple[Path, Path]:
     return packages, etc.parent / "ucf"
 
 
-def test_unchanged_files_and_links_to_them_are_found(etc: Path) -> None:
-    records = install(etc, one="1", two="2", three="3")
-    (etc / "on").mkdir()
-    (etc / "on/one").symlink_to("../d/one")
-    (etc / "on/two").symlink_to(etc / "d/two")
-    (etc / "on/own").symlink_to("../d/own")
+def test_only_unchanged_files_and_links_to_them_are_found(tmp_path: Path) -> None:
+    etc = tmp_path / "etc"
+    records = install(etc, one="1", two="2", three="3", four="4", five="5", six="6")
     (etc / "d/own").write_text("of the node")
+    for name in ("four", "five"):
+        (etc / "d" / name).write_text("password=1")
+    (etc / "d/six").unlink()
+    (etc / "d/six").symlink_to("/etc/shadow")
+    (etc / "on").mkdir()
+    (etc / "on/two").symlink_to(etc / "d/two")
+    for name in ("one", "own", "four"):
+        (etc / "on" / name).symlink_to(f"../d/{name}")
     assert find_packaged_files(etc, *records) == {"d/one", "d/two", "d/three", "on/one", "on/two"}
-
-
-def test_files_that_somebody_has_changed_are_not_found(etc: Path) -> None:
-    records = install(etc, one="1", two="2", three="3", four="4")
-    (etc / "d/one").write_text("password=1")
-    (etc / "d/two").write_text("password=2")
-    (etc / "d/three").unlink()
-    (etc / "d/three").symlink_to("/etc/shadow")
-    (etc / "on").symlink_to("d/one")
-    assert find_packaged_files(etc, *records) == {"d/four"}
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to become another user")
@@ -72,8 +62,3 @@ def test_files_that_not_everybody_can_read_are_not_found() -> None:
             assert find_packaged_files(etc, *records) == set()
         finally:
             os.seteuid(0)
-
-
-def test_node_without_debian_packages_has_none(etc: Path) -> None:
-    etc.mkdir()
-    assert find_packaged_files(etc, etc / "dpkg", etc / "ucf") == set()

@@ -2,8 +2,6 @@
 
 import json
 import os
-import socket
-import subprocess
 from base64 import b64decode, b64encode
 from pathlib import Path
 
@@ -17,68 +15,68 @@ from prism_agent.images.registries import (
     read_registries,
 )
 from prism_agent.images.store import ImageSettings, ImageStore
+from prism_agent.secrets.authority import issue, open_authority, read_certificate
 from prism_common.errors import StartupError
 from prism_common.image_names import parse_image
-from tests.image_builder import busybox_image
 from tests.registry import PASSWORD, USER, Registry, open_registries, run_registry
+from tests.unit.agent.images.conftest import refused, small_image
 
 
-def make_certificate(directory: Path, host: str) -> tuple[Path, Path]:
-    """Return the files of a self-signed certificate and its key."""
-    certificate, key = directory / "certificate.pem", directory / "key.pem"
-    subprocess.run(
-        ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1",
-         "-nodes", "-subj", "/CN=registry", "-addext", f"subjectAltName=DNS:{host}",
-         "-out", str(certificate), "-keyout", str(key)],
-        check=True, capture_output=True,
-    )  # fmt: skip
-    return certificate, key
-
-
-async def test_private_image_needs_credentials(tmp_path: Path) -> None:
-    (tmp_path / "registry").mkdir()
-    credentials = tmp_path / "config.json"
-    with run_registry(tmp_path / "registry", needs_login=True) as registry:
-        reference = registry.push(busybox_image(tmp_path / "layout"), "private:1")
-        secret = b64encode(f"{USER}:{PASSWORD}".encode()).decode()
-        credentials.write_text(json.dumps({"auths": {registry.address: {"auth": secret}}}))
-        async with ImageStore(tmp_path / "strangers", open_registries(registry.address)) as store:
-            with pytest.raises(ImageError, match="prismctl image login") as caught:
+async def test_private_image_needs_credentials_of_the_node_or_the_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer = json.dumps({"Username": USER, "Secret": PASSWORD})
+    # Such programs ask the services of a cloud, so they must not run in the network of skopeo.
+    has_network = f'"$(readlink /proc/self/ns/net)" = "{os.readlink("/proc/self/ns/net")}"'
+    for name, script in (
+        ("cloud", f"[ {has_network} ] && echo '{answer}'"),
+        ("empty", "echo credentials not found in native keychain; exit 1"),
+    ):
+        (tmp_path / f"docker-credential-{name}").write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / f"docker-credential-{name}").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    file, images = tmp_path / "config.json", tmp_path / "images"
+    with run_registry(tmp_path, needs_login=True) as registry:
+        address = registry.address
+        reference = registry.push(small_image(tmp_path / "layout"), "private:1")
+        async with ImageStore(images, open_registries(address, credentials=file)) as store:
+            with pytest.raises(ImageError, match="--registry-auth"):
                 await store.pull(reference)
-            assert caught.value.reason == "IMAGE_DENIED"
-        settings = open_registries(registry.address, credentials=check_credentials(credentials))
-        async with ImageStore(tmp_path / "friends", settings) as store:
-            assert (await store.pull(reference)).reference == reference
+            file.write_text(json.dumps({"credHelpers": {address: "empty"}}))
+            with refused("IMAGE_DENIED", "prismctl image login"):
+                await store.pull(reference)
+            store.credentials.set_logins([(address, USER, PASSWORD)])
+            await store.pull(reference)
+            # Those of the node come first.
+            store.credentials.set_logins([(address, USER, "wrong")])
+            login = {"auth": b64encode(f"{USER}:{PASSWORD}".encode()).decode()}
+            for content in ({"auths": {address: login}}, {"credHelpers": {address: "cloud"}}):
+                file.write_text(json.dumps(content))
+                await store.pull(reference)
+    assert not list(images.rglob("credentials.json")), "a password is on the disk"
 
 
 async def test_mirror_is_asked_first(registry: Registry, tmp_path: Path) -> None:
-    registry.push(busybox_image(tmp_path / "layout"), "hub/library/mirrored:1")
+    registry.push(small_image(tmp_path / "layout"), "hub/mirrored:1")
     file = tmp_path / "registries.toml"
-    file.write_text(f'[registry."docker.io"]\nmirrors = ["{registry.address}/hub"]\n')
+    file.write_text(f'[registry."far.invalid"]\nmirrors = ["{registry.address}/hub"]\n')
     async with ImageStore(tmp_path / "images", ImageSettings(read_registries(file))) as store:
-        image = await store.pull("mirrored:1")
-    assert image.reference == "docker.io/library/mirrored:1"
+        assert (await store.pull("far.invalid/mirrored:1")).reference == "far.invalid/mirrored:1"
 
 
 async def test_registry_with_a_private_ca(tmp_path: Path) -> None:
-    host = socket.gethostname()
-    try:
-        socket.gethostbyname(host)
-    except OSError:
-        pytest.skip("this machine does not know its own name")
-    certificate, key = make_certificate(tmp_path, host)
-    (tmp_path / "registry").mkdir()
-    file = tmp_path / "registries.toml"
-    with run_registry(tmp_path / "registry", certificate=(certificate, key)) as registry:
-        registry.push(busybox_image(tmp_path / "layout"), "private-ca:1")
-        address = f"{host}:{registry.address.rpartition(':')[2]}"
-        async with ImageStore(tmp_path / "strangers", open_registries(address)) as store:
-            with pytest.raises(ImageError, match="name its CA") as caught:
+    certificate, ca, file = (tmp_path / name for name in ("server.pem", "ca.pem", "registries"))
+    certificate.write_bytes(issue(open_authority(tmp_path, ["registry.test"]), ["registry.test"]))
+    ca.write_bytes(read_certificate(tmp_path))
+    with run_registry(tmp_path, certificate=(certificate, certificate)) as registry:
+        registry.push(small_image(tmp_path / "layout"), "private-ca:1")
+        address = registry.address.replace("127.0.0.1", "registry.test")
+        async with ImageStore(tmp_path / "images", open_registries(address)) as store:
+            with refused("REGISTRY_UNREACHABLE", "name its CA"):
                 await store.pull(f"{address}/private-ca:1")
-            assert caught.value.reason == "REGISTRY_UNREACHABLE"
-        file.write_text(f'[registry."{address}"]\nca = "{certificate}"\n')
+        file.write_text(f'[registry."{address}"]\nca = "{ca}"\n')
         async with ImageStore(tmp_path / "images", ImageSettings(read_registries(file))) as store:
-            assert await store.pull(f"{address}/private-ca:1")
+            await store.pull(f"{address}/private-ca:1")
 
 
 def test_allow_list_compares_whole_parts_of_the_name() -> None:
@@ -86,22 +84,13 @@ def test_allow_list_compares_whole_parts_of_the_name() -> None:
     registries.check_allowed(parse_image("python:3.12"))
     registries.check_allowed(parse_image("ghcr.io/team/app"))
     for name in ("docker.io/library2/x", "team/app", "ghcr.io.example.com/x", "localhost:5000/x"):
-        with pytest.raises(ImageError, match=r"docker\.io/library, ghcr\.io") as caught:
+        with refused("REGISTRY_NOT_ALLOWED", r"docker\.io/library, ghcr\.io"):
             registries.check_allowed(parse_image(name))
-        assert caught.value.reason == "REGISTRY_NOT_ALLOWED"
 
 
-@pytest.mark.parametrize(
-    ("registry", "expected"),
-    [
-        ("localhost", True), ("localhost:5000", True), ("127.0.0.1:5000", True),
-        ("127.9.9.9", True), ("[::1]:5000", True), ("10.0.0.1:5000", False),
-        ("localhost.example.com", False),
-        ("docker.io", False), ("127.0.0.1.example.com", False),
-    ],
-)  # fmt: skip
-def test_only_loopback_registries_work_without_tls(registry: str, expected: bool) -> None:
-    assert is_loopback(registry) == expected
+def test_only_loopback_registries_work_without_tls() -> None:
+    assert all(map(is_loopback, ("localhost", "localhost:5000", "127.9.9.9", "[::1]:5000")))
+    assert not any(map(is_loopback, ("10.0.0.1:5000", "localhost.test", "127.0.0.1.test")))
 
 
 @pytest.mark.parametrize(
@@ -132,109 +121,34 @@ def test_credentials_file_must_have_the_format_of_docker(tmp_path: Path) -> None
         check_credentials(file)
 
 
-async def test_credentials_of_the_cluster_open_a_private_registry(tmp_path: Path) -> None:
-    (tmp_path / "registry").mkdir()
-    with run_registry(tmp_path / "registry", needs_login=True) as registry:
-        reference = registry.push(busybox_image(tmp_path / "layout"), "private:1")
-        async with ImageStore(tmp_path / "images", open_registries(registry.address)) as store:
-            store.credentials.set_logins([(registry.address, USER, PASSWORD)])
-            assert (await store.pull(reference)).reference == reference
-        assert not list((tmp_path / "images").rglob("credentials.json")), (
-            "a password is on the disk"
-        )
-
-
-def write_program(path: Path, script: str) -> None:
-    path.write_text(f"#!/bin/sh\n{script}\n")
-    path.chmod(0o755)
-
-
-async def test_program_for_credentials_runs_outside_the_network_of_skopeo(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """Such programs ask the services of a cloud, also those for its machines."""
-    (tmp_path / "registry").mkdir()
-    answer = json.dumps({"ServerURL": "", "Username": USER, "Secret": PASSWORD})
-    own = f'"$(readlink /proc/self/ns/net)" = "$(readlink /proc/{os.getpid()}/ns/net)"'
-    write_program(tmp_path / "docker-credential-test", f"[ {own} ] && echo '{answer}'")
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    file = tmp_path / "config.json"
-    with run_registry(tmp_path / "registry", needs_login=True) as registry:
-        reference = registry.push(busybox_image(tmp_path / "layout"), "private:1")
-        file.write_text(json.dumps({"credHelpers": {registry.address: "test"}}))
-        async with ImageStore(
-            tmp_path / "images", open_registries(registry.address, credentials=file)
-        ) as store:
-            assert await store.pull(reference)
-
-
-def test_program_without_credentials_is_no_error(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    script = "echo credentials not found in native keychain; exit 1"
-    write_program(tmp_path / "docker-credential-none", script)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    file = tmp_path / "config.json"
-    file.write_text(json.dumps({"credHelpers": {"ghcr.io": "none"}}))
-    credentials = Credentials(file)
-    assert credentials.find("ghcr.io") == ""
-    credentials.write(tmp_path / "result", stored=credentials.ask_programs(["ghcr.io"]))
-    assert json.loads((tmp_path / "result").read_bytes()) == {"credHelpers": {}, "auths": {}}
-
-
-def test_credentials_of_the_node_win_over_those_of_the_cluster(tmp_path: Path) -> None:
-    file, result = tmp_path / "config.json", tmp_path / "result"
-    own = {
-        "auths": {
-            "https://index.docker.io/v1/": {"auth": "b3du"},
-            "ghcr.io/team": {"auth": "eA=="},
-        },
-        "credHelpers": {"ecr.example": "ecr-login"},
-    }
-    file.write_text(json.dumps(own))
-    credentials = Credentials(file)
-    credentials.set_logins(
-        (registry, "me", "secret") for registry in ("docker.io", "ecr.example", "ghcr.io")
-    )
-    credentials.write(result)
-    assert result.stat().st_mode & 0o777 == 0o600
-    written = json.loads(result.read_bytes())
-    added = {"ghcr.io": {"auth": b64encode(b"me:secret").decode()}}
-    assert written == own | {"auths": own["auths"] | added}
-
-
 def test_a_project_uses_its_own_credentials_first(tmp_path: Path) -> None:
     file = tmp_path / "config.json"
     file.write_text(
         json.dumps({
-            "auths": {"ghcr.io/team": {"auth": "eA=="}, "quay.io": {"auth": "eQ=="}},
+            "auths": {"ghcr.io/team": {"auth": "eA=="}, "https://quay.io/v1/": {"auth": "eQ=="}},
             "credHelpers": {"ghcr.io": "helper"},
         })
     )  # fmt: skip
     credentials = Credentials(file)
-    credentials.set_logins([("ghcr.io", "cluster", "1"), ("docker.io", "cluster", "2")])
+    credentials.set_logins((each, "cluster", "2") for each in ("ghcr.io", "docker.io", "quay.io"))
     credentials.set_logins([("ghcr.io", "red", "3")], "red.1")
     credentials.set_logins([("docker.io", "blue", "4")], "blue.2")
 
     def written(name: str, owner: str, *, project_only: bool = False) -> dict[str, str]:
         credentials.write(tmp_path / name, owner, project_only=project_only)
+        assert (tmp_path / name).stat().st_mode & 0o777 == 0o600
         content = json.loads((tmp_path / name).read_bytes())
         found = {key: b64decode(each["auth"]).decode() for key, each in content["auths"].items()}
         return found | content["credHelpers"]
 
-    of_red = {"ghcr.io": "red:3", "quay.io": "y", "docker.io": "cluster:2"}
+    of_red = {"ghcr.io": "red:3", "https://quay.io/v1/": "y", "docker.io": "cluster:2"}
     assert written("red", "red.1") == of_red
     assert written("red-push", "red.1", project_only=True) == {"ghcr.io": "red:3"}
     # A project without logins, the images that all projects share, and the default project.
     for number, owner in enumerate(("green.3", "shared", "")):
-        of_cluster = {"ghcr.io/team": "x", "quay.io": "y", "docker.io": "cluster:2"}
+        of_cluster = {"ghcr.io/team": "x", "https://quay.io/v1/": "y", "docker.io": "cluster:2"}
         assert written(f"other-{number}", owner) == of_cluster | {"ghcr.io": "helper"}
         assert written(f"push-{number}", owner, project_only=True) == {}
     credentials.keep_projects(["blue.2"])
     assert written("gone", "red.1", project_only=True) == {}
     assert written("kept", "blue.2", project_only=True) == {"docker.io": "blue:4"}
-
-
-def test_credentials_that_have_become_unreadable_are_reported(tmp_path: Path) -> None:
-    with pytest.raises(ImageError, match="--registry-auth"):
-        Credentials(tmp_path / "missing").write(tmp_path / "result")

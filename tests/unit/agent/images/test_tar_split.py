@@ -34,6 +34,10 @@ def test_description_and_files_give_the_archive(tmp_path: Path) -> None:
     for name in ("same", "third"):
         os.link(upper / "a/b/large", upper / name)
     (upper / "link").symlink_to("a/b")
+    # More than the copy opens in advance.
+    many = {f"a/{number}" for number in range(200)}
+    for name in many:
+        (upper / name).write_text(name)
     os.mknod(upper / "removed", 0o020000, 0)
     os.setxattr(upper / "a", "trusted.overlay.opaque", b"y")
     made = write_layer(upper, layer, lambda _: None, ["/a/empty"])
@@ -54,11 +58,12 @@ def test_description_and_files_give_the_archive(tmp_path: Path) -> None:
         assert b"".join(read(layer, description)) == archive
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         names = set(tar.getnames())
-    assert names == {
+    assert names - many == {
         "a", "a/.wh..wh..opq", "a/b", "a/b/large", "a/b/hole", "a/x\udcff", "same", "third",
         "link", ".wh.removed",
     }  # fmt: skip
     assert (layer / "diff/a/b/hole").stat().st_blocks * 512 < 2_500_000
+    assert all((layer / "diff" / name).read_text() == name for name in many)
     assert (layer / "diff/same").stat().st_nlink == 3
     assert (layer / "diff/removed").is_char_device()
 
@@ -98,3 +103,10 @@ def test_paths_that_no_image_can_have_are_refused(tmp_path: Path) -> None:
     os.close(directory)
     with pytest.raises(ImageError, match="has a path of 4220 bytes, and an image can have at most"):
         write_layer(upper, tmp_path / "layer", lambda _: None)
+
+
+def test_error_names_the_file_that_cannot_be_copied(tmp_path: Path) -> None:
+    (tmp_path / "upper/moved").mkdir(parents=True)
+    os.setxattr(tmp_path / "upper/moved", "user.overlay.redirect", b"/old")
+    with pytest.raises(ImageError, match="file '/moved' cannot be copied: it was moved"):
+        write_layer(tmp_path / "upper", tmp_path / "layer", lambda _: None)

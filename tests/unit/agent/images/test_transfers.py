@@ -5,7 +5,6 @@ from pathlib import Path
 
 import grpc.aio
 import pytest
-import pytest_asyncio
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.api.image_transfers import ImageTransferService
@@ -14,10 +13,10 @@ from prism_agent.images.image import Image
 from prism_agent.images.source import NodeImages
 from prism_agent.images.store import ImageSettings, ImageStore
 from prism_common.names import HOST_IMAGE
-from tests.image_builder import busybox_image
+from tests.unit.agent.images.conftest import small_image
 
 
-@pytest_asyncio.fixture
+@pytest.fixture
 async def other_node(store: ImageStore) -> AsyncIterator[str]:
     """Serve the images of `store`, and return the address."""
     server = grpc.aio.server()
@@ -34,8 +33,8 @@ async def test_image_of_a_registry_does_not_become_one_of_the_cluster(
     store: ImageStore, other_node: str, tmp_path: Path, *, local_only: bool
 ) -> None:
     """Otherwise other nodes would never ask the registry for a later version."""
-    reference = "docker.io/team/app:v1"
-    (original,) = await store.import_archive(busybox_image(tmp_path / "layout"), reference)
+    reference = "registry.invalid/app:v1"
+    (original,) = await store.import_archive(small_image(tmp_path / "layout"), reference)
     async with ImageStore(tmp_path / "own", ImageSettings()) as own:
         known = NodeImages(Image(HOST_IMAGE, "", ()), own)
         images = ClusterImages(known, own, "node-1", lambda: other_node)

@@ -1,5 +1,7 @@
 """The process that evaluates what users send of images can only compute."""
 
+import asyncio
+import gzip
 import json
 import signal
 import subprocess
@@ -9,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from prism_agent.images.worker import process
-from prism_agent.images.worker.process import WorkerError, configure
+from prism_agent.images.worker.process import WorkerTurns, configure
 from prism_common.errors import InvalidArgumentError
+from prism_common.limits import MIB
 
 BASE = json.dumps({"architecture": "amd64", "container": "old", "config": {"Env": ["A=1"]}})
 #: What a program could do that has taken over the worker. Each must fail with EPERM.
@@ -27,17 +30,16 @@ ATTACKS = {
 }
 
 
-@pytest.mark.parametrize("attack", ATTACKS.values(), ids=ATTACKS)
-def test_the_worker_has_no_rights(attack: str) -> None:
+def test_the_worker_has_no_rights() -> None:
     script = (
         "import os, resource, socket, subprocess\n"
         "from prism_agent.linux.seccomp import confine\n"
         "confine(400 << 20, 10)\n"
-        f"try: {attack}\n"
-        "except PermissionError: print('refused')\n"
     )
+    for name, attack in ATTACKS.items():
+        script += f"try: {attack}\nexcept PermissionError: print({name!r})\n"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
-    assert done.stdout == "refused\n", done.stderr
+    assert done.stdout.splitlines() == list(ATTACKS), done.stderr
 
 
 def test_settings_of_a_new_image() -> None:
@@ -54,12 +56,12 @@ def test_settings_of_a_new_image() -> None:
         (["ENV"], "", "line 1: ENV: it needs a value"),
         (["RUN x"], "", "it is none of"),
         (["ENV A=1\nENV B=2"], "", "not one instruction"),
-        ([], "[", "settings_json"),
         ([], "[]", "no JSON object"),
         ([], "[" * 200_000, "settings_json"),
         ([f'ENV B="{"$A" * 2500}"'], json.dumps({"Env": [f"A={'x' * 5000}"]}), "longer than"),
         ([f"ENV V{each}={'x' * 5000}" for each in range(250)], "", "more than 1 MiB"),
     ],
+    ids=lambda value: str(value)[:20],
 )
 def test_invalid_settings_are_refused(changes: list[str], settings: str, message: str) -> None:
     with pytest.raises(InvalidArgumentError, match=message):
@@ -76,7 +78,21 @@ def test_time_and_memory_are_limited(work: str, status: int) -> None:
     assert not done.stderr or "MemoryError" in done.stderr
 
 
-def test_an_input_that_is_no_archive_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "file").write_bytes(b"x" * 5000)
-    with (tmp_path / "file").open("rb") as file, pytest.raises(WorkerError):
-        process.run("list_images", file)
+async def test_a_project_with_slow_archives_keeps_no_other_waiting(tmp_path: Path) -> None:
+    turns, slow = WorkerTurns(), tmp_path / "slow"
+    # Without content, so the worker returns nothing for much longer than this test takes.
+    slow.write_bytes(gzip.compress(b"") * (64 * MIB // 20))
+
+    def read() -> bytes:
+        with slow.open("rb") as file:
+            return next(process.stream("decompress", file))
+
+    async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
+        hostile = [tasks.create_task(turns.run("hostile", read)) for _ in range(40)]
+        await turns.run("other", configure, BASE, [], "")
+        # The threads of the agent are free, too.
+        await asyncio.to_thread(int)
+        assert not any(each.done() for each in hostile)
+        # A cancelled call kills its worker. Otherwise this would take long.
+        for each in hostile:
+            each.cancel()

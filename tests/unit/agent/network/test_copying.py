@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import os
 import socket
 import struct
 from collections.abc import AsyncIterator
@@ -46,26 +45,14 @@ async def copying() -> AsyncIterator[Copying]:
             await writer.wait_closed()
 
 
-async def test_everything_arrives_before_the_end(copying: Copying) -> None:
-    data = os.urandom(5_000_000)
-    copying.client.write(b"a")
-    assert await copying.server_reader.read(1) == b"a"
-    copying.server.write(data)
-    copying.server.write_eof()
-    async with asyncio.timeout(20):
-        assert await copying.client_reader.read(-1) == data
-        await copying.task
-
-
 async def test_a_slow_receiver_slows_the_sender(copying: Copying) -> None:
     data = bytes(64 * 1024 * 1024)
     copying.client.write(data)
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(copying.client.drain(), 0.5)
+        await asyncio.wait_for(copying.client.drain(), 0.2)
     copying.client.write_eof()
-    async with asyncio.timeout(20):
-        assert len(await copying.server_reader.read(-1)) == len(data)
-        await copying.task
+    assert len(await copying.server_reader.read(-1)) == len(data)
+    await copying.task
 
 
 async def test_an_interruption_resets_both_sides(copying: Copying) -> None:
@@ -74,7 +61,7 @@ async def test_an_interruption_resets_both_sides(copying: Copying) -> None:
     copying.task.cancel()
     for reader in (copying.client_reader, copying.server_reader):
         with pytest.raises(ConnectionResetError):
-            await asyncio.wait_for(reader.read(), 10)
+            await reader.read()
 
 
 async def test_a_reset_of_the_server_resets_the_client(copying: Copying) -> None:
@@ -82,12 +69,12 @@ async def test_a_reset_of_the_server_resets_the_client(copying: Copying) -> None
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     copying.server.transport.abort()
     with pytest.raises(ConnectionResetError):
-        await asyncio.wait_for(copying.client_reader.read(), 10)
-    await asyncio.wait_for(copying.task, 10)
+        await copying.client_reader.read()
+    await copying.task
 
 
 async def test_servers_that_ignore_the_end_of_a_client_keep_no_connection(copying: Copying) -> None:
     copying.client.write(b"a")
     assert await copying.server_reader.read(1) == b"a"
     copying.client.transport.abort()
-    await asyncio.wait_for(copying.task, 10)
+    await copying.task

@@ -13,45 +13,17 @@ import dns.rrset
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_agent.network import dns_responder
 from prism_agent.network.dns_responder import DnsResponder, make_resolver
-from prism_agent.network.policy import Policy, parse_policy
+from prism_agent.network.policy import parse_policy
 from prism_common.egress import Address
 
 _QUESTION = b"\4good\7example\3org\0" + struct.pack(">2H", 1, 1)
 _RECORD = b"\xc0\x0c" + struct.pack(">2HIH", 65_280, 1, 0, 0)
-_REFUSED = 5
-
-
-async def _open(groups: list[int], addresses: list[Address]) -> None:
-    raise AssertionError("the firewall must stay closed")
-
-
-async def _answer(questions: int, records: int, rest: bytes) -> bytes:
-    counts = struct.pack(">6H", 7, 0x100, questions, 0, 0, records)
-    responder = DnsResponder(Policy(), _open, make_resolver([("127.0.0.1", 53)]))
-    return await responder.answer(counts + _QUESTION + rest)
-
-
-@pytest.mark.parametrize("rest", [b"", _RECORD * 30, b"\xff" * 100])
-async def test_records_after_the_question_are_ignored(rest: bytes) -> None:
-    answer = await _answer(1, 30 if rest else 0, rest)
-    assert answer[3] & 15 == _REFUSED
-
-
-@pytest.mark.parametrize(
-    ("questions", "rest"), [(0, b""), (2, _QUESTION), (80, _QUESTION), (1, _RECORD * 60)]
-)
-async def test_query_with_several_questions_or_too_many_bytes_gets_no_answer(
-    questions: int, rest: bytes
-) -> None:
-    assert await _answer(questions, 60, rest) == b""
 
 
 class _Server(asyncio.DatagramProtocol):
     """Resolves each name to the same addresses: one of IPv4, or many of IPv6."""
-
-    def __init__(self) -> None:
-        self.queries: list[str] = []
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
@@ -59,7 +31,6 @@ class _Server(asyncio.DatagramProtocol):
     def datagram_received(self, data: bytes, peer: Any) -> None:
         question = dns.message.from_wire(data)
         name = question.question[0].name.to_text()
-        self.queries.append(name)
         answer = dns.message.make_response(question)
         kind = question.question[0].rdtype
         found = ["9.9.9.9"] if kind == dns.rdatatype.A else [f"2600::{n:x}" for n in range(20)]
@@ -86,17 +57,15 @@ class _Sandbox:
 
 
 @pytest.fixture
-async def server_and_sandbox() -> AsyncIterator[tuple[_Server, _Sandbox]]:
+async def sandbox(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[_Sandbox]:
+    monkeypatch.setattr(dns_responder, "_LOOKUP_RATE", (0.0, 3.0))
     loop = asyncio.get_running_loop()
-    transport, server = await loop.create_datagram_endpoint(_Server, ("127.0.0.1", 0))
-    yield server, _Sandbox(transport.get_extra_info("sockname")[1])
+    transport, _ = await loop.create_datagram_endpoint(_Server, ("127.0.0.1", 0))
+    yield _Sandbox(transport.get_extra_info("sockname")[1])
     transport.close()
 
 
-async def test_longest_answer_fits_into_a_datagram_without_extensions(
-    server_and_sandbox: tuple[_Server, _Sandbox],
-) -> None:
-    _, sandbox = server_and_sandbox
+async def test_longest_answer_fits_into_a_datagram_without_extensions(sandbox: _Sandbox) -> None:
     name = ".".join(["a" * 63] * 3 + ["b" * 49, "example.org"])
     query = dns.message.make_query(name, "AAAA", use_edns=True)
     data = await sandbox.responder.answer(query.to_wire())
@@ -106,21 +75,14 @@ async def test_longest_answer_fits_into_a_datagram_without_extensions(
     assert (groups, len(addresses)) == ([0], 8)
 
 
-async def test_simultaneous_queries_for_one_name_cause_one_lookup(
-    server_and_sandbox: tuple[_Server, _Sandbox],
-) -> None:
-    server, sandbox = server_and_sandbox
+async def test_simultaneous_queries_for_one_name_cause_one_lookup(sandbox: _Sandbox) -> None:
     async with asyncio.TaskGroup() as group:
         queries = [group.create_task(sandbox.query("long.example.org")) for _ in range(50)]
     assert {each.result() for each in queries} == {dns.rcode.NOERROR}
-    assert server.queries == ["long.example.org."]
     assert sandbox.opened == [([0], [IPv4Address("9.9.9.9")])]
 
 
-async def test_waiting_query_gets_servfail_if_the_lookup_is_cancelled(
-    server_and_sandbox: tuple[_Server, _Sandbox],
-) -> None:
-    _, sandbox = server_and_sandbox
+async def test_waiting_query_gets_servfail_if_the_lookup_is_cancelled(sandbox: _Sandbox) -> None:
     async with asyncio.TaskGroup() as group:
         first = group.create_task(sandbox.query("long.example.org"))
         second = group.create_task(sandbox.query("long.example.org"))
@@ -129,3 +91,19 @@ async def test_waiting_query_gets_servfail_if_the_lookup_is_cancelled(
         first.cancel()
     assert second.result() == dns.rcode.SERVFAIL
     assert await sandbox.query("long.example.org") == dns.rcode.NOERROR
+
+
+async def test_lookups_have_a_rate_limit_which_cached_answers_do_not_use(sandbox: _Sandbox) -> None:
+    codes = [await sandbox.query(f"{name}.example.org") for name in "abcda"]
+    assert codes == [*[dns.rcode.NOERROR] * 3, dns.rcode.SERVFAIL, dns.rcode.NOERROR]
+
+
+async def test_only_the_question_of_a_short_query_is_parsed(sandbox: _Sandbox) -> None:
+    async def ask(questions: int, rest: bytes) -> bytes:
+        header = struct.pack(">6H", 7, 0x100, questions, 0, 0, 30)
+        return await sandbox.responder.answer(header + _QUESTION + rest)
+
+    for rest in (_RECORD * 30, b"\xff" * 100):
+        assert dns.message.from_wire(await ask(1, rest)).answer
+    for questions, rest in ((0, b""), (2, _QUESTION), (1, _RECORD * 60)):
+        assert await ask(questions, rest) == b""

@@ -5,7 +5,7 @@ import random
 import select
 import socket
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from ipaddress import ip_address
 from pathlib import Path
@@ -48,7 +48,7 @@ def _tcp(port: int, destination_port: int, flags: int) -> bytes:
 class _Relay:
     """A relay in an empty network namespace."""
 
-    def __init__(self, directory: Path, stack: ExitStack, *own_addresses: str) -> None:
+    def __init__(self, directory: Path, stack: ExitStack, own_address: str) -> None:
         """Must run in a thread of `run_in_new_thread`."""
         enter_new_network_namespace()
         tools.ip("link set lo up\n")
@@ -61,11 +61,10 @@ class _Relay:
         for each in (other, listener):
             each.setblocking(False)
         stack.callback(relay_process.end, directory)
-        relay_process.start(
-            directory,
-            (other.fileno(), listener.fileno()),
-            [ip_address(each) for each in own_addresses],
-        )
+        descriptors = (other.fileno(), listener.fileno())
+        relay_process.start(directory, descriptors, [ip_address(own_address)])
+        ports = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text()
+        self.port_range = [int(each) for each in ports.split()]
 
     def ask(self, packet: bytes) -> tuple[int, str, bytes]:
         """Send a packet; return the protocol, the sender and the body of the next answer."""
@@ -78,19 +77,14 @@ class _Relay:
 
 
 @pytest.fixture
-def stack() -> Iterator[ExitStack]:
+async def relay(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[_Relay]:
+    """Return a relay that may reach one address of its node: by default that of `server`."""
     with ExitStack() as stack:
-        yield stack
+        named = getattr(request, "param", _LOOPBACK)
+        yield await run_in_new_thread(lambda: _Relay(tmp_path, stack, named))
 
 
-def _starter(directory: Path, stack: ExitStack, *own_addresses: str) -> Callable[[], _Relay]:
-    return lambda: _Relay(directory, stack, *own_addresses)
-
-
-async def test_program_is_connected_only_if_the_destination_accepts(
-    tmp_path: Path, stack: ExitStack
-) -> None:
-    relay = await run_in_new_thread(_starter(tmp_path, stack, _LOOPBACK))
+async def test_program_is_connected_only_if_the_destination_accepts(relay: _Relay) -> None:
     protocol, sender, body = relay.ask(_packet(_TCP, _LOOPBACK, _tcp(5000, relay.port, _SYN)))
     connection, _ = relay.server.accept()
     connection.close()
@@ -101,31 +95,21 @@ async def test_program_is_connected_only_if_the_destination_accepts(
     assert (protocol, sender, body[13]) == (_TCP, _LOOPBACK, _RST | _ACK)
 
 
-async def test_connections_leave_a_quarter_of_the_ports_to_the_node(
-    tmp_path: Path, stack: ExitStack
-) -> None:
+async def test_connections_leave_a_quarter_of_the_ports_to_the_node(relay: _Relay) -> None:
     if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 3):
         pytest.skip("needs Linux 6.3")
-    relay = await run_in_new_thread(_starter(tmp_path, stack, _LOOPBACK))
     ports = set()
     for port in range(5000, 5100):
         relay.ask(_packet(_TCP, _LOOPBACK, _tcp(port, relay.port, _SYN)))
         connection, (_, used) = relay.server.accept()
         connection.close()
         ports.add(used)
-    first, last = _port_range()
+    first, last = relay.port_range
     assert first + (last - first) // 4 <= min(ports) <= max(ports) <= last
 
 
-def _port_range() -> tuple[int, int]:
-    first, last = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
-    return int(first), int(last)
-
-
-async def test_addresses_of_the_node_are_refused_unless_they_were_named(
-    tmp_path: Path, stack: ExitStack
-) -> None:
-    relay = await run_in_new_thread(_starter(tmp_path, stack, "192.0.2.7"))
+@pytest.mark.parametrize("relay", ["192.0.2.7"], indirect=True)
+async def test_addresses_of_the_node_are_refused_unless_they_were_named(relay: _Relay) -> None:
     # There is no answer to these.
     relay.device.send(_packet(_UDP, _LOOPBACK, struct.pack(">4H", 5000, relay.port, 8, 0)))
     relay.device.send(_packet(_ICMP, _LOOPBACK, struct.pack(">BBHHH", 8, 0, 0, 5, 1)))
@@ -134,8 +118,7 @@ async def test_addresses_of_the_node_are_refused_unless_they_were_named(
     assert not select.select([relay.server], [], [], 0)[0]
 
 
-async def test_relay_survives_malformed_packets(tmp_path: Path, stack: ExitStack) -> None:
-    relay = await run_in_new_thread(_starter(tmp_path, stack, _LOOPBACK))
+async def test_relay_survives_malformed_packets(relay: _Relay) -> None:
     chance = random.Random(7)
     good = (
         _packet(_TCP, _LOOPBACK, _tcp(5000, relay.port, _SYN)),

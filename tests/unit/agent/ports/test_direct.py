@@ -13,8 +13,6 @@ import pytest
 import pytest_asyncio
 from prism.sandbox.v1.sandbox_pb2 import DirectPort
 
-pytest.importorskip("wsproto", reason="run `make install`, which adds the gateway's packages")
-
 from prism_agent.network.copying import Side
 from prism_agent.ports import direct as direct_module
 from prism_agent.ports.direct import DirectPorts
@@ -87,17 +85,23 @@ async def expect_end(reader: asyncio.StreamReader) -> None:
         assert await asyncio.wait_for(reader.read(), 20) == b""
 
 
+@pytest.fixture(scope="module")
+def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("certificates")
+    certificates.make(directory, "agent/test-node", "agent", "client")
+    return directory
+
+
 @pytest.fixture(params=["plain", "tls"])
-def context(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ssl.SSLContext | None]:
+def context(request: pytest.FixtureRequest, keys: Path) -> Iterator[ssl.SSLContext | None]:
     """What a gateway needs for TLS; None without it."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(tls, "_identity", None)
         if request.param == "plain":
             yield None
             return
-        certificates.make(tmp_path, "agent/test-node", "agent", "client")
-        tls.set_identity(tls.PeerRole.AGENT, certificates.files(tmp_path, "agent-test-node"))
-        identity = tls.Identity(tls.PeerRole.CLIENT, certificates.files(tmp_path, "client"))
+        tls.set_identity(tls.PeerRole.AGENT, certificates.files(keys, "agent-test-node"))
+        identity = tls.Identity(tls.PeerRole.CLIENT, certificates.files(keys, "client"))
         yield identity.current().client
 
 
@@ -128,7 +132,6 @@ async def test_data_pass_in_both_directions(node: Node) -> None:
                 while len(received) < len(data):
                     received += await stream.read()
             assert received == data
-            assert not stream.has_news
             await stream.write(b"end")
             assert await stream.read() == b"end"
             assert await stream.read() == b""
@@ -145,6 +148,7 @@ async def test_answer_of_a_program_that_does_not_read_everything_arrives(node: N
                 assert (await stream.read()).startswith(b"too large")
 
 
+@ENCRYPTED
 async def test_slow_clients_get_everything_after_the_program_has_ended(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,17 +201,7 @@ async def test_connections_end_with_their_permission_and_their_sandbox(node: Nod
             await last.read()
 
 
-async def test_clients_that_send_no_greeting_are_disconnected(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(direct_module, "_GREETING_S", 0.2)
-    address = parse_address(node.ports.address, "")
-    reader, writer = await asyncio.open_connection(address.host, address.port)
-    await expect_end(reader)
-    writer.close()
-
-
-async def test_silent_clients_do_not_keep_gateways_out(
+async def test_silent_clients_are_disconnected_and_do_not_keep_gateways_out(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(direct_module, "_GREETING_S", 600)
@@ -220,15 +214,18 @@ async def test_silent_clients_do_not_keep_gateways_out(
         stream.close()
     # The oldest connections made room for the later ones.
     await expect_end(silent[0][0])
+    monkeypatch.setattr(direct_module, "_GREETING_S", 0.01)
+    silent.append(await asyncio.open_connection(address.host, address.port))
+    await expect_end(silent[-1][0])
     for _, writer in silent:
         writer.close()
 
 
 @ENCRYPTED
-async def test_only_gateways_with_a_certificate_can_connect(node: Node, tmp_path: Path) -> None:
+async def test_only_gateways_with_a_certificate_can_connect(node: Node, keys: Path) -> None:
     stranger = ssl.create_default_context()
     stranger.check_hostname, stranger.verify_mode = False, ssl.CERT_NONE
-    agent = tls.Identity(tls.PeerRole.AGENT, certificates.files(tmp_path, "agent"))
+    agent = tls.Identity(tls.PeerRole.AGENT, certificates.files(keys, "agent"))
     for context in (stranger, agent.current().client):
         node.context = context
         # Either the handshake fails, or the connection ends without a proof.

@@ -1,13 +1,15 @@
-"""One HTTP connection of the proxy for secrets."""
+"""One HTTP connection of the proxy for secrets, and how it hides them in answers."""
 
 import asyncio
+import itertools
 from unittest.mock import Mock
 
 import h11
 
-from prism_agent.secrets.exchange import HttpStream
+from prism_agent.secrets.exchange import HttpStream, Redaction
 
 CHUNKS = 1000
+SECRET = b"sk-sk-1234"
 
 
 async def test_tiny_chunks_do_not_hold_up_other_connections() -> None:
@@ -29,3 +31,16 @@ async def test_tiny_chunks_do_not_hold_up_other_connections() -> None:
             await stream.receive()
         other.cancel()
     assert turns >= CHUNKS / 2
+
+
+def test_secrets_are_hidden_however_the_stream_is_divided() -> None:
+    data = b"sk-" + SECRET + SECRET + b"s token\n" + SECRET[3:] + SECRET[:-1]
+    expected = data.replace(SECRET, b"*" * len(SECRET)).replace(b"token", b"*****")
+    for first, second in itertools.combinations_with_replacement(range(len(data)), 2):
+        redaction, other = Redaction([SECRET, b"token"]), Redaction([b"?" * len(SECRET)])
+        parts = (data[:first], data[first:second], data[second:])
+        passed = [redaction.feed(part) for part in parts]
+        assert b"".join(passed) + redaction.end() == expected
+        # If the sizes depended on the secret, a program could let a host return its guesses.
+        assert [len(each) for each in passed] == [len(other.feed(part)) for part in parts]
+    assert Redaction([b"abc", b"abcdef"]).hide(b"abcdef") == b"***def"

@@ -39,14 +39,10 @@ def sent(headers: Headers, *secrets: HeaderSecret) -> dict[bytes, bytes]:
 def test_requests_that_could_reach_another_host_are_refused(
     method: bytes, target: bytes, headers: Headers, status: int
 ) -> None:
+    check_request(b"GET", b"/v1", [(b"HOST", b"API.example.org:443")], "api.example.org")
     with pytest.raises(RefusedError) as refused:
         check_request(method, target, headers, "api.example.org")
     assert refused.value.status == status
-
-
-def test_ordinary_requests_are_accepted() -> None:
-    for host in (b"api.example.org", b"API.example.org:443"):
-        check_request(b"GET", b"/v1", [(b"HOST", host)], "api.example.org")
 
 
 def test_a_header_of_the_secret_replaces_that_of_the_program() -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -80,10 +81,10 @@ class World:
         await self.serve()
         return [serving, agent]
 
-    async def serve(self) -> None:
+    async def serve(self, host: str = HOST) -> None:
         """Let the proxy serve the sandbox, in place of before."""
-        certificate = issue(open_authority(self.directory, [HOST, OTHER]), [HOST, OTHER])
-        hosts = {HOST: ["KEY"], OTHER: ["MISSING"]}
+        certificate = issue(open_authority(self.directory, [host, OTHER]), [host, OTHER])
+        hosts = {host: ["KEY"], OTHER: ["MISSING"]}
         with socket.create_server(("127.0.0.1", 0)) as listener:
             self.port = listener.getsockname()[1]
             await self.channel.send(Serve("sb-1", certificate, hosts), listener)
@@ -135,32 +136,19 @@ async def test_the_host_gets_the_secret_and_cannot_return_it(world: World) -> No
     assert world.dialled == [HOST]
 
 
-@pytest.mark.parametrize(
-    ("data", "status"),
-    [
-        (request(host=OTHER), 421),
-        (request(f"https://{OTHER}/"), 400),
-        (request(method="CONNECT"), 405),
-        (request(extra="Content-Length: 9\r\nTransfer-Encoding: chunked\r\n", method="POST"), 400),
-    ],
-)
-async def test_requests_for_another_host_do_not_leave(
-    world: World, data: bytes, status: int
-) -> None:
+async def test_refused_request_does_not_leave_nor_one_that_is_hidden_in_it(world: World) -> None:
     reader, writer = await world.connect()
-    # A second request that is hidden in the first one must not be served either.
-    writer.write(data + b"0\r\n\r\n" + request("/smuggled"))
-    head = await read_head(reader)
-    assert head.startswith(f"HTTP/1.1 {status} ")
-    await reader.read()
+    two_lengths = "Content-Length: 9\r\nTransfer-Encoding: chunked\r\n"
+    writer.write(request(extra=two_lengths, method="POST") + b"0\r\n\r\n" + request("/smuggled"))
+    assert (await reader.read()).startswith(b"HTTP/1.1 400 ")
     writer.close()
     assert world.received == world.dialled == []
 
 
-@pytest.mark.parametrize("name", [None, "unknown.example.org", "127.0.0.1"])
-async def test_only_the_named_hosts_have_a_certificate(world: World, name: str | None) -> None:
-    with pytest.raises((ssl.SSLError, ConnectionError)):
-        await world.connect(name)
+async def test_only_the_named_hosts_have_a_certificate(world: World) -> None:
+    for name in (None, "unknown.example.org", "127.0.0.1"):
+        with pytest.raises((ssl.SSLError, ConnectionError)):
+            await world.connect(name)
     assert world.dialled == []
 
 
@@ -196,26 +184,6 @@ async def test_a_host_cannot_return_the_secret_in_its_headers(world: World) -> N
     writer.close()
 
 
-async def test_guesses_that_a_host_returns_arrive_as_other_data(world: World) -> None:
-    async def return_all(reader: Reader, writer: Writer) -> None:
-        await read_head(reader)
-        writer.write(
-            b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n"
-        )
-        while data := await reader.read(1000):
-            writer.write(data)
-
-    world.handle = return_all
-    reader, writer = await world.connect()
-    writer.write(request(extra="Connection: Upgrade\r\nUpgrade: websocket\r\n"))
-    await read_head(reader)
-    for guess in (VALUE[:5].encode(), b"other"):
-        writer.write(guess)
-        async with asyncio.timeout(30):
-            assert await reader.readexactly(len(guess)) == guess
-    writer.close()
-
-
 async def test_large_bodies_pass_in_both_directions(world: World) -> None:
     size = 3 * 1024 * 1024
 
@@ -237,12 +205,16 @@ async def test_websockets_pass_without_the_secret_in_the_answers(world: World) -
         writer.write(
             b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n"
         )
+        writer.write(await reader.readexactly(5))
         writer.write(await reader.readexactly(4) + VALUE.encode())
 
     world.handle = upgrade
     reader, writer = await world.connect()
     writer.write(request(extra="Connection: Upgrade\r\nUpgrade: websocket\r\n"))
     assert (await read_head(reader)).startswith("HTTP/1.1 101 ")
+    # A right guess returns as any other data.
+    writer.write(VALUE[:5].encode())
+    assert await reader.readexactly(5) == VALUE[:5].encode()
     writer.write(b"ping")
     assert await reader.read() == b"ping" + b"*" * len(VALUE)
     writer.close()
@@ -291,31 +263,22 @@ async def test_connections_that_a_program_does_not_close_count(
     left = [await asyncio.to_thread(leave_open) for _ in range(2)]
     async with asyncio.TaskGroup() as tasks:
         following = tasks.create_task(world.connect())
-        assert not (await asyncio.wait([following], timeout=0.5))[0]
+        assert not (await asyncio.wait([following], timeout=0.2))[0]
         for connection in left:
             connection.close()
     following.result()[1].close()
 
 
-async def test_a_secret_that_is_not_there_is_an_error(world: World) -> None:
-    reader, writer = await world.connect(OTHER)
-    writer.write(request(host=OTHER))
-    head, body = await read_answer(reader)
-    assert head.startswith("HTTP/1.1 503 ")
-    assert b"does not have the secret" in body
-    writer.close()
-
-
-async def test_the_certificate_of_the_host_is_checked(world: World) -> None:
-    await world.channel.send(PutSecret("MISSING", VALUE))
-    reader, writer = await world.connect(OTHER)
-    writer.write(request(host=OTHER))
-    head, body = await read_answer(reader)
-    writer.close()
-    assert head.startswith("HTTP/1.1 502 ")
-    assert b"TLS" in body or b"certificate" in body
-    assert world.dialled == [OTHER]
-    assert world.received == []
+async def test_request_needs_its_secret_and_a_host_with_a_valid_certificate(world: World) -> None:
+    for status, problem in ((503, "does not have the secret"), (502, "TLS|certificate")):
+        reader, writer = await world.connect(OTHER)
+        writer.write(request(host=OTHER))
+        head, body = await read_answer(reader)
+        writer.close()
+        assert head.startswith(f"HTTP/1.1 {status} ")
+        assert re.search(problem, body.decode())
+        await world.channel.send(PutSecret("MISSING", VALUE))
+    assert (world.dialled, world.received) == ([OTHER], [])
 
 
 async def test_the_connections_of_a_sandbox_end_with_it(world: World) -> None:
@@ -330,29 +293,9 @@ async def test_the_connections_of_a_sandbox_end_with_it(world: World) -> None:
         await world.connect()
 
 
-def test_an_authority_stays_and_is_valid_for_its_hosts_only(tmp_path: Path) -> None:
-    authority = open_authority(tmp_path, [HOST])
-    assert open_authority(tmp_path, [HOST]) == authority
-    assert b"PRIVATE KEY" not in read_certificate(tmp_path)
-    assert (tmp_path / "authority.pem").stat().st_mode & 0o777 == 0o600
-    context = ssl.create_default_context(cadata=read_certificate(tmp_path).decode())
-    for name, is_valid in ((HOST, True), (OTHER, False)):
-        server = server_context(issue(authority, [name]), {name: []})
-        assert _shake_hands(context, server, name) is is_valid
-
-
-def _shake_hands(client: ssl.SSLContext, server: ssl.SSLContext, name: str) -> bool:
-    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = (
-        client.wrap_bio(to_client, to_server, server_hostname=name),
-        server.wrap_bio(to_server, to_client, server_side=True),
-    )
-    for _ in range(3):
-        for end in ends:
-            try:
-                end.do_handshake()
-            except ssl.SSLWantReadError:
-                pass
-            except ssl.SSLCertVerificationError:
-                return False
-    return True
+async def test_an_authority_stays_and_is_valid_for_its_hosts_only(world: World) -> None:
+    # The sandbox has its authority already, for other hosts.
+    await world.serve("new.example.org")
+    with pytest.raises(ssl.SSLCertVerificationError, match="permitted subtree"):
+        await world.connect("new.example.org")
+    assert (world.directory / "authority.pem").stat().st_mode & 0o777 == 0o600

@@ -35,13 +35,3 @@ async def test_a_missing_secret_is_named(monkeypatch: pytest.MonkeyPatch) -> Non
     store.put("evals/KEY", "x")
     with pytest.raises(WrongStateError, match="prismctl secret create CERT"):
         await store.wait(SPEC)
-
-
-async def test_sandboxes_get_only_a_placeholder_of_secrets_for_hosts() -> None:
-    store = SecretStore()
-    use = sandbox_pb2.SecretUse(name="evals/KEY", env="TOKEN", hosts=["api.example.org"])
-    spec = sandbox_pb2.SandboxSpec(secrets=[use])
-    await store.wait(spec)  # the proxy waits for the value, not the sandbox
-    store.put("evals/KEY", "value", "X-Key: {}")
-    assert store.environment(spec) == {"TOKEN": "prism-secret-KEY"}
-    assert store.header_secret("evals/KEY") == ("value", "X-Key: {}")

@@ -4,12 +4,13 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import closing
+from ipaddress import ip_address
 from typing import Any
 
 import pytest
 
 from prism_agent.images.errors import ImageDeniedError
-from prism_agent.images.network.connector import Connector
+from prism_agent.images.network.connector import Connector, is_own_address
 from prism_agent.images.network.operator_proxy import find_proxy
 from prism_agent.images.registries import Registries, RegistrySettings
 
@@ -23,6 +24,11 @@ def server() -> Iterator[socket.socket]:
 
 def connector(*names: str) -> Connector:
     return Connector(Registries(registry={name: RegistrySettings() for name in names}))
+
+
+def test_the_kernel_knows_which_addresses_are_its_own() -> None:
+    texts = ("127.1.2.3", "::1", "203.0.113.1", "2001:db8::1")
+    assert [is_own_address(ip_address(each)) for each in texts] == [True, True, False, False]
 
 
 def test_a_name_is_resolved_only_once(
@@ -60,15 +66,14 @@ def test_a_name_with_many_addresses_does_not_take_a_thread_for_long(
     assert sum(tried) < 30
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "127.1", "0x7f000001", "2130706433", "localhost.",
-                                  "::ffff:127.0.0.1", "0.0.0.0"])  # fmt: skip
 @pytest.mark.parametrize("proxy", ["", "http://127.0.0.1:9"])
 def test_no_form_of_an_address_opens_it(
-    server: socket.socket, monkeypatch: pytest.MonkeyPatch, host: str, proxy: str
+    server: socket.socket, monkeypatch: pytest.MonkeyPatch, proxy: str
 ) -> None:
     monkeypatch.setenv("HTTPS_PROXY", proxy)
-    with pytest.raises(ImageDeniedError, match="--registries"):
-        connector().connect(host, server.getsockname()[1], plain_http=False)
+    for host in ("127.1", "0x7f000001", "2130706433", "localhost.", "::ffff:127.0.0.1", "0.0.0.0"):
+        with pytest.raises(ImageDeniedError, match="--registries"):
+            connector().connect(host, server.getsockname()[1], plain_http=False)
     server.setblocking(False)
     with pytest.raises(BlockingIOError):
         server.accept()

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from prism_agent.images.network.policy import AddressPolicy
-from prism_agent.images.registries import Registries, read_registries
+from prism_agent.images.registries import read_registries
 
 _FILE = """
 networks = ["10.1.0.0/16", "169.254.0.0/16"]
@@ -77,8 +77,3 @@ def test_plain_http_is_open_only_for_insecure_registries(policy: AddressPolicy) 
         ("registry.example.com", 80), ("example.org", 80), ("old.example.com", 8080),
     ]  # fmt: skip
     assert [policy.allows_plain_http(*server) for server in servers] == [True] * 3 + [False] * 3
-
-
-def test_only_named_registries_on_loopback_get_a_listener(policy: AddressPolicy) -> None:
-    assert policy.own_registries() == [("127.0.0.1", 5000)]
-    assert AddressPolicy(Registries()).own_registries() == []

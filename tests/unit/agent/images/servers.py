@@ -1,27 +1,23 @@
-"""A registry that sends a node to other servers, and such a server, both on loopback."""
+"""Servers on loopback: a hostile registry, an internal server, and a proxy for a registry."""
 
+import asyncio
 import contextlib
-import json
 import threading
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, Final
 
-#: What a cloud answers on its address for metadata, roughly.
-CREDENTIALS: Final = {"AccessKeyId": "key", "Token": "internal-token", "Expiration": "2099-01-01"}
 #: Part of each page of the internal server.
 PAGE: Final = "internal page 7f3a"
 
 
 class Server(ThreadingHTTPServer):
-    """An HTTP server that records its connections and requests."""
+    """An HTTP server that records its connections."""
 
     def __init__(self, handler: type[BaseHTTPRequestHandler]) -> None:
         super().__init__(("127.0.0.1", 0), handler)
         self.address = f"127.0.0.1:{self.server_port}"
         self.connections = 0
-        #: Method, path and Authorization header of each request.
-        self.requests: list[tuple[str, str, str]] = []
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
         """Count a connection."""
@@ -33,9 +29,7 @@ class _Handler(BaseHTTPRequestHandler):
     server: Server
     protocol_version = "HTTP/1.1"
 
-    def _record(self) -> None:
-        login = self.headers.get("Authorization", "")
-        self.server.requests.append((self.command, self.path, login))
+    def _read_body(self) -> None:
         if self.headers.get("Transfer-Encoding") == "chunked":
             while size := int(self.rfile.readline(), 16):
                 self.rfile.read(size + 2)
@@ -56,21 +50,13 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 class Internal(_Handler):
-    """Has credentials at /credentials, and accepts uploads."""
+    """Answers with a page that no user may see."""
 
     def do_GET(self) -> None:
-        self._record()
-        if self.path.startswith("/credentials"):
-            self.answer(200, json.dumps(CREDENTIALS))
-        else:
-            self.answer(404, PAGE)
+        self._read_body()
+        self.answer(404, PAGE)
 
-    def do_POST(self) -> None:
-        self._record()
-        self.answer(202, Location=self.path, Range="0-0")
-
-    do_HEAD = do_GET  # noqa: N815
-    do_PATCH = do_PUT = do_POST  # noqa: N815
+    do_HEAD = do_PUT = do_GET  # noqa: N815
 
 
 @contextlib.contextmanager
@@ -94,7 +80,7 @@ def sends_to(target: str, *, for_login: bool = False) -> type[BaseHTTPRequestHan
 
     class Hostile(_Handler):
         def do_GET(self) -> None:
-            self._record()
+            self._read_body()
             if for_login and not self.headers.get("Authorization"):
                 realm = f'Bearer realm="{target}/credentials",service="registry"'
                 self.answer(401, WWW_Authenticate=realm)
@@ -104,11 +90,60 @@ def sends_to(target: str, *, for_login: bool = False) -> type[BaseHTTPRequestHan
                 self.answer(307, Location=f"{target}{self.path}")
 
         def do_POST(self) -> None:
-            self._record()
+            self._read_body()
             self.answer(202, Location=f"{target}/upload/1", Range="0-0")
 
         def do_HEAD(self) -> None:
-            self._record()
+            self._read_body()
             self.answer(404)
 
     return Hostile
+
+
+class Proxy:
+    """Forwards connections to a registry, and stops the data where a test wants."""
+
+    def __init__(self, target: str) -> None:
+        self._target = target
+        self.address = ""
+        #: Bytes that the registry has sent.
+        self.sent_bytes = 0
+        #: Never answer requests with this text, such as the digest of a layer.
+        self.hold: str | None = None
+        self.connections: list[asyncio.Task[None]] = []
+
+    def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.connections.append(asyncio.get_running_loop().create_task(self._serve(reader, writer)))
+
+    def break_connections(self) -> None:
+        for each in self.connections:
+            each.cancel()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer):
+            up_reader, up_writer = await asyncio.open_connection(*self._target.split(":"))
+            with contextlib.closing(up_writer):
+                await asyncio.gather(self._ask(reader, up_writer), self._answer(up_reader, writer))
+
+    async def _ask(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while data := await reader.read(65536):
+            if self.hold is None or self.hold not in data.decode("latin1"):
+                writer.write(data)
+
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while data := await reader.read(65536):
+            self.sent_bytes += len(data)
+            writer.write(data)
+            await writer.drain()
+        writer.close()
+
+
+@contextlib.asynccontextmanager
+async def run_proxy(target: str) -> AsyncIterator[Proxy]:
+    """Run a proxy on a free loopback port for a `with` block."""
+    proxy = Proxy(target)
+    with contextlib.closing(await asyncio.start_server(proxy.accept, "127.0.0.1", 0)) as server:
+        proxy.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        yield proxy
+    proxy.break_connections()
+    await asyncio.gather(*proxy.connections, return_exceptions=True)
