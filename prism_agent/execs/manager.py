@@ -23,8 +23,7 @@ from prism_agent.execs.table import ExecTable
 from prism_agent.images.image import ImageConfig
 from prism_agent.metrics import AgentMetrics
 from prism_agent.runtime.base import RunningSandbox
-from prism_agent.secrets.store import SecretStore
-from prism_agent.secrets.trust import trust_variables
+from prism_agent.secrets.store import SecretStore, trust_variables
 from prism_agent.supervisor import protocol
 from prism_agent.supervisor.client import SupervisorClient
 from prism_agent.supervisor.link import SupervisorLink

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from prism_agent.files.tree import SandboxFiles
-from prism_agent.secrets.trust import CERTIFICATES
+from prism_agent.secrets.store import CERTIFICATES
 from prism_common.errors import NotServedError, PrismError
 
 #: Where systems have the certificates of public authorities.

@@ -10,7 +10,6 @@ import re
 import shutil
 import stat
 import subprocess
-import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
@@ -87,8 +86,6 @@ _COPY: Final = "system-"
 #: A password in a URL.
 _PASSWORD: Final = re.compile(rb"://[^/\s]*@")
 _LINKS: Final = {"etc/mtab": "/proc/mounts", "var/run": "/run", "var/lock": "/run/lock"}
-#: Sandboxes start in several threads, and the first ones of an image need the same directory.
-_lock = threading.Lock()
 
 
 def load_host_image(cache: Path) -> Image:
@@ -116,7 +113,7 @@ def load_host_image(cache: Path) -> Image:
     generated = _generated_files()
     layout = (directories, links, owner_in_sandboxes(0))
     digest = _digest(sources, generated, layout)
-    root = build_cached_directory(
+    root = _build_once(
         cache / f"host-{digest}", lambda draft: _fill(draft, sources, generated, directories, links)
     )
     config = ImageConfig(environment={"LANG": "C.UTF-8"}, working_directory="/workspace")
@@ -141,7 +138,7 @@ def _copy_directories(directories: Mapping[str, Path], cache: Path) -> dict[str,
             if done.returncode != 0:
                 raise OSError(f"cannot copy {path} for sandboxes: {done.stderr.strip()[-300:]}")
 
-    copy = build_cached_directory(cache / f"{_COPY}{stamp}", fill)
+    copy = _build_once(cache / f"{_COPY}{stamp}", fill)
     return {name: copy / name.lstrip("/") for name in directories}
 
 
@@ -300,24 +297,16 @@ def _unreadable(directory: str, names: list[str]) -> list[str]:
     return excluded
 
 
-def build_cached_directory(target: Path, fill: Callable[[Path], None]) -> Path:
-    """Return a directory; build it first if it does not exist.
-
-    The directory appears under its name only when it is complete. This function blocks.
+def _build_once(target: Path, fill: Callable[[Path], None]) -> Path:
+    """Return a directory; build it first if it does not exist. It appears when it is complete.
 
     Args:
         target: The directory. Its name should contain a digest of what it is built from.
-        fill: Writes the contents into the empty directory that it is given. The directory is
-            renamed to `target` afterwards.
-
-    Raises:
-        OSError: The directory cannot be built. Partial contents are removed.
+        fill: Writes the contents into the empty directory that it is given.
     """
-    with _lock:
-        if target.is_dir():
-            return target
-        target.parent.mkdir(mode=0o700, exist_ok=True)
+    if not target.is_dir():
         draft = target.parent / ".new"
+        target.parent.mkdir(mode=0o700, exist_ok=True)
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir()
         try:
@@ -325,4 +314,4 @@ def build_cached_directory(target: Path, fill: Callable[[Path], None]) -> Path:
             draft.rename(target)
         finally:
             shutil.rmtree(draft, ignore_errors=True)
-        return target
+    return target

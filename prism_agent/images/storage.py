@@ -130,7 +130,6 @@ class Storage:
         self._images = root / "overlay-images" / "images.json"
         self._layers = root / "overlay-layers" / "layers.json"
         self._lists = _Lists((), {}, {}, {})
-        self._configs: dict[str, ImageConfig] = {}
         #: Ids of the layers that skopeo can read.
         self._checked: set[str] = set()
 
@@ -167,9 +166,7 @@ class Storage:
         return image
 
     def _load(self, entry: ImageEntry, name: str) -> Image:
-        config = self._configs.get(entry.id)
-        if config is None:
-            config = self._configs[entry.id] = self._load_config(entry, name)
+        config = self._load_config(entry, name)
         chain = list(self.layers_of(entry))
         if not 0 < len(chain) <= _LAYERS_MAX:
             raise ImageUnusableError(
@@ -376,7 +373,6 @@ class Storage:
         found = {each.id: each for each in images if not each.layer or each.layer in layers}
         by_name = {name: each for each in found.values() for name in each.names or ()}
         self._lists = _Lists(state, found, layers, by_name)
-        self._configs = {key: each for key, each in self._configs.items() if key in found}
 
     def _load_config(self, entry: ImageEntry, name: str) -> ImageConfig:
         try:

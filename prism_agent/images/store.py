@@ -17,11 +17,7 @@ from prism_agent.images.commits.layer_archive import NewLayer
 from prism_agent.images.commits.layout import add_layer, write_layout
 from prism_agent.images.credentials import Credentials
 from prism_agent.images.disk import DiskLimit
-from prism_agent.images.errors import (
-    ImageDeniedError,
-    ImageError,
-    ImageUnusableError,
-)
+from prism_agent.images.errors import ImageDeniedError, ImageError, ImageUnusableError
 from prism_agent.images.image import Image, OwnedName, StoredImage
 from prism_agent.images.layer_rights import LayerRights
 from prism_agent.images.pull import Pull, PullProgress
@@ -110,27 +106,23 @@ class ImageStore:
         #: The credentials for registries, to which the session adds those of the cluster.
         self.credentials = Credentials(settings.credentials)
         self._skopeo = Skopeo(directory, self.credentials, settings.registries)
-        self._storage = Storage(self._skopeo.storage)
-        self._cache = ImageCache(directory, self._skopeo, self._storage, self._limit, self._used)
-        self._rights = LayerRights(directory, self._storage, self._cache.uses.is_local)
+        #: The files of the images.
+        self.storage = Storage(self._skopeo.storage)
+        self._cache = ImageCache(directory, self._skopeo, self.storage, self._limit, self._used)
+        self._rights = LayerRights(directory, self.storage, self._cache.uses.is_local)
         #: For code that reads what users send.
         self.workers = WorkerTurns()
         self._transfers = Transfers(
-            directory / "tmp", self._skopeo, self._storage, self._cache, self._limit, self._rights,
+            directory / "tmp", self._skopeo, self.storage, self._cache, self._limit, self._rights,
             in_use, self._group,
         )  # fmt: skip
         #: Called when an image got a reference that no registry has.
         self.on_local: Callable[[], None] = lambda: None
 
-    @property
-    def storage(self) -> Storage:
-        """The files of the images."""
-        return self._storage
-
     async def __aenter__(self) -> Self:
         """Remove what an earlier agent process has left unfinished."""
         try:
-            self._storage.refresh()
+            self.storage.refresh()
         except ImageError as error:
             self.problem = error.message
         if not self.problem:
@@ -157,7 +149,7 @@ class ImageStore:
         """Return the digests of images that sandboxes use, or that a caller is about to get."""
         pulls = {*self._pulls.values(), *self._transfers.running}
         names = [name for pull in pulls for name in (pull.name, pull.new_name)]
-        entries = (self._storage.find(name) for name in names)
+        entries = (self.storage.find(name) for name in names)
         return {*self._in_use(), *self._read, *(f"sha256:{entry.id}" for entry in entries if entry)}
 
     def find(self, reference: str) -> Image | None:
@@ -180,7 +172,7 @@ class ImageStore:
         return self._describe(entry) if entry else None
 
     def _search(self, name: OwnedName) -> ImageEntry | None:
-        return self._storage.find(name) or self._storage.find(name._replace(owner=SHARED))
+        return self.storage.find(name) or self.storage.find(name._replace(owner=SHARED))
 
     def load(self, digest: str, owner: str = "") -> Image | None:
         """Return the image of a sandbox or snapshot, also if it has lost its references.
@@ -192,7 +184,7 @@ class ImageStore:
         Raises:
             ImageError: The image is damaged.
         """
-        entry = self._storage.images().get(digest.removeprefix("sha256:"))
+        entry = self.storage.images().get(digest.removeprefix("sha256:"))
         return self._load(entry, OwnedName(owner, digest))
 
     def _load(self, entry: ImageEntry | None, name: OwnedName) -> Image | None:
@@ -200,7 +192,7 @@ class ImageStore:
             return None
         if name.is_digest:
             name = next(iter(entry.names_of(name.owner) or entry.names_of(SHARED)), name)
-        image = self._storage.load(entry, str(name))
+        image = self.storage.load(entry, str(name))
         self._cache.uses.touch(entry.id)
         return image
 
@@ -293,7 +285,7 @@ class ImageStore:
                 source = f"{each.transport}:{opened}{each.selector}"
                 name = OwnedName.parse(add_owner(owner, each.name))
                 image = await self._copy(Pull(name, size_bytes_max), source, is_trusted=is_trusted)
-                entry = self._entry_of(image)
+                entry = self.storage.entry(image)
                 stored.append(self._describe(entry))
                 if is_local:
                     await self._keep_local(entry.id, name, origin)
@@ -316,7 +308,7 @@ class ImageStore:
             ImageError: It cannot be read.
         """
         try:
-            return self._storage.read_config(self._entry_of(image)).decode()
+            return self.storage.read_config(self.storage.entry(image)).decode()
         except (OSError, ValueError) as error:
             raise ImageError(f"image {image.reference}: it is damaged: {error}") from None
 
@@ -342,26 +334,25 @@ class ImageStore:
         Raises:
             ImageError: The image cannot be stored.
         """
-        name, entry = OwnedName.parse(reference), self._entry_of(base)
-        sizes = [each.size_bytes for each in self._storage.layers_of(entry)][::-1]
-        layout = draft / "layout"
-        self._read.append(base.digest)
+        name, entry = OwnedName.parse(reference), self.storage.entry(base)
+        sizes = [each.size_bytes for each in self.storage.layers_of(entry)][::-1]
+        layout, pull = draft / "layout", Pull(name, size_bytes_max)
         try:
             # One use of the storage: nothing may remove the layer before the image has it.
-            async with self._cache.writer():
-                await asyncio.to_thread(self._storage.add_layer, entry.layer, layer, draft / LAYER)
-                sizes.append(layer.size_bytes)
-                content = json.dumps(add_layer(config, layer)).encode()
-                await asyncio.to_thread(write_layout, layout, content, sizes)
-                async with self._cache.writing_early():
-                    image = await self._copy(
-                        Pull(name, size_bytes_max), f"oci:{layout}", is_trusted=True
+            with self.keep(base):
+                async with self._cache.writer():
+                    await asyncio.to_thread(
+                        self.storage.add_layer, entry.layer, layer, draft / LAYER
                     )
+                    content = json.dumps(add_layer(config, layer)).encode()
+                    await asyncio.to_thread(
+                        write_layout, layout, content, [*sizes, layer.size_bytes]
+                    )
+                    async with self._cache.writing_early():
+                        image = await self._copy(pull, f"oci:{layout}", is_trusted=True)
         except (OSError, ValueError, KeyError) as error:
             raise ImageError(f"image {name}: it cannot be written: {error}") from None
-        finally:
-            self._read.remove(base.digest)
-        stored = self._entry_of(image)
+        stored = self.storage.entry(image)
         await self._keep_local(stored.id, name)
         self._group.create_task(self._tidy(stored.id))
         return self._describe(stored)
@@ -403,18 +394,17 @@ class ImageStore:
         self._check_usable(str(name))
         if image is None:
             raise _not_here(name)
-        self._read.append(image.digest)
-        try:
+        with self.keep(image):
             async with self._transfers.slots.turn(name.owner), self._cache.writer():
                 try:
-                    await asyncio.to_thread(self._storage.prepare_archives, self._entry_of(image))
+                    await asyncio.to_thread(
+                        self.storage.prepare_archives, self.storage.entry(image)
+                    )
                 except OSError as error:
                     raise ImageError(
                         f"image {name}: its layers cannot be prepared: {error}"
                     ) from None
                 yield image, f"containers-storage:@{image.digest.removeprefix('sha256:')}"
-        finally:
-            self._read.remove(image.digest)
 
     async def export(self, reference: str) -> AsyncGenerator[bytes, None]:
         """Yield an image as an archive for `docker load`, in parts of at most 1 MiB.
@@ -495,7 +485,7 @@ class ImageStore:
             ImageError: The image cannot be removed.
         """
         name = OwnedName.parse(reference)
-        entry = self._storage.find(name)
+        entry = self.storage.find(name)
         if entry is None and self._search(name):
             raise WrongStateError(
                 f"image {name}: all projects share it, so only an operator can remove it, with "
@@ -507,7 +497,7 @@ class ImageStore:
         names = entry.names_of(name.owner) if name.is_digest else [name]
         keeps = reference_only and not name.is_digest
         if keeps or len(entry.names_of()) > len(names):
-            await asyncio.to_thread(self._storage.remove_names, names)
+            await asyncio.to_thread(self.storage.remove_names, names)
         elif f"sha256:{entry.id}" in self._used():
             raise WrongStateError(
                 f"image {name}: a sandbox or a snapshot uses it; delete that first",
@@ -519,7 +509,7 @@ class ImageStore:
     def list(self) -> _StoredImages:
         """Return all container images of this node, the most recently used first."""
         found = []
-        for entry in self._storage.images().values():
+        for entry in self.storage.images().values():
             with contextlib.suppress(ImageError):
                 found.append(self._describe(entry))
         return sorted(found, key=lambda each: (-each.last_used_s, each.references))
@@ -529,20 +519,17 @@ class ImageStore:
 
         This is cheap.
         """
-        entries = self._storage.images().values()
+        entries = self.storage.images().values()
         latest_first = sorted(entries, key=lambda each: -self._cache.uses.get(each.id))
         return [name.reference for entry in latest_first for name in entry.names_of()]
-
-    def _entry_of(self, image: Image) -> ImageEntry:
-        return self._storage.images()[image.digest.removeprefix("sha256:")]
 
     def _describe(self, entry: ImageEntry) -> StoredImage:
         names = entry.names_of()
         digest = f"sha256:{entry.id}"
         return StoredImage(
-            image=self._storage.load(entry, str(names[0]) if names else digest),
+            image=self.storage.load(entry, str(names[0]) if names else digest),
             references=tuple(name.reference for name in names),
-            size_bytes=self._storage.used_bytes([entry.id]),
+            size_bytes=self.storage.used_bytes([entry.id]),
             created_s=entry.created.timestamp(),
             last_used_s=self._cache.uses.get(entry.id),
             in_use=digest in self._used(),
@@ -572,7 +559,7 @@ class ImageStore:
         """Copy an image into the storage, and return it. See `Transfers.copy`."""
         entry = await self._transfers.copy(pull, source, plain_http, is_trusted=is_trusted)
         self._cache.uses.touch(entry.id)
-        return self._storage.load(entry, str(pull.name))
+        return self.storage.load(entry, str(pull.name))
 
     async def _tidy(self, image_id: str) -> None:
         """Sync a new image to the disk, and remove old ones. Errors are only logged."""

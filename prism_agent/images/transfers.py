@@ -112,10 +112,9 @@ class Transfers:
                         entry = self._storage.find(pull.new_name)
                 if entry:
                     self._storage.load(entry, str(pull.name))  # checks it
-                # A small image can arrive before anyone has looked at its size.
-                if entry and entry.id not in known:
-                    self._limit.check_size(str(pull.name), self._cache.kept_bytes())
-                if entry:
+                    # A small image can arrive before anyone has looked at its size.
+                    if entry.id not in known:
+                        self._limit.check_size(str(pull.name), self._cache.kept_bytes())
                     self._check_quota(pull, entry)
                     await asyncio.to_thread(self._storage.rename, pull.new_name, pull.name)
             except BaseException:

@@ -22,7 +22,6 @@ import dns.resolver
 import dns.rrset
 
 from prism_agent.network.policy import PROXY_ADDRESS, Policy
-from prism_agent.network.rate_limit import RateLimit
 from prism_common.egress import Address, is_public
 
 logger = logging.getLogger(__name__)
@@ -113,7 +112,8 @@ class DnsResponder:
         self._resolver = resolver
         #: Lookups in progress. Further queries with the same question wait for the same result.
         self._lookups: dict[_Question, asyncio.Future[_Result]] = {}
-        self._lookup_limit = RateLimit(*_LOOKUP_RATE)
+        #: A token bucket: the lookups that may start now, and when they were counted.
+        self._tokens, self._counted_s = _LOOKUP_RATE[1], time.monotonic()
         #: Addresses by question, and when they expire.
         self._cache: OrderedDict[_Question, tuple[list[Address], float]] = OrderedDict()
 
@@ -179,8 +179,12 @@ class DnsResponder:
             # The cancellation of one waiting query must not cancel the future for the others.
             return await asyncio.shield(in_progress)
         result: _Result = dns.rcode.SERVFAIL, [], 0
-        if len(self._lookups) >= _LOOKUPS_MAX or not self._lookup_limit.take():
+        rate, burst = _LOOKUP_RATE
+        self._tokens = min(burst, self._tokens + (now_s - self._counted_s) * rate)
+        self._counted_s = now_s
+        if len(self._lookups) >= _LOOKUPS_MAX or self._tokens < 1:
             return result
+        self._tokens -= 1
         lookup = self._lookups[question] = asyncio.get_running_loop().create_future()
         try:
             result = await self._try_resolve(question, groups)

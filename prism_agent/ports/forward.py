@@ -95,9 +95,6 @@ class PortForward:
             try:
                 async with self._connect_in_time(port):
                     await asyncio.get_running_loop().sock_connect(connection, (address, port))
-            except PrismError:
-                connection.close()
-                raise
             except OSError:
                 connection.close()
             except BaseException:

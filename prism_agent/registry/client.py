@@ -75,14 +75,6 @@ class RegistryClient:
         self._authorization = ""
         self._lock = threading.Lock()
 
-    def has_blob(self, digest: str) -> bool:
-        """Return whether the repository has a blob.
-
-        Raises:
-            ImageError: The registry cannot be used.
-        """
-        return self._call("HEAD", f"blobs/{digest}") is not None
-
     def add_blob(self, data: bytes) -> str:
         """Store a blob, unless the repository has it, and return its digest.
 
@@ -90,7 +82,7 @@ class RegistryClient:
             ImageError: The registry cannot be used.
         """
         digest = _digest(data)
-        if self.has_blob(digest):
+        if self._call("HEAD", f"blobs/{digest}") is not None:
             return digest
         _, headers = self._need("POST", "blobs/uploads/", b"")
         location = headers.get("Location", "")

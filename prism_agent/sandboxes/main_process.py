@@ -17,7 +17,7 @@ from prism_agent.files.call import FileCall
 from prism_agent.files.certificates import write_certificates
 from prism_agent.files.tree import SandboxFiles
 from prism_agent.sandboxes.handle import SandboxHandle
-from prism_agent.secrets.trust import CERTIFICATES, trust_variables
+from prism_agent.secrets.store import CERTIFICATES, trust_variables
 from prism_common.errors import NotServedError, PrismError, SandboxGoneError
 from prism_common.image_names import without_owner
 from prism_common.names import shorten

@@ -258,17 +258,13 @@ def restrict_process() -> None:
     give_up_rights()
 
 
-async def _run(end: socket.socket, context: ssl.SSLContext) -> None:
-    await Proxy(Channel(end), context).run()
-
-
 def main() -> None:
     """Run the process. Its argument is the descriptor of the connection to the agent."""
     end = socket.socket(fileno=int(sys.argv[1]))
     context = client_context()  # reads files
     restrict_process()
     try:
-        asyncio.run(_run(end, context))
+        asyncio.run(Proxy(Channel(end), context).run())
     except* EOFError:
         pass
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
@@ -13,6 +13,20 @@ from prism_common.errors import WrongStateError
 #: After a start of the agent, sandboxes wait so long for their secrets. By then, the agent normally
 #: has a session with the leader, which sends them.
 _WAIT_S: Final = 15.0
+#: File in the sandbox with the authorities that its programs trust: public ones, and its own.
+CERTIFICATES: Final = "/run/prism/ca-certificates.crt"
+_VARIABLES: Final = dict.fromkeys(
+    (
+        "SSL_CERT_FILE",  # OpenSSL, Go, Rust, Ruby, PHP, and Python without requests
+        "CURL_CA_BUNDLE",
+        "REQUESTS_CA_BUNDLE",  # requests and pip in Python
+        "GIT_SSL_CAINFO",
+        "NODE_EXTRA_CA_CERTS",
+        "DENO_CERT",
+        "AWS_CA_BUNDLE",
+    ),
+    CERTIFICATES,
+)
 
 
 class SecretStore:
@@ -73,10 +87,6 @@ class SecretStore:
                 retry_after_s=1.0,
             )
 
-    def has_all(self, spec: sandbox_pb2.SandboxSpec) -> bool:
-        """Return whether all secrets of a sandbox are here."""
-        return not self._missing(spec)
-
     def _missing(self, spec: sandbox_pb2.SandboxSpec) -> str:
         return next(
             (use.name for use in spec.secrets if not use.hosts and use.name not in self._values), ""
@@ -96,3 +106,8 @@ class SecretStore:
     def files(self, spec: sandbox_pb2.SandboxSpec) -> list[tuple[str, str]]:
         """Return the paths and contents of a sandbox's files with secrets. Call `wait` before."""
         return [(use.path, self._text(use)) for use in spec.secrets if use.path]
+
+
+def trust_variables(spec: sandbox_pb2.SandboxSpec) -> Mapping[str, str]:
+    """Return the environment variables that name `CERTIFICATES`, if a secret is for hosts."""
+    return _VARIABLES if any(use.hosts for use in spec.secrets) else {}

@@ -226,10 +226,10 @@ class SnapshotStore:
         if not self._uses_left[snapshot.id]:
             loop = asyncio.get_running_loop()
             loop.call_later(
-                _REMOVAL_DELAY_S, loop.run_in_executor, None, self._remove_used, snapshot
+                _REMOVAL_DELAY_S, loop.run_in_executor, None, self._try_remove, snapshot
             )
 
-    def _remove_used(self, snapshot: Snapshot) -> None:
+    def _try_remove(self, snapshot: Snapshot) -> None:
         try:
             self.remove(snapshot)
         except OSError as error:
@@ -260,10 +260,7 @@ class SnapshotStore:
             now_s = time.time()
             for snapshot in self.all():
                 if 0 < snapshot.expire_time_s <= now_s and not is_needed(snapshot):
-                    try:
-                        await asyncio.to_thread(self.remove, snapshot)
-                    except OSError as error:
-                        logger.warning("cannot remove a snapshot", extra={"error": str(error)})
+                    await asyncio.to_thread(self._try_remove, snapshot)
                     self.on_change()
 
 

@@ -100,7 +100,8 @@ async def test_snapshot_names_are_unique_in_the_cluster(
         async with other:
             saves = (each.snapshot("same") for each in (one, other))
             results = await asyncio.gather(*saves, return_exceptions=True)
-            assert {type(each) for each in results} == {str, AlreadyExistsError}
+            assert results.count("same") == 1
+            assert any(isinstance(each, AlreadyExistsError) for each in results)
             await prism.snapshots.delete("same")
             await one.snapshot("same")  # its name is free at once
             with pytest.raises(AlreadyExistsError, match="there is a snapshot 'same' already"):

@@ -1,18 +1,21 @@
-"""Opens the connections of a node to registries, and to the servers that they name."""
+"""Decides with which servers the traffic of images may connect, and opens these connections.
+
+Users choose registries, and registries name further servers: for logins, blobs and uploads.
+"""
 
 import contextlib
 import os
 import re
 import socket
 import struct
+from http.client import HTTP_PORT
 from ipaddress import ip_address
 from typing import Final
 
 from prism_agent.images.errors import closed_address
 from prism_agent.images.network.operator_proxy import find_proxy, open_tunnel
-from prism_agent.images.network.policy import AddressPolicy
-from prism_agent.images.registries import Registries, is_loopback
-from prism_common.egress import Address
+from prism_agent.images.registries import Registries, is_loopback, normalize_host, split_registry
+from prism_common.egress import Address, allowed_networks, is_public, parse_cidr
 
 _CONNECT_S: Final = 10.0
 #: The same if the server has more addresses: nodes can have an IPv6 address, but no way out.
@@ -27,6 +30,52 @@ _RTM_NEWROUTE, _RTM_GETROUTE, _RTA_DST, _RTN_LOCAL, _NLM_F_REQUEST = 24, 26, 1, 
 #: family, the length and the type of a route; the length and the kind of an attribute.
 _QUERY: Final = struct.Struct("=IHH8x BB5xB4x HH")
 _ANSWER_BYTES: Final = 4096
+
+
+class AddressPolicy:
+    """The servers that the operator's settings open, besides those with public addresses.
+
+    Args:
+        registries: The settings.
+    """
+
+    def __init__(self, registries: Registries) -> None:
+        self._networks = [
+            part
+            for network in registries.networks
+            for part in allowed_networks(parse_cidr(network, "networks"))
+        ]
+        #: Host and port of each server that the settings name, and whether it may use plain HTTP.
+        self._named: dict[tuple[str, int], bool] = {}
+        for name, settings in registries.named().items():
+            host, port = split_registry(name)
+            is_insecure = settings.insecure or is_loopback(name)
+            self._named[host, port] = is_insecure
+            if not name.endswith(f":{port}"):
+                self._named[host, HTTP_PORT] = is_insecure
+
+    def own_registries(self) -> list[tuple[str, int]]:
+        """Return the addresses and ports of the named registries on loopback."""
+        return [(host, port) for host, port in self._named if is_loopback(host) and ":" not in host]
+
+    def allows_plain_http(self, host: str, port: int) -> bool:
+        """Return whether a server may be used without TLS."""
+        return self._named.get((normalize_host(host), port), False)
+
+    def allows(self, host: str, port: int, address: Address, *, is_own: bool) -> bool:
+        """Return whether a server may be used at an address.
+
+        Args:
+            host: The name under which the server was asked for.
+            port: The port.
+            address: The address that the name has now.
+            is_own: Whether the address belongs to this node.
+        """
+        if (normalize_host(host), port) in self._named:
+            return True
+        if any(address in network for network in self._networks):
+            return True
+        return is_public(address) and not is_own
 
 
 class Connector:
@@ -91,15 +140,11 @@ class Connector:
         return sorted(rank, key=rank.__getitem__)
 
     def _connect_directly(self, host: str, port: int) -> socket.socket:
-        addresses = self._resolve(host, port)[:_TRIED_MAX]
-        for number, address in enumerate(addresses, 1):
-            is_last = number == len(addresses)
-            try:
-                return socket.create_connection((address, port), _CONNECT_S if is_last else _NEXT_S)
-            except OSError:
-                if is_last:
-                    raise
-        raise AssertionError  # there is at least one address
+        *others, last = self._resolve(host, port)[:_TRIED_MAX]
+        for address in others:
+            with contextlib.suppress(OSError):
+                return socket.create_connection((address, port), _NEXT_S)
+        return socket.create_connection((last, port), _CONNECT_S)
 
 
 def is_own_address(address: Address) -> bool:

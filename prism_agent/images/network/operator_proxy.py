@@ -3,12 +3,9 @@
 import socket
 from base64 import b64encode
 from collections.abc import Mapping
-from http.client import HTTPConnection, HTTPException
+from http.client import HTTP_PORT, HTTPConnection, HTTPException
 from ipaddress import ip_address, ip_network
-from typing import Final
 from urllib.parse import SplitResult, unquote, urlsplit
-
-_HTTP_PORT: Final = 80
 
 
 def find_proxy(
@@ -67,7 +64,7 @@ def open_tunnel(proxy: SplitResult, host: str, port: int, timeout_s: float) -> s
     if proxy.username is not None:
         login = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
         headers["Proxy-Authorization"] = f"Basic {b64encode(login.encode()).decode()}"
-    connection = HTTPConnection(proxy.hostname or "", proxy.port or _HTTP_PORT, timeout=timeout_s)
+    connection = HTTPConnection(proxy.hostname or "", proxy.port or HTTP_PORT, timeout=timeout_s)
     connection.set_tunnel(host, port, headers)
     try:
         connection.connect()

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.images.network.policy import AddressPolicy
+from prism_agent.images.network.connector import AddressPolicy
 from prism_agent.images.registries import read_registries
 
 _FILE = """
