@@ -1,5 +1,6 @@
 """Attacks from a sandbox with a network: it reaches only what its policy allows."""
 
+import asyncio
 import os
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -134,7 +135,9 @@ async def test_every_network_attack_is_denied(
     outcomes |= {f"ping/{each}/0": "refused" for each in (net.PRIVATE6, net.METADATA6)}
     outcomes |= {f"tcp/{net.PUBLIC6}/80": HOST6, "tcp/rebind6.example.org/80": "name"}
     # The rules do not know the node's own address. The relay does, and does not answer.
-    await expect(agent, "sb-2", outcomes | {f"ping/{HOST6}/0": "timeout"})
+    outcomes[f"ping/{HOST6}/0"] = "timeout"
+    # At once, because the kernel reports a refusal over IPv6 only after a second.
+    await asyncio.gather(*(expect(agent, "sb-2", {each: outcomes[each]}) for each in outcomes))
 
 
 async def test_queries_carry_no_data_out_and_floods_are_limited(

@@ -82,7 +82,7 @@ async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
 async def expect_end(reader: asyncio.StreamReader) -> None:
     """Wait until the agent has disconnected a client to which it has sent nothing."""
     with contextlib.suppress(ConnectionResetError):
-        assert await asyncio.wait_for(reader.read(), 20) == b""
+        assert await reader.read() == b""
 
 
 @pytest.fixture(scope="module")
@@ -123,29 +123,27 @@ async def node(context: ssl.SSLContext | None) -> AsyncIterator[Node]:
 async def test_data_pass_in_both_directions(node: Node) -> None:
     data = os.urandom(2_000_000)
     with node.ports.allow(SANDBOX, PORT) as secret:
-        async with asyncio.timeout(20):
-            stream = await node.connect(secret)
-            assert await stream.wait_open()
-            received = b""
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(stream.write(data))
-                while len(received) < len(data):
-                    received += await stream.read()
-            assert received == data
-            await stream.write(b"end")
-            assert await stream.read() == b"end"
-            assert await stream.read() == b""
+        stream = await node.connect(secret)
+        assert await stream.wait_open()
+        received = b""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(stream.write(data))
+            while len(received) < len(data):
+                received += await stream.read()
+        assert received == data
+        await stream.write(b"end")
+        assert await stream.read() == b"end"
+        assert await stream.read() == b""
 
 
 async def test_answer_of_a_program_that_does_not_read_everything_arrives(node: Node) -> None:
     with node.ports.allow(SANDBOX, PORT) as secret:
         for _ in range(10):
-            async with asyncio.timeout(20):
-                stream = await node.connect(secret)
-                assert await stream.wait_open()
-                with contextlib.suppress(ConnectionError, RefusedError):
-                    await stream.write(b"too large" + bytes(4_000_000))
-                assert (await stream.read()).startswith(b"too large")
+            stream = await node.connect(secret)
+            assert await stream.wait_open()
+            with contextlib.suppress(ConnectionError, RefusedError):
+                await stream.write(b"too large" + bytes(4_000_000))
+            assert (await stream.read()).startswith(b"too large")
 
 
 @ENCRYPTED
@@ -161,7 +159,7 @@ async def test_slow_clients_get_everything_after_the_program_has_ended(
         await writer.drain()
         writer.close()
 
-    async with asyncio.timeout(60), await asyncio.start_server(send, "127.0.0.1", 0) as program:
+    async with await asyncio.start_server(send, "127.0.0.1", 0) as program:
         node.program_port = program.sockets[0].getsockname()[1]
         with node.ports.allow(SANDBOX, PORT) as secret:
             stream = await node.connect(secret)
@@ -176,29 +174,27 @@ async def test_slow_clients_get_everything_after_the_program_has_ended(
 
 
 async def test_connections_need_a_secret_that_is_allowed(node: Node) -> None:
-    async with asyncio.timeout(20):
-        with node.ports.allow(SANDBOX, PORT) as secret:
-            assert not await (await node.connect(new_secret())).wait_open()
+    with node.ports.allow(SANDBOX, PORT) as secret:
+        assert not await (await node.connect(new_secret())).wait_open()
+    assert not await (await node.connect(secret)).wait_open()
+    with node.ports.allow(SANDBOX, PORT + 1) as secret:  # no program listens there
         assert not await (await node.connect(secret)).wait_open()
-        with node.ports.allow(SANDBOX, PORT + 1) as secret:  # no program listens there
-            assert not await (await node.connect(secret)).wait_open()
 
 
 async def test_connections_end_with_their_permission_and_their_sandbox(node: Node) -> None:
-    async with asyncio.timeout(20):
-        with node.ports.allow(SANDBOX, PORT) as secret:
-            first, second = await node.connect(secret), await node.connect(secret)
-            assert await first.wait_open()
-            assert await second.wait_open()
-            for forward in tuple(node.forwards):
-                forward.end()
-            for stream in (first, second):
-                with pytest.raises(RefusedError):
-                    await stream.read()
-            last = await node.connect(secret)
-            assert await last.wait_open()
-        with pytest.raises(RefusedError):
-            await last.read()
+    with node.ports.allow(SANDBOX, PORT) as secret:
+        first, second = await node.connect(secret), await node.connect(secret)
+        assert await first.wait_open()
+        assert await second.wait_open()
+        for forward in tuple(node.forwards):
+            forward.end()
+        for stream in (first, second):
+            with pytest.raises(RefusedError):
+                await stream.read()
+        last = await node.connect(secret)
+        assert await last.wait_open()
+    with pytest.raises(RefusedError):
+        await last.read()
 
 
 async def test_silent_clients_are_disconnected_and_do_not_keep_gateways_out(
@@ -210,7 +206,7 @@ async def test_silent_clients_are_disconnected_and_do_not_keep_gateways_out(
     silent = [await asyncio.open_connection(address.host, address.port) for _ in range(10)]
     with node.ports.allow(SANDBOX, PORT) as secret:
         stream = await node.connect(secret)
-        assert await asyncio.wait_for(stream.wait_open(), 20)
+        assert await stream.wait_open()
         stream.close()
     # The oldest connections made room for the later ones.
     await expect_end(silent[0][0])
@@ -230,14 +226,14 @@ async def test_only_gateways_with_a_certificate_can_connect(node: Node, keys: Pa
         node.context = context
         # Either the handshake fails, or the connection ends without a proof.
         with node.ports.allow(SANDBOX, PORT) as secret, contextlib.suppress(OSError):
-            assert not await asyncio.wait_for((await node.connect(secret)).wait_open(), 20)
+            assert not await (await node.connect(secret)).wait_open()
 
 
 @ENCRYPTED
 async def test_gateways_accept_only_the_certificate_of_the_node(node: Node) -> None:
     async def connect(name: str, context: ssl.SSLContext | None) -> DirectStream | None:
         port = DirectPort(address=node.ports.address, secret=secret, certified_name=name)
-        return await asyncio.wait_for(Permission(Mock(), port, context).connect(), 20)
+        return await Permission(Mock(), port, context).connect()
 
     with node.ports.allow(SANDBOX, PORT) as secret:
         name = agent_name("test-node")
@@ -276,10 +272,9 @@ async def test_data_are_complete_only_if_the_agent_says_so(context: ssl.SSLConte
     await asyncio.get_running_loop().create_connection(
         lambda: stream, host, port, ssl=context, server_hostname="agent.prism"
     )
-    async with asyncio.timeout(20):
-        assert await stream.read() == b"a part"
-        with pytest.raises(RefusedError):
-            await stream.read()
+    assert await stream.read() == b"a part"
+    with pytest.raises(RefusedError):
+        await stream.read()
     server.close()
 
 
@@ -291,7 +286,7 @@ async def test_a_connection_ends_if_the_gateway_has_gone_before(context: ssl.SSL
     gateway = DirectStream(secret, lambda _: None)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
-        async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
+        async with asyncio.TaskGroup() as tasks:
             host, port = listener.getsockname()
             tasks.create_task(
                 loop.create_connection(

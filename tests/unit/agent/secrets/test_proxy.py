@@ -236,13 +236,12 @@ async def test_a_host_whose_program_has_gone_sees_the_end(
     world.handle = think
     reader, writer = await world.connect()
     writer.write(request())
-    async with asyncio.timeout(30):
-        await has_begun.wait()
-        writer.close()
-        await has_ended.wait()
-        await world.channel.send(Forget("sb-1"))
-        with contextlib.suppress(ConnectionError):
-            await reader.read()
+    await has_begun.wait()
+    writer.close()
+    await has_ended.wait()
+    await world.channel.send(Forget("sb-1"))
+    with contextlib.suppress(ConnectionError):
+        await reader.read()
     assert not caplog.records
 
 
