@@ -10,6 +10,7 @@ public addresses" does not include it.
 import asyncio
 import contextlib
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -158,7 +159,7 @@ class FakeInternet:
 
     def dns_queries(self) -> list[str]:
         """Return the names that were queried, in order."""
-        return [line.split()[1] for line in self._dns_log.read_text().splitlines() if " " in line]
+        return re.findall(r"asked (\S+)\n", self._dns_log.read_text())
 
     async def bridge(self, into: bool, address: str) -> str:
         """Forward connections between the test's namespace and that of the fake host.

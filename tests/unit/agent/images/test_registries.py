@@ -52,6 +52,8 @@ async def test_private_image_needs_credentials_of_the_node_or_the_cluster(
             login = {"auth": b64encode(f"{USER}:{PASSWORD}".encode()).decode()}
             for content in ({"auths": {address: login}}, {"credHelpers": {address: "cloud"}}):
                 file.write_text(json.dumps(content))
+                assert check_credentials(file) == file
+                assert store.credentials.find(address) == f"{USER}:{PASSWORD}"  # for snapshots
                 await store.pull(reference)
     assert not list(images.rglob("credentials.json")), "a password is on the disk"
 
