@@ -64,12 +64,13 @@ _VOLATILE: Final = re.compile(r"nf_conntrack_count|route/flush|random|stable_sec
 
 
 def _is_settled(internet: FakeInternet) -> bool:
-    addresses = internet.on_host("ip", "-6", "address", "show", "scope", "link", "-tentative")
-    return all(device in addresses for device in ("uplink", "docker0"))
+    """Return whether both devices have their link-local addresses, which takes a moment."""
+    addresses = internet.on_host("ip", "address", "show")
+    return addresses.count("inet6 fe80:") == 2 and "tentative" not in addresses
 
 
-def _state(internet: FakeInternet) -> dict[str, str]:
-    """Return all settings of the node's network, by the command that shows them."""
+def _state(internet: FakeInternet) -> list[str]:
+    """Return all settings of the node's network."""
     commands = (
         "sysctl -a -r ^net\\.",
         "ip -details address show",
@@ -81,11 +82,8 @@ def _state(internet: FakeInternet) -> dict[str, str]:
         "nft list ruleset",
         "tc qdisc show",
     )
-    found = {}
-    for command in commands:
-        lines = internet.on_host(*command.split()).splitlines()
-        found[command] = "\n".join(each for each in lines if not _VOLATILE.search(each))
-    return found
+    lines = (line for each in commands for line in internet.on_host(*each.split()).splitlines())
+    return [line for line in lines if not _VOLATILE.search(line)]
 
 
 @contextmanager
@@ -146,6 +144,7 @@ async def _other_traffic(internet: FakeInternet) -> AsyncIterator[list[_Ends]]:
     """Keep connections of the node and of a container open during the block."""
     node, world = internet.host_netns, internet.internet_netns
     container = f"{node}-container"
+    connections: list[_Ends] = []
     run_command("ip", "netns", "add", container)
     try:
         internet.on_host("ip", "-batch", "-", text=(
@@ -158,20 +157,21 @@ async def _other_traffic(internet: FakeInternet) -> AsyncIterator[list[_Ends]]:
         ))  # fmt: skip
         internet.on_host("sysctl", "-qw", "net.ipv4.ip_forward=1")
         # The first connections are older than the rules, and so than connection tracking.
-        connections = [
-            await _connect(node, world, PUBLIC, 5001),
-            await _connect(world, node, HOST, 22),
-            await _connect(node, world, PUBLIC6, 5001),
-            await _connect(world, node, HOST6, 22),
-        ]
+        for ends in (
+            (node, world, PUBLIC, 5001),
+            (world, node, HOST, 22),
+            (node, world, PUBLIC6, 5001),
+            (world, node, HOST6, 22),
+        ):
+            connections.append(await _connect(*ends))
         internet.on_host("nft", "-f", "-", text=_RULES)
         connections.append(await _connect(container, world, PUBLIC, 5002))
         for ends in connections:
             await _talk(ends)
         yield connections
+    finally:
         for each in itertools.chain(*connections):
             each.close()
-    finally:
         run_command("ip", "netns", "delete", container)
 
 
@@ -182,7 +182,6 @@ async def test_networks_of_sandboxes_leave_the_node_and_its_connections_alone(
     flags = ("--on-exit=delete", "--egress", f"--dns-servers={PUBLIC}")
     process = InternetAgent(internet, tmp_path / "data", control, *flags)
     async with _other_traffic(internet) as connections:
-        # The kernel assigns the link-local addresses a moment later.
         await wait_until(lambda: _is_settled(internet))
         before = _state(internet)
         with _no_events(internet, tmp_path / "events.log"):
