@@ -179,15 +179,6 @@ class SimAgent:
             if not supervisor.is_frozen and self._journal[sandbox_id].wanted.reschedules
         ]
 
-    def replay_stale_assignments(self, random: Random) -> None:
-        """Deliver assignments of a replaced leader again."""
-        if self._sandboxes is None:
-            return
-        term = self._sandboxes.reconciler.term
-        stale = [received for received in self.received_assignments if received[0] < term]
-        if stale:
-            self._sandboxes.apply_assignments(*random.choice(stale))
-
     async def _run(self) -> None:
         reports = ReportQueue()
         sandboxes = self._sandboxes = _SandboxManager(self, reports)
@@ -301,11 +292,11 @@ class _SandboxManager:
     def assign(self, term: int, assignments: Iterable[Assignment], complete: bool) -> None:
         received = list(assignments)
         self._agent.received_assignments.append((term, received, complete))
-        self.apply_assignments(term, received, complete)
-
-    def apply_assignments(self, term: int, assignments: list[Assignment], complete: bool) -> None:
-        """Pass assignments to the reconciler, which ignores those of an old term."""
-        self.perform(self.reconciler.assign(term, assignments, complete))
+        self.perform(self.reconciler.assign(term, received, complete))
+        # Assignments of a replaced leader may arrive late.
+        for old in self._agent.received_assignments:
+            if old[0] < term and (actions := self.reconciler.assign(*old)):
+                self._plane.record_violation(f"{self._agent.name} obeys an old leader: {actions}")
 
     def acknowledge(self, sequence: int) -> None:
         for report in self._reports.acknowledge(sequence):

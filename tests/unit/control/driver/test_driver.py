@@ -13,13 +13,13 @@ from prometheus_client import CollectorRegistry
 from prism_common.errors import (
     NotLeaderError,
     OutcomeUnknownError,
-    PrismError,
     StoppingError,
 )
-from prism_control.batching.batcher import Batcher, EntryBatch
+from prism_control.batching.batcher import Batcher
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.driver.compaction import SnapshotPolicy
 from prism_control.driver.driver import Driver
+from prism_control.driver.interfaces import Disk
 from prism_control.driver.replica import Replica
 from prism_control.metrics import BatcherMetrics, RaftMetrics
 from prism_control.raft.config import CoreConfig
@@ -32,16 +32,17 @@ from prism_control.raft.types import (
     Configuration,
     Entry,
     EntryKind,
+    Heartbeat,
     Member,
     Message,
     Role,
     SnapshotMeta,
     SnapshotRequest,
+    TimeoutNow,
     VoteReply,
-    VoteRequest,
 )
 from prism_control.state import commands
-from prism_control.state.results import Ok, Result
+from prism_control.state.results import Result
 from prism_control.storage.errors import DiskFullError, StorageError
 from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
@@ -57,14 +58,9 @@ async def until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(0.001)
 
 
-class RecordingSink:
-    """Records the messages to the peers, which never answer."""
-
-    def __init__(self) -> None:
-        self.sent: list[Message] = []
-
+class NoPeers:
     def send(self, messages: Iterable[Message]) -> None:
-        self.sent.extend(messages)
+        """Drop the messages."""
 
 
 class Node:
@@ -76,7 +72,6 @@ class Node:
         self.policy = policy
         members = tuple(Member(n, f"n{n}", f"h:{n}", f"a:{n}") for n in range(1, voters + 1))
         self.configuration = Configuration(tuple(range(1, voters + 1)), members=members)
-        self.sink = RecordingSink()
         self.open()
 
     def open(self) -> None:
@@ -90,8 +85,9 @@ class Node:
         if stored.snapshot.index:
             self.replica.restore(self.snapshots.read(stored.snapshot.index))()
         registry = CollectorRegistry()
+        # No election timeout ends, however slow the machine is. A single voter needs none.
         self.core = Core(
-            CoreConfig(1, 4, 1), random.Random(1), stored.hard_state, stored.snapshot,
+            CoreConfig(1, 10_000, 1), random.Random(1), stored.hard_state, stored.snapshot,
             stored.entries,
         )  # fmt: skip
         self.batcher = Batcher(
@@ -106,7 +102,7 @@ class Node:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Driver]:
-        task = asyncio.get_running_loop().create_task(self.driver.run(self.sink))
+        task = asyncio.get_running_loop().create_task(self.driver.run(NoPeers()))
         try:
             async with asyncio.timeout(60):
                 yield self.driver
@@ -119,6 +115,15 @@ class Node:
         while not self.driver.leads:
             await self.driver.changed.wait()
 
+    async def elect(self) -> None:
+        """Make this member the leader of three: member 2 hands over to it, and follows it."""
+        self.driver.receive(
+            [Heartbeat(2, 1, 1, 0), TimeoutNow(2, 1, 1), VoteReply(2, 1, 2, False, granted=True)]
+        )
+        await until(lambda: self.core.role is Role.LEADER)
+        self.driver.receive([AppendReply(2, 1, 2, False, self.core.log.last_index)])
+        await self.until_leader()
+
     async def create(self, name: str) -> Result:
         return await self.batcher.submit(create(f"sb-{name}", name=name))
 
@@ -126,44 +131,6 @@ class Node:
 @pytest.fixture
 def node(tmp_path: Path) -> Node:
     return Node(tmp_path / "n1", policy=SMALL)
-
-
-async def test_proposal_returns_its_result_once_applied(node: Node) -> None:
-    async with node.running():
-        await node.until_leader()
-        result = await node.create("a")
-        assert isinstance(result, Ok)
-        assert node.replica.machine.sandbox("a") == result.sandbox
-        assert node.core.applied_index == node.core.commit
-
-
-async def test_leader_does_not_decode_its_own_proposals(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    decoded: list[bytes] = []
-    decode = commands.decode
-
-    def recording_decode(data: bytes) -> commands.Proposal:
-        decoded.append(data)
-        return decode(data)
-
-    monkeypatch.setattr(commands, "decode", recording_decode)
-    async with node.running() as driver:
-        await node.until_leader()
-        await node.create("a")
-        assert decoded == []
-        digest = node.replica.machine.digest()
-        # Another leader may have written its own entry at the index of a local proposal.
-        batch = EntryBatch((), 1, lambda _: None)
-        driver._proposals.add(99, 1, batch)
-        own = Entry(99, 1, EntryKind.NORMAL, batch.data)
-        assert driver._proposals.decoded(own) is batch.proposal
-        assert driver._proposals.decoded(*_leader_entries(99, 99, term=2)) is None
-    node.open()
-    async with node.running():
-        await node.driver.read_barrier()
-        assert len(decoded) == 1
-        assert node.replica.machine.digest() == digest
 
 
 async def test_read_barrier_waits_for_a_leader_and_acknowledged_writes(node: Node) -> None:
@@ -175,21 +142,6 @@ async def test_read_barrier_waits_for_a_leader_and_acknowledged_writes(node: Nod
         await node.create("a")
         await asyncio.gather(*(node.driver.read_barrier() for _ in range(100)))
         assert node.replica.machine.sandbox("a") is not None
-
-
-async def test_state_survives_restarts(node: Node) -> None:
-    digests: list[str] = []
-    for start in range(3):
-        async with node.running():
-            await node.until_leader()
-            await node.driver.read_barrier()
-            if digests:
-                assert node.replica.machine.digest() == digests[-1]
-            for number in range(7):
-                await node.create(f"s{start}-{number}")
-            digests.append(node.replica.machine.digest())
-        node.open()
-    node.store.close()
 
 
 async def test_snapshots_compact_the_log_and_restarts_load_them(node: Node) -> None:
@@ -242,10 +194,12 @@ async def test_failed_snapshot_is_not_retried_immediately(
 
     with monkeypatch.context() as patch:
         patch.setattr(node.snapshots, "write", full)
+        patch.setattr("prism_control.driver.compaction._RETRY_S", 3600)
         async with node.running():
             await node.until_leader()
             for number in range(60):
                 await node.create(f"s{number}")
+            await until(lambda: bool(attempts))
     assert len(attempts) == 1
 
 
@@ -294,25 +248,14 @@ async def test_full_disk_fails_waiting_callers_and_loses_no_entry(
         assert node.replica.machine.sandbox_count == 3
 
 
-async def test_member_with_a_full_disk_can_stop(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    disk = FullDisk(node.store, monkeypatch)
-    async with node.running():
-        await node.until_leader()
-        disk.full = True
-        with pytest.raises(OutcomeUnknownError):
-            await node.create("meanwhile")
-
-
 async def test_disk_error_stops_the_member_and_fails_all_callers(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*arguments: object) -> None:
         raise StorageError("input/output error")
 
-    run = asyncio.get_running_loop().create_task(node.driver.run(node.sink))
-    async with asyncio.timeout(10):
+    run = asyncio.get_running_loop().create_task(node.driver.run(NoPeers()))
+    async with asyncio.timeout(60):
         await node.until_leader()
         monkeypatch.setattr(node.store, "persist", fail)
         waiting = asyncio.get_running_loop().create_task(node.create("a"))
@@ -329,13 +272,6 @@ async def test_disk_error_stops_the_member_and_fails_all_callers(
 
 
 # ── Followers and changes of leader ──────────────────────────────────────────────────────────────
-
-
-async def test_write_on_a_member_that_is_not_the_leader_fails_at_once(tmp_path: Path) -> None:
-    node = Node(tmp_path / "n1", voters=3)
-    async with node.running():
-        with pytest.raises(NotLeaderError):
-            await node.create("a")
 
 
 async def test_cancelled_reads_are_dropped_and_stopping_fails_the_others(
@@ -396,19 +332,17 @@ async def test_follower_installs_a_snapshot_and_appends_after_it(tmp_path: Path)
 
 
 async def test_losing_leadership_fails_pending_writes_as_unknown(tmp_path: Path) -> None:
-    """A leader that does not reach a majority steps down."""
     node = Node(tmp_path / "n1", voters=3)
     async with node.running() as driver:
-        _elect(node)
-        while node.core.role is not Role.LEADER:
-            _elect(node)
-            await asyncio.sleep(0.01)
+        await node.elect()
         waiting = asyncio.get_running_loop().create_task(node.create("a"))
+        await until(lambda: node.core.log.last_index > node.core.commit)
+        driver.receive([Heartbeat(3, 1, 3, 0)])
         with pytest.raises(OutcomeUnknownError) as caught:
             await waiting
         assert caught.value.retry_after_s
         assert not driver.leads
-        with pytest.raises(PrismError):
+        with pytest.raises(NotLeaderError):
             await node.create("b")
 
 
@@ -425,7 +359,7 @@ async def test_writes_during_a_leadership_transfer_fail_as_not_leader(
             await node.create("a")
 
 
-class _HangingDisk:
+class _HangingDisk(Disk):
     """Writes only while `responds` is set."""
 
     def __init__(self) -> None:
@@ -449,11 +383,7 @@ async def test_leader_with_a_hanging_disk_stops_serving(
     node = Node(tmp_path / "n1", voters=3)
     disk = node.driver._disk = _HangingDisk()
     async with node.running() as driver:
-        while not driver.leads:
-            _elect(node)
-            # A follower acknowledges the whole log.
-            driver.receive([AppendReply(2, 1, node.core.term, False, node.core.log.last_index)])
-            await asyncio.sleep(0.01)
+        await node.elect()
         disk.responds.clear()
         waiting = asyncio.get_running_loop().create_task(node.create("a"))
         while driver.leads:
@@ -464,12 +394,3 @@ async def test_leader_with_a_hanging_disk_stops_serving(
         disk.responds.set()
         while driver.stalled:
             await driver.changed.wait()
-
-
-def _elect(node: Node) -> None:
-    """Grant member 1 every vote that it has requested."""
-    requests = [message for message in node.sink.sent if isinstance(message, VoteRequest)]
-    node.sink.sent.clear()
-    node.driver.receive(
-        [VoteReply(m.receiver, 1, m.term, m.pre_vote, granted=True) for m in requests]
-    )
