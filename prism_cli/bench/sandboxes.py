@@ -109,25 +109,36 @@ def first_command(target: Target, size: Size) -> Round:
 def _first_command(target: Target, runtime: str, count: int) -> dict[str, float]:
     """Measure the SDK in turn with the API alone and, on this machine, with the bare runtime."""
     sdk, api, bare = list[float](), list[float](), list[float]()
-    used_s = 0.0
     bare_argv = _bare_command(runtime) if target.is_local else ()
     for _ in range(count):
         if bare_argv:
             bare.append(_time(lambda: _run_program(*bare_argv)))
         api.append(_time(lambda: _call_api(target, runtime)))
         target.remove_run()
-        used_s -= _machine_cpu_s()
         started = time.perf_counter()
         with target.prism.create(runtime=runtime, labels=target.labels) as sandbox:
             sandbox.run("true", check=True)
             sdk.append(time.perf_counter() - started)
-        used_s += _machine_cpu_s()
     figures = {**latencies_ms(sdk), "ratio_to_api": median(sdk) / median(api)}
     if bare:
         figures["ratio_to_bare"] = median(sdk) / median(bare)
     if target.is_local:
-        figures["cpu_ms"] = used_s / count * 1e3
+        figures["cpu_ms"] = _life_cpu_s(target, runtime, count) * 1e3
     return figures
+
+
+def _life_cpu_s(target: Target, runtime: str, count: int) -> float:
+    """Return the CPU time of the whole machine for a create, a command and a delete.
+
+    A node removes a sandbox after the delete has returned, so the time counts until all are gone.
+    """
+    target.remove_run()
+    before_s = _machine_cpu_s()
+    for _ in range(count):
+        with target.prism.create(runtime=runtime, labels=target.labels) as sandbox:
+            sandbox.run("true", check=True)
+    target.remove_run()
+    return (_machine_cpu_s() - before_s) / count
 
 
 def _runtime(target: Target) -> str:
