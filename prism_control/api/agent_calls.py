@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 from prism.image.v1 import image_pb2
 
 from prism_common.errors import InvalidArgumentError, NodeUnreachableError, PrismError
+from prism_common.rpc.call_end import CallEnd
 from prism_common.rpc.status import RemoteError, failure_from_metadata, from_rpc_error, to_status
 from prism_control.api import validation
 from prism_control.api.forward import Context, time_left_s
@@ -82,13 +83,19 @@ def encode(message: Message | bytes) -> bytes:
     return message if isinstance(message, bytes) else message.SerializeToString()
 
 
-async def pass_on(call: Any, node_name: str) -> AsyncIterator[Any]:
+async def pass_on(call: Any, node_name: str, end: CallEnd | None = None) -> AsyncIterator[Any]:
     """Yield the responses of a call to an agent, and cancel the call when the client is gone.
+
+    Args:
+        call: The call.
+        node_name: The agent's node, for errors.
+        end: Has the status of the call; None: the call has just been started.
 
     Raises:
         RemoteError: The agent reported an error.
         NodeUnreachableError: The agent does not answer.
     """
+    end = end or CallEnd(call)
     try:
         if (failure := await early_failure(call)) is not None:
             raise failure
@@ -98,7 +105,10 @@ async def pass_on(call: Any, node_name: str) -> AsyncIterator[Any]:
         async for response in call:
             yield response
     except grpc.aio.AioRpcError as error:
-        raise agent_error(error, node_name) from None
+        # If the client was still sending, `error` can hide how the agent has ended the call.
+        status = await end.error()
+        if status is not None or isinstance(call, Awaitable):
+            raise agent_error(status or error, node_name) from None
     finally:
         call.cancel()
 

@@ -5,7 +5,6 @@ from contextlib import suppress
 from typing import Any
 
 import grpc
-import grpc.aio
 
 from prism_client.aio.connection import Connection, Link
 from prism_common.rpc.call_end import CallEnd
@@ -53,11 +52,11 @@ class RequestStream:
         Raises:
             RemoteError: The call has failed.
         """
-        response = grpc.aio.EOF
         with suppress(grpc.RpcError):
-            response = await self._call.read()
-        if response is not grpc.aio.EOF:
-            return response
+            # After a failed write, `read` of the call drops the responses that have arrived.
+            async for response in self._call:
+                return response
+            await self._call.read()  # raises CancelledError if an earlier read was cancelled
         await self._raise_error()
         return None
 

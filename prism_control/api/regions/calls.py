@@ -161,9 +161,9 @@ class RegionCalls:
             async for response in call:
                 self._silent_since_s.pop(row.cluster_id, None)
                 yield response
-        except grpc.aio.AioRpcError as error:
-            remote = from_rpc_error(await end.error() or error)
-            raise self._note_failure(row, turn, remote) from None
+        except grpc.aio.AioRpcError:
+            if (error := await end.error()) is not None:
+                raise self._note_failure(row, turn, from_rpc_error(error)) from None
         finally:
             call.cancel()
 

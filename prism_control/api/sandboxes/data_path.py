@@ -22,6 +22,7 @@ from prism_common.errors import (
 )
 from prism_common.limits import MIB
 from prism_common.names import shorten
+from prism_common.rpc.call_end import CallEnd
 from prism_control.api import validation
 from prism_control.api.agent_calls import (
     call_agent,
@@ -149,11 +150,11 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         if row.state is SandboxState.READY:
             # The agent has reported it as READY. If it is gone by now, the exec must fail at once.
             start.wait_ready = False
-            call = self._call(row, "Exec", requests, context)
+            call, end = self._call(row, "Exec", requests, context), None
         else:
             with self._waiting_execs.admit(caller.client.get(), first.ByteSize()):
-                row, call = await self._exec_early(row, requests, context)
-        async for response in pass_on(call, row.node_name):
+                row, call, end = await self._exec_early(row, requests, context)
+        async for response in pass_on(call, row.node_name, end):
             yield response
 
     async def _exec_early(
@@ -161,14 +162,14 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         row: SandboxRow,
         requests: AsyncIterator[Message | bytes],
         context: Context,
-    ) -> tuple[SandboxRow, Any]:
+    ) -> tuple[SandboxRow, Any, CallEnd]:
         """Start an exec in a sandbox that does not run yet; return when its agent has answered.
 
         The agent waits until the sandbox runs. This method watches the replicated state in the
         meantime, because only this state shows that the sandbox will not run on this node.
 
         Returns:
-            The sandbox with its node, and the call to the agent.
+            The sandbox with its node, the call to the agent, and its status.
 
         Raises:
             SandboxGoneError, WrongStateError, NodeUnreachableError: The sandbox will not run there.
@@ -180,6 +181,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         )
         row = await self._waiter.wait_placed(row.id, deadline_s)
         call = self._call(row, "Exec", requests, context)
+        end = CallEnd(call)
         try:
             async with asyncio.TaskGroup() as tasks:
                 answer = tasks.create_task(early_failure(call))
@@ -193,7 +195,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         except BaseException:
             call.cancel()
             raise
-        return row, call
+        return row, call, end
 
     async def MeasureSandboxes(
         self, request: sandbox_pb2.MeasureSandboxesRequest, context: Context
