@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 
 import typer
 from google.rpc import error_details_pb2, status_pb2
@@ -10,7 +11,7 @@ from prism.image.v1 import image_pb2 as pb
 
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import EXIT_FAILED, print_failures
-from prism_cli.terminal.output import write_lines
+from prism_cli.terminal.output import write_removed
 from prism_client.aio.connection import Stubs
 from prism_client.sync.client import Client, Request, Response
 from prism_common.errors import PrismError
@@ -62,7 +63,9 @@ def remove_each(
         Exit: Something could not be removed; the status is 1.
     """
     failures: list[tuple[str, PrismError]] = []
-    with Client(settings.client_config()) as client:
+    removed: list[str] = []
+    with Client(settings.client_config()) as client, ExitStack() as at_end:
+        at_end.callback(write_removed, settings.format, removed)  # also after Ctrl-C
         for name in names:
             try:
                 is_removed, failed = remove(client, name)
@@ -71,5 +74,5 @@ def remove_each(
                 continue
             failures += map(as_error, failed)
             if is_removed:
-                write_lines([name])
+                removed.append(name)
     fail_if_any(settings, failures)

@@ -17,8 +17,8 @@ from prism_cli.terminal.output import (
     format_age,
     format_time,
     write_change,
-    write_lines,
     write_list,
+    write_removed,
 )
 from prism_client.enums import enum_name
 from prism_client.sync.client import Client
@@ -133,7 +133,7 @@ def rm(settings: Settings, token: _Token) -> None:
     """Revoke a token. All control nodes refuse it within a second."""
     request = access_pb2.RevokeTokenRequest(token=token)
     call(settings, lambda stubs: stubs.access.RevokeToken, request)
-    write_lines([token])
+    write_removed(settings.format, [token])
 
 
 def is_in_project(project: str, token: access_pb2.Token) -> bool:

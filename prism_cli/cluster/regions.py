@@ -14,8 +14,8 @@ from prism_cli.terminal.output import (
     format_time,
     write_change,
     write_facts,
-    write_lines,
     write_list,
+    write_removed,
 )
 from prism_common.errors import NotFoundError, WrongStateError
 
@@ -123,7 +123,7 @@ def rm(settings: Settings, name: Name) -> None:
 
 def _remove(settings: Settings, name: str) -> None:
     _call(settings, "RemoveRegion", pb.RemoveRegionRequest(name=name))
-    write_lines([name])
+    write_removed(settings.format, [name])
 
 
 def _list(settings: Settings) -> list[pb.Region]:

@@ -12,7 +12,7 @@ from prism_cli.command import command
 from prism_cli.completion import complete_registry
 from prism_cli.image.docker_config import read_logins
 from prism_cli.settings import Settings
-from prism_cli.terminal.output import Column, format_age, write_change, write_lines, write_list
+from prism_cli.terminal.output import Column, format_age, write_change, write_list, write_removed
 from prism_client.sync.client import Client
 from prism_common.image_names import parse_registry
 
@@ -117,7 +117,7 @@ def logout(
     call(
         settings, lambda stubs: stubs.registries.Logout, image_pb2.LogoutRequest(registry=registry)
     )
-    write_lines([registry])
+    write_removed(settings.format, [registry])
 
 
 @command("logins", examples=["prismctl image logins", "prismctl image logins -o json"])

@@ -44,9 +44,9 @@ Node = Annotated[
 def ls(settings: Settings) -> None:
     """List the nodes with their state, resources and runtimes.
 
-    For CPU, memory and disk, the list shows the sum of the limits of the sandboxes, and what the
-    node offers for them. `(16x)` means that the node offers 16 times what it has, because most
-    sandboxes use far less than their limits. For the real usage: prismctl node top
+    For CPU, memory and disk, the list shows what the node keeps for its sandboxes, and what it
+    offers. That is less than their limits, because most sandboxes use far less. `(16x)` means that
+    the node offers 16 times what it has. For the real usage: prismctl node top
     """
     with Client(settings.client_config()) as client:
         nodes = list_nodes(client)

@@ -9,7 +9,7 @@ from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
-from prism_cli.terminal.output import Column, format_age, write_facts, write_list
+from prism_cli.terminal.output import Column, format_age, write_facts, write_list, write_removed
 from prism_client.enums import enum_name
 
 #: Latest decisions that `info` shows; the API has more.
@@ -165,6 +165,7 @@ def info(settings: Settings, name: Name) -> None:
 def rm(settings: Settings, name: Name) -> None:
     """Remove a node group that has no nodes any more."""
     _call(settings, "DeleteNodeGroup", pb.DeleteNodeGroupRequest(name=name))
+    write_removed(settings.format, [name])
 
 
 def _set(

@@ -31,7 +31,7 @@ def state_of(node: pb.Node) -> str:
 
 
 def _allocated(kind: str, show: Callable[[int], str]) -> Callable[[pb.Node], str]:
-    """Return a function for the limits of the sandboxes, and what the node offers for them.
+    """Return a function for what a node keeps for its sandboxes, and what it offers.
 
     If it offers more than it has, the text says how many times as much: `2/128 (64x)`.
     """

@@ -15,7 +15,7 @@ from prism_cli.project.usage import DAY, USAGE_COLUMNS, add_up, fetch, thirty_da
 from prism_cli.project.views import COLUMNS, facts
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import print_message
-from prism_cli.terminal.output import write_change, write_facts, write_lines, write_list
+from prism_cli.terminal.output import write_change, write_facts, write_list, write_removed
 from prism_client.sync.client import Client
 
 
@@ -157,7 +157,7 @@ def rm(settings: Settings, name: _Name) -> None:
     """Delete a project and its tokens. It must not have any sandboxes."""
     request = project_pb2.DeleteProjectRequest(name=name)
     call(settings, lambda stubs: stubs.projects.DeleteProject, request)
-    write_lines([name])
+    write_removed(settings.format, [name])
 
 
 @command(

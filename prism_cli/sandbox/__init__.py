@@ -1,1 +1,1 @@
-"""`prismctl sandbox`: one module for each command."""
+"""The commands of `prismctl sandbox`."""

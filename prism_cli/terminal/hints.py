@@ -132,6 +132,7 @@ _LIST_COMMANDS: Final = {
     "secret": "prismctl secret ls",
     "project": "prismctl project ls",
     "token": "prismctl token ls",
+    "region": "prismctl region ls",
 }
 #: Names the kind of object in a message: "no node x", "name: there is already a token x".
 _NOUN: Final = re.compile(r"(?:there is (?:no|an?|already an?) |^no |^)(node group|[a-z_]+)")
@@ -202,10 +203,12 @@ def find_hint(error: PrismError, code: str) -> str:
     if state in _COMMAND_OF_STATE and "cause" not in error.metadata:
         return hint_of_state(state, error.metadata["sandbox"])
     if code == "NOT_FOUND":
-        if "registry" in error.message:
-            return ""  # it is not about what exists in the cluster
+        if "registry" in error.message or "`prismctl " in error.message:
+            return ""  # it is not about what exists in the cluster, or has a hint
         return f"see what exists: {_list_command(_noun(error.message))}"
     if code == "ALREADY_EXISTS":
+        if _noun(error.message) == "secret":
+            return "choose another name, or give it a new value with --replace"
         if not (found := _QUOTED_NAME.search(error.message)):
             return "choose another name"
         command = f"{_LIST_COMMANDS[_noun(error.message)].removesuffix('ls')}rm {found[1]}"

@@ -191,6 +191,14 @@ def write_change(output: Format, item: Any, name: str) -> None:
         write_data(output, as_data(item))
 
 
+def write_removed(output: Format, names: Sequence[str]) -> None:
+    """Write the names of removed objects. JSON and YAML get a list, as for sandboxes."""
+    if output in (Format.TABLE, Format.NAME):
+        write_lines(names)
+    else:
+        write_data(output, [{"name": name} for name in names])
+
+
 def as_data(item: Any) -> Any:
     """Return a message, or an object with `as_data`, as data for JSON and YAML."""
     if isinstance(item, Message):

@@ -55,8 +55,8 @@ def line_of(result: subprocess.CompletedProcess[bytes], status: int = 1) -> str:
         ),
         (
             errors.AlreadyExistsError("there is a secret 'KEY' already, with another value"),
-            "there is a secret 'KEY' already, with another value; choose another name, or remove "
-            "the old one: prismctl secret rm KEY",
+            "there is a secret 'KEY' already, with another value; choose another name, or give it "
+            "a new value with --replace",
         ),
         (
             errors.NotFoundError("name: there is no volume data", field="name"),

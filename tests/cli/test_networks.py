@@ -61,7 +61,7 @@ def test_a_file_uses_the_same_rules(inline: Run, fake: FakePrism, tmp_path: Path
     assert inline("sandbox", "create", "-f", str(file)).returncode == 0
     created = fake.requests("BatchCreateSandboxes")[0].requests[0]
     assert created.spec.network == WANTED
-    file.write_text("allow: 10.0.0.0/8\n")
+    file.write_text("{allow: 10.0.0.0/8}")  # YAML, although it begins like JSON
     result = inline("sandbox", "create", "-f", str(file))
     assert (result.returncode, b"allow: is not a list" in result.stderr) == (2, True)
 

@@ -120,11 +120,14 @@ async def test_sandbox_gets_secrets_that_reach_no_disk_of_its_node(
         await agent.start()
         assert await digests(sandbox) == [digest(VALUE), digest(CERTIFICATE)]
         new = VALUE[::-1]
+        assert prismctl(control, "secret", "create", "KEY", given=new).endswith("with --replace")
         assert prismctl(control, "secret", "create", "KEY", "--replace", given=new) == "KEY"
         async with asyncio.timeout(60):
             while (await digests(sandbox))[0] != digest(new):
                 pass
         assert "is used by sandbox a" in prismctl(control, "secret", "rm", "KEY")
+        prismctl(control, "secret", "create", "UNUSED", given=new)
+        assert prismctl(control, "-o", "yaml", "secret", "rm", "UNUSED") == "- name: UNUSED"
 
     shown += prismctl(control, "sandbox", "info", "a", "-o", "json")
     backup = cluster_pb2_grpc.ClusterServiceStub(control.channel).Backup(

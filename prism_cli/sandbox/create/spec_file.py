@@ -79,7 +79,8 @@ class _Entry:
 
 
 def _entries(path: str, text: str) -> Iterator[_Entry]:
-    if path.endswith(".json") or text.lstrip()[:1] in ("{", "["):
+    looks_like_json = text.lstrip()[:1] in ("{", "[") and not path.endswith((".yaml", ".yml"))
+    if path.endswith(".json") or looks_like_json:
         yield from _json_entries(text, path)
     else:
         yield from _yaml_entries(text, path)
