@@ -66,7 +66,8 @@ class PortStream:
             RemoteError: The connection broke.
         """
         try:
-            while (response := await self._call.read()) is not grpc.aio.EOF:
+            # After a failed write, `read` of the call drops the responses that have arrived.
+            async for response in self._call:
                 kind = response.WhichOneof("response")
                 if kind == "eof" or (kind == "data" and response.data):
                     return response.data  # type: ignore[no-any-return]
@@ -196,7 +197,7 @@ class PortForwarder:
             try:
                 with contextlib.suppress(asyncio.InvalidStateError):
                     await call.write(start)
-                if await call.read() is not grpc.aio.EOF:
+                async for _ in call:
                     return PortStream(call)
                 await _raise_for_status(call)
             except grpc.aio.AioRpcError as rpc_error:

@@ -71,6 +71,8 @@ class AsyncProcess:
         self._exit: pb.ExecExit | None = None
         #: The beginning of a line whose end has not arrived.
         self._line = b""
+        #: Several tasks can wait for the command, such as a reader and the end of a `with` block.
+        self._receiving = asyncio.Lock()
 
     @property
     def id(self) -> str:
@@ -115,12 +117,13 @@ class AsyncProcess:
 
     async def _receive(self) -> Output | None:
         """Return the next part of the output; None after the end."""
-        if self._exit is not None:
-            return None
-        received = await self._stream.receive()
-        if isinstance(received, pb.ExecExit):
-            self._exit = received
-            return None
+        async with self._receiving:
+            if self._exit is not None:
+                return None
+            received = await self._stream.receive()
+            if isinstance(received, pb.ExecExit):
+                self._exit = received
+                return None
         is_error = received.stream == pb.OUTPUT_STREAM_STDERR
         return Output("stderr" if is_error else "stdout", received.data)
 

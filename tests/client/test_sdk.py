@@ -102,6 +102,12 @@ async def test_text_is_run_by_a_shell_and_input_is_sent(fake: FakePrism) -> None
     assert start.on_disconnect == pb.ON_DISCONNECT_KILL
 
 
+async def test_several_tasks_can_wait_for_a_command(fake: FakePrism) -> None:
+    process = await (await AsyncSandbox.connect("web")).start(["wait"])
+    *results, _ = await asyncio.gather(process.wait(), process.wait(), process.kill())
+    assert [each.signal for each in results] == [signal.SIGKILL, signal.SIGKILL]
+
+
 async def test_cancelled_run_kills_its_command(fake: FakePrism, slack: int) -> None:
     sandbox = await AsyncSandbox.connect("web")
     with pytest.raises(asyncio.TimeoutError):

@@ -23,8 +23,8 @@ class RequestStream:
         self._connection = connection
         self._link = link
         self._call = call
-        #: gRPC allows one write at a time.
-        self._writing = asyncio.Lock()
+        #: gRPC allows one write and one read at a time.
+        self._writing, self._reading = asyncio.Lock(), asyncio.Lock()
         self._end = CallEnd(call)
 
     @property
@@ -52,11 +52,12 @@ class RequestStream:
         Raises:
             RemoteError: The call has failed.
         """
-        with suppress(grpc.RpcError):
-            # After a failed write, `read` of the call drops the responses that have arrived.
-            async for response in self._call:
-                return response
-            await self._call.read()  # raises CancelledError if an earlier read was cancelled
+        async with self._reading:
+            with suppress(grpc.RpcError):
+                # After a failed write, `read` of the call drops the responses that have arrived.
+                async for response in self._call:
+                    return response
+                await self._call.read()  # raises CancelledError if an earlier read was cancelled
         await self._raise_error()
         return None
 

@@ -2,13 +2,16 @@
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import Mock
 
 import grpc.aio
 import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.aio.forwarding import PortStream
 from prism_client.aio.streams.requests import RequestStream
 from prism_common.rpc import call_end
 from prism_common.rpc.status import RemoteError
@@ -23,6 +26,10 @@ async def answer(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[
     yield b"exit"
 
 
+def start(channel: grpc.aio.Channel, requests: Any = None, **codecs: Any) -> Any:
+    return channel.stream_stream("/test/Run", **codecs)(requests)
+
+
 @pytest.fixture
 async def method(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
     monkeypatch.setattr(call_end, "_STATUS_TIMEOUT_S", 30.0)
@@ -31,7 +38,7 @@ async def method(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-        yield channel.stream_stream("/test/Run")
+        yield functools.partial(start, channel)
     await server.stop(None)
 
 
@@ -65,3 +72,15 @@ async def test_client_gets_the_responses_that_came_before_a_failed_write(method:
         while True:
             await call.write(b"input")
     assert [await stream.read() for _ in range(3)] == [b"output", b"exit", None]
+
+
+async def test_connection_to_a_port_gets_the_data_that_came_before_its_end(method: Any) -> None:
+    stream = PortStream(
+        method(
+            request_serializer=lambda request: request.data,
+            response_deserializer=lambda data: pb.ForwardPortResponse(data=data),
+        )
+    )
+    while await stream.send(b"input"):
+        pass
+    assert [await stream.receive(), await stream.receive()] == [b"output", b"exit"]
