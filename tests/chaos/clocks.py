@@ -29,8 +29,8 @@ async def clock_ahead(cluster: ChaosCluster) -> float:
         return (await stub.CreateSandbox(request, timeout=10)).id
 
     async def exists(sandbox: str) -> bool:
-        listed = await stub.ListSandboxes(pb.ListSandboxesRequest(page_size=1000), timeout=10)
-        return any(each.id == sandbox for each in listed.sandboxes)
+        found = await stub.GetSandbox(pb.GetSandboxRequest(sandbox=sandbox), timeout=10)
+        return found.state == pb.SANDBOX_STATE_PENDING
 
     kept = await create(3600)
     leader.injector.shift_clock(_JUMP_S)
