@@ -49,7 +49,8 @@ class Server:
         server = await asyncio.get_running_loop().create_server(make, "127.0.0.1", 0)
         reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
         self._cleanup.callback(server.close)
-        self._cleanup.callback(writer.transport.abort)
+        # This keeps the reader too. Without one, asyncio would receive all data and drop it.
+        self._cleanup.callback(lambda: writer.transport.abort())
         writer.write(sent)
         return reader, writer
 
