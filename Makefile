@@ -37,9 +37,10 @@ install:
 install-dev:
 	@deploy/install.sh dev
 
+# A worker that crashes is not replaced: with a new one, pytest can hang at its end.
 test: install-dev ## Run lint and all tests, like CI.
 	@$(BIN)/python -m tests.prepare & $(MAKE) --no-print-directory lint; status=$$?; wait; exit $$status
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0
 
 check: install-dev ## Check style, types and imports, and run the unit tests of what you changed: under a minute.
 	$(BIN)/ruff check .

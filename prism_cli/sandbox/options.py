@@ -154,7 +154,7 @@ Cpu = Annotated[
         "--cpu",
         metavar="CPU",
         parser=quantities.parse_cpu,
-        help="CPU limit in cores, such as 2 or 500m.  [default: 1; a fork: as its original]",
+        help="CPU limit in cores, such as 2 or 500m.  [default: 1; fork keeps the old limit]",
     ),
 ]
 Memory = Annotated[
@@ -163,7 +163,7 @@ Memory = Annotated[
         "--memory",
         metavar="SIZE",
         parser=quantities.parse_bytes,
-        help="Memory limit, such as 1Gi.  [default: 2Gi; a fork: as its original]",
+        help="Memory limit, such as 1Gi.  [default: 2Gi; fork keeps the old limit]",
     ),
 ]
 ReserveCpu = Annotated[

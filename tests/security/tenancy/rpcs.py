@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from threading import Timer
 from typing import Any, Final
 
 import grpc
-from google.protobuf import text_format
+from google.protobuf import descriptor_pool, text_format
 from google.protobuf.descriptor import MethodDescriptor
-from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
@@ -24,6 +25,7 @@ from tests.security.tenancy.answers import Answer, Attempt
 from tests.security.tenancy.requests import is_making, requests
 from tests.security.tenancy.teams import MISSING, TIMEOUT_S, Names
 
+_PROTO: Final = Path(__file__).parents[3] / "proto"
 #: How long to read a stream after its first response, because it may have no end.
 _STREAM_S: Final = 0.3
 #: How long to wait for the first response of a stream.
@@ -35,11 +37,13 @@ _CALLS: Final = 8
 
 def methods(channel: grpc.Channel) -> Iterator[MethodDescriptor]:
     """Yield all methods that a server describes, except those of gRPC itself."""
-    database = ProtoReflectionDescriptorDatabase(channel)
-    pool = DescriptorPool(database)
-    for name in database.get_services():
+    # The types come from the generated code. With types that protobuf had made from the server's
+    # description, it crashed the test process in rare cases.
+    for file in _PROTO.glob("prism/**/*_pb2.py"):
+        importlib.import_module(".".join(file.relative_to(_PROTO).with_suffix("").parts))
+    for name in ProtoReflectionDescriptorDatabase(channel).get_services():
         if not name.startswith("grpc."):
-            yield from pool.FindServiceByName(name).methods
+            yield from descriptor_pool.Default().FindServiceByName(name).methods
 
 
 def _needs(method: MethodDescriptor) -> Role:

@@ -6,7 +6,6 @@ import lzma
 import os
 import subprocess
 import tarfile
-import zlib
 from pathlib import Path
 
 import pytest
@@ -18,6 +17,7 @@ from prism_agent.images.storage import ARCHITECTURE
 from prism_agent.images.store import ImageStore
 from prism_agent.images.worker import process as worker
 from prism_common.errors import InvalidArgumentError
+from tests.archives import hostile_xz
 from tests.image_builder import file, layer
 from tests.unit.agent.images.conftest import refused, small_image
 
@@ -65,22 +65,12 @@ async def test_root_file_system_gives_the_same_image_however_it_is_compressed(
     assert (stored.image.layers[0] / "etc/issue").read_text() == "hello"
 
 
-def xz_with_a_huge_dictionary() -> bytes:
-    content = bytearray(lzma.compress(b"x" * 1000))
-    header = content[12 : 12 + (content[12] + 1) * 4]
-    assert header[2:4] == b"\x21\x01"  # LZMA2, whose property is the size of the dictionary
-    header[4] = 40  # 4 GiB
-    header[-4:] = zlib.crc32(header[:-4]).to_bytes(4, "little")
-    content[12 : 12 + len(header)] = header
-    return bytes(content)
-
-
 @pytest.mark.parametrize(
     ("content", "message"),
     [
         (b"x" * 10_000, "no usable tar file"),
         (layer([file("oci-layout")]), "leave out --rootfs"),
-        (xz_with_a_huge_dictionary(), "Memory usage limit"),
+        (hostile_xz(), "Memory usage limit"),
         (b"", "no usable tar file"),
         (gzip.compress(layer([file("a")]))[:-20], "no usable tar file"),
         (b"\x28\xb5\x2f\xfd" + b"x" * 100, "zstd -dc"),
