@@ -232,8 +232,10 @@ async def test_ports_lead_directly_to_the_node_with_tls(secured: Secured, tmp_pa
         call("POST", "", {"name": "web", "waitUntil": "WAIT_UNTIL_READY"})
         call("PUT", "/web/files?path=/workspace/file", data)
         call("POST", "/web/execs", {"argv": ["python3", "-m", "http.server"], "detach": True})
-        harness.wait_for("the server", lambda: get() == data)
-        assert get() == data
+        # While the port is closed, the gateway also tries the way through a control node.
+        wait = "until (: </dev/tcp/127.0.0.1/8000) 2>/dev/null; do sleep 0.05; done"
+        call("POST", "/web/execs", {"argv": ["bash", "-c", wait]})
+        assert get() == get() == data
     finally:
         await agent.end()
     metrics = secured.gateway.request("GET", "/metrics").body.decode()
