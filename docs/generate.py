@@ -26,7 +26,8 @@ _CLI_INTRO: Final = """\
 as `prismctl COMMAND --help` shows them. [Working with sandboxes](sandboxes.md) explains terminals,
 copying files, limits and networks.
 
-Exit status: 0 success, 1 failure, 2 wrong usage. `run`, `exec`, `shell` and `attach` are like `docker run`:
+Exit status: 0 success, 1 failure, 2 wrong usage or a wrong value.
+`run`, `exec`, `shell` and `attach` are like `docker run`:
 
 | exit status | meaning |
 |---|---|
@@ -36,7 +37,9 @@ Exit status: 0 success, 1 failure, 2 wrong usage. `run`, `exec`, `shell` and `at
 | 128 + N | signal N has ended the command |
 | any other | that of the command |
 
-Results go to standard output, everything else to standard error.
+Results go to standard output, everything else to standard error. `-o json` and `-o yaml` work with every
+command, except where standard output has other data: that of a command in a sandbox, an archive, a script or
+a protocol.
 
 The commands for sandboxes that people need all day have a short form: `prismctl exec` is the same as
 `prismctl sandbox exec`.

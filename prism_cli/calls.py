@@ -1,18 +1,18 @@
 """Calls the cluster for commands, and reports failures of several objects or nodes."""
 
-import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 
-import typer
 from google.rpc import error_details_pb2, status_pb2
 from grpc.aio import UnaryUnaryMultiCallable
 from prism.image.v1 import image_pb2 as pb
+from prism.project.v1 import project_pb2
 
 from prism_cli.settings import Settings
-from prism_cli.terminal.errors import EXIT_FAILED, print_failures
+from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_removed
 from prism_client.aio.connection import Stubs
+from prism_client.failures import to_typed
 from prism_client.sync.client import Client, Request, Response
 from prism_common.errors import PrismError
 from prism_common.rpc.status import DOMAIN, RemoteError
@@ -32,19 +32,7 @@ def as_error(failure: pb.NodeFailure) -> tuple[str, PrismError]:
     """Return the name of the node and its error."""
     status = status_pb2.Status(code=failure.code, message=failure.message)
     status.details.add().Pack(error_details_pb2.ErrorInfo(reason=failure.reason, domain=DOMAIN))
-    return f"node {failure.node_name}", RemoteError(status)
-
-
-def fail_if_any(settings: Settings, failures: Sequence[tuple[str, PrismError]]) -> None:
-    """Print failures, each with what it is about.
-
-    Raises:
-        Exit: There are failures; the status is 1.
-    """
-    if failures:
-        sys.stdout.flush()
-        print_failures(settings, failures)
-        raise typer.Exit(EXIT_FAILED)
+    return f"node {failure.node_name}", to_typed(RemoteError(status))
 
 
 def remove_each(
@@ -60,7 +48,7 @@ def remove_each(
         remove: Removes one. Returns whether anything was removed, and the nodes that failed.
 
     Raises:
-        Exit: Something could not be removed; the status is 1.
+        Exit: Something could not be removed.
     """
     failures: list[tuple[str, PrismError]] = []
     removed: list[str] = []
@@ -76,3 +64,9 @@ def remove_each(
             if is_removed:
                 removed.append(name)
     fail_if_any(settings, failures)
+
+
+def check_project(client: Client) -> None:
+    """Raise NotFoundError if the chosen project does not exist, and is not just empty."""
+    if client.connection.config.project:
+        client.call(lambda stubs: stubs.projects.GetProject, project_pb2.GetProjectRequest())

@@ -54,7 +54,8 @@ def command(
     """Define a command. `prism_cli/app.py` says where users find it.
 
     The function's first parameter gets the Settings, and its docstring is the help. A PrismError
-    becomes one line on standard error and exit status 1, or 125 for `STATUS_COMMANDS`.
+    becomes one line on standard error and exit status 1; 2 if a value is wrong; always 125 for
+    `STATUS_COMMANDS`.
 
     Args:
         name: The name of the command.
@@ -66,7 +67,7 @@ def command(
     def define(function: Callable[..., None]) -> Callable[..., None]:
         @wraps(function)
         def call(context: typer.Context, **given: Any) -> None:
-            from prism_cli.terminal.errors import EXIT_FAILED, exit_on_error
+            from prism_cli.terminal.errors import exit_on_error
 
             options = {key: given.pop(key) for key in list(given) if key.startswith("global_")}
             settings = merge_settings(context.obj, options)
@@ -74,7 +75,7 @@ def command(
                 settings = _enter_region(settings, given)
             if takes:
                 given["argv"] = context.meta[_ARGV]
-            failed = EXIT_PRISM_FAILED if name in STATUS_COMMANDS else EXIT_FAILED
+            failed = EXIT_PRISM_FAILED if name in STATUS_COMMANDS else None
             with exit_on_error(settings, failed):
                 function(settings, **given)
 

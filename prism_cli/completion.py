@@ -187,8 +187,8 @@ def _complete(
 
 def _settings(context: click.Context) -> Settings:
     before = context.find_root().params
-    api, project = (
-        context.params.get(option) or before.get(option)
-        for option in ("global_api", "global_project")
+    api, project, region, timeout = (
+        context.params.get(f"global_{name}") or before.get(f"global_{name}")
+        for name in ("api", "project", "region", "timeout")
     )
-    return Settings(api=api, project=project, timeout=_TIMEOUT_S)
+    return Settings(api=api, project=project, region=region, timeout=timeout or _TIMEOUT_S)

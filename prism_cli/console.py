@@ -1,6 +1,5 @@
 """`prismctl console`: opens the web console."""
 
-import os
 import sys
 import webbrowser
 from html import escape
@@ -9,8 +8,11 @@ from typing import Final
 from urllib.parse import quote, urlencode, urlsplit
 
 from prism_cli.command import command
+from prism_cli.files import write_atomically
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.local import has_desktop
+from prism_cli.terminal.output import write_change
+from prism_common.errors import InvalidArgumentError
 from prism_common.regions import HERE, is_choice
 
 #: Time for the gateway to answer.
@@ -31,15 +33,10 @@ def console(settings: Settings) -> None:
     The link signs you in with your token, so treat it like the token. The console is part of
     the gateway, whose URL is in PRISM_GATEWAY.
     """
-    from prism_cli.terminal.output import write_data, write_lines
-
     config = settings.client_config()
     check_gateway(config.gateway)
     link = make_link(config.gateway, config.token, config.project, config.region)
-    if settings.format in (Format.TABLE, Format.NAME):
-        write_lines([link])
-    else:
-        write_data(settings.format, {"url": link})
+    write_change(settings.format, {"url": link}, link)
     if settings.format is Format.TABLE and sys.stdout.isatty() and has_desktop():
         webbrowser.open(_write_redirect(link).as_uri())
 
@@ -71,7 +68,9 @@ def check_gateway(gateway: str) -> None:
     from prism_cli.terminal.errors import CliError
 
     if not gateway.startswith(("http://", "https://")):
-        raise CliError(f"PRISM_GATEWAY: {gateway} is not a URL, such as http://localhost:8080")
+        raise InvalidArgumentError(
+            f"PRISM_GATEWAY: {gateway} is not a URL, such as http://localhost:8080"
+        )
     page = _page_of(gateway)
     advice = "start one with `prism-gateway`, or set PRISM_GATEWAY to the URL of yours"
     # Browsers use no proxy for this machine either.
@@ -108,8 +107,6 @@ def _write_redirect(link: str) -> Path:
 
     path = redirect_path()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    path.unlink(missing_ok=True)
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with open(descriptor, "w", encoding="utf-8") as file:
-        file.write(f'<meta http-equiv="refresh" content="0; url={escape(link)}">')
+    with write_atomically(path) as file:
+        file.write(f'<meta http-equiv="refresh" content="0; url={escape(link)}">'.encode())
     return path

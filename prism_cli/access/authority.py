@@ -1,7 +1,6 @@
 """Creates the certificates that processes of a cluster use for mutual TLS (docs/adr/0031)."""
 
 import ipaddress
-import os
 import re
 import secrets
 from collections.abc import Sequence
@@ -11,6 +10,7 @@ from typing import Final
 
 from cryptography import x509
 
+from prism_cli.files import write_atomically
 from prism_common.errors import InvalidArgumentError
 from prism_common.names import validate_name
 from prism_common.rpc.tls import PeerRole
@@ -114,10 +114,5 @@ def _host(host: str) -> x509.GeneralName:
 
 
 def _write(path: Path, content: bytes) -> None:
-    """Replace a file atomically. Only its owner can read it."""
-    draft = path.with_name(f".{path.name}.new")
-    draft.unlink(missing_ok=True)
-    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(descriptor, "wb") as file:
+    with write_atomically(path) as file:
         file.write(content)
-    draft.replace(path)

@@ -1,14 +1,14 @@
 """The commands of `prismctl cert`. They use local files only, and no cluster."""
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
 from prism_cli.command import command
+from prism_cli.files import errors_of
 from prism_cli.settings import Settings
-from prism_cli.terminal.errors import CliError
+from prism_cli.terminal.output import write_change
 
 _DIRECTORY: Final = Path("certificates")
 _DAYS_MAX: Final = 36_500
@@ -32,7 +32,9 @@ def init(
     """
     from prism_cli.access import authority
 
-    _write(lambda: authority.create_authority(directory, days))
+    with errors_of(directory, "DIR"):
+        path = authority.create_authority(directory, days)
+    _write_paths(settings, path)
 
 
 @command(
@@ -77,15 +79,12 @@ def issue(
     """
     from prism_cli.access import authority
 
-    _write(lambda: authority.issue(directory, name, hosts or [], days))
+    with errors_of(directory, "--dir"):
+        path = authority.issue(directory, name, hosts or [], days)
+    _write_paths(settings, path)
 
 
-def _write(create: Callable[[], Path]) -> None:
-    """Create files, and print the path of the certificate."""
-    from prism_cli.terminal.output import write_lines
-
-    try:
-        path = create()
-    except OSError as error:
-        raise CliError(f"{error.filename}: {error.strerror}") from None
-    write_lines([str(path)])
+def _write_paths(settings: Settings, certificate: Path) -> None:
+    key = certificate.with_stem(f"{certificate.stem}-key")
+    paths = {"certificate": str(certificate), "key": str(key)}
+    write_change(settings.format, paths, str(certificate))

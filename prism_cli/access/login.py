@@ -13,12 +13,12 @@ from prism_cli.command import command
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError
 from prism_cli.terminal.local import has_desktop
-from prism_cli.terminal.output import Column, format_time, write_one
+from prism_cli.terminal.output import Column, format_time, write_for_programs, write_one
 from prism_client.config import ClientConfig
 from prism_client.credentials import Renewal, find_token, redirect_path, store_token
 from prism_client.enums import enum_name
 from prism_client.sync.client import Client
-from prism_common.errors import PrismError
+from prism_common.errors import InvalidArgumentError, PrismError
 
 #: More than any token has.
 _TOKEN_CHARACTERS_MAX = 4096
@@ -68,7 +68,7 @@ def login(
         with Client(config) as client:
             provider = _find_provider(client)
             if provider.name:
-                _log_in_with_provider(client, config, provider, way)
+                _log_in_with_provider(settings, client, provider, way)
                 return
         if way is not None:
             raise CliError(
@@ -91,6 +91,8 @@ def logout(settings: Settings) -> None:
     redirect_path().unlink(missing_ok=True)
     if token:
         _end_login(replace(config, token=token))
+    result = {"addresses": list(config.addresses), "had_token": bool(token)}
+    write_for_programs(settings.format, result, ",".join(config.addresses))
 
 
 @command("whoami", examples=["prismctl whoami", "prismctl whoami -o name"])
@@ -126,13 +128,11 @@ def _find_provider(client: Client) -> login_pb2.LoginProvider:
 
 
 def _log_in_with_provider(
-    client: Client,
-    config: ClientConfig,
-    provider: login_pb2.LoginProvider,
-    way: Way | None,
+    settings: Settings, client: Client, provider: login_pb2.LoginProvider, way: Way | None
 ) -> None:
     from prism_cli.access.provider import log_in_with_browser, log_in_with_code
 
+    config = client.connection.config
     if way is Way.BROWSER or (way is None and has_desktop()):
         done = log_in_with_browser(client, provider, config.project)
     else:
@@ -144,7 +144,7 @@ def _log_in_with_provider(
         else None
     )
     store_token(config.addresses, done.secret, renewal)
-    _greet(token.name, token.role, token.project)
+    _greet(settings, token)
     if done.other_projects:
         sys.stderr.write(
             f"Your other projects: {', '.join(done.other_projects)}. To use one: "
@@ -158,7 +158,7 @@ def _log_in_with_token(settings: Settings) -> None:
     else:
         text = sys.stdin.read(_TOKEN_CHARACTERS_MAX)
     if not text.strip():
-        raise CliError("no token: write it to standard input")
+        raise InvalidArgumentError("no token: write it to standard input")
     config = settings.client_config(text)
     with Client(config) as client:
         me = client.call(lambda stubs: stubs.access.GetCaller, access_pb2.GetCallerRequest())
@@ -168,12 +168,15 @@ def _log_in_with_token(settings: Settings) -> None:
             "prismctl token create NAME --role operator"
         )
     store_token(config.addresses, config.token)
-    _greet(me.name, me.role, me.project)
+    _greet(settings, me)
 
 
-def _greet(name: str, role: int, project: str) -> None:
-    where = f" of project {project}" if project else ""
-    sys.stderr.write(f"Logged in as {name.partition('#')[0]}, {_role_name(role)}{where}.\n")
+def _greet(settings: Settings, me: access_pb2.Token | access_pb2.Caller) -> None:
+    name = me.name.partition("#")[0]
+    where = f" of project {me.project}" if me.project else ""
+    sys.stderr.write(f"Logged in as {name}, {_role_name(me.role)}{where}.\n")
+    role = enum_name(access_pb2.Role.DESCRIPTOR, me.role)
+    write_for_programs(settings.format, {"name": name, "role": role, "project": me.project}, name)
 
 
 def _role_name(role: int) -> str:

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 from prism.access.v1 import access_pb2
 
-from prism_cli.calls import call
+from prism_cli.calls import call, check_project
 from prism_cli.command import command
 from prism_cli.completion import complete_token
 from prism_cli.settings import Format, Settings
@@ -98,9 +98,12 @@ def ls(settings: Settings) -> None:
     config = settings.client_config()
     with Client(config) as client:
         found = client.call(lambda stubs: stubs.access.ListTokens, access_pb2.ListTokensRequest())
+        tokens = [token for token in found.tokens if _is_in_project(config.project, token)]
+        if not tokens:
+            check_project(client)
     write_list(
         settings.format,
-        [token for token in found.tokens if is_in_project(config.project, token)],
+        tokens,
         (
             Column("NAME", lambda token: token.name),
             Column(
@@ -136,7 +139,7 @@ def rm(settings: Settings, token: _Token) -> None:
     write_removed(settings.format, [token])
 
 
-def is_in_project(project: str, token: access_pb2.Token) -> bool:
+def _is_in_project(project: str, token: access_pb2.Token) -> bool:
     """Return whether a token belongs to a project; "" means all projects."""
     if not project:
         return True

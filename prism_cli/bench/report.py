@@ -1,6 +1,5 @@
 """Writes the results as a table, as Markdown and as JSON, and describes the machine."""
 
-import contextlib
 import json
 import os
 import platform
@@ -13,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from prism_cli.bench.figures import Bar, Outcome
-from prism_cli.terminal.errors import CliError
+from prism_cli.files import errors_of, write_atomically
 from prism_common import __version__
 
 #: Suffixes of figure names, and the units that are printed instead. `_per_s` also ends with `_s`.
@@ -108,19 +107,9 @@ def as_data(machine: Mapping[str, str], outcomes: Sequence[Outcome]) -> dict[str
 
 
 def write_json(path: Path, machine: Mapping[str, str], outcomes: Sequence[Outcome]) -> None:
-    """Write the results as JSON. The file is replaced atomically.
-
-    Raises:
-        CliError: The file cannot be written.
-    """
-    partial = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        partial.write_text(json.dumps(as_data(machine, outcomes), indent=2) + "\n")
-        partial.replace(path)
-    except OSError as error:
-        with contextlib.suppress(OSError):
-            partial.unlink(missing_ok=True)
-        raise CliError(f"--json: {path}: {error.strerror}") from None
+    """Write the results as JSON. The file is replaced atomically."""
+    with errors_of(path, "--json"), write_atomically(path, 0o666) as file:
+        file.write(json.dumps(as_data(machine, outcomes), indent=2).encode() + b"\n")
 
 
 def fsync_p50_ms(directory: Path) -> float:

@@ -12,17 +12,16 @@ import typer
 from prism.image.v1 import image_pb2
 from prism.image.v1.image_pb2 import NodeFailure
 
-from prism_cli.calls import as_error, call, fail_if_any, remove_each
+from prism_cli.calls import as_error, call, remove_each
 from prism_cli.command import command
 from prism_cli.completion import complete_image, complete_node
 from prism_cli.image.views import COLUMNS, facts, name_of
-from prism_cli.settings import Format, Settings
+from prism_cli.settings import Settings
+from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import (
-    as_data,
     write_change,
-    write_data,
+    write_each,
     write_facts,
-    write_lines,
     write_list,
 )
 from prism_cli.terminal.progress import progress
@@ -261,10 +260,7 @@ def import_(
                 shared=shared, rootfs=rootfs,
             )
         )  # fmt: skip
-    if settings.format in (Format.TABLE, Format.NAME):
-        write_lines(name_of(image) for image in response.images)
-    else:
-        write_data(settings.format, [as_data(image) for image in response.images])
+    write_each(settings.format, response.images, map(name_of, response.images))
     fail_if_any(settings, [as_error(failure) for failure in response.failures])
 
 

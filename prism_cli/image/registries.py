@@ -12,7 +12,14 @@ from prism_cli.command import command
 from prism_cli.completion import complete_registry
 from prism_cli.image.docker_config import read_logins
 from prism_cli.settings import Settings
-from prism_cli.terminal.output import Column, format_age, write_change, write_list, write_removed
+from prism_cli.terminal.output import (
+    Column,
+    format_age,
+    write_change,
+    write_each,
+    write_list,
+    write_removed,
+)
 from prism_client.sync.client import Client
 from prism_common.image_names import parse_registry
 
@@ -75,9 +82,11 @@ def login(
     else:
         requests = read_logins(file, registry)
     with Client(settings.client_config()) as client:
-        for request in requests:
-            stored = client.call(lambda stubs: stubs.registries.Login, request)
-            write_change(settings.format, stored, stored.registry)
+        stored = [client.call(lambda stubs: stubs.registries.Login, each) for each in requests]
+    if file is None:
+        write_change(settings.format, stored[0], stored[0].registry)
+    else:
+        write_each(settings.format, stored, (each.registry for each in stored))
 
 
 def _read_login(registry: str, username: str, password_stdin: bool) -> image_pb2.LoginRequest:

@@ -1,18 +1,20 @@
 """`prismctl sandbox commit`, and the commands that send images to other machines."""
 
 import sys
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Annotated
+from typing import IO, Annotated
 
 import typer
 
 from prism_cli.command import command
 from prism_cli.completion import complete_node
+from prism_cli.files import errors_of, write_atomically
 from prism_cli.image.commands import Image
 from prism_cli.image.views import name_of
 from prism_cli.sandbox.options import Name
 from prism_cli.settings import Settings
-from prism_cli.terminal.output import spinner, write_change
+from prism_cli.terminal.output import spinner, write_change, write_for_programs
 from prism_cli.terminal.progress import progress
 from prism_client.aio.images import commit_sandbox, export_image, push_image
 from prism_client.sync.client import Client
@@ -87,27 +89,19 @@ def export(
     """Write an image into a file for docker load, podman load and prismctl image import."""
     if file == "-" and sys.stdout.isatty():
         raise typer.BadParameter("standard output is a terminal", param_hint="'FILE'")
-    draft = Path(f"{file}.part")
-    with (
-        Client(settings.client_config()) as client,
-        progress(f"receiving {image}", None, "bytes") as advance,
-    ):
-        parts = iterate(export_image(client.connection, image, node))
-        if file == "-":
-            for data in parts:
-                sys.stdout.buffer.write(data)
-                advance(len(data))
-            return
-        try:
-            with draft.open("wb") as target:
-                for data in parts:
-                    target.write(data)
-                    advance(len(data))
-            draft.replace(file)
-        except OSError as error:
-            raise typer.BadParameter(f"{file}: {error.strerror}", param_hint="'FILE'") from None
-        finally:
-            draft.unlink(missing_ok=True)
+    size = 0
+    with ExitStack() as stack:
+        target: IO[bytes] = sys.stdout.buffer
+        if file != "-":
+            stack.enter_context(errors_of(Path(file), "FILE"))
+            target = stack.enter_context(write_atomically(Path(file), 0o666))
+        client = stack.enter_context(Client(settings.client_config()))
+        advance = stack.enter_context(progress(f"receiving {image}", None, "bytes"))
+        for data in iterate(export_image(client.connection, image, node)):
+            size += target.write(data)
+            advance(len(data))
+    if file != "-":
+        write_for_programs(settings.format, {"file": file, "size_bytes": size}, file)
 
 
 @command(

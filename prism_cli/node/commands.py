@@ -23,6 +23,7 @@ from prism_cli.terminal.output import (
     write_change,
     write_facts,
     write_list,
+    write_removed,
     write_rounds,
 )
 from prism_client.aio.options import to_duration
@@ -200,3 +201,4 @@ def rm(settings: Settings, node: Node) -> None:
     """
     request = node_pb2.DeleteNodeRequest(node=node)
     call(settings, lambda stubs: stubs.nodes.DeleteNode, request)
+    write_removed(settings.format, [node])

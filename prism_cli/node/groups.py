@@ -9,6 +9,7 @@ from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
+from prism_cli.terminal.errors import nothing_to_change
 from prism_cli.terminal.output import Column, format_age, write_facts, write_list, write_removed
 from prism_client.enums import enum_name
 
@@ -131,10 +132,17 @@ def change(
     ] = None,
 ) -> None:
     """Change a node group. What you do not give stays as it is."""
+    changes = (maximum, minimum, option, idle, start_timeout, price, schedule)
+    if all(each is None for each in (*changes, remove_option)):
+        raise nothing_to_change()
     group = _call(settings, "GetNodeGroup", pb.GetNodeGroupRequest(name=name))
-    for key in remove_option or ():
-        group.options.pop(key, None)
-    _set(group, maximum, minimum, option, idle, start_timeout, price, schedule)
+    for key in set(remove_option or ()):
+        if key not in group.options:
+            raise typer.BadParameter(
+                f"the group has no option {key!r}", param_hint="'--remove-option'"
+            )
+        del group.options[key]
+    _set(group, *changes)
     _write(settings, _call(settings, "UpdateNodeGroup", pb.UpdateNodeGroupRequest(group=group)))
 
 

@@ -7,14 +7,14 @@ from typing import Annotated
 import typer
 from prism.project.v1 import project_pb2
 
-from prism_cli.calls import call
+from prism_cli.calls import call, check_project
 from prism_cli.command import command
 from prism_cli.completion import complete_project
 from prism_cli.project.quota import takes_quota
 from prism_cli.project.usage import DAY, USAGE_COLUMNS, add_up, fetch, thirty_days_ago, write_csv
 from prism_cli.project.views import COLUMNS, facts
 from prism_cli.settings import Format, Settings
-from prism_cli.terminal.errors import print_message
+from prism_cli.terminal.errors import nothing_to_change, print_message
 from prism_cli.terminal.output import write_change, write_facts, write_list, write_removed
 from prism_client.sync.client import Client
 
@@ -118,6 +118,8 @@ def update(
     placement: _Placement = None,
 ) -> None:
     """Change limits of a project. Existing sandboxes are not affected, even above a new limit."""
+    if not (quota.ListFields() or weight or regions or placement):
+        raise nothing_to_change()
     request = project_pb2.UpdateProjectRequest(
         name=name,
         quota=quota,
@@ -193,6 +195,8 @@ def usage(
     """
     with Client(settings.client_config()) as client:
         rows = add_up(fetch(client, first_day or thirty_days_ago(), last_day), daily=daily)
+        if not rows:  # a project that was removed still has its usage
+            check_project(client)
     if file_format is FileFormat.CSV:
         write_csv(rows, daily=daily)
         return

@@ -25,7 +25,14 @@ from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
 from prism_cli.terminal.errors import CliError, SignalExitError, print_message
 from prism_cli.terminal.local import LocalTerminal
-from prism_cli.terminal.output import Column, format_age, spinner, write_change, write_list
+from prism_cli.terminal.output import (
+    Column,
+    format_age,
+    spinner,
+    write_change,
+    write_for_programs,
+    write_list,
+)
 from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.watching import READY, starts_now, wait_until
 from prism_client.failures import had_no_effect, may_have_had_effect
@@ -310,6 +317,7 @@ def kill(
         sandbox=name, exec_id=exec_id, signal=signal_number or signal.SIGKILL
     )
     call(settings, lambda stubs: stubs.sandboxes.SignalExec, request)
+    write_for_programs(settings.format, {"exec_id": exec_id, "signal": request.signal}, exec_id)
 
 
 @command(

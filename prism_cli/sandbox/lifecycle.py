@@ -19,7 +19,7 @@ from prism_cli.sandbox.results import (
 )
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
-from prism_cli.terminal.errors import EXIT_FAILED, print_failures, print_message
+from prism_cli.terminal.errors import exit_status, print_failures, print_message
 from prism_cli.terminal.output import spinner
 from prism_client.aio.batches import delete_sandboxes
 from prism_client.aio.options import new_request_id, to_duration
@@ -276,7 +276,7 @@ def _remove(settings: Settings, chosen: list[tuple[str, str]], *, force: bool, w
     with client, write_results_at_end(batch, write, "removed"):
         send_all(batch, "removing sandboxes")
     if batch.failed:
-        raise typer.Exit(EXIT_FAILED)
+        raise typer.Exit(exit_status(batch.failed.values()))
 
 
 def remove_sandbox(client: Client, name: str, *, force: bool, wait: bool) -> sandbox_pb2.Sandbox:

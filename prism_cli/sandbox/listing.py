@@ -4,6 +4,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from prism.node.v1 import node_pb2
 from prism.region.v1.region_pb2 import Region
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -25,10 +26,19 @@ from prism_cli.terminal.output import (
     write_list,
     write_record,
 )
-from prism_client.aio.regions import RegionWatch, full_name, list_everywhere, set_region
+from prism_client.aio.connection import Connection
+from prism_client.aio.regions import (
+    RegionWatch,
+    ask_regions,
+    full_name,
+    list_everywhere,
+    set_region,
+)
 from prism_client.aio.watching import list_and_watch, list_sandboxes
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
+from prism_common.errors import NotFoundError
+from prism_common.names import shorten
 
 #: How often the live table is drawn. Several changes may come between two frames.
 _FRAMES_PER_S: Final = 4
@@ -78,6 +88,9 @@ class Listing:
     def run(self, follow: bool, *, all_regions: bool = False) -> None:
         """Write the list; with `follow`, also write each change until interrupted."""
         self._all_regions = all_regions
+        # Only the leader lists nodes, and a stale list must work without one.
+        if self._node and self._consistency != pb.CONSISTENCY_STALE:
+            run(self._check_node())
         if not follow:
             self._list()
             write_list(
@@ -94,6 +107,27 @@ class Listing:
         else:
             for sandbox in self._changes():
                 write_record(self._output, sandbox, sandbox.name)
+
+    async def _check_node(self) -> None:
+        """Raise NotFoundError if there is no such node, so that it does not look empty."""
+
+        async def knows(connection: Connection, timeout_s: float) -> bool:
+            request = node_pb2.ListNodesRequest()
+            async for page in connection.pages(lambda s: s.nodes.ListNodes, request, timeout_s):
+                if any(self._node in (node.id, node.name) for node in page.nodes):
+                    return True
+            # A node that was removed can still have LOST sandboxes.
+            lost = pb.ListSandboxesRequest(node=self._node, all_projects=self._all_projects)
+            return bool((await list_sandboxes(connection, lost, timeout_s))[0])
+
+        connection = self._client.connection
+        if self._all_regions:
+            answers, silent = await ask_regions(connection, knows)
+            may_exist = bool(silent) or any(answer for _, answer in answers)
+        else:
+            may_exist = await knows(connection, connection.timeout_s)
+        if not may_exist:
+            raise NotFoundError(f"no node {shorten(self._node)}: see `prismctl node ls`")
 
     def _request(self) -> pb.ListSandboxesRequest:
         return pb.ListSandboxesRequest(

@@ -133,14 +133,16 @@ def url(
         else:
             write_data(settings.format, {"url": made, "sandbox": sandbox.name, "port": port})
         sys.stdout.flush()
-        if problem := run(_find_problem(connection, sandbox, port)):
+        if problem := run(_find_problem(connection, sandbox, port, settings.timeout)):
             print_message(problem)
 
 
-async def _find_problem(connection: Connection, sandbox: pb.Sandbox, port: int) -> str:
+async def _find_problem(
+    connection: Connection, sandbox: pb.Sandbox, port: int, timeout_s: float | None
+) -> str:
     """Return why the URL of a port does not work yet, with the next step; empty: nothing is known.
 
-    The URL is valid in any case, so this does not wait long for a busy node.
+    The URL is valid in any case, so without `timeout_s` this does not wait long for a busy node.
     """
     region = connection.region
     if region and tag_of_sandbox(sandbox.id) != tag_of_region(region):
@@ -149,7 +151,7 @@ async def _find_problem(connection: Connection, sandbox: pb.Sandbox, port: int) 
             "can open the URL: set PRISM_GATEWAY"
         )
     try:
-        async with asyncio.timeout(_CHECK_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s or _CHECK_TIMEOUT_S):
             if await PortForwarder(connection, sandbox).is_open(port):
                 return ""
     except WrongStateError as error:

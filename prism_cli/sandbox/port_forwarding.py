@@ -19,7 +19,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
 from prism_client.enums import state_name
 from prism_client.sync.client import Client
-from prism_common.errors import PrismError
+from prism_common.errors import InvalidArgumentError, PrismError
 
 #: Connections that wait to be accepted: a browser opens a few at a time, a load test many.
 _BACKLOG = 256
@@ -92,14 +92,17 @@ def _listen(address: str, port: int, name: str, remote: int) -> socket.socket:
     """Return a socket that listens on a local port.
 
     Raises:
-        CliError: The address or the port is not available.
+        InvalidArgumentError: This machine does not have the address.
+        CliError: The port is not available.
     """
     try:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         return socket.create_server((address, port), family=family, backlog=_BACKLOG)
-    except socket.gaierror:
-        raise CliError(f"--address: {address!r} is not an address of this machine") from None
     except OSError as error:
+        # An error of the name resolution has a negative number.
+        if error.errno == errno.EADDRNOTAVAIL or (error.errno or 0) < 0:
+            problem = f"--address: {address!r} is not an address of this machine"
+            raise InvalidArgumentError(problem) from None
         hint = ""
         if error.errno in (errno.EADDRINUSE, errno.EACCES):
             hint = f"; use any free port: prismctl sandbox port {name} 0:{remote}"

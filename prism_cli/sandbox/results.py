@@ -4,15 +4,13 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import typer
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.views import describe_progress
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import (
-    EXIT_FAILED,
     SignalExitError,
-    print_failures,
+    fail_if_any,
     print_message,
 )
 from prism_cli.terminal.output import as_data, write_change, write_data, write_lines
@@ -61,7 +59,7 @@ def write_changes(
     sandboxes: Collection[pb.Sandbox],
     failures: Sequence[tuple[str, PrismError]],
 ) -> None:
-    """Write the results of a command that changes sandboxes. Exit with status 1 if some failed.
+    """Write the results of a command that changes sandboxes. Exit if some failed.
 
     Args:
         settings: Of the command.
@@ -74,9 +72,7 @@ def write_changes(
         write_results(settings, sandboxes, [sandbox.name for sandbox in sandboxes])
     elif sandboxes:
         write_result(settings, *sandboxes)
-    if failures:
-        print_failures(settings, [(name if total > 1 else "", error) for name, error in failures])
-        raise typer.Exit(EXIT_FAILED)
+    fail_if_any(settings, [(name if total > 1 else "", error) for name, error in failures])
 
 
 def send_all(batch: Batch[Any], title: str) -> None:

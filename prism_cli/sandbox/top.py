@@ -78,6 +78,8 @@ def top(
     with Client(settings.client_config()) as client:
         meter = Meter(client.connection, names or [], labels, sort.value, all_regions=all_regions)
         if watch:
+            if names:
+                run(meter.check_names())
             rounds = iterate(meter.watch(every or _EVERY_S_DEFAULT))
             write_rounds(settings.format, rounds, COLUMNS, attrgetter("name"))
         else:

@@ -12,6 +12,7 @@ from prism_cli.sandbox.options import Allow, AllowDns, Names, make_network
 from prism_cli.sandbox.results import write_changes
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
+from prism_cli.terminal.errors import nothing_to_change
 from prism_client.aio.options import new_request_id
 from prism_client.errors import UnreachableError
 from prism_client.sync.client import Client
@@ -147,10 +148,7 @@ def update(
         )
     network = make_network("egress" if deny_all else "", allow, allow_dns)
     if not limits.ByteSize() and not labels and ttl is None and network is None:
-        raise typer.BadParameter(
-            "nothing to change; give one of --cpu, --memory, --reserve-cpu, --reserve-memory, "
-            "--disk, --processes, --ttl, --label, --allow, --allow-dns, --deny-all"
-        )
+        raise nothing_to_change()
     changes = {
         "limits": limits,
         "labels": labels,

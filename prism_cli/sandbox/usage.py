@@ -24,7 +24,13 @@ from prism_cli.terminal.errors import CliError
 from prism_cli.terminal.output import Column, message_to_dict, name_order
 from prism_cli.terminal.quantities import format_cpu
 from prism_client.aio.connection import Connection, Link
-from prism_client.aio.regions import RegionWatch, ask_regions, full_name, set_region
+from prism_client.aio.regions import (
+    RegionWatch,
+    ask_regions,
+    full_name,
+    list_everywhere,
+    set_region,
+)
 from prism_client.aio.watching import list_sandboxes
 from prism_client.enums import state_name
 from prism_client.failures import Deadline
@@ -175,6 +181,17 @@ class Meter:
             self._note(region, answer)
             if region.is_here:
                 yield self._sorted()
+
+    async def check_names(self) -> None:
+        """Raise CliError if a name matches no sandbox. One that does not run may start later."""
+        request, silent = pb.ListSandboxesRequest(), list[Region]()
+        if self._all_regions:
+            found, silent = await list_everywhere(self._connection, request)
+        else:
+            found, _ = await list_sandboxes(self._connection, request)
+        unknown = self._names - {text for each in found for text in (each.name, each.id)}
+        if unknown and not silent:
+            raise CliError(f"no sandbox has this name: {', '.join(sorted(unknown))}")
 
     def raise_missing(self) -> None:
         """Raise CliError if a name matches no sandbox with processes."""

@@ -6,12 +6,13 @@ from typing import Annotated
 import typer
 from prism.image.v1.image_pb2 import NodeFailure
 
-from prism_cli.calls import as_error, fail_if_any, remove_each
+from prism_cli.calls import as_error, remove_each
 from prism_cli.command import command
 from prism_cli.completion import complete_snapshot
 from prism_cli.image.commands import AllNodes, PullNode, pull_on_nodes
 from prism_cli.settings import Settings
 from prism_cli.snapshot.views import COLUMNS, facts
+from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_facts, write_list
 from prism_client.aio.images import delete_snapshot, get_snapshot, list_snapshots
 from prism_client.sync.client import Client

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from prism_cli.files import errors_of, write_atomically
 from prism_cli.ssh.hosts import DEFAULT_USER, DOMAIN, load_host_key, ssh_directory
 from prism_cli.terminal.errors import CliError
 
@@ -82,7 +83,7 @@ def include(config: Path) -> bool:
     text, line = _read(path), f"Include {_quote(config)}"
     if line in text.splitlines():
         return False
-    with _errors_of(path.parent):
+    with errors_of(path.parent):
         path.parent.mkdir(mode=0o700, exist_ok=True)
     # At the beginning: further down the line would belong to a `Host` section.
     _write(path, f"{_COMMENT}\n{line}\n{text and chr(10)}{text}")
@@ -104,7 +105,7 @@ def exclude(config: Path) -> bool:
     if kept or path.is_symlink():
         _write(path, kept)
     else:
-        with _errors_of(path):
+        with errors_of(path):
             path.unlink()
         with contextlib.suppress(OSError):  # not empty
             path.parent.rmdir()
@@ -114,7 +115,7 @@ def exclude(config: Path) -> bool:
 def remove_files() -> None:
     """Delete what `write_config` has written."""
     for name in ("config", "known_hosts", "host_key"):
-        with _errors_of(ssh_directory() / name):
+        with errors_of(ssh_directory() / name):
             (ssh_directory() / name).unlink(missing_ok=True)
     with contextlib.suppress(OSError):  # not empty, or not there
         ssh_directory().rmdir()
@@ -136,27 +137,16 @@ def _quote(path: Path) -> str:
 
 
 def _read(path: Path) -> str:
-    with _errors_of(path):
+    with errors_of(path):
         # Bytes that are not UTF-8 stay as they are.
         return path.read_text(encoding="utf-8", errors="surrogateescape") if path.exists() else ""
 
 
 def _write(path: Path, text: str) -> None:
     """Replace a file at once, and keep its mode. If it is a link, replace its target."""
-    with _errors_of(path):
+    with errors_of(path):
         target = path.resolve()
         mode = target.stat().st_mode & 0o777 if target.exists() else 0o600
-        fresh = target.with_name(f"{target.name}.{os.getpid()}")
-        descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with open(descriptor, "w", encoding="utf-8", errors="surrogateescape") as file:
-            file.write(text)
-        fresh.chmod(mode)
-        fresh.replace(target)
-
-
-@contextlib.contextmanager
-def _errors_of(path: Path):  # type: ignore[no-untyped-def]
-    try:
-        yield
-    except OSError as error:
-        raise CliError(f"{path}: {error.strerror}") from None
+        with write_atomically(target) as file:
+            file.write(text.encode(errors="surrogateescape"))
+            os.fchmod(file.fileno(), mode)

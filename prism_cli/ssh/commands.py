@@ -1,11 +1,12 @@
 """`prismctl ssh`: lets ssh, scp, rsync, git and editors work in sandboxes."""
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from prism_cli.command import command
-from prism_cli.settings import Settings
+from prism_cli.settings import Format, Settings
+from prism_cli.terminal.output import write_for_programs, write_lines
 
 
 @command(
@@ -32,13 +33,13 @@ def setup(
 
     from prism_cli.ssh import client_config
     from prism_cli.ssh.hosts import ssh_directory
-    from prism_cli.terminal.output import write_lines
 
     path = client_config.user_config()
     if remove:
         is_removed = client_config.exclude(ssh_directory() / "config")
         client_config.remove_files()
-        write_lines([f"removed the line from {path}" if is_removed else f"{path} has no such line"])
+        said = f"removed the line from {path}" if is_removed else f"{path} has no such line"
+        _write(settings, {"file": str(path), "changed": is_removed}, [said])
         return
     options = {
         "--api": settings.api,
@@ -50,20 +51,25 @@ def setup(
         [f"{name}={value}" for name, value in options.items() if value is not None]
     )
     is_new = client_config.include(config)
-    if client_config.is_found_by_ssh():
-        shell = ["To open a shell in a sandbox: ssh NAME.prism"]
-    else:
-        shell = [
-            "ssh does not read this file by itself, because HOME differs from /etc/passwd.",
-            f"To open a shell in a sandbox: ssh -F {shlex.quote(str(path))} NAME.prism",
-        ]
-    write_lines(
-        [
-            f"{path} {'now includes' if is_new else 'already includes'} {config}",
-            *shell,
-            "To undo this: prismctl ssh setup --remove",
-        ]
-    )
+    lines = [f"{path} {'now includes' if is_new else 'already includes'} {config}"]
+    ssh = "ssh"
+    if not client_config.is_found_by_ssh():
+        lines.append(
+            "ssh does not read this file by itself, because HOME differs from /etc/passwd."
+        )
+        ssh = f"ssh -F {shlex.quote(str(path))}"
+    lines += [
+        f"To open a shell in a sandbox: {ssh} NAME.prism",
+        "To undo this: prismctl ssh setup --remove",
+    ]
+    result = {"file": str(path), "changed": is_new, "included_file": str(config), "command": ssh}
+    _write(settings, result, lines)
+
+
+def _write(settings: Settings, result: dict[str, Any], lines: list[str]) -> None:
+    if settings.format is Format.TABLE:
+        write_lines(lines)
+    write_for_programs(settings.format, result, result["file"])
 
 
 @command("proxy", examples=["prismctl ssh proxy web.prism"])

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from prism_cli.terminal.errors import CliError
 from prism_client.credentials import config_directory
+from prism_common.errors import InvalidArgumentError
 from prism_common.names import shorten
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ def parse_host(host: str) -> tuple[str, str | None, str | None]:
     In NAME.WORD.prism, the word is returned as the project. `is_region` says what it is.
 
     Raises:
-        CliError: It has another form.
+        InvalidArgumentError: It has another form.
     """
     match host.removesuffix(f".{DOMAIN}").split("."):
         case [str(name)] if name:
@@ -39,7 +40,7 @@ def parse_host(host: str) -> tuple[str, str | None, str | None]:
             return name, project, None
         case [str(name), str(project), str(region)] if name and project and region:
             return name, project, region
-    raise CliError(
+    raise InvalidArgumentError(
         f"{shorten(host)} is not NAME.{DOMAIN}, NAME.PROJECT.{DOMAIN}, NAME.REGION.{DOMAIN} or "
         f"NAME.PROJECT.REGION.{DOMAIN}"
     )

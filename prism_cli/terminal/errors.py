@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from types import FrameType
 from typing import ClassVar, Final
@@ -15,11 +15,13 @@ from typing import ClassVar, Final
 import click
 import typer
 
+from prism_cli.global_options import GLOBAL_OPTIONS
 from prism_cli.settings import Settings
 from prism_cli.terminal.hints import find_hint, flag_of, with_flag
 from prism_common.errors import InvalidArgumentError, PrismError
 
 EXIT_FAILED: Final = 1
+EXIT_USAGE: Final = 2
 EXIT_INTERRUPTED: Final = 130
 EXIT_BROKEN_PIPE: Final = 141  # 128 + SIGPIPE, as for other programs
 
@@ -50,12 +52,12 @@ class SignalExitError(Exception):
 
 
 @contextmanager
-def exit_on_error(settings: Settings, failed: int = EXIT_FAILED) -> Iterator[None]:
+def exit_on_error(settings: Settings, failed: int | None = None) -> Iterator[None]:
     """Run a command. If it fails, print the error and raise typer.Exit with the exit status.
 
     Args:
         settings: Of the command.
-        failed: The exit status after an error of Prism.
+        failed: The exit status after any error; None: it depends on the error.
     """
     try:
         with raise_on_signals():
@@ -63,7 +65,7 @@ def exit_on_error(settings: Settings, failed: int = EXIT_FAILED) -> Iterator[Non
         sys.stdout.flush()
     except PrismError as error:
         print_error(error, settings)
-        raise typer.Exit(failed) from None
+        raise typer.Exit(failed or exit_status([error])) from None
     except KeyboardInterrupt:
         sys.unraisablehook = _ignore_unraisable
         raise typer.Exit(EXIT_INTERRUPTED) from None
@@ -77,7 +79,36 @@ def exit_on_error(settings: Settings, failed: int = EXIT_FAILED) -> Iterator[Non
         raise typer.Exit(EXIT_BROKEN_PIPE) from None
     except OSError as error:
         print_output_error(error)
-        raise typer.Exit(failed) from None
+        raise typer.Exit(failed or EXIT_FAILED) from None
+
+
+def exit_status(errors: Iterable[PrismError]) -> int:
+    """Return 2 if all errors are about wrong values, whoever has found them; otherwise 1."""
+    # Errors of files and archives are about what is in a sandbox, and not about the command line.
+    is_usage = all(
+        isinstance(error, InvalidArgumentError)
+        and not error.reason.startswith(("FILE_", "INVALID_ARCHIVE"))
+        for error in errors
+    )
+    return EXIT_USAGE if is_usage else EXIT_FAILED
+
+
+def fail_if_any(settings: Settings, failures: Sequence[tuple[str, PrismError]]) -> None:
+    """If there are failures, print each with what it is about, and raise typer.Exit."""
+    if failures:
+        sys.stdout.flush()
+        print_failures(settings, failures)
+        raise typer.Exit(exit_status(error for _, error in failures))
+
+
+def nothing_to_change() -> click.UsageError:
+    """Return the error of a command that changes an object, and was given no option."""
+    options = (
+        each.opts[0]
+        for each in click.get_current_context().command.params
+        if isinstance(each, click.Option) and each not in GLOBAL_OPTIONS
+    )
+    return click.UsageError(f"Nothing to change; give one of {', '.join(options)}.")
 
 
 @contextmanager

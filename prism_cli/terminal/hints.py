@@ -68,6 +68,14 @@ _FLAG_OF_FIELD: Final = {
     "quota.snapshots": "--snapshots",
     "quota.snapshot_bytes": "--snapshot-size",
     "weight": "--weight",
+    "regions": "--regions",
+    "first_day": "--from",
+    "last_day": "--to",
+    "provider": "--provider",
+    "nodes_max": "--max",
+    "options": "--option",
+    "schedules": "--schedule",
+    "start_timeout": "--start-timeout",
     "tag": "--tag",
     "project": "--project",
     "role": "--role",
@@ -100,6 +108,7 @@ _FLAG_OF_FIELD: Final = {
     "username": "--username",
     "password": "the password",
     "peer": "PEER",
+    "raft_address": "HOST:PORT",
     "token": "TOKEN",
 }
 #: Hints by the code of the error.

@@ -191,12 +191,23 @@ def write_change(output: Format, item: Any, name: str) -> None:
         write_data(output, as_data(item))
 
 
-def write_removed(output: Format, names: Sequence[str]) -> None:
-    """Write the names of removed objects. JSON and YAML get a list, as for sandboxes."""
+def write_for_programs(output: Format, item: Any, name: str) -> None:
+    """Write the result of a command that has nothing to show in the format TABLE."""
+    if output is not Format.TABLE:
+        write_change(output, item, name)
+
+
+def write_each(output: Format, items: Iterable[Any], names: Iterable[str]) -> None:
+    """Write the results of several changes: their names, or one list in JSON and YAML."""
     if output in (Format.TABLE, Format.NAME):
         write_lines(names)
     else:
-        write_data(output, [{"name": name} for name in names])
+        write_data(output, [as_data(item) for item in items])
+
+
+def write_removed(output: Format, names: Sequence[str]) -> None:
+    """Write the names of removed objects. JSON and YAML get a list, as for sandboxes."""
+    write_each(output, ({"name": name} for name in names), names)
 
 
 def as_data(item: Any) -> Any:

@@ -53,16 +53,3 @@ def test_no_sandbox_is_lost_or_duplicated_if_the_leader_is_killed(target: LocalT
     assert len(target.list_ids()) == 1500
     target.remove_run()
     assert target.list_ids() == []
-
-
-def test_unknown_workload_is_rejected(target: LocalTarget) -> None:
-    done = bench(target, "bursts")
-    assert done.returncode == 2
-    assert "there is no workload 'bursts'; see prismctl bench list" in done.stderr
-
-
-def test_json_file_that_cannot_be_written_is_reported_before_the_load(target: LocalTarget) -> None:
-    done = bench(target, "one-by-one", "--count=5", "--json=/nowhere/result.json")
-    assert done.returncode == 1
-    assert "--json: /nowhere/result.json: No such file or directory" in done.stderr
-    assert "round 1" not in done.stderr

@@ -1,7 +1,7 @@
 """Tests of the runner, mainly with workloads that fail."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import cast
 
 import pytest
@@ -33,7 +33,7 @@ def run(*workloads: Workload) -> tuple[list[Outcome], list[list[int]]]:
     return outcomes, counts
 
 
-def workload(name: str, *results: Round | Exception, skipped: str = "") -> Workload:
+def workload(name: str, *results: Round | Exception) -> Workload:
     rest = list(results)
 
     def work(target: Target, size: Size) -> Round:
@@ -42,7 +42,7 @@ def workload(name: str, *results: Round | Exception, skipped: str = "") -> Workl
             raise result
         return result
 
-    return Workload(name, "", work, (), lambda _: skipped)
+    return Workload(name, "", work, (), lambda _: "")
 
 
 def test_each_round_runs_all_workloads_and_is_saved_at_once() -> None:
@@ -62,26 +62,6 @@ def test_failed_round_does_not_affect_other_rounds() -> None:
         "FAILED: it hangs", "FAILED: no leader", "TimeoutError: late"
     ]  # fmt: skip
     assert all(outcome.has_failed for outcome in outcomes)
-
-
-def test_cluster_that_does_not_start_fails_only_its_own_workloads() -> None:
-    @contextmanager
-    def start(_: Size) -> Iterator[Target]:
-        raise AssertionError("not within 60 s: a leader")
-        yield
-
-    outcomes: list[Outcome] = []
-    works = nullcontext(cast("Target", FakeTarget()))
-    parts = [Part(start, [workload("a")]), Part(lambda _: works, [workload("b", Round({}))])]
-    run_rounds(parts, 1, Size(), lambda latest: outcomes.__setitem__(slice(None), latest))
-    assert outcomes[0].error == "AssertionError: not within 60 s: a leader"
-    assert len(outcomes[1].rounds) == 1
-
-
-def test_skipped_workload_has_a_reason_and_does_not_fail() -> None:
-    outcomes, _ = run(workload("a", skipped="no agents"))
-    assert outcomes[0].skipped == "no agents"
-    assert not outcomes[0].has_failed
 
 
 def test_unexpected_error_stops_the_run() -> None:

@@ -11,7 +11,6 @@ from typing import IO, Protocol
 
 import pytest
 from click.testing import CliRunner
-from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.app import app
 from tests import forks
@@ -126,7 +125,7 @@ StartTerminal = Callable[..., TerminalSession]
 
 @pytest.fixture
 def start_terminal(fake: FakePrism, environment: dict[str, str]) -> Iterator[StartTerminal]:
-    fake.put("web", pb.SANDBOX_STATE_READY)
+    fake.put("web")
     sessions: list[TerminalSession] = []
 
     def start(*args: str) -> TerminalSession:

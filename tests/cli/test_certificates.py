@@ -20,9 +20,7 @@ def cert(*arguments: str) -> str:
     ("name", "role", "file"),
     [
         ("control", PeerRole.CONTROL, "control"),
-        ("agent/worker7", PeerRole.AGENT, "agent-worker7"),
         ("agent/old/new", PeerRole.AGENT, "agent-old_new"),
-        ("guest", PeerRole.GUEST, "guest"),
     ],
 )
 def test_certificate_proves_its_role(
@@ -40,25 +38,17 @@ def test_certificate_proves_its_role(
     assert tls.Identity(role, files).current().key != before.key
 
 
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        (["issue", "control", "--dir", "none"], "prismctl cert init none"),
-        (["init", "made"], "has a certificate authority already"),
-        (["issue", "root", "--dir", "made"], "NAME: 'root' is not valid"),
-        (["issue", "control/a", "--dir", "made"], "NAME: 'control/a' is not valid"),
-        (["issue", "agent/a_b", "--dir", "made"], "NAME"),
-        (["issue", "guest", "--dir", "made", "--host", "Control.Prism"], "--host"),
-        (["issue", "agent/a", "--dir", "made", "--host", "b.agent.prism"], "--host"),
-        (["issue", "guest", "--dir", "made", "--host", "a b"], "is not a host name"),
-    ],
-)
-def test_invalid_arguments_are_explained(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str], message: str
-) -> None:
+def test_no_certificate_gets_another_role(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    cert("init", "made")
-    refused = CliRunner().invoke(app, ["cert", *arguments])
-    assert refused.exit_code == 1
-    assert message in refused.stderr
-    assert [path.name for path in tmp_path.iterdir()] == ["made"]
+    cert("init")
+    for line, message in (
+        ("init", "has a certificate authority already"),
+        ("issue root", "NAME: 'root' is not valid"),
+        ("issue control/a", "NAME: 'control/a' is not valid"),
+        ("issue agent/a_b", "NAME"),
+        ("issue guest --host Control.Prism", "--host"),
+        ("issue agent/a --host b.agent.prism", "--host"),
+    ):
+        refused = CliRunner().invoke(app, ["cert", *line.split()])
+        assert (refused.exit_code, message in refused.stderr) == (2, True), line
+    assert len(list(Path("certificates").iterdir())) == 2

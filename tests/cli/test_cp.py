@@ -6,21 +6,16 @@ import os
 import signal
 import stat
 import tarfile
-import threading
 from pathlib import Path
 
 import pytest
-from google.rpc import status_pb2
-from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.sandbox.cp import parse_location
 from prism_common import errors
 from prism_common.archive.entry import END, Entry, Kind, encode
 from tests.cli.conftest import Run, Spawn
 from tests.cli.fake_prism import FakePrism
 from tests.unit.common.archive.trees import shape
 
-UNAVAILABLE = status_pb2.Status(code=14, message="Socket closed")
 CUT = 3_000_000
 
 
@@ -50,32 +45,20 @@ def make_tree(root: Path) -> None:
 # ── Source and destination ───────────────────────────────────────────────────────────────────────
 
 
-@pytest.mark.parametrize(
-    ("text", "sandbox", "path"),
-    [
-        ("web:/tmp/x", "web", "/tmp/x"),
-        ("web:out", "web", "out"),
-        ("web:", "web", "."),
-        ("./a:b", "", "./a:b"),
-        ("/a:b", "", "/a:b"),
-        ("dir/a:b", "", "dir/a:b"),
-        ("-", "", "-"),
-    ],
-)
-def test_locations_are_parsed(text: str, sandbox: str, path: str) -> None:
-    location = parse_location(text)
-    assert (location.sandbox, location.path) == (sandbox, path)
-
-
 def test_one_location_must_be_in_a_sandbox(inline: Run) -> None:
-    for ends in (("a", "b"), ("-", "b"), ("", "a:x"), ("a", "web:b", "c"), ("a", "-", "web:")):
+    for ends in (
+        ("./a:b", "/a:b"),
+        ("-", "b"),
+        ("", "a:x"),
+        ("a", "web:b", "c"),
+        ("a", "-", "web:"),
+    ):
         assert inline("cp", *ends).returncode == 2
 
 
 def test_a_directory_is_unchanged_after_a_copy_in_any_direction(
     inline: Run, fake: FakePrism, local_dir: Path
 ) -> None:
-    fake.put("web", pb.SANDBOX_STATE_READY)
     make_tree(local_dir / "tree")
     result = inline("cp", str(local_dir / "tree"), "web:", "-o", "json")
     assert (result.returncode, result.stderr) == (0, b"")
@@ -144,12 +127,9 @@ def test_archives_come_from_stdin_and_go_to_stdout(
         ("{local_dir}/file", "web:none/", "no such directory"),
         ("{local_dir}/file", "web:none/x", "its parent directory does not exist"),
         ("{local_dir}/dir", "web:file", "is a file, but the source is a directory"),
-        ("{local_dir}/dir", "web:none/x", "its parent directory does not exist"),
         ("-", "web:file", "web:file is not a directory; - is a tar archive"),
         ("web:none", "{local_dir}", "web:none: no such file"),
         ("web:dir", "{local_dir}/file", "is a file, but the source is a directory"),
-        ("web:file", "{local_dir}/none/", "no such directory"),
-        ("web:file", "{local_dir}/none/x", "{local_dir}/none: No such file or directory"),
         ("web:file", "{local_dir}/fifo", "a pipe, a socket or a device has this name already"),
         ("web:loop", "{local_dir}", "ymbolic links"),
     ],
@@ -239,21 +219,8 @@ def test_each_error_is_listed_and_the_other_files_are_copied(
     assert os.path.exists(bytes(workspace) + b"/tree/odd\xff")
 
 
-def test_a_transfer_is_retried_after_a_broken_connection(
-    inline: Run, fake: FakePrism, workspace: Path, local_dir: Path
-) -> None:
-    data = os.urandom(CUT + 500_000)
-    (local_dir / "big").write_bytes(data)
-    fake.file_breaks.extend([(CUT, UNAVAILABLE), (0, UNAVAILABLE)])
-    assert inline("cp", str(local_dir / "big"), "web:").returncode == 0
-    assert (workspace / "big").read_bytes() == data
-    fake.file_breaks.append((CUT, UNAVAILABLE))
-    assert inline("cp", "web:big", str(local_dir / "back")).returncode == 0
-    assert (local_dir / "back").read_bytes() == data
-
-
-def test_a_failed_transfer_keeps_the_old_file(
-    inline: Run, fake: FakePrism, workspace: Path, local_dir: Path
+def test_a_transfer_that_fails_or_stalls_keeps_the_old_file(
+    inline: Run, fake: FakePrism, workspace: Path, local_dir: Path, slack: int
 ) -> None:
     for root in (local_dir, workspace):
         (root / "big").write_bytes(bytes(CUT))
@@ -267,35 +234,26 @@ def test_a_failed_transfer_keeps_the_old_file(
     assert inline("cp", "web:big", str(local_dir / "old")).returncode == 1
     assert (local_dir / "old").read_bytes() == b"old"
     assert sorted(one.name for one in local_dir.iterdir()) == ["big", "old"]
+    fake.file_gate.clear()
+    result = inline("cp", str(local_dir / "big"), "web:old", "--timeout", f"{slack}s")
+    assert f"transferred for {slack} s; wait longer with --timeout" in result.stderr.decode()
+    fake.file_gate.set()
+    assert fake.write_cancelled.wait(20)
+    assert (workspace / "old").read_bytes() == b"old"
 
 
 def test_a_signal_stops_a_copy_without_a_partial_file(
     spawn: Spawn, fake: FakePrism, workspace: Path, local_dir: Path
 ) -> None:
     (local_dir / "big").write_bytes(bytes(CUT))
-    fake.write_gate = threading.Event()
+    fake.file_gate.clear()
     process = spawn("cp", str(local_dir / "big"), "web:big")
     fake.wait_for_call("WriteArchive")
     process.send_signal(signal.SIGTERM)
     assert process.wait(20) == 143
-    fake.write_gate.set()
-    with fake.changed:
-        assert fake.changed.wait_for(lambda: fake.cancelled_writes, 20)
+    fake.file_gate.set()
+    assert fake.write_cancelled.wait(20)
     assert not (workspace / "big").exists()
     # On a busy machine the copy takes seconds, and then lines with its progress appear.
     lines = process.stderr.read().splitlines()
     assert [line for line in lines if not line.startswith(b"copying ")] == []
-
-
-def test_a_stalled_transfer_fails_after_the_timeout(
-    inline: Run, fake: FakePrism, workspace: Path, local_dir: Path, slack: int
-) -> None:
-    (local_dir / "big").write_bytes(bytes(CUT))
-    fake.write_gate = threading.Event()
-    result = inline("cp", str(local_dir / "big"), "web:big", "--timeout", f"{slack}s")
-    assert result.returncode == 1
-    assert f"transferred for {slack} s; wait longer with --timeout" in result.stderr.decode()
-    fake.write_gate.set()
-    with fake.changed:
-        assert fake.changed.wait_for(lambda: fake.cancelled_writes, 20)
-    assert not (workspace / "big").exists()

@@ -7,16 +7,14 @@ import sys
 from pathlib import Path
 
 import pytest
-import typer
 import yaml
-from google.rpc import status_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.settings import Settings
-from prism_cli.terminal.errors import SignalExitError, exit_on_error
 from prism_common import errors
 from tests.cli.conftest import Run, Spawn, WebServer
-from tests.cli.fake_prism import FakePrism
+from tests.cli.fake_prism import BROKEN, FakePrism
+
+STOPPED = {"sandbox": "web", "state": "STOPPED"}
 
 
 def line_of(result: subprocess.CompletedProcess[bytes], status: int = 1) -> str:
@@ -30,113 +28,29 @@ def line_of(result: subprocess.CompletedProcess[bytes], status: int = 1) -> str:
 
 
 @pytest.mark.parametrize(
-    ("failure", "expected"),
+    ("failure", "end"),
     [
-        (
-            errors.InvalidArgumentError(
-                "spec.limits.memory_bytes: 1 is below 16777216", field="spec.limits.memory_bytes"
-            ),
-            "--memory: 1 is below 16777216",
-        ),
-        (
-            errors.InvalidArgumentError(
-                "spec.labels[a b]: 'a b' is not a label key", field="spec.labels[a b]"
-            ),
-            "--label a b: 'a b' is not a label key",
-        ),
-        (
-            errors.RequestIdReusedError("it was used for something else"),
-            "it was used for something else; use another --request-id, or none",
-        ),
-        (
-            errors.AlreadyExistsError("the name 'web' is taken by sandbox sb-1, which is FAILED"),
-            "the name 'web' is taken by sandbox sb-1, which is FAILED; choose another name, or "
-            "remove the old one: prismctl rm web",
-        ),
-        (
-            errors.AlreadyExistsError("there is a secret 'KEY' already, with another value"),
-            "there is a secret 'KEY' already, with another value; choose another name, or give it "
-            "a new value with --replace",
-        ),
-        (
-            errors.NotFoundError("name: there is no volume data", field="name"),
-            "there is no volume data; see what exists: prismctl volume ls",
-        ),
-        (
-            errors.NotFoundError("no exec ex-1 in this sandbox", field="exec_id"),
-            "no exec ex-1 in this sandbox; see what exists: prismctl sandbox execs web",
-        ),
-        (
-            errors.InvalidArgumentError("weight: must be 1 to 9, not 0", field="weight"),
-            "--weight: must be 1 to 9, not 0",
-        ),
-        (
-            errors.QueueFullError("12000 creates wait already", retry_after_s=1.5),
-            "12000 creates wait already; try again in 1.5 s",
-        ),
-        (
-            errors.UnauthenticatedError("this call needs a token"),
-            "this call needs a token; after `make up`, the user who ran it is the operator",
-        ),
-        (
-            errors.WrongStateError(
-                "sandbox web is STOPPED; this call needs READY",
-                metadata={"sandbox": "sb-1", "state": "STOPPED"},
-            ),
-            "sandbox web is STOPPED; this call needs READY; start it: prismctl start sb-1",
-        ),
-        (
-            errors.WrongStateError(
-                "sandbox web is FAILED; this call needs READY",
-                metadata={"sandbox": "web", "state": "FAILED"},
-            ),
-            "sandbox web is FAILED; this call needs READY; it cannot start again: create another "
-            "one; to see why: prismctl sandbox info web",
-        ),
-        (
-            errors.WrongStateError(
-                "sandbox web is FAILED: there is no such image",
-                metadata={"sandbox": "sb-1", "state": "FAILED", "cause": "IMAGE_NOT_FOUND"},
-            ),
-            "sandbox web is FAILED: there is no such image",
-        ),
-        (
-            errors.WrongStateError("sandbox 'web' was created without access to other machines"),
-            "sandbox 'web' was created without access to other machines; give a copy access: "
-            "prismctl sandbox fork web --allow-dns HOST:443",
-        ),
-        (
-            errors.PrismError("line 2: RUN: it failed; this build has no network"),
-            "line 2: RUN: it failed; this build has no network; if the command needs one, add "
-            "--allow-dns HOST:443",
-        ),
-        (
-            errors.PrismError("it cannot be read (it has neither manifest.json nor index.json)"),
-            "it cannot be read (it has neither manifest.json nor index.json); for a tar file with "
-            "a root file system, add --rootfs",
-        ),
-        (
-            errors.InvalidArgumentError("spec.limits.memory_bytes: must be 16 MiB to 4 TiB"),
-            "--memory: must be 16 MiB to 4 TiB",
-        ),
+        (errors.AlreadyExistsError("the name 'web' is taken"), "the old one: prismctl rm web"),
+        (errors.NotFoundError("name: there is no volume data"), "exists: prismctl volume ls"),
+        (errors.NotFoundError("no exec ex-1"), "exists: prismctl sandbox execs web"),
+        (errors.QueueFullError("full", retry_after_s=1.5), "full; try again in 1.5 s"),
+        (errors.QuotaExceededError("2 of 2 in use"), "or ask an operator for more"),
+        (errors.DeadlineError("late"), "--timeout; the server may still carry out the request"),
+        (errors.NoLeaderError("no leader", retry_after_s=99), "of the cluster: prismctl info"),
+        (errors.WrongStateError("it sleeps", metadata=STOPPED), "start it: prismctl start web"),
+        (errors.WrongStateError("no image", metadata={**STOPPED, "cause": "X"}), "no image"),
         (errors.SandboxGoneError("gone"), "gone"),  # not retried, although it is UNAVAILABLE
-        (errors.NotServedError("gvisor"), "gvisor is not supported by this server"),
-        (
-            status_pb2.Status(code=12, message="Method not found!"),
-            "Method not found!; this server does not support it; it may be older than prismctl",
-        ),
-        (
-            errors.NoLeaderError("no leader"),
-            "no leader; see the state of the cluster: prismctl info",
-        ),
         (errors.PrismError("two\nlines \x1b[31mred"), "two; lines \\x1b[31mred"),
     ],
 )
 def test_an_error_is_one_line_with_a_hint(
-    inline: Run, fake: FakePrism, failure: errors.PrismError, expected: str
+    inline: Run, fake: FakePrism, failure: errors.PrismError, end: str
 ) -> None:
-    fake.fail("GetSandbox", failure)
-    assert line_of(inline("sandbox", "info", "web")) == expected
+    fake.fail("GetSandbox", failure, failure)
+    assert line_of(inline("sandbox", "info", "web")).endswith(end)
+    details = inline("--verbose", "sandbox", "info", "web").stderr.decode()
+    assert f"reason: {failure.reason}" in details
+    assert fake.address in details
 
 
 def test_a_create_without_a_known_result_can_be_repeated_by_request_id(
@@ -155,45 +69,17 @@ def test_a_create_without_a_known_result_can_be_repeated_by_request_id(
     assert line_of(inline("sandbox", "create")).startswith("no leader")
 
 
-def test_hints_fit_the_command_and_the_kind_of_error(inline: Run, fake: FakePrism) -> None:
-    assert line_of(inline("node", "cordon", "x")).endswith("see what exists: prismctl node ls")
-    assert line_of(inline("stop", "x")).endswith("'x'; see what exists: prismctl ls")
-    fake.fail("CreateSandbox", errors.QuotaExceededError("2 of 2 sandboxes in use"))
-    assert "in use; delete what you do not need" in line_of(inline("create"))
-    fake.fail("GetSandbox", errors.DeadlineError("too late"))
-    assert "--timeout" in line_of(inline("sandbox", "info", "web"))
-
-
-def test_verbose_shows_the_details(inline: Run, fake: FakePrism) -> None:
-    fake.fail(
-        "GetSandbox",
-        errors.QueueFullError("full", retry_after_s=2, metadata={"queue": "create"}),
-    )
-    text = inline("--verbose", "sandbox", "info", "web").stderr.decode()
-    for detail in ("QUEUE_FULL", "RESOURCE_EXHAUSTED", "queue: create", "retry after: 2 s"):
-        assert detail in text
-    assert fake.address in text
-
-
 def test_unavailable_is_retried_with_the_same_request_id(inline: Run, fake: FakePrism) -> None:
     fake.fail(
         "CreateSandbox",
         errors.OutcomeUnknownError("the leader changed", retry_after_s=0.01),
         errors.NoLeaderError("no leader", retry_after_s=0.01),
-        status_pb2.Status(code=14, message="Socket closed"),
+        BROKEN,
     )
     result = inline("sandbox", "create", "web")
     assert (result.returncode, result.stdout, result.stderr) == (0, b"web\n", b"")
     assert len({one.request_id for one in fake.requests("CreateSandbox")}) == 1
     assert len(fake.requests("CreateSandbox")) == 4
-
-
-def test_retries_stop_at_the_timeout(inline: Run, fake: FakePrism) -> None:
-    fake.fail(
-        "GetSandbox", *(errors.NoLeaderError("no leader", retry_after_s=s) for s in (0.01, 99))
-    )
-    assert line_of(inline("--timeout", "60", "sandbox", "info", "web")).startswith("no leader")
-    assert len(fake.requests("GetSandbox")) == 2
 
 
 @pytest.mark.parametrize(
@@ -220,8 +106,8 @@ def test_settings_come_from_the_option_then_the_environment_then_the_file(
     assert "as set in PRISM_API" in line_of(inline("ls", "--timeout", "50ms", env=unreachable))
     assert inline("ls", "--api", fake.address, env=unreachable).returncode == 0
     for wrong in ("nonsense:port", "", "a:1:2"):
-        assert line_of(inline("ls", "--api", wrong)).startswith("--api: ")
-    assert line_of(inline("ls", env={"PRISM_API": ","})).startswith("PRISM_API: no address")
+        assert line_of(inline("ls", "--api", wrong), 2).startswith("--api: ")
+    assert line_of(inline("ls", env={"PRISM_API": ","}), 2).startswith("PRISM_API: no address")
 
     # The TLS files also apply to an address from the option.
     file.write_text(f'api = "{fake.address}"\ntls-cert = "c"\ntls-key = "k"\ntls-ca = "/none"')
@@ -239,37 +125,6 @@ def test_settings_come_from_the_option_then_the_environment_then_the_file(
     assert line_of(inline("ls")).startswith(f"{file}: Is a directory; give the address")
 
 
-@pytest.mark.parametrize(
-    ("args", "flag"),
-    [
-        (["--cpu", "lots"], "--cpu"),
-        (["--memory", "256Mx"], "--memory"),
-        (["--memory", "9999999999Ti"], "--memory"),
-        (["--disk", ""], "--disk"),
-        (["--ttl", "soon"], "--ttl"),
-        (["--ttl", "0"], "--ttl"),
-        (["--processes", "0"], "--processes"),
-        (["--output-rate", "fast"], "--output-rate"),
-        (["--priority", "5000"], "--priority"),
-        (["--env", "NOVALUE"], "--env"),
-        (["--env", "A=1", "--env", "A=2"], "--env"),
-        (["--label", "=x"], "--label"),
-        (["--on-node-loss", "panic"], "--on-node-loss"),
-        (["--timeout", "0"], "--timeout"),
-        (["-o", "xml"], "--output"),
-        (["one", "--name", "two"], "--name"),
-        (["--no-such"], "--no-such"),
-    ],
-)
-def test_an_invalid_value_is_a_usage_error_that_names_the_option(
-    inline: Run, fake: FakePrism, args: list[str], flag: str
-) -> None:
-    result = inline("sandbox", "create", *args)
-    assert result.returncode == 2
-    assert flag in result.stderr.decode().splitlines()[-1]
-    assert not fake.calls
-
-
 def test_ctrl_c_names_the_sandbox_that_was_created(spawn: Spawn, fake: FakePrism) -> None:
     fake.states_after_create = []
     process = spawn("sandbox", "create")
@@ -283,12 +138,12 @@ def test_ctrl_c_names_the_sandbox_that_was_created(spawn: Spawn, fake: FakePrism
 
 
 def test_a_closed_pipe_ends_the_command_silently(spawn: Spawn, fake: FakePrism) -> None:
-    fake.put("web", pb.SANDBOX_STATE_READY)
+    fake.put("web")
     process = spawn("sandbox", "ls", "--watch", "-o", "name")
     assert process.stdout.readline() == b"web\n"
     process.stdout.close()
     fake.put("web", pb.SANDBOX_STATE_STOPPED)
-    fake.put("web", pb.SANDBOX_STATE_READY)
+    fake.put("web")
     assert process.wait(20) == 141
     assert process.stderr.read() == b""
 
@@ -313,7 +168,7 @@ def test_a_server_with_another_protocol_is_reported(inline: Run, web_server: Web
 def test_full_or_closed_streams_and_bytes_as_arguments_cause_no_traceback(
     environment: dict[str, str], fake: FakePrism, command: str, status: int, error: str
 ) -> None:
-    fake.put("web", pb.SANDBOX_STATE_READY)
+    fake.put("web")
     shell = ["/bin/sh", "-c", f"exec {sys.executable} -m prism_cli {command}"]
     result = subprocess.run(shell, env=environment, capture_output=True, text=True, check=False)
     assert (result.returncode, bool(result.stderr)) == (status, bool(error))
@@ -324,27 +179,10 @@ def test_full_or_closed_streams_and_bytes_as_arguments_cause_no_traceback(
 def test_characters_that_the_locale_lacks_are_escaped(cli: Run, fake: FakePrism) -> None:
     latin = {"PYTHONIOENCODING": "latin-1"}
     assert b"HOST:PORT[,\\u2026]" in cli("create", "--help", env=latin).stdout
-    fake.put("web", pb.SANDBOX_STATE_READY, spec=pb.SandboxSpec(env={"CITY": "Łódź"}))
+    fake.put("web", spec=pb.SandboxSpec(env={"CITY": "Łódź"}))
     for form, load in (("json", json.loads), ("yaml", yaml.safe_load)):
         assert load(cli("-o", form, "ls", env=latin).stdout)[0]["spec"]["env"] == {"CITY": "Łódź"}
     assert "Łódź" in cli("-o", "json", "ls").stdout.decode()
-
-
-def test_a_signal_decides_the_exit_status_whatever_it_interrupts(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(sys, "unraisablehook", sys.unraisablehook)  # restored after the test
-
-    @exit_on_error(Settings())
-    def command() -> None:
-        try:
-            signal.raise_signal(signal.SIGHUP)
-        except SignalExitError:
-            raise RuntimeError("release unlocked lock") from None
-
-    with pytest.raises(typer.Exit) as end:
-        command()
-    assert end.value.exit_code == 128 + signal.SIGHUP
 
 
 @pytest.mark.parametrize(

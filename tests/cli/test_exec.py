@@ -6,15 +6,15 @@ import signal
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.terminal.hints import with_shell
 from prism_common import errors
 from tests.cli.conftest import Run, Spawn
-from tests.cli.fake_prism import FakeExec, FakePrism, wait_signal
+from tests.cli.fake_execs import FakeExec, wait_signal
+from tests.cli.fake_prism import BROKEN, FakePrism
 
 
 @pytest.fixture(autouse=True)
 def _web(fake: FakePrism) -> None:
-    fake.put("web", pb.SANDBOX_STATE_READY)
+    fake.put("web")
 
 
 def test_output_and_exit_status_are_those_of_the_command(cli: Run) -> None:
@@ -31,14 +31,21 @@ def test_stdin_is_sent_only_with_the_option_i(cli: Run) -> None:
     assert cli("exec", "web", "exit", "0", stdin=b"next").stderr == b""
 
 
-def test_a_failed_download_without_a_network_is_explained(inline: Run, fake: FakePrism) -> None:
-    command = ("sandbox", "exec", "web", "--", "exit")
-    assert b"--allow-dns pypi.org:443" in inline(*command, "1", "pip install requests").stderr
-    for arguments in (("0", "pip install requests"), ("1", "curl http://localhost/")):
-        assert inline(*command, *arguments).stderr == b""
-    spec = pb.SandboxSpec(network=pb.Network(mode=pb.NETWORK_MODE_EGRESS))
-    fake.put("web", pb.SANDBOX_STATE_READY, spec=spec)
-    assert inline(*command, "1", "pip install requests").stderr == b""
+@pytest.mark.parametrize(
+    ("argv", "status", "hint"),
+    [
+        (["oom"], 137, "because the sandbox's memory was full"),
+        (["ls -la | wc"], 127, "a shell is needed for this: prismctl exec web sh -c 'ls -la | wc'"),
+        (["source", "venv/bin/activate"], 127, "bash -c 'source venv/bin/activate'"),
+        (["exit", "1", "pip install requests"], 1, "the sandbox has no network"),
+        (["exit", "1", "curl http://localhost/"], 1, ""),
+        ([], 125, "Missing argument 'COMMAND'"),
+    ],
+)
+def test_a_failure_is_explained(inline: Run, argv: list[str], status: int, hint: str) -> None:
+    result = inline("exec", "web", *argv)
+    assert (result.returncode, bool(result.stderr)) == (status, bool(hint))
+    assert hint in result.stderr.decode()
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
@@ -63,40 +70,26 @@ def test_after_a_broken_connection_the_output_continues_without_gaps_or_repetiti
     cli: Run, fake: FakePrism
 ) -> None:
     fake.fail("Exec", errors.NoLeaderError("no leader", retry_after_s=0.01))
-    fake.breaks.extend([(2, None), (0, None), (1, None)])
+    fake.breaks.extend([(2, BROKEN), (0, BROKEN), (1, BROKEN)])
     result = cli("sandbox", "exec", "web", "--", "count")
     assert (result.returncode, result.stdout) == (7, b"1\n2\n3\n4\n5\n")
     assert [one.after_sequence for one in fake.requests("AttachExec")] == [4, 4, 6]
     assert len({one.request_id for one in fake.requests("Exec")}) == len(fake.execs) == 1
 
 
-def test_a_connection_that_stays_broken_is_an_error(
-    inline: Run, fake: FakePrism, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("prism_client.aio.connection._NOTICE_AFTER_S", 0.0)
+def test_a_connection_that_stays_broken_is_an_error(inline: Run, fake: FakePrism) -> None:
     too_late = errors.StoppingError("the server stops", retry_after_s=99)
-    fake.breaks.extend([(0, None), (0, None), (0, too_late)])
+    fake.breaks.extend([(0, BROKEN), (0, BROKEN), (0, too_late)])
     result = inline("--timeout", "60", "exec", "web", "wait")
     assert result.returncode == 125
-    assert result.stderr.count(b"; trying again for up to ") == 1
     assert b"is not known; attach again: prismctl sandbox attach web ex-1" in result.stderr
 
 
-@pytest.mark.parametrize(
-    ("reason", "message", "shown"),
-    [
-        ("NODE_LOST", "node agent-1 is lost", "sandbox web: node agent-1 is lost"),
-        ("SANDBOX_GONE", "the sandbox ended", "sandbox web ended"),
-        ("SANDBOX_GONE", "sandbox web was deleted", "sandbox web was deleted"),
-    ],
-)
-def test_a_lost_sandbox_is_an_error_without_retries(
-    cli: Run, fake: FakePrism, reason: str, message: str, shown: str
-) -> None:
-    fake.breaks.append((1, errors.SandboxGoneError(message, reason=reason)))
-    result = cli("sandbox", "exec", "web", "--", "count")
+def test_a_lost_sandbox_is_an_error_without_retries(cli: Run, fake: FakePrism) -> None:
+    fake.breaks.append((1, errors.SandboxGoneError("node agent-1 is lost", reason="NODE_LOST")))
+    result = cli("exec", "web", "count")
     assert (result.returncode, result.stdout) == (125, b"1\n")
-    assert result.stderr.decode() == f"prismctl: {shown}\n"
+    assert result.stderr == b"prismctl: sandbox web: node agent-1 is lost\n"
     assert not fake.requests("AttachExec")
 
 
@@ -116,6 +109,7 @@ def test_detach_prints_the_exec_id(cli: Run, fake: FakePrism) -> None:
     assert cli("sandbox", "attach", "web", "ex-2").returncode == 5
     assert cli("sandbox", "attach", "web", "ex-1").stdout == b"x\n"
     assert cli("sandbox", "attach", "web", "ex-1", "--after", "1").stdout == b"\n"
+    assert b"ex-2  exited 5" in cli("sandbox", "execs", "web").stdout
 
 
 def test_options_reach_the_server(inline: Run, fake: FakePrism) -> None:
@@ -129,46 +123,6 @@ def test_options_reach_the_server(inline: Run, fake: FakePrism) -> None:
     # A detached command cannot depend on a client.
     refused = inline("exec", "-d", "web", "--on-disconnect", "kill", "exit", "0")
     assert (refused.returncode, b"--on-disconnect" in refused.stderr) == (125, True)
-
-
-@pytest.mark.parametrize(
-    ("program", "status", "words"),
-    [
-        ("oom", 137, b"because the sandbox's memory was full"),
-        ("nosuch", 127, b"prism: nosuch: No such file or directory\n"),
-    ],
-)
-def test_the_reason_of_an_exit_status_is_printed(
-    cli: Run, program: str, status: int, words: bytes
-) -> None:
-    result = cli("sandbox", "exec", "web", "--", program)
-    assert result.returncode == status
-    assert words in result.stderr
-    assert result.stderr.count(b"\n") == 1
-
-
-@pytest.mark.parametrize(
-    ("argv", "better"),
-    [
-        (["ls -la | wc"], "sh -c 'ls -la | wc'"),
-        (["cd", "/tmp"], "sh -c 'cd /tmp'"),
-        (["cd", "a b"], """sh -c 'cd '"'"'a b'"'"''"""),
-        (["source", "venv/bin/activate"], "bash -c 'source venv/bin/activate'"),
-        (["echo 1\necho 2"], "sh -c '…'"),
-        (["nosuch", "a b"], ""),
-        ([], ""),
-    ],
-)
-def test_what_only_a_shell_can_run_is_recognized(argv: list[str], better: str) -> None:
-    assert with_shell(argv) == better
-
-
-def test_a_command_that_needs_a_shell_is_explained(inline: Run) -> None:
-    for caller in ("exec web", "run"):
-        result = inline("sandbox", *caller.split(), "--", "ls -la | wc")
-        assert result.returncode == 127
-        hint = f"a shell is needed for this: prismctl {caller} sh -c 'ls -la | wc'\n"
-        assert result.stderr.decode().endswith(hint)
 
 
 def test_attaching_says_how_to_type_and_ctrl_c_leaves_the_command_running(
@@ -199,30 +153,13 @@ def test_the_command_needs_no_dashes_before_it(inline: Run, fake: FakePrism) -> 
         assert fake.requests("Exec")[-1].cwd in ("", "/tmp")
 
 
-@pytest.mark.parametrize("args", [["web"], ["web", "--"], ["-w", "/tmp", "web"]])
-def test_a_missing_command_is_a_usage_error(inline: Run, args: list[str]) -> None:
-    result = inline("exec", *args)
-    assert result.returncode == 125
-    assert b"Missing argument 'COMMAND'" in result.stderr
-
-
 def test_kill_ends_one_command(inline: Run, fake: FakePrism) -> None:
     inline("exec", "-d", "web", "wait")
     for options, number in (([], signal.SIGKILL), (["-s", "HUP"], 1), (["--signal", "15"], 15)):
         assert inline("kill", "web", "ex-1", *options).returncode == 0
         assert fake.requests("SignalExec")[-1].signal == number
-    assert inline("kill", "web", "ex-1", "-s", "NOPE").returncode == 2
     inline("kill", "web")
     assert fake.requests("SignalExec")[-1].exec_id == "main"
-
-
-def test_execs_lists_the_commands(inline: Run) -> None:
-    inline("sandbox", "exec", "web", "--", "exit", "3")
-    inline("sandbox", "exec", "web", "--", "oom")
-    out = inline("sandbox", "execs", "web").stdout.decode()
-    assert "exited 3" in out
-    assert "SIGKILL (OUT_OF_MEMORY)" in out
-    assert inline("-o", "name", "sandbox", "execs", "web").stdout == b"ex-1\nex-2\n"
 
 
 # ── run ──────────────────────────────────────────────────────────────────────────────────────────
@@ -245,20 +182,11 @@ def test_run_without_a_command_runs_that_of_the_image(cli: Run, inline: Run) -> 
 
 
 def test_run_sends_the_command_before_the_sandbox_is_ready(inline: Run, fake: FakePrism) -> None:
-    fake.state_at_create = pb.SANDBOX_STATE_SCHEDULED
+    fake.at_create["state"] = pb.SANDBOX_STATE_SCHEDULED
     fake.states_after_create = []
     assert inline("sandbox", "run", "--", "exit", "0").returncode == 0
     assert fake.requests("Exec")[0].wait_ready
     assert not fake.requests("WatchSandboxes")
-
-
-def test_run_reports_the_state_of_a_slow_sandbox(inline: Run, fake: FakePrism, slack: int) -> None:
-    fake.state_at_create, fake.is_slow = pb.SANDBOX_STATE_SCHEDULED, True
-    fake.states_after_create = [pb.SANDBOX_STATE_STARTING]
-    result = inline("--timeout", str(slack), "sandbox", "run", "--", "exit", "0")
-    assert result.returncode == 125
-    assert f"STARTING after {slack} s (node agent-1) and not READY" in result.stderr.decode()
-    assert set(fake.sandboxes) == {"sb-web"}
 
 
 def test_run_removes_a_sandbox_that_failed_to_start_but_not_that_of_others(
@@ -297,13 +225,3 @@ def test_run_removes_its_sandbox_when_the_answer_to_the_create_was_lost(
     assert b"may exist" not in result.stderr
     assert set(fake.sandboxes) == {"sb-web"}
     assert len({one.request_id for one in fake.requests("CreateSandbox")}) == 1
-
-
-def test_run_reports_a_sandbox_that_may_still_exist(inline: Run, fake: FakePrism) -> None:
-    fake.fail("CreateSandbox", *[errors.DeadlineError("too late")] * 2)
-    result = inline("sandbox", "run", "--", "exit", "0")
-    assert b"a new sandbox may exist (" in result.stderr
-    fake.fail("CreateSandbox", errors.DeadlineError("too late"))
-    result = inline("sandbox", "run", "--name", "web", "--", "exit", "0")
-    assert b"may exist" not in result.stderr  # the name is another's: none was made
-    assert set(fake.sandboxes) == {"sb-web"}

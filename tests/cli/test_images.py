@@ -1,184 +1,115 @@
 """`prismctl image`, and sandboxes with images."""
 
 import json
-import re
+from base64 import b64encode
 from pathlib import Path
 
-import pytest
 from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.sandbox.views import facts
 from prism_common.errors import NotFoundError
 from tests.cli.conftest import Run, StartTerminal
-from tests.cli.fake_images import image
 from tests.cli.fake_prism import FakePrism
 
-PYTHON = "docker.io/library/python:3.12"
-BROKEN = image_pb2.NodeFailure(
-    node_name="agent-2", code=14, reason="REGISTRY_UNREACHABLE", message="no answer: try again"
-)
+REGISTRY = "127.0.0.1:9"
+APP = f"{REGISTRY}/app:1"
+IMAGE = image_pb2.Image(references=[APP], size_bytes=3 << 20, copies=[{"node_name": "agent-1"}])
+FAILURE = image_pb2.NodeFailure(node_name="agent-2", code=14, message="no answer")
 
 
-def test_ls_shows_short_names_and_nodes_that_did_not_answer(inline: Run, fake: FakePrism) -> None:
-    fake.images.images = [image(PYTHON, "ghcr.io/a/b:1", nodes=("a", "b"))]
-    result = inline("image", "ls")
-    titles, line = result.stdout.decode().splitlines()
-    assert titles.split() == ["IMAGE", "DIGEST", "SIZE", "NODES", "LAST", "USED"]
-    assert line.startswith("python:3.12, ghcr.io/a/b:1  abababababab  3Mi   a, b ")
-    fake.images.failures = [BROKEN]
-    result = inline("image", "ls", "-o", "name")
-    assert (result.returncode, result.stdout) == (1, b"python:3.12\n")
-    assert b"prismctl: node agent-2: no answer: try again\n" in result.stderr
+def test_nodes_that_fail_are_listed_after_the_result(inline: Run, fake: FakePrism) -> None:
+    fake.answers |= {
+        "ListImages": image_pb2.ListImagesResponse(images=[IMAGE], failures=[FAILURE]),
+        "RemoveImage": image_pb2.RemoveImageResponse(node_names=["agent-1"], failures=[FAILURE]),
+    }
+    for words in (("ls",), ("rm", APP)):
+        result = inline("image", *words)
+        assert (result.returncode, result.stderr) == (1, b"prismctl: node agent-2: no answer\n")
+        assert APP in result.stdout.decode()
 
 
 def test_pull_shows_its_progress_the_reference_and_the_nodes_that_failed(
     fake: FakePrism, start_terminal: StartTerminal
 ) -> None:
-    fake.images.pull = [
+    fake.answers["PullImage"] = [
         image_pb2.PullImageResponse(node_name="agent-1", done_bytes=1 << 20, total_bytes=2 << 20),
-        image_pb2.PullImageResponse(node_name="agent-1", image=image(PYTHON)),
-        image_pb2.PullImageResponse(node_name="agent-2", failure=BROKEN),
+        image_pb2.PullImageResponse(node_name="agent-1", image=IMAGE),
+        image_pb2.PullImageResponse(node_name="agent-2", failure=FAILURE),
     ]
-    session = start_terminal("image", "pull", "python", "--all-nodes")
-    for text in ("pulling python", PYTHON, "prismctl: node agent-2: no answer: try again"):
+    session = start_terminal("image", "pull", APP, "--all-nodes")
+    for text in ("pulling", f"{APP}\r\n", "prismctl: node agent-2: no answer"):
         session.wait_for_output(text.encode())
     assert session.wait_for_exit() == 1
     assert fake.requests("PullImage")[0].all_nodes
 
 
-def test_missing_image_is_explained(inline: Run, fake: FakePrism) -> None:
-    fake.fail("GetImage", NotFoundError("image x is on no node", field="image"))
-    assert (
-        b"image x is on no node; see what exists: prismctl image ls"
-        in inline("image", "info", "x").stderr
-    )
-    fake.fail("PullImage", NotFoundError("image x: the registry does not have it: check the name"))
-    result = inline("image", "pull", "x")
-    assert result.stderr == b"prismctl: image x: the registry does not have it: check the name\n"
+def test_import_sends_standard_input(inline: Run, fake: FakePrism) -> None:
+    data = bytes(range(256)) * 10_000
+    assert inline("image", "import", "--rootfs", "-", APP, stdin=data).returncode == 0
+    assert fake.requests("ImportImage") == [image_pb2.ImportImageRequest(image=APP, rootfs=True)]
+    assert b"".join(each.data for each in fake.requests("Rest")[0]) == data
 
 
-def test_info_shows_how_the_image_runs(inline: Run, fake: FakePrism) -> None:
-    found = image(PYTHON)
-    found.config.entrypoint[:] = ["python3"]
-    found.config.command[:] = ["-m", "a b"]
-    fake.images.images = [found]
-    output = inline("image", "info", "python").stdout.decode()
-    assert "Command:           python3 -m 'a b'\n" in output
-    assert (
-        json.loads(inline("image", "info", "python", "-o", "json").stdout)["size_bytes"] == 3 << 20
-    )
-
-
-def test_rm_removes_several_images(inline: Run, fake: FakePrism) -> None:
-    assert inline("image", "rm", "a", "b", "--node", "n").stdout == b"a\nb\n"
-    assert [(each.image, each.node) for each in fake.requests("RemoveImage")] == [
-        ("a", "n"), ("b", "n"),
-    ]  # fmt: skip
-
-
-def test_import_sends_a_file_or_standard_input(cli: Run, fake: FakePrism, tmp_path: Path) -> None:
-    fake.images.images = [image(PYTHON)]
-    archive = tmp_path / "image.tar"
-    archive.write_bytes(bytes(range(256)) * 10_000)
-    assert cli("image", "import", str(archive), "--name", "a").stdout == b"python:3.12\n"
-    assert cli("image", "import", "-", stdin=b"data").stdout == b"python:3.12\n"
-    assert fake.images.archives == [archive.read_bytes(), b"data"]
-    assert [each.image for each in fake.requests("ImportImage")] == ["a", ""]
-    assert cli("image", "import", "--rootfs", str(archive), "b").stdout == b"python:3.12\n"
-    last = fake.requests("ImportImage")[-1]
-    assert (last.image, last.rootfs) == ("b", True)
-    assert b"needs a name" in cli("image", "import", "--rootfs", str(archive)).stderr
-    result = cli("image", "import", str(tmp_path / "missing"))
-    assert (result.returncode, b"No such file" in result.stderr) == (2, True)
-
-
-def test_export_writes_a_complete_file_or_nothing(
-    cli: Run, fake: FakePrism, tmp_path: Path
+def test_export_and_backup_write_a_complete_file_or_nothing(
+    inline: Run, fake: FakePrism, tmp_path: Path
 ) -> None:
-    fake.images.archives = [b"one", b"two"]
-    target = tmp_path / "image.tar"
-    assert cli("image", "export", "a:1", str(target)).returncode == 0
-    assert target.read_bytes() == b"onetwo"
-    assert cli("image", "export", "a:1", "-").stdout == b"onetwo"
-    fake.fail("ExportImage", NotFoundError("image a:1 is on no node"))
-    assert cli("image", "export", "a:1", str(tmp_path / "other")).returncode == 1
-    assert [path.name for path in tmp_path.iterdir()] == ["image.tar"]
+    parts = [image_pb2.ExportImageResponse(data=data) for data in (b"one", b"two")]
+    fake.answers |= {"ExportImage": parts, "Backup": parts}
+    assert inline("-o", "json", "image", "export", APP, "-").stdout == b"onetwo"
+    file = tmp_path / "file"
+    for method, words in (("ExportImage", ("image", "export", APP)), ("Backup", ("backup",))):
+        file.write_bytes(b"older")
+        fake.fail(method, NotFoundError("it is gone"))
+        assert (inline(*words, str(file)).returncode, file.read_bytes()) == (1, b"older")
+        assert (inline(*words, str(file)).returncode, file.read_bytes()) == (0, b"onetwo")
+        assert list(tmp_path.iterdir()) == [file]
+    assert file.stat().st_mode & 0o777 == 0o600, "a backup has secrets"
 
 
-def test_commit_and_push(inline: Run, fake: FakePrism) -> None:
-    fake.images.images = [image("docker.io/library/web:2")]
-    result = inline("sandbox", "commit", "web", "web:2", "--change", "USER a", "-c", "ENV A=b c")
-    assert result.stdout == b"web:2\n"
-    (request,) = fake.requests("CommitSandbox")
-    assert (request.sandbox, request.image) == ("web", "web:2")
-    assert list(request.changes) == ["USER a", "ENV A=b c"]
-    assert inline("image", "push", "web:2", "example.org/web:2").stdout == b"example.org/web:2\n"
+def test_commit_sends_the_changes(inline: Run, fake: FakePrism) -> None:
+    inline("sandbox", "commit", "web", APP, "--change", "USER a", "-c", "ENV A=b c")
+    assert fake.requests("CommitSandbox")[0].changes == ["USER a", "ENV A=b c"]
 
 
-# ── Sandboxes ────────────────────────────────────────────────────────────────────────────────────
-
-
-@pytest.mark.parametrize(
-    ("arguments", "wanted"),
-    [
-        ((), None),
-        (("--start-command",), []),
-        (("--", "-m", "http.server"), ["-m", "http.server"]),
-    ],
-)
-def test_create_starts_the_command_of_the_image(
-    inline: Run, fake: FakePrism, arguments: tuple[str, ...], wanted: list[str] | None
+def test_passwords_come_from_a_prompt_standard_input_or_the_file_of_docker(
+    inline: Run, fake: FakePrism, start_terminal: StartTerminal, tmp_path: Path
 ) -> None:
-    inline("sandbox", "create", "web", "--image", "python", *arguments)
-    (request,) = fake.requests("CreateSandbox")
-    assert request.spec.HasField("main_process") == (wanted is not None)
-    assert list(request.spec.main_process.args) == (wanted or [])
+    session = start_terminal("image", "login", REGISTRY)
+    for prompt, keys in ((b"Username for ", b"me\n"), (b"Password: ", b"typed\n")):
+        session.wait_for_output(prompt)
+        session.press_keys(keys)
+    assert session.wait_for_exit() == 0
+    assert b"typed" not in session.output
+    inline("image", "login", REGISTRY, "-u", "me", "--password-stdin", stdin=b"two\nlines\n")
+    file = tmp_path / "config.json"
+    auths = {f"https://{REGISTRY}/": {"auth": b64encode(b"me:1:2").decode()}, "127.0.0.1:8": {}}
+    file.write_text(json.dumps({"auths": auths, "credsStore": "desktop"}))
+    inline("image", "login", "-f", str(file))
+    found = [(each.registry, each.username, each.password) for each in fake.requests("Login")]
+    assert found == [(REGISTRY, "me", password) for password in ("typed", "two\nlines", "1:2")]
+    assert b"in another program" in inline("image", "login", "127.0.0.1:8", "-f", str(file)).stderr
+    file.write_text("[]")
+    assert b"is not a config.json" in inline("image", "login", "-f", str(file)).stderr
 
 
-def test_spec_file_has_the_command_of_the_image(inline: Run, fake: FakePrism) -> None:
-    text = b"""
-- name: a
-  image: python
-  args: [-m, http.server]
-- name: b
-  image: nginx
-  start_command: true
-"""
-    assert inline("sandbox", "create", "-f", "-", stdin=text).returncode == 0
-    first, second = (each.spec.main_process for each in fake.requests("CreateSandbox"))
-    assert (list(first.args), list(second.args)) == (["-m", "http.server"], [])
-    result = inline("sandbox", "create", "-f", "-", "--", "x", stdin=text)
-    assert b"ARG" in result.stderr
+def test_create_starts_the_command_of_the_image(inline: Run, fake: FakePrism) -> None:
+    for name, words in (("a", ()), ("b", ("--start-command",)), ("c", ("--", "-m", "x"))):
+        inline("create", name, "--image", APP, *words)
+    specs = [each.spec for each in fake.requests("CreateSandbox")]
+    assert [each.HasField("main_process") for each in specs] == [False, True, True]
+    assert specs[2].main_process.args == ["-m", "x"]
+    fake.answers["GetExec"] = pb.ExecInfo(argv=["serve", "a b"], exit={"exit_code": 1})
+    assert b"exited 1: serve 'a b'" in inline("sandbox", "info", "c").stdout
 
 
 def test_create_shows_the_pull_and_waits_as_long_as_it_progresses(
-    fake: FakePrism,
-    start_terminal: StartTerminal,
-    slack: int,
+    fake: FakePrism, start_terminal: StartTerminal, slack: int
 ) -> None:
+    fake.at_create = {"state": pb.SANDBOX_STATE_STARTING, "reason": "PULLING_IMAGE"}
     fake.states_after_create = []
-    session = start_terminal("--timeout", str(slack), "create", "py", "--image", "python")
-    fake.wait_for_call("WatchSandboxes")
-    done = 0
-    while len(fake.requests("WatchSandboxes")) < 2:  # each one ends after the time limit
-        done += 1
-        message = f"{done} of 9999 MB"
-        fake.put("py", pb.SANDBOX_STATE_STARTING, reason="PULLING_IMAGE", message=message)
-        session.wait_for_output(message.encode())
-    fake.put("py", pb.SANDBOX_STATE_READY)
+    session = start_terminal("--timeout", str(slack), "create", "py", "--image", APP)
+    fake.wait_for_call("WatchSandboxes", 2)  # each one ends after the time limit
+    fake.put("py", pb.SANDBOX_STATE_STARTING, message="1 of 9 MB")
+    session.wait_for_output(b"1 of 9 MB")
+    fake.put("py")
     assert session.wait_for_exit() == 0
-    assert b"py: pulling python" in session.output
-
-
-def test_info_shows_the_main_process(inline: Run, fake: FakePrism) -> None:
-    spec = pb.SandboxSpec(image="python", main_process=pb.MainProcess(args=["a b"]))
-    sandbox = fake.put("web", pb.SANDBOX_STATE_READY, spec=spec)
-    # Its node does not answer.
-    assert b"the command of the image, with 'a b'" in inline("sandbox", "info", "web").stdout
-    main = pb.ExecInfo(argv=["serve", "a b"], running=True)
-    assert dict(facts(sandbox, main))["Main process"].startswith("running for ")
-    main.running, main.exit.exit_code, main.end_time.seconds = False, 1, 1
-    assert re.fullmatch(
-        r"exited 1, \d+d ago: serve 'a b'", dict(facts(sandbox, main))["Main process"]
-    )

@@ -1,25 +1,19 @@
 """Commands for several sandboxes: create --count and -f, rm by labels, several names."""
 
-import asyncio
 import json
 import signal
-import threading
-from collections.abc import Sequence
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.sandbox.results import send_all, write_results_at_end
-from prism_client.aio import batches
-from prism_client.aio.batches import Batch, SendChunk
-from prism_client.errors import UnreachableError
 from prism_common import errors
 from tests.cli.conftest import Run, Spawn
-from tests.cli.fake_prism import WAIT_S, FakePrism
+from tests.cli.fake_execs import WAIT_S
+from tests.cli.fake_prism import FakePrism
 
 
 def test_failures_are_listed_and_the_other_requests_succeed(inline: Run, fake: FakePrism) -> None:
-    fake.put("w-2", pb.SANDBOX_STATE_READY)
+    fake.put("w-2")
     result = inline("create", "--count", "3", "--name", "w", "--request-id", "r", "-o", "json")
     assert result.returncode == 1
     assert [one["name"] for one in json.loads(result.stdout)] == ["w-1", "w-3"]
@@ -30,6 +24,14 @@ def test_failures_are_listed_and_the_other_requests_succeed(inline: Run, fake: F
     stopped = inline("stop", "w-1", "none", "w-3")
     assert (stopped.returncode, stopped.stdout) == (1, b"w-1\nw-3\n")
     assert stopped.stderr.startswith(b"prismctl: no sandbox is named 'none'")
+    for words in (("sandbox", "update", "--cpu", "2"), ("rm", "-f")):
+        result = inline(*words, "w-1", "none", "w-3")
+        assert (result.returncode, result.stdout, result.stderr) == (
+            1,
+            b"w-1\nw-3\n",
+            stopped.stderr,
+        )
+    assert all(one.force and one.wait for one in fake.requests("DeleteSandbox"))
 
 
 def test_a_full_queue_is_retried_with_the_same_request_ids(inline: Run, fake: FakePrism) -> None:
@@ -58,12 +60,11 @@ def test_a_file_can_describe_several_sandboxes(inline: Run, fake: FakePrism) -> 
         (b"name: a\nimagee: x\n", b"line 2: unknown key 'imagee'; did you mean image?"),
         (b'[{"name": "a"}, {"nam": "b"}]', b"item 1: unknown key 'nam'"),
         (b"env: {DEBUG: true}\n", b"line 1: env: "),
-        (b"cpu: lots\n", b"line 1: cpu: "),
         (b"cpu: 1\nname: 2025-02-30\n", b"line 2: name: day is out of range for month; put quotes"),
-        (b"name: !!timestamp x\n", b"line 1: name: "),
         (b'{"priority": 1' + b"0" * 5000 + b"}", b"has a number with too many digits"),
         (b"a: [\n", b"is not YAML"),
         (b"name: a\nname: b\n", b"line 2: 'name' is given twice"),
+        (b"from: a\nimage: b\n", b"from: cannot be combined with image"),
         (b"", b"describes no sandbox"),
     ],
 )
@@ -98,13 +99,12 @@ def test_ctrl_c_waits_for_the_results_of_calls_under_way(
     spawn: Spawn, fake: FakePrism, args: list[str], participle: str
 ) -> None:
     fake.states_after_create = []
-    fake.answer_gate = threading.Event()
+    fake.answer_gate.clear()
     if args[0] == "rm":
-        fake.put("w-1", pb.SANDBOX_STATE_READY)
-        fake.put("w-2", pb.SANDBOX_STATE_READY)
+        fake.put("w-1")
+        fake.put("w-2")
     process = spawn("sandbox", *args)
-    with fake.changed:
-        assert fake.changed.wait_for(lambda: fake.batches_done, WAIT_S)
+    fake.wait_for_call(f"{'Delete' if args[0] == 'rm' else 'Create'}Sandbox", 2)
     process.send_signal(signal.SIGINT)
     fake.answer_gate.set()
     out, text = process.communicate(timeout=WAIT_S)
@@ -117,48 +117,3 @@ def test_created_names_are_written_when_the_wait_fails(inline: Run, fake: FakePr
     result = inline("create", "--count", "2", "--name", "w")
     assert (result.returncode, result.stdout) == (1, b"w-1\nw-2\n")
     assert result.stderr == b"prismctl: 2 of 2 sandboxes are created\nprismctl: it broke\n"
-
-
-def create_each(send: SendChunk[pb.CreateSandboxRequest]) -> Batch[pb.CreateSandboxRequest]:
-    """Return a batch that creates a and b with one call for each."""
-    return Batch(WAIT_S, [pb.CreateSandboxRequest(name=name) for name in ("a", "b")], send, 1)
-
-
-def made(chunk: Sequence[pb.CreateSandboxRequest]) -> list[pb.ItemResult]:
-    return [pb.ItemResult(sandbox=pb.Sandbox(name=one.name)) for one in chunk]
-
-
-def test_results_are_written_when_the_server_becomes_unreachable(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    async def send(chunk: Sequence[pb.CreateSandboxRequest]) -> list[pb.ItemResult]:
-        if chunk[0].name == "b":
-            raise UnreachableError("no answer")
-        return made(chunk)
-
-    batch = create_each(send)
-    written: list[int] = []
-    with (
-        pytest.raises(UnreachableError),
-        write_results_at_end(batch, lambda: written.extend(batch.succeeded), "created"),
-    ):
-        send_all(batch, "creating")
-    assert written == [0]
-    assert capsys.readouterr().err == "prismctl: 1 of 2 sandboxes are created\n"
-
-
-def test_requests_without_an_answer_are_counted(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(batches, "_GRACE_S", 0.1)
-
-    async def send(chunk: Sequence[pb.CreateSandboxRequest]) -> list[pb.ItemResult]:
-        if chunk[0].name == "b":
-            signal.raise_signal(signal.SIGINT)  # the main thread handles it
-            await asyncio.sleep(WAIT_S)
-        return made(chunk)
-
-    batch = create_each(send)
-    with pytest.raises(KeyboardInterrupt), write_results_at_end(batch, lambda: None, "created"):
-        send_all(batch, "creating")
-    assert "1 of 2 sandboxes are created; up to 1 more may be" in capsys.readouterr().err

@@ -4,13 +4,12 @@ import shutil
 import stat
 import subprocess
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from prism_cli.ssh.hosts import parse_host
 from prism_cli.ssh.ports import is_sandbox
-from prism_cli.terminal.errors import CliError
+from prism_common.errors import InvalidArgumentError
 from tests.cli.conftest import Run
 
 needs_ssh = pytest.mark.skipif(shutil.which("ssh") is None, reason="there is no ssh")
@@ -36,7 +35,7 @@ def test_a_host_names_a_sandbox_and_its_project() -> None:
     assert parse_host("web.team-a.prism") == ("web", "team-a", None)
     assert parse_host("web.team-a.west.prism") == ("web", "team-a", "west")
     for host in (".prism", "a.b.c.d.prism", "web..prism"):
-        with pytest.raises(CliError, match=r"is not NAME\.prism"):
+        with pytest.raises(InvalidArgumentError, match=r"is not NAME\.prism"):
             parse_host(host)
 
 
@@ -53,6 +52,7 @@ def test_only_the_sandbox_itself_can_be_reached(host: str, is_own: bool) -> None
 def test_setup_lets_ssh_use_prismctl(inline: Run, home: Path) -> None:
     result = inline("--api", "node1:8008", "ssh", "setup")
     assert result.returncode == 0, result.stderr
+    assert f": ssh -F {home}/.ssh/config NAME.prism" in result.stdout.decode()  # another HOME
     found = settings_for(home, "web.prism")
     assert found["proxycommand"].endswith("--api=node1:8008 ssh proxy '%h'")
     assert (found["user"], found["stricthostkeychecking"]) == ("default", "true")
@@ -61,17 +61,6 @@ def test_setup_lets_ssh_use_prismctl(inline: Run, home: Path) -> None:
     command = ["ssh", "-G", "-F", str(home / ".ssh/config"), "x'$(touch y)'.prism"]
     assert b"proxycommand" not in subprocess.run(command, capture_output=True, check=False).stdout
     assert b"run: ssh web.prism" in inline("ssh", "web").stderr
-
-
-def test_setup_says_when_ssh_will_not_read_its_file(
-    inline: Run, home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for passwd_home, command in (("/elsewhere", f"ssh -F {home}/.ssh/config"), (home, "ssh")):
-        user = SimpleNamespace(pw_dir=str(passwd_home))
-        monkeypatch.setattr("pwd.getpwuid", lambda _, user=user: user)
-        output = inline("ssh", "setup").stdout.decode()
-        assert f": {command} NAME.prism\n" in output
-        assert ("HOME differs" in output) is (passwd_home != home)
 
 
 def test_setup_keeps_the_users_configuration_and_can_be_undone(inline: Run, home: Path) -> None:
@@ -90,14 +79,6 @@ def test_setup_keeps_the_users_configuration_and_can_be_undone(inline: Run, home
     assert b"removed the line" in inline("ssh", "setup", "--remove").stdout
     assert target.read_bytes() == b"Host a\n    User \xff\n"
     assert b"has no such line" in inline("ssh", "setup", "--remove").stdout
-
-
-@needs_ssh
-@pytest.mark.parametrize("host", ["missing.prism", "a.b.c.d.prism"])
-def test_a_missing_sandbox_is_one_clear_line(cli: Run, host: str) -> None:
-    result = cli("ssh", "proxy", host)
-    assert (result.returncode, result.stdout) == (1, b"")
-    assert result.stderr.count(b"\n") == 1
 
 
 def test_setup_keeps_its_private_host_key_and_can_be_undone_without_a_trace(

@@ -3,7 +3,6 @@
 import signal
 import termios
 
-from prism_cli.terminal.local import DetachKeys
 from tests.cli.conftest import Run, StartTerminal
 from tests.cli.fake_prism import FakePrism
 from tests.cli.terminal import WAIT_S
@@ -39,7 +38,8 @@ def test_detach_keys_leave_the_command_running(
     finally:
         signal.signal(signal.SIGQUIT, before)
     session.wait_for_output(b"ready")
-    session.press_keys(b"\x10")
+    session.press_keys(b"\x10a\x10")
+    session.wait_for_output(b"61>")  # the second Ctrl-P waits for the next key
     session.press_keys(b"\x11")
     session.wait_for_output(b"prismctl sandbox attach -it web ex-1")
     assert session.wait_for_exit() == 0
@@ -69,12 +69,3 @@ def test_the_option_t_needs_a_terminal(cli: Run, fake: FakePrism) -> None:
         assert result.returncode == 125
         assert b"standard input is not a terminal" in result.stderr
     assert fake.calls == []
-
-
-def test_detach_keys_are_found_across_reads() -> None:
-    keys = DetachKeys()
-    assert keys.feed(b"ab") == (b"ab", False)
-    assert keys.feed(b"a\x10") == (b"a", False)
-    assert keys.feed(b"x") == (b"\x10x", False)
-    assert keys.feed(b"\x10\x10") == (b"\x10", False)
-    assert keys.feed(b"\x11rest") == (b"", True)

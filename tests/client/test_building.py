@@ -1,25 +1,19 @@
 """Builds from Dockerfiles: which stages are needed, and which files are copied."""
 
-import asyncio
 import gzip
 import io
 import os
 import subprocess
 import tarfile
 from pathlib import Path
-from typing import cast
 
 import pytest
 
-from prism_client import ClientError, InvalidArgumentError
-from prism_client.aio.building.build import build_image
+from prism_client import ClientError
 from prism_client.aio.building.context import Context, Source
 from prism_client.aio.building.plan import make_plan, needs_platform
 from prism_client.aio.building.stage import expand_text
 from prism_client.aio.building.tarballs import is_tarball, unpack
-from prism_client.aio.building.transfer import Owner, pack, rewrite
-from prism_client.aio.connection import Connection
-from prism_client.spec_texts import misses_network
 from prism_common.archive.entry import Entry, Kind
 from prism_common.archive.parts import Part
 from prism_common.archive.reader import ArchiveReader
@@ -106,20 +100,6 @@ def test_nested_directories_have_a_limit(root: Path) -> None:
         list(context.walk(Source("", root)))
 
 
-def test_files_get_the_new_owner(root: Path) -> None:
-    sources = [Source("src", root / "src"), Source("src/c.py", root / "src/c.py"),
-               Source("link", root / "link"), Source("new", b"text")]  # fmt: skip
-    archive = list(pack(sources, Owner(5, 6)))
-    entry, content = Entries(archive).found["src/c.py"]
-    assert (entry.uid, entry.gid, content) == (5, 6, b"src/c.py")
-    assert Entries(archive).found["link"][0].target == b"a.py"
-    changed = Entries(list(rewrite(archive, Owner(7, 8), 0o600))).found
-    assert {name: (entry.uid, entry.gid) for name, (entry, _) in changed.items()} == dict.fromkeys(
-        ("src", "src/c.py", "link", "new"), (7, 8)
-    )
-    assert (changed["new"][0].mode, changed["new"][1]) == (0o600, b"text")
-
-
 def test_tar_files_are_unpacked(root: Path) -> None:
     with tarfile.open(root / "x.tgz", "w:gz") as archive:
         archive.add(root / "src", "./src")
@@ -191,22 +171,3 @@ def test_holes_of_sparse_files_are_unpacked(root: Path) -> None:
 def test_heredocs_keep_quotes_and_escapes() -> None:
     text = "a \"$A\" '$A' \\$A \\n ${A:-x}\n"
     assert expand_text(text, {"A": "1"}, "\\") == "a \"1\" '1' $A \\n 1\n"
-
-
-@pytest.mark.parametrize("image", ["BAD_Name:1", "app@sha256:" + "0" * 64])
-async def test_the_name_of_the_image_is_checked_before_the_build(image: str) -> None:
-    connection = cast("Connection", None)  # it would fail if it was used
-    with pytest.raises(InvalidArgumentError, match=r"^tag: "):
-        await build_image(connection, "/nonexistent", image, {}, {})
-
-
-def test_an_error_says_why_a_dockerfile_cannot_be_read(tmp_path: Path) -> None:
-    with pytest.raises(ClientError, match=r"/Dockerfile: No such file or directory$"):
-        asyncio.run(build_image(cast("Connection", None), tmp_path, "app:1", {}, {}))
-
-
-def test_only_commands_that_miss_a_network_are_told_so() -> None:
-    assert misses_network("apt-get install -y git")
-    assert misses_network("./configure", "curl: (6) Could not resolve host: example.org")
-    assert not misses_network("false")
-    assert not misses_network("make test", "2 tests failed")

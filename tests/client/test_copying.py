@@ -7,7 +7,6 @@ import time
 from pathlib import Path
 
 import pytest
-from google.rpc import status_pb2
 
 from prism_client.aio import copying
 from prism_client.aio.connection import Connection
@@ -16,7 +15,7 @@ from prism_client.config import ClientConfig
 from prism_client.sync.event_loop import run
 from prism_common import limits
 from prism_common.archive import portable
-from tests.cli.fake_prism import FakePrism
+from tests.cli.fake_prism import BROKEN, FakePrism
 
 DATA = bytes(3_000_000)
 
@@ -90,7 +89,7 @@ def test_progress_adds_up_also_if_a_copy_starts_again(
     assert {total for _, total in progress if total} == {len(DATA)}
 
     # An agent that restarts refuses several attempts.
-    broken = status_pb2.Status(code=14, message="Socket closed")
+    broken = BROKEN
     fake.file_breaks += [(2_000_000, broken)] + [(0, broken)] * 5
     copier.download("web", "/workspace/big", str(tmp_path / "back"))
     assert (tmp_path / "back").read_bytes() == DATA

@@ -10,12 +10,12 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.config import ClientConfig
 from prism_client.errors import ClientError
-from tests.cli.fake_prism import FakePrism
+from tests.cli.fake_prism import BROKEN, FakePrism
 
 
 @pytest.fixture
 async def connection(fake: FakePrism, config: ClientConfig) -> AsyncIterator[Connection]:
-    fake.put("web", pb.SANDBOX_STATE_READY)
+    fake.put("web")
     connection = Connection(config)
     yield connection
     await connection.close()
@@ -29,7 +29,7 @@ async def test_input_arrives_once_over_broken_connections(
     fake: FakePrism, connection: Connection
 ) -> None:
     fake.counts_input = True
-    fake.breaks.extend((number, None) for number in (3, 1, 4, 2))
+    fake.breaks.extend((number, BROKEN) for number in (3, 1, 4, 2))
     stream = ExecStream(connection, "web", start_of("cat"))
     await stream.open()
     lines = [b"%d\n" % number for number in range(200)]
@@ -52,7 +52,7 @@ async def test_input_arrives_once_over_broken_connections(
 async def test_input_that_may_be_lost_is_an_error_or_a_notice(
     fake: FakePrism, connection: Connection, may_lose_input: bool
 ) -> None:
-    fake.breaks.append((1, None))
+    fake.breaks.append((1, BROKEN))
     notices: list[str] = []
     stream = ExecStream(
         connection,
@@ -80,7 +80,7 @@ async def test_input_that_may_be_lost_is_an_error_or_a_notice(
 async def test_input_that_was_not_sent_yet_is_not_lost(
     fake: FakePrism, connection: Connection
 ) -> None:
-    fake.breaks.append((0, None))
+    fake.breaks.append((0, BROKEN))
     stream = ExecStream(connection, "web", start_of("cat"))
     await stream.open()
     receiving = asyncio.gather(stream.receive())

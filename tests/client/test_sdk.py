@@ -6,7 +6,6 @@ import re
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -44,7 +43,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture(autouse=True)
 def _use_fake(fake: FakePrism, monkeypatch: pytest.MonkeyPatch) -> None:
-    fake.put("web", pb.SANDBOX_STATE_READY)
+    fake.put("web")
     monkeypatch.setenv("PRISM_API", fake.address)
     monkeypatch.setenv("PYTHONPATH", f"{ROOT}{os.pathsep}{ROOT / 'proto'}")
 
@@ -56,13 +55,13 @@ def prism(fake: FakePrism) -> Iterator[Prism]:
 
 
 async def test_create_waits_for_a_node_that_joins_only_if_asked(fake: FakePrism) -> None:
-    fake.reason_at_create = "NO_SUITABLE_NODE"
+    fake.at_create["reason"] = "NO_SUITABLE_NODE"
     with pytest.raises(ClientError, match="no node can run sandbox mine") as error:
         await AsyncSandbox.create(name="mine")
     assert error.value.reason == "NO_SUITABLE_NODE"
     async with AsyncSandbox.create(name="mine", wait_for_node=True) as sandbox:
-        copies = await sandbox.fork(2, name="copy", wait_for_node=True)
-    assert len(copies) == 2
+        copies = await sandbox.fork(name="copy", wait_for_node=True)
+    assert len(copies) == 1
 
 
 async def test_sandbox_is_deleted_at_the_end_of_the_block(fake: FakePrism) -> None:
@@ -126,7 +125,7 @@ async def test_cancelled_run_kills_its_command(fake: FakePrism, slack: int) -> N
 async def test_creation_waits_for_the_image_and_leaves_no_sandbox_if_it_fails(
     fake: FakePrism, state: pb.SandboxState, kind: type[Exception]
 ) -> None:
-    fake.state_at_create, fake.reason_at_create = pb.SANDBOX_STATE_SCHEDULED, "PULLING_IMAGE"
+    fake.at_create = {"state": pb.SANDBOX_STATE_SCHEDULED, "reason": "PULLING_IMAGE"}
     fake.states_after_create = [state]
     with pytest.raises(kind):
         await AsyncSandbox.create("no/such:image")
@@ -134,7 +133,7 @@ async def test_creation_waits_for_the_image_and_leaves_no_sandbox_if_it_fails(
 
 
 async def test_cleanup_that_is_cancelled_is_completed(fake: FakePrism) -> None:
-    fake.state_at_create, fake.states_after_create = pb.SANDBOX_STATE_FAILED, []
+    fake.at_create["state"], fake.states_after_create = pb.SANDBOX_STATE_FAILED, []
     fake.fail("DeleteSandbox", *[errors.NoLeaderError("wait", retry_after_s=0.3)] * 2)
     creation = asyncio.gather(AsyncSandbox.create())
     while not fake.requests("DeleteSandbox"):  # noqa: ASYNC110
@@ -314,13 +313,13 @@ async def test_changes_of_files_are_reported_after_a_broken_connection(fake: Fak
 
 async def test_wait_for_a_change_can_time_out_and_be_repeated(fake: FakePrism) -> None:
     created = pb.FileEvent(type=pb.FILE_EVENT_TYPE_CREATED, path="/w/a")
-    fake.watch_gate = threading.Event()
+    fake.file_gate.clear()
     fake.watches.append(([created], None))
     sandbox = await AsyncSandbox.connect("web")
     async with sandbox.files.watch("/w") as watch:
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(anext(aiter(watch)), 0.05)
-        fake.watch_gate.set()
+        fake.file_gate.set()
         assert [change async for change in watch] == [FileEvent("created", "/w/a")]
 
 
@@ -420,7 +419,7 @@ async def test_forks_have_copies_of_the_disk(fake: FakePrism) -> None:
     web = await AsyncSandbox.connect("web")
     forks = await web.fork(2, name="try", cpu=2)
     assert [each.name for each in forks] == ["try-1", "try-2"]
-    assert fake.snapshots.snapshots == {}
+    assert fake.requests("DeleteSnapshot")
     assert await web.snapshot("ready") == "ready"
     copy = await AsyncSandbox.create(snapshot="ready", labels={"job": "1"})
     assert (await copy.info()).labels == {"team": "x", "job": "1"}
@@ -432,7 +431,7 @@ async def test_forks_have_copies_of_the_disk(fake: FakePrism) -> None:
 async def test_commands_do_not_wait_for_the_start_of_their_sandbox_but_other_calls_do(
     fake: FakePrism, is_fork: bool
 ) -> None:
-    fake.state_at_create, fake.node_at_create = pb.SANDBOX_STATE_SCHEDULED, "nd-1"
+    fake.at_create = {"state": pb.SANDBOX_STATE_SCHEDULED, "node_id": "nd-1"}
     fake.states_after_create = []
     if is_fork:
         (new,) = await (await AsyncSandbox.connect("web")).fork(name="try")
@@ -453,10 +452,10 @@ async def test_commands_do_not_wait_for_the_start_of_their_sandbox_but_other_cal
 
 
 async def test_old_fork_is_not_watched_before_each_call(fake: FakePrism) -> None:
-    fake.state_at_create, fake.node_at_create = pb.SANDBOX_STATE_SCHEDULED, "nd-1"
+    fake.at_create = {"state": pb.SANDBOX_STATE_SCHEDULED, "node_id": "nd-1"}
     fake.states_after_create = []
     (fork,) = await (await AsyncSandbox.connect("web")).fork(name="try")
-    fake.put("try-1", pb.SANDBOX_STATE_READY)
+    fake.put("try-1")
     fake.compacted = fake.revision
     for _ in range(3):
         assert (await fork.info()).state == "READY"
@@ -467,12 +466,12 @@ async def test_wait_continues_after_the_changes_that_the_server_has_forgotten(
     fake: FakePrism,
 ) -> None:
     sandbox = fake.put("old", pb.SANDBOX_STATE_PENDING)
-    fake.compacted = fake.put("other", pb.SANDBOX_STATE_READY).revision
+    fake.compacted = fake.put("other").revision
 
     async def start() -> None:
         await asyncio.to_thread(fake.wait_for_call, "WatchSandboxes", 2)
         assert fake.requests("WatchSandboxes")[1].revision == fake.compacted
-        fake.put("old", pb.SANDBOX_STATE_READY)
+        fake.put("old")
 
     found, _ = await asyncio.gather(wait_until(Connection.shared(), sandbox, READY), start())
     assert found.state == READY
@@ -500,7 +499,7 @@ def test_log_says_once_why_no_node_takes_a_sandbox(caplog: pytest.LogCaptureFixt
 
 
 async def test_a_cancelled_create_many_leaves_no_sandbox(fake: FakePrism) -> None:
-    fake.answer_gate = threading.Event()
+    fake.answer_gate.clear()
     async with AsyncPrism(fake.address) as prism, asyncio.TaskGroup() as group:
         creating = group.create_task(prism.create_many(2, name="worker"))
         await asyncio.to_thread(fake.wait_for_call, "BatchCreateSandboxes")

@@ -1,6 +1,7 @@
 """Images that prismctl builds from Dockerfiles, on a real cluster."""
 
 import asyncio
+import json
 import os
 import tempfile
 from functools import partial
@@ -95,9 +96,11 @@ async def test_prismctl_shows_the_output_and_builds_one_stage(
     arguments = (
         "image", "build", str(directory), "-t", "tiny:1", "--target", "tiny",
         "--build-arg", "BASE=busybox:1", "--build-arg", "WORD=x", "--secret", "id=key,env=HOME",
+        "-o", "json",
     )  # fmt: skip
     done = await asyncio.to_thread(prismctl, cluster.nodes[0].api, *arguments)
-    assert (done.returncode, done.stdout) == (0, "tiny:1\n"), done.stderr
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout)["references"][0].endswith("/tiny:1")
     assert "[3/6] COPY --chown=app:50 . files/" in done.stderr
     async with prism.create("tiny:1") as sandbox:
         assert (await sandbox.run(["/busybox", "ls", "/"])).stdout.startswith("base\nbusybox\n")

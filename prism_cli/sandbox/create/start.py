@@ -23,6 +23,7 @@ from prism_cli.settings import Settings
 from prism_cli.terminal.errors import (
     EXIT_FAILED,
     SignalExitError,
+    exit_status,
     print_failures,
     print_message,
 )
@@ -201,7 +202,7 @@ def create_many(
     """Create sandboxes, and write the names of the new ones and the errors of the others.
 
     Raises:
-        Exit: Some failed; the status is 1.
+        Exit: Some failed.
     """
     client = Client(settings.client_config())
     batch = create_sandboxes(
@@ -228,7 +229,7 @@ def create_many(
     failed = len(batch.failed) + len(not_ready)
     if failed:
         print_message(f"{failed} of {len(requests)} failed{_hint(not_ready)}")
-        raise typer.Exit(EXIT_FAILED)
+        raise typer.Exit(EXIT_FAILED if not_ready else exit_status(batch.failed.values()))
 
 
 def _hint(not_ready: Sequence[tuple[str, PrismError]]) -> str:

@@ -32,7 +32,7 @@ from prism_client.aio.options import SandboxOptions, new_request_id
 from prism_client.aio.sandbox import AsyncSandbox, create_sandbox
 from prism_client.errors import ClientError
 from prism_client.spec_texts import parse_network
-from prism_common.dockerfile.parser import Instruction, parse
+from prism_common.dockerfile.parser import DockerfileError, Instruction, parse
 from prism_common.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_common.image_names import parse_image
 from prism_common.names import HOST_IMAGE
@@ -92,7 +92,7 @@ async def build_image(
 
     Raises:
         InvalidArgumentError: `image` is not a reference for a new image.
-        DockerfileError: The Dockerfile is invalid.
+        DockerfileError: The Dockerfile is invalid, or cannot be read.
         BuildError: An instruction failed.
         ClientError: A file cannot be read.
     """
@@ -124,7 +124,8 @@ def _read(dockerfile: Path) -> str:
     try:
         return dockerfile.read_text(encoding="utf-8")
     except (OSError, UnicodeError) as error:
-        raise ClientError(f"{dockerfile}: {getattr(error, 'strerror', None) or error}") from None
+        reason = getattr(error, "strerror", None) or error
+        raise DockerfileError(f"{dockerfile}: {reason}") from None
 
 
 class _Build:

@@ -1,0 +1,48 @@
+"""Writes files of this machine, and says what is wrong with them."""
+
+import errno
+import os
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, Final
+
+from prism_cli.terminal.errors import CliError
+from prism_common.errors import InvalidArgumentError
+
+#: These errors say that the path is wrong. Others, such as a full disk, are failures.
+_WRONG_PATH: Final = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EACCES, errno.EINVAL)
+
+
+@contextmanager
+def errors_of(path: Path, option: str = "") -> Iterator[None]:
+    """Turn an OSError of the block into an error that names a file.
+
+    Args:
+        path: The file.
+        option: The option or argument with which the user has named it; empty: there is none.
+    """
+    try:
+        yield
+    except OSError as error:
+        kind = InvalidArgumentError if option and error.errno in _WRONG_PATH else CliError
+        raise kind(f"{option}: {path}: {error.strerror}".removeprefix(": ")) from None
+
+
+@contextmanager
+def write_atomically(path: Path, mode: int = 0o600) -> Iterator[IO[bytes]]:
+    """Yield a new file that replaces `path` if the block succeeds.
+
+    Until then it has a unique name, so that two writers do not mix. The umask applies to `mode`.
+    """
+    if path.exists() and not path.is_file():  # root would replace /dev/null
+        raise OSError(errno.EINVAL, "is not a regular file")
+    draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    try:
+        with open(descriptor, "wb") as file:
+            yield file
+        draft.replace(path)
+    finally:
+        draft.unlink(missing_ok=True)
