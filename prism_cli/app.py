@@ -9,7 +9,7 @@ from prism_cli.groups import CommandGroup, Entry
 
 #: The commands that people need all day. They work with and without the word `sandbox`.
 _SHORT: Final = {
-    "run": Entry("Run a command in a new sandbox, and remove it", "sandbox.exec"),
+    "run": Entry("Run a command in a new sandbox, and remove it", "sandbox.run"),
     "create": Entry("Create sandboxes", "sandbox.create.command"),
     "exec": Entry("Run a command in a sandbox", "sandbox.exec"),
     "shell": Entry("Open a shell in a sandbox", "sandbox.exec"),

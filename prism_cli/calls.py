@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 
-from google.rpc import error_details_pb2, status_pb2
 from grpc.aio import UnaryUnaryMultiCallable
 from prism.image.v1 import image_pb2 as pb
 from prism.project.v1 import project_pb2
@@ -12,10 +11,9 @@ from prism_cli.settings import Settings
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_removed
 from prism_client.aio.connection import Stubs
-from prism_client.failures import to_typed
+from prism_client.failures import error_of
 from prism_client.sync.client import Client, Request, Response
 from prism_common.errors import PrismError
-from prism_common.rpc.status import DOMAIN, RemoteError
 
 
 def call(
@@ -30,9 +28,7 @@ def call(
 
 def as_error(failure: pb.NodeFailure) -> tuple[str, PrismError]:
     """Return the name of the node and its error."""
-    status = status_pb2.Status(code=failure.code, message=failure.message)
-    status.details.add().Pack(error_details_pb2.ErrorInfo(reason=failure.reason, domain=DOMAIN))
-    return f"node {failure.node_name}", to_typed(RemoteError(status))
+    return f"node {failure.node_name}", error_of(failure)
 
 
 def remove_each(

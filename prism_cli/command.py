@@ -109,6 +109,40 @@ def command(
     return define
 
 
+def takes_options(
+    source: Callable[..., Any], *names: str
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Give a command the options that another function has as parameters.
+
+    They take the place of the command's parameter `given`, which gets their values by name.
+
+    Args:
+        source: The function.
+        names: Its parameters that the command gets; none: all keyword-only ones.
+    """
+    options = [
+        each
+        for each in inspect.signature(source).parameters.values()
+        if each.kind is each.KEYWORD_ONLY and (not names or each.name in names)
+    ]
+
+    def define(function: Callable[..., None]) -> Callable[..., None]:
+        @wraps(function)
+        def call(settings: Settings, **values: Any) -> None:
+            given = {each.name: values.pop(each.name) for each in options}
+            function(settings, given=given, **values)
+
+        parameters: list[inspect.Parameter] = []
+        for each in inspect.signature(function).parameters.values():
+            parameters += (
+                options if each.name == "given" else [each.replace(kind=each.KEYWORD_ONLY)]
+            )
+        call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+        return call
+
+    return define
+
+
 def _enter_region(settings: Settings, given: dict[str, Any]) -> Settings:
     """Remove the regions before the names of sandboxes, and return the settings for this region."""
     regions = set[str | None]()

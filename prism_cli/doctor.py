@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final, Literal
 
+import psutil
 import typer
 from prism.cluster.v1 import cluster_pb2
 from prism.node.v1 import node_pb2
@@ -33,8 +34,6 @@ _PROGRAM_TIMEOUT_S: Final = 10.0
 _PROBE_TIMEOUT_S: Final = 60.0
 _API_TIMEOUT_S: Final = 2.0
 _AGENT: Final = "prism-agent"
-#: State of a listening socket in /proc/net/tcp.
-_LISTENING: Final = "0A"
 _PORTS: Final = (
     (4200, "prismd --raft"),
     (8008, "prismd --api"),
@@ -208,40 +207,24 @@ def _port_check(port: int, flag: str) -> Check:
 
 
 def _listens(program: str, port: int) -> bool:
-    """Return whether a process of a program listens on a TCP port of this machine.
-
-    A user may not see the sockets of other users. Then the user of the process and of the socket
-    must be the same.
-    """
-    sockets, users = set(), set()
-    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
-        for line in _read(table).splitlines()[1:]:
-            _, address, _, state, _, _, _, user, _, inode, *_ = line.split()
-            if state == _LISTENING and int(address.rpartition(":")[2], 16) == port:
-                sockets.add(f"socket:[{inode}]")
-                users.add(int(user))
-    for process in _processes_of(program):
-        with suppress(OSError):  # the process has ended
-            try:
-                descriptors = os.listdir(process / "fd")
-            except PermissionError:
-                if process.stat().st_uid in users:
-                    return True
-                continue
-            for descriptor in descriptors:
-                with suppress(FileNotFoundError):  # it was closed
-                    if os.readlink(process / "fd" / descriptor) in sockets:
-                        return True
-    return False
+    """Return whether a process of a program listens on a TCP port of this machine."""
+    try:
+        listening = (each for each in psutil.net_connections("tcp") if each.status == "LISTEN")
+    except psutil.AccessDenied:
+        return False
+    owners = {each.pid for each in listening if each.laddr and each.laddr.port == port}
+    running = _processes_of(program)
+    # A user does not see which process of another user has a socket.
+    return bool(running and owners & {None, *running})
 
 
-def _processes_of(program: str) -> Iterator[Path]:
-    """Yield the directory in /proc of each process of a program."""
-    for process in Path("/proc").glob("[0-9]*"):
-        # An interpreter comes before the program.
-        arguments = _read(f"{process}/cmdline").split("\0")[:2]
-        if program in map(os.path.basename, arguments):
-            yield process
+def _processes_of(program: str) -> set[int]:
+    """Return the ids of the processes of a program. An interpreter can come before its name."""
+    return {
+        each.pid
+        for each in psutil.process_iter(["cmdline"])
+        if program in map(os.path.basename, (each.info["cmdline"] or ())[:2])
+    }
 
 
 def runtime_checks(settings: Settings) -> Iterator[Check]:
@@ -261,7 +244,7 @@ def runtime_checks(settings: Settings) -> Iterator[Check]:
 
 def _find_own_node(settings: Settings) -> node_pb2.Node | None:
     """Return the connected node whose agent runs on this machine; None if there is none."""
-    if not any(_processes_of(_AGENT)):
+    if not _processes_of(_AGENT):
         return None
     with suppress(PrismError), Client(_quick(settings).client_config()) as client:
         for node in list_nodes(client):

@@ -4,10 +4,16 @@ from typing import Any, Final
 
 import click
 
-from prism_cli.completion import complete_project
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal import quantities
 from prism_client.config import CONNECT_TIMEOUT_S_DEFAULT, DEFAULT_API, TIMEOUT_S_DEFAULT
+
+
+def _complete_project(context: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    from prism_cli.completion import complete_project  # the help does not need gRPC
+
+    return complete_project(context, incomplete)
+
 
 GLOBAL_OPTIONS: Final = (
     click.Option(
@@ -22,7 +28,7 @@ GLOBAL_OPTIONS: Final = (
         metavar="NAME",
         help="Project in which to work. Can also be set by PRISM_PROJECT or by `project` in the "
         "context file.  [default: that of the token, or `default`]",
-        shell_complete=lambda context, _, incomplete: complete_project(context, incomplete),
+        shell_complete=_complete_project,
     ),
     click.Option(
         ["global_region", "--region"],

@@ -21,7 +21,7 @@ def main() -> None:
     # Imports create many objects that all stay. Looking for garbage among them takes 10 ms.
     gc.set_threshold(_GC_THRESHOLD)
     from prism_cli.app import app
-    from prism_cli.completion import COMPLETE_VARIABLE
+    from prism_cli.settings import COMPLETE_VARIABLE
 
     try:
         if COMPLETE_VARIABLE in os.environ:

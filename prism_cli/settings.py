@@ -2,14 +2,18 @@
 
 import os
 from dataclasses import dataclass
-from enum import Enum
-from typing import TYPE_CHECKING
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from prism_client.config import ClientConfig
 
 
-class Format(str, Enum):  # noqa: UP042  (typer lists the values of an Enum in the help)
+#: The shell sets it when it asks what can be completed.
+COMPLETE_VARIABLE: Final = "_PRISMCTL_COMPLETE"
+
+
+class Format(StrEnum):
     """Output formats."""
 
     TABLE = "table"

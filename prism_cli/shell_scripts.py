@@ -2,26 +2,16 @@
 
 import os
 import sys
-from enum import Enum
-from typing import Annotated, Final, NoReturn
+from typing import Annotated, Final, Literal, NoReturn
 
 import click
 import typer
 
 from prism_cli.command import command
-from prism_cli.completion import COMPLETE_VARIABLE
-from prism_cli.settings import Settings
+from prism_cli.settings import COMPLETE_VARIABLE, Settings
 
 #: Characters of COMP_WORDBREAKS that are part of arguments.
 _WORD_BREAKS: Final = (":", "=")
-
-
-class Shell(str, Enum):  # noqa: UP042
-    """Supported shells."""
-
-    BASH = "bash"
-    ZSH = "zsh"
-    FISH = "fish"
 
 
 def answer_shell(root: click.Command) -> NoReturn:
@@ -43,7 +33,7 @@ def answer_shell(root: click.Command) -> NoReturn:
             return str(item.value).removeprefix(self._kept)
 
     completion_init()
-    add_completion_class(BashWords, Shell.BASH.value)
+    add_completion_class(BashWords, "bash")
     instruction = os.environ[COMPLETE_VARIABLE]
     sys.exit(shell_complete(root, {}, "prismctl", COMPLETE_VARIABLE, instruction))
 
@@ -70,13 +60,12 @@ def join_words(words: list[str]) -> list[str]:
     ],
 )
 def completion(
-    settings: Settings, shell: Annotated[Shell, typer.Argument(help="bash, zsh or fish.")]
+    settings: Settings,
+    shell: Annotated[Literal["bash", "zsh", "fish"], typer.Argument(help="bash, zsh or fish.")],
 ) -> None:
     """Print a script that adds completion of `prismctl` commands and names to your shell."""
     from typer._completion_shared import get_completion_script
 
     typer.echo(
-        get_completion_script(
-            prog_name="prismctl", complete_var=COMPLETE_VARIABLE, shell=shell.value
-        )
+        get_completion_script(prog_name="prismctl", complete_var=COMPLETE_VARIABLE, shell=shell)
     )

@@ -10,8 +10,8 @@ from prism.volume.v1 import volume_pb2 as pb
 from prism_cli.calls import call, remove_each
 from prism_cli.command import command
 from prism_cli.completion import complete_volume
+from prism_cli.option_kinds import size_option
 from prism_cli.settings import Settings
-from prism_cli.terminal import quantities
 from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import (
     Column,
@@ -73,13 +73,7 @@ def create(
     settings: Settings,
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the volume.")],
     size: Annotated[
-        int | None,
-        typer.Option(
-            "--size",
-            metavar="SIZE",
-            parser=quantities.parse_bytes,
-            help="Limit for the files in the volume.  [default: 10Gi]",
-        ),
+        int | None, size_option("--size", "Limit for the files in the volume.  [default: 10Gi]")
     ] = None,
     shared: Annotated[
         bool,

@@ -6,7 +6,7 @@ from prism_common.errors import PrismError
 class ClientError(PrismError):
     """The client cannot do what was asked; no server reported the error.
 
-    The attribute `code` says which error it is, for programs.
+    The attribute `reason` says which error it is, for programs.
     """
 
     reason = "FAILED"

@@ -2,13 +2,14 @@
 
 import re
 import time
-from typing import Final
+from typing import Any, Final
 
 import grpc
+from google.rpc import error_details_pb2, status_pb2
 
 from prism_common import errors, limits
 from prism_common.errors import PrismError
-from prism_common.rpc.status import RemoteError, from_rpc_error
+from prism_common.rpc.status import DOMAIN, RemoteError, from_rpc_error
 
 # Reasons that the client gives to gRPC's own errors, which have no reason of Prism.
 #: The server speaks another protocol, such as that of the metrics port.
@@ -128,6 +129,13 @@ def to_typed(error: RemoteError) -> RemoteError:
     """
     kind = _CLASS_OF_REASON.get(error.reason) or _CLASS_OF_STATUS.get(error.status_code)
     return error if kind is None else kind(error.status)
+
+
+def error_of(result: Any) -> RemoteError:
+    """Return the error of an item of a batch, or of a node, as if it had been a call of its own."""
+    status = status_pb2.Status(code=result.code, message=result.message)
+    status.details.add().Pack(error_details_pb2.ErrorInfo(reason=result.reason, domain=DOMAIN))
+    return to_typed(RemoteError(status))
 
 
 def is_local(address: str) -> bool:

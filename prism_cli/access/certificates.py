@@ -21,8 +21,7 @@ def init(
         Path, typer.Argument(metavar="DIR", help="Directory to create.")
     ] = _DIRECTORY,
     days: Annotated[
-        int,
-        typer.Option("--days", min=1, max=_DAYS_MAX, help="How long it is valid."),
+        int, typer.Option("--days", min=1, max=_DAYS_MAX, help="How long it is valid.")
     ] = 3650,
 ) -> None:
     """Create a certificate authority, which signs the certificates of a cluster.
@@ -65,12 +64,10 @@ def issue(
         ),
     ] = None,
     directory: Annotated[
-        Path,
-        typer.Option("--dir", metavar="DIR", help="Directory of the authority."),
+        Path, typer.Option("--dir", metavar="DIR", help="Directory of the authority.")
     ] = _DIRECTORY,
     days: Annotated[
-        int,
-        typer.Option("--days", min=1, max=_DAYS_MAX, help="How long it is valid."),
+        int, typer.Option("--days", min=1, max=_DAYS_MAX, help="How long it is valid.")
     ] = 825,
 ) -> None:
     """Create a certificate and its key, or replace them.

@@ -2,8 +2,7 @@
 
 import sys
 from dataclasses import replace
-from enum import Enum
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 from prism.access.v1 import access_pb2, login_pb2
@@ -27,12 +26,7 @@ _END_TIMEOUT_S = 5.0
 _END_CONNECT_S = 1.0
 
 
-class Way(str, Enum):  # noqa: UP042  (typer lists the values of an Enum in the help)
-    """The ways to log in."""
-
-    BROWSER = "browser"
-    CODE = "code"
-    TOKEN = "token"  # noqa: S105
+Way = Literal["browser", "code", "token"]
 
 
 @command(
@@ -62,9 +56,9 @@ def login(
     ~/.config/prism/credentials.json. It is not sent to other addresses.
     """
     if way is None and not sys.stdin.isatty():
-        way = Way.TOKEN
+        way = "token"
     config = settings.client_config("")
-    if way is not Way.TOKEN:
+    if way != "token":
         with Client(config) as client:
             provider = _find_provider(client)
             if provider.name:
@@ -133,7 +127,7 @@ def _log_in_with_provider(
     from prism_cli.access.provider import log_in_with_browser, log_in_with_code
 
     config = client.connection.config
-    if way is Way.BROWSER or (way is None and has_desktop()):
+    if way == "browser" or (way is None and has_desktop()):
         done = log_in_with_browser(client, provider, config.project)
     else:
         done = log_in_with_code(client, config.project)

@@ -1,8 +1,7 @@
 """The commands of `prismctl token`."""
 
 import sys
-from enum import Enum
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 from prism.access.v1 import access_pb2
@@ -10,8 +9,8 @@ from prism.access.v1 import access_pb2
 from prism_cli.calls import call, check_project
 from prism_cli.command import command
 from prism_cli.completion import complete_token
+from prism_cli.option_kinds import time_option
 from prism_cli.settings import Format, Settings
-from prism_cli.terminal import quantities
 from prism_cli.terminal.output import (
     Column,
     format_age,
@@ -23,28 +22,12 @@ from prism_cli.terminal.output import (
 from prism_client.enums import enum_name
 from prism_client.sync.client import Client
 
-
-class RoleName(str, Enum):  # noqa: UP042  (typer lists the values of an Enum in the help)
-    """The roles of tokens."""
-
-    VIEWER = "viewer"
-    USER = "user"
-    ADMIN = "admin"
-    OPERATOR = "operator"
-
-
 _Ttl = Annotated[
     float | None,
-    typer.Option(
-        "--ttl",
-        metavar="TIME",
-        parser=quantities.parse_positive_duration,
-        help="How long the token is valid, such as 30d or 8h.  [default: no limit]",
-    ),
+    time_option("--ttl", "How long the token is valid, such as 30d or 8h.  [default: no limit]"),
 ]
 _Token = Annotated[
-    str,
-    typer.Argument(metavar="TOKEN", help="Name or id.", autocompletion=complete_token),
+    str, typer.Argument(metavar="TOKEN", help="Name or id.", autocompletion=complete_token)
 ]
 
 
@@ -59,7 +42,7 @@ def create(
     settings: Settings,
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the new token.")],
     role: Annotated[
-        RoleName,
+        Literal["viewer", "user", "admin", "operator"],
         typer.Option(
             "--role",
             help="viewer sees sandboxes and their output; user also creates and uses them; admin "
@@ -74,7 +57,7 @@ def create(
     token, also yours: run `prismctl login`.
     """
     request = access_pb2.CreateTokenRequest(
-        name=name, role=access_pb2.Role.Value(f"ROLE_{role.name}")
+        name=name, role=access_pb2.Role.Value(f"ROLE_{role.upper()}")
     )
     if ttl is not None:
         request.ttl.FromMilliseconds(int(ttl * 1000))

@@ -3,11 +3,12 @@
 import secrets
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final
 
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.node.commands import list_nodes
 from prism_cli.terminal.errors import CliError
 from prism_client.aio.batches import delete_sandboxes
 from prism_client.aio.options import SandboxOptions
@@ -42,8 +43,9 @@ class Target:
         self.client = Client(config)
         api, timeout_s = ",".join(config.addresses), config.timeout_s
         token, project = config.token or None, config.project or None
-        self.prism = Prism(api, timeout=timeout_s, token=token, project=project)
-        self.async_prism = AsyncPrism(api, timeout=timeout_s, token=token, project=project)
+        options: Any = {"token": token, "project": project, "region": config.region or None}
+        self.prism = Prism(api, timeout=timeout_s, **options)
+        self.async_prism = AsyncPrism(api, timeout=timeout_s, **options)
 
     def close(self) -> None:
         """Delete the sandboxes of this run, and close the connections."""
@@ -59,15 +61,10 @@ class Target:
 
     def runtimes(self) -> set[str]:
         """Return the runtimes that nodes offer now."""
-        request, found = node_pb2.ListNodesRequest(page_size=1000), set()
-        while True:
-            page = self.client.call(lambda stubs: stubs.nodes.ListNodes, request)
-            for node in page.nodes:
-                if node.state == node_pb2.NODE_STATE_READY:
-                    found |= {runtime.name for runtime in node.runtimes if runtime.ready}
-            if not page.next_page_token:
-                return found
-            request.page_token = page.next_page_token
+        ready = (
+            each for each in list_nodes(self.client) if each.state == node_pb2.NODE_STATE_READY
+        )
+        return {runtime.name for node in ready for runtime in node.runtimes if runtime.ready}
 
     def why_no_simulation(self) -> str:
         """Return why no node simulates sandboxes; "" if one does."""

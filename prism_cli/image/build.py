@@ -9,9 +9,9 @@ import typer
 
 from prism_cli.command import command
 from prism_cli.image.views import name_of
+from prism_cli.option_kinds import time_option
 from prism_cli.sandbox import options
 from prism_cli.settings import Settings
-from prism_cli.terminal import quantities
 from prism_cli.terminal.output import write_change
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.options import SandboxOptions
@@ -25,13 +25,9 @@ _Directory = Annotated[
         help="Directory with the Dockerfile and the files for COPY.",
     ),
 ]
-_Tag = Annotated[
-    str,
-    typer.Option("--tag", "-t", metavar="IMAGE", help="Reference for the image."),
-]
+_Tag = Annotated[str, typer.Option("--tag", "-t", metavar="IMAGE", help="Reference for the image.")]
 _File = Annotated[
-    Path | None,
-    typer.Option("--file", "-f", help="The Dockerfile.  [default: DIR/Dockerfile]"),
+    Path | None, typer.Option("--file", "-f", help="The Dockerfile.  [default: DIR/Dockerfile]")
 ]
 _Target = Annotated[
     str, typer.Option("--target", metavar="STAGE", help="Build only up to this stage.")
@@ -55,17 +51,10 @@ _Secrets = Annotated[
     ),
 ]
 _NoCache = Annotated[
-    bool,
-    typer.Option("--no-cache", help="Perform all instructions, also those of earlier builds."),
+    bool, typer.Option("--no-cache", help="Perform all instructions, also those of earlier builds.")
 ]
 _RunTimeout = Annotated[
-    float | None,
-    typer.Option(
-        "--run-timeout",
-        metavar="TIME",
-        parser=quantities.parse_positive_duration,
-        help="Limit for each RUN, such as 30m.  [default: 2h]",
-    ),
+    float | None, time_option("--run-timeout", "Limit for each RUN, such as 30m.  [default: 2h]")
 ]
 
 

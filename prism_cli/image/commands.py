@@ -14,8 +14,9 @@ from prism.image.v1.image_pb2 import NodeFailure
 
 from prism_cli.calls import as_error, call, remove_each
 from prism_cli.command import command
-from prism_cli.completion import complete_image, complete_node
+from prism_cli.completion import complete_image
 from prism_cli.image.views import COLUMNS, facts, name_of
+from prism_cli.option_kinds import node_option
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import (
@@ -43,18 +44,11 @@ Image = Annotated[
 ]
 
 Shared = Annotated[
-    bool,
-    typer.Option("--shared", help="Let all projects use the image. Needs the role operator."),
+    bool, typer.Option("--shared", help="Let all projects use the image. Needs the role operator.")
 ]
 
 PullNode = Annotated[
-    str,
-    typer.Option(
-        "--node",
-        metavar="NODE",
-        help="The node that pulls it.  [default: the best one for new sandboxes]",
-        autocompletion=complete_node,
-    ),
+    str, node_option("The node that pulls it.  [default: the best one for new sandboxes]")
 ]
 
 AllNodes = Annotated[bool, typer.Option("--all-nodes", help="Pull it on all nodes.")]
@@ -118,15 +112,7 @@ def pull_on_nodes(
 )
 def ls(
     settings: Settings,
-    node: Annotated[
-        str,
-        typer.Option(
-            "--node",
-            metavar="NODE",
-            help="Only images on this node.",
-            autocompletion=complete_node,
-        ),
-    ] = "",
+    node: Annotated[str, node_option("Only images on this node.")] = "",
 ) -> None:
     """List the images with their sizes and nodes."""
     with Client(settings.client_config()) as client:
@@ -168,15 +154,7 @@ def rm(
             autocompletion=complete_image,
         ),
     ],
-    node: Annotated[
-        str,
-        typer.Option(
-            "--node",
-            metavar="NODE",
-            help="Remove the images only from this node.",
-            autocompletion=complete_node,
-        ),
-    ] = "",
+    node: Annotated[str, node_option("Remove the images only from this node.")] = "",
     shared: Annotated[
         bool,
         typer.Option(
@@ -231,13 +209,7 @@ def import_(
         ),
     ] = False,
     node: Annotated[
-        str,
-        typer.Option(
-            "--node",
-            metavar="NODE",
-            help="Store the image only on this node.  [default: on all nodes]",
-            autocompletion=complete_node,
-        ),
+        str, node_option("Store the image only on this node.  [default: on all nodes]")
     ] = "",
     shared: Shared = False,
 ) -> None:

@@ -8,10 +8,10 @@ from typing import IO, Annotated
 import typer
 
 from prism_cli.command import command
-from prism_cli.completion import complete_node
 from prism_cli.files import errors_of, write_atomically
 from prism_cli.image.commands import Image
 from prism_cli.image.views import name_of
+from prism_cli.option_kinds import node_option
 from prism_cli.sandbox.options import Name
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import spinner, write_change, write_for_programs
@@ -21,13 +21,7 @@ from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
 
 _Node = Annotated[
-    str,
-    typer.Option(
-        "--node",
-        metavar="NODE",
-        help="The node whose copy is used.  [default: the one that got the image last]",
-        autocompletion=complete_node,
-    ),
+    str, node_option("The node whose copy is used.  [default: the one that got the image last]")
 ]
 
 
@@ -42,8 +36,7 @@ def commit(
     settings: Settings,
     name: Name,
     image: Annotated[
-        str,
-        typer.Argument(metavar="IMAGE", help="Reference for the image, such as app:v1."),
+        str, typer.Argument(metavar="IMAGE", help="Reference for the image, such as app:v1.")
     ],
     changes: Annotated[
         list[str] | None,
@@ -81,8 +74,7 @@ def export(
     settings: Settings,
     image: Image,
     file: Annotated[
-        str,
-        typer.Argument(metavar="FILE", help="The new file; - is standard output."),
+        str, typer.Argument(metavar="FILE", help="The new file; - is standard output.")
     ],
     node: _Node = "",
 ) -> None:

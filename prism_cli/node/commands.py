@@ -14,8 +14,8 @@ from prism_cli.command import command
 from prism_cli.completion import complete_node
 from prism_cli.node.draining import describe, sandboxes_to_delete, wait_until_empty
 from prism_cli.node.views import COLUMNS, SHORTAGE_COLUMN, TOP_COLUMNS, ask_all, facts, health_facts
+from prism_cli.option_kinds import time_option
 from prism_cli.settings import Format, Settings
-from prism_cli.terminal import quantities
 from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import (
     message_to_dict,
@@ -90,12 +90,7 @@ def top(
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Repeat until Ctrl-C.")] = False,
     every: Annotated[
         float | None,
-        typer.Option(
-            "--every",
-            metavar="TIME",
-            parser=quantities.parse_positive_duration,
-            help=f"Interval of --watch.  [default: {_EVERY_S_DEFAULT:.0f}s]",
-        ),
+        time_option("--every", f"Interval of --watch.  [default: {_EVERY_S_DEFAULT:.0f}s]"),
     ] = None,
 ) -> None:
     """Show the current CPU, memory and disk usage of all nodes."""
@@ -160,12 +155,11 @@ def drain(
     node: Node,
     deadline: Annotated[
         float | None,
-        typer.Option(
+        time_option(
             "--deadline",
-            metavar="TIME",
-            parser=quantities.parse_duration,
-            help="Time until the sandboxes that are not rescheduled are removed, such as 10m.  "
+            "Time until the sandboxes that are not rescheduled are removed, such as 10m.  "
             "[default: 0s, after a confirmation on a terminal]",
+            may_be_zero=True,
         ),
     ] = None,
     wait: Annotated[

@@ -7,6 +7,7 @@ from prism.node.v1 import node_group_pb2 as pb
 
 from prism_cli.calls import call
 from prism_cli.command import command
+from prism_cli.option_kinds import time_option
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
 from prism_cli.terminal.errors import nothing_to_change
@@ -31,20 +32,18 @@ Option = Annotated[
 ]
 Idle = Annotated[
     float | None,
-    typer.Option(
+    time_option(
         "--idle",
-        metavar="TIME",
-        parser=quantities.parse_duration,
-        help="For how long a node must be superfluous before it leaves.  [default: 1m]",
+        "For how long a node must be superfluous before it leaves.  [default: 1m]",
+        may_be_zero=True,
     ),
 ]
 StartTimeout = Annotated[
     float | None,
-    typer.Option(
+    time_option(
         "--start-timeout",
-        metavar="TIME",
-        parser=quantities.parse_duration,
-        help="A machine whose agent does not register in this time is replaced.  [default: 10m]",
+        "A machine whose agent does not register in this time is replaced.  [default: 10m]",
+        may_be_zero=True,
     ),
 ]
 Schedule = Annotated[

@@ -1,39 +1,21 @@
 """The commands of `prismctl project`."""
 
 import uuid
-from enum import Enum
-from typing import Annotated
+from typing import Annotated, Any, Literal
 
 import typer
 from prism.project.v1 import project_pb2
 
 from prism_cli.calls import call, check_project
-from prism_cli.command import command
+from prism_cli.command import command, takes_options
 from prism_cli.completion import complete_project
-from prism_cli.project.quota import takes_quota
+from prism_cli.project.quota import make_quota
 from prism_cli.project.usage import DAY, USAGE_COLUMNS, add_up, fetch, thirty_days_ago, write_csv
 from prism_cli.project.views import COLUMNS, facts
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import nothing_to_change, print_message
 from prism_cli.terminal.output import write_change, write_facts, write_list, write_removed
 from prism_client.sync.client import Client
-
-
-class FileFormat(str, Enum):  # noqa: UP042  (typer lists the values of an Enum in the help)
-    """Formats for other programs."""
-
-    CSV = "csv"
-    JSON = "json"
-
-
-class Placement(str, Enum):  # noqa: UP042
-    """Which region gets a sandbox."""
-
-    HERE = "here"
-    NEAREST = "nearest"
-    CHEAPEST = "cheapest"
-    MOST_FREE = "most-free"
-
 
 _Name = Annotated[
     str,
@@ -61,7 +43,7 @@ _Regions = Annotated[
     ),
 ]
 _Placement = Annotated[
-    Placement | None,
+    Literal["here", "nearest", "cheapest", "most-free"] | None,
     typer.Option(
         "--placement",
         help="Which region with room gets a sandbox whose request names none. With here, it stays "
@@ -78,11 +60,11 @@ _Placement = Annotated[
         "prismctl --project evals create web",
     ],
 )
-@takes_quota
+@takes_options(make_quota)
 def create(
     settings: Settings,
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the new project.")],
-    quota: project_pb2.Quota,
+    given: dict[str, Any],
     weight: _Weight = None,
     regions: _Regions = "",
     placement: _Placement = None,
@@ -91,10 +73,10 @@ def create(
     request = project_pb2.CreateProjectRequest(
         request_id=str(uuid.uuid4()),
         name=name,
-        quota=quota,
+        quota=make_quota(**given),
         weight=weight or 0,
         regions=regions,
-        placement=placement.value if placement else "",
+        placement=placement or "",
     )
     project = call(settings, lambda stubs: stubs.projects.CreateProject, request)
     write_change(settings.format, project, project.name)
@@ -108,16 +90,17 @@ def create(
         "prismctl project update health --regions 'eu-*' --placement nearest",
     ],
 )
-@takes_quota
+@takes_options(make_quota)
 def update(
     settings: Settings,
     name: _Name,
-    quota: project_pb2.Quota,
+    given: dict[str, Any],
     weight: _Weight = None,
     regions: _Regions = "",
     placement: _Placement = None,
 ) -> None:
     """Change limits of a project. Existing sandboxes are not affected, even above a new limit."""
+    quota = make_quota(**given)
     if not (quota.ListFields() or weight or regions or placement):
         raise nothing_to_change()
     request = project_pb2.UpdateProjectRequest(
@@ -125,7 +108,7 @@ def update(
         quota=quota,
         weight=weight or 0,
         regions=regions,
-        placement=placement.value if placement else "",
+        placement=placement or "",
     )
     project = call(settings, lambda stubs: stubs.projects.UpdateProject, request)
     write_change(settings.format, project, project.name)
@@ -184,7 +167,7 @@ def usage(
     ] = "",
     daily: Annotated[bool, typer.Option("--daily", help="Show each day for itself.")] = False,
     file_format: Annotated[
-        FileFormat | None,
+        Literal["csv", "json"] | None,
         typer.Option("--format", help="Write all numbers, in seconds and bytes, for programs."),
     ] = None,
 ) -> None:
@@ -197,10 +180,10 @@ def usage(
         rows = add_up(fetch(client, first_day or thirty_days_ago(), last_day), daily=daily)
         if not rows:  # a project that was removed still has its usage
             check_project(client)
-    if file_format is FileFormat.CSV:
+    if file_format == "csv":
         write_csv(rows, daily=daily)
         return
-    output = Format.JSON if file_format is FileFormat.JSON else settings.format
+    output = Format.JSON if file_format == "json" else settings.format
     columns = (DAY, *USAGE_COLUMNS) if daily else USAGE_COLUMNS
     empty = "No sandbox has used anything in this time. The last two minutes are not counted yet."
     write_list(output, rows, columns, lambda one: str(one["project"]), empty)

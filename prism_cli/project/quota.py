@@ -1,8 +1,5 @@
 """The options of `prismctl project create` and `update` for the limits of a project."""
 
-import inspect
-from collections.abc import Callable
-from functools import wraps
 from typing import Annotated, Any
 
 import typer
@@ -29,7 +26,8 @@ def _size(option: str, text: str) -> Any:
     return typer.Option(option, metavar="SIZE", parser=_parse_bytes, help=f"{text}; 0: no limit.")
 
 
-def _new_quota(
+def make_quota(
+    *,
     sandboxes: Annotated[int | None, _count("--sandboxes", "Number of sandboxes")] = None,
     cpu: Annotated[
         int | None,
@@ -80,19 +78,3 @@ def _new_quota(
         snapshots=snapshots,
         snapshot_bytes=snapshot_size,
     )
-
-
-def takes_quota(function: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options of `_new_quota`. Its parameter `quota` gets the result."""
-    options = inspect.signature(_new_quota).parameters
-
-    @wraps(function)
-    def call(*arguments: Any, **given: Any) -> None:
-        limits = {name: given.pop(name) for name in options}
-        function(*arguments, **given, quota=_new_quota(**limits))
-
-    parameters: list[inspect.Parameter] = []
-    for each in inspect.signature(function).parameters.values():
-        parameters += options.values() if each.name == "quota" else [each]
-    call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-    return call

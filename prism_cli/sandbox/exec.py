@@ -1,12 +1,9 @@
-"""`prismctl exec`, `attach`, `execs` and `run`."""
+"""`prismctl exec`, `shell`, `attach`, `execs` and `kill`."""
 
 import os
 import shlex
 import signal
-from collections.abc import Iterator
-from contextlib import contextmanager
-from enum import Enum
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import typer
 from prism.sandbox.v1 import sandbox_pb2
@@ -14,35 +11,25 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_cli.calls import call
 from prism_cli.command import CommandLine, command
 from prism_cli.completion import complete_exec
+from prism_cli.option_kinds import time_option
 from prism_cli.sandbox import options
 from prism_cli.sandbox.attached_exec import AttachedExec, explain_output_only, run_attached
-from prism_cli.sandbox.create.request import create_sandbox, make_request
-from prism_cli.sandbox.lifecycle import remove_sandbox
 from prism_cli.sandbox.options import Name
-from prism_cli.sandbox.results import show_progress
 from prism_cli.sandbox.views import describe_status
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
-from prism_cli.terminal.errors import CliError, SignalExitError, print_message
 from prism_cli.terminal.local import LocalTerminal
 from prism_cli.terminal.output import (
     Column,
     format_age,
-    spinner,
     write_change,
     write_for_programs,
     write_list,
 )
 from prism_client.aio.options import new_request_id, to_duration
-from prism_client.aio.watching import READY, starts_now, wait_until
-from prism_client.failures import had_no_effect, may_have_had_effect
 from prism_client.sync.client import Client
-from prism_client.sync.event_loop import run as run_async
-from prism_common.errors import PrismError
 from prism_common.limits import DISCONNECT_GRACE_S
 
-#: If prismctl is killed, the cluster removes the sandbox of `run` when it was idle for this time.
-_ABANDONED_S: Final = 60.0
 #: The last real-time signal of Linux.
 _SIGNAL_MAX: Final = 64
 
@@ -50,8 +37,7 @@ Interactive = Annotated[
     bool, typer.Option("--interactive", "-i", help="Send standard input to the command.")
 ]
 Terminal = Annotated[
-    bool,
-    typer.Option("--tty", "-t", help="Give the command a terminal; use -it for a shell."),
+    bool, typer.Option("--tty", "-t", help="Give the command a terminal; use -it for a shell.")
 ]
 Cwd = Annotated[
     str,
@@ -70,11 +56,9 @@ User = Annotated[
 ]
 ExecTimeout = Annotated[
     float | None,
-    typer.Option(
+    time_option(
         "--exec-timeout",
-        metavar="TIME",
-        parser=quantities.parse_positive_duration,
-        help="Kill the command after this time, such as 10m; --timeout does not limit it.  "
+        "Kill the command after this time, such as 10m; --timeout does not limit it.  "
         "[default: never]",
     ),
 ]
@@ -91,15 +75,8 @@ ExecId = Annotated[
 ]
 
 
-class OnDisconnectChoice(str, Enum):  # noqa: UP042
-    """What happens to a command when no client is connected to it any more."""
-
-    KEEP = "keep"
-    KILL = "kill"
-
-
 OnDisconnect = Annotated[
-    OnDisconnectChoice,
+    Literal["keep", "kill"],
     typer.Option(
         "--on-disconnect",
         help="What to do if prismctl is killed or loses its connection: keep the command running, "
@@ -137,7 +114,7 @@ def exec_(
     cwd: Cwd = "",
     user: User = "",
     exec_timeout: ExecTimeout = None,
-    on_disconnect: OnDisconnect = OnDisconnectChoice.KEEP,
+    on_disconnect: OnDisconnect = "keep",
 ) -> None:
     r"""Run a command in a sandbox, and exit with its exit status.
 
@@ -149,7 +126,7 @@ def exec_(
     """
     if detach and interactive:
         raise typer.BadParameter("a detached command gets no input", param_hint="'-i'")
-    if detach and on_disconnect is OnDisconnectChoice.KILL:
+    if detach and on_disconnect == "kill":
         raise typer.BadParameter(
             "a detached command has no client that could disconnect; use --exec-timeout to limit "
             "its time",
@@ -160,7 +137,7 @@ def exec_(
         argv, stdin=interactive, tty=tty, env=env, cwd=cwd, user=user, exec_timeout=exec_timeout
     )
     start.sandbox, start.detach = name, detach
-    if on_disconnect is OnDisconnectChoice.KILL:
+    if on_disconnect == "kill":
         start.on_disconnect = sandbox_pb2.ON_DISCONNECT_KILL
     with Client(settings.client_config()) as client:
         attached = AttachedExec(client, name, start, stdin=interactive, terminal=terminal)
@@ -318,169 +295,6 @@ def kill(
     )
     call(settings, lambda stubs: stubs.sandboxes.SignalExec, request)
     write_for_programs(settings.format, {"exec_id": exec_id, "signal": request.signal}, exec_id)
-
-
-@command(
-    "run",
-    takes=CommandLine.OPTIONAL,
-    examples=[
-        "prismctl run python3 -c 'print(6 * 7)'",
-        "prismctl run --cpu 2 --memory 1Gi --exec-timeout 10m make test",
-        "prismctl run --image node:22 node -p '6 * 7'",
-        "prismctl run -it --image python:3.12-slim",
-        "echo 'print(6 * 7)' | prismctl run -i python3 -",
-    ],
-)
-def run(
-    settings: Settings,
-    argv: list[str],
-    name: Annotated[
-        str,
-        typer.Option(
-            "--name", metavar="NAME", help="Name of the sandbox.  [default: a generated name]"
-        ),
-    ] = "",
-    image: options.Image = "host",
-    cpu: options.Cpu = None,
-    memory: options.Memory = None,
-    disk: options.Disk = None,
-    processes: options.Processes = None,
-    output_rate: options.OutputRate = None,
-    env: options.Env = None,
-    label: options.Label = None,
-    ttl: options.Ttl = None,
-    idle_timeout: options.IdleTimeout = None,
-    runtime: options.Runtime = "",
-    network: options.Network = None,
-    allow: options.Allow = None,
-    allow_dns: options.AllowDns = None,
-    volume: options.Volume = None,
-    secret: options.Secret = None,
-    device: options.Device = None,
-    node_selector: options.NodeSelector = None,
-    priority: options.Priority = 0,
-    interactive: Interactive = False,
-    tty: Terminal = False,
-    cwd: Cwd = "",
-    user: User = "",
-    exec_timeout: ExecTimeout = None,
-) -> None:
-    """Create a sandbox, run one command in it, and remove the sandbox.
-
-    Without COMMAND, the image's own command runs, as with docker run.
-
-    The sandbox is also removed if the command fails or is interrupted. prismctl ends with the exit
-    status of the command.
-    """
-    if not argv and image == "host":
-        raise typer.BadParameter(
-            "name a command, or choose an image that has one of its own: --image IMAGE",
-            param_hint="COMMAND",
-        )
-    request = make_request(
-        name=name,
-        image=image,
-        cpu=cpu,
-        memory=memory,
-        disk=disk,
-        processes=processes,
-        output_rate=output_rate,
-        env=env,
-        label=label,
-        ttl=ttl,
-        idle_timeout=idle_timeout or _ABANDONED_S,
-        runtime=runtime,
-        network=network.value if network else "",
-        allow=allow,
-        allow_dns=allow_dns,
-        volume=volume,
-        secret=secret,
-        device=device,
-        node_selector=node_selector,
-        on_node_loss="lost",
-        priority=priority,
-        request_id=None,
-    )
-    terminal = local_terminal(tty)
-    start = make_start(
-        argv, stdin=interactive, tty=tty, env=None, cwd=cwd, user=user, exec_timeout=exec_timeout
-    )
-    raise typer.Exit(_run_in_new(settings, request, start, terminal))
-
-
-def _run_in_new(
-    settings: Settings,
-    request: sandbox_pb2.CreateSandboxRequest,
-    start: sandbox_pb2.ExecStart,
-    terminal: LocalTerminal | None,
-) -> int:
-    """Create a sandbox, run one command in it, remove it, and return the exit status."""
-    with Client(settings.client_config()) as client, remove_at_end(client, request) as created:
-        with spinner("creating a sandbox") as show:
-            sandbox = create_sandbox(client, request)
-            created.CopyFrom(sandbox)
-            # Perhaps no node has enough free capacity, or the image must be pulled. Unlike the
-            # exec, this wait can say so.
-            run_async(
-                wait_until(
-                    client.connection,
-                    sandbox,
-                    READY,
-                    on_change=show_progress(show),
-                    is_enough=starts_now,
-                )
-            )
-        start.sandbox, start.wait_ready = sandbox.id, True
-        attached = AttachedExec(
-            client, sandbox.id, start, stdin=start.stdin, terminal=terminal, detach_keys=False
-        )
-        return run_attached(attached, list(start.argv), "run")
-
-
-@contextmanager
-def remove_at_end(
-    client: Client, request: sandbox_pb2.CreateSandboxRequest
-) -> Iterator[sandbox_pb2.Sandbox]:
-    """Remove the sandbox that the block creates, even if its creation has no known result.
-
-    In that case the request is sent again. The request id makes the server return the sandbox that
-    it has created before, if there is one. Otherwise it creates one, which is then removed.
-
-    Args:
-        client: The connection to the cluster.
-        request: The request that the block sends.
-
-    Yields:
-        A message into which the block copies the new sandbox.
-    """
-    sandbox = sandbox_pb2.Sandbox()
-    is_outcome_unknown = False
-    try:
-        yield sandbox
-    except (KeyboardInterrupt, SignalExitError):
-        is_outcome_unknown = True
-        raise
-    except PrismError as error:
-        is_outcome_unknown = may_have_had_effect(error)
-        if error.reason == "WAIT_TIMEOUT":
-            raise CliError(f"{error.message}; it is removed") from None
-        raise
-    finally:
-        try:
-            if is_outcome_unknown and not sandbox.id:
-                sandbox = create_sandbox(client, request)
-            if sandbox.id:
-                # The node removes it in any case. To wait for that would take 60 ms.
-                remove_sandbox(client, sandbox.id, force=True, wait=False)
-        except (PrismError, KeyboardInterrupt) as error:
-            why = error.message if isinstance(error, PrismError) else "interrupted"
-            if sandbox.id:
-                print_message(
-                    f"sandbox {sandbox.name} may still exist ({why}); "
-                    f"remove it: prismctl rm {sandbox.name}"
-                )
-            elif not had_no_effect(error):
-                print_message(f"a new sandbox may exist ({why}); prismctl ls lists it last")
 
 
 def local_terminal(tty: bool) -> LocalTerminal | None:

@@ -1,50 +1,53 @@
 """`prismctl start`, `stop`, `pause`, `resume` and `rm`: for one or several sandboxes."""
 
 import sys
-from collections.abc import Callable, Collection
-from typing import Annotated
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from typing import Annotated, Any, Final
 
 import typer
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_cli.command import command
 from prism_cli.completion import complete_sandbox
+from prism_cli.option_kinds import time_option
 from prism_cli.sandbox.options import Names, Selector, Wait
 from prism_cli.sandbox.results import (
     send_all,
     show_progress,
-    write_changes,
-    write_results,
     write_results_at_end,
 )
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
-from prism_cli.terminal.errors import exit_status, print_failures, print_message
-from prism_cli.terminal.output import spinner
+from prism_cli.terminal.errors import exit_status, fail_if_any, print_failures, print_message
+from prism_cli.terminal.output import spinner, write_change, write_each
 from prism_client.aio.batches import delete_sandboxes
+from prism_client.aio.connection import Stubs
 from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.regions import describe_silence, full_name, list_everywhere
-from prism_client.aio.watching import list_sandboxes, wait_until
+from prism_client.aio.watching import PAUSED, READY, list_sandboxes, wait_until
 from prism_client.errors import UnreachableError
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_common.errors import PrismError
 
+_STOPPED: Final = sandbox_pb2.SANDBOX_STATE_STOPPED
+
 # ── Changes of state ─────────────────────────────────────────────────────────────────────────────
 
 
-def _change_state(
+def change_each(
     settings: Settings,
     names: list[str],
     activity: str,
-    send: Callable[[Client, str], sandbox_pb2.Sandbox],
-    wanted: str,
+    method: Callable[[Stubs], Any],
+    request: Any,
+    wanted: int | None = None,
     *,
-    wait: bool,
     starting_from: Collection[int] = (),
     extra_time_s: float = 0.0,
 ) -> None:
-    """Change the state of sandboxes and write the results.
+    """Change sandboxes and write the results.
 
     All requests are sent before the wait for the first sandbox, so the sandboxes change at the same
     time.
@@ -53,54 +56,59 @@ def _change_state(
         settings: Of the command.
         names: Names or ids.
         activity: Text for the progress, such as "starting".
-        send: Sends the request for one sandbox.
-        wanted: The state that the sandboxes will reach.
-        wait: Whether to wait for that state.
+        method: Returns the method to call for each sandbox.
+        request: Its request, without the sandbox and the request id.
+        wanted: The state to wait for; None: do not wait.
         starting_from: End states that the sandboxes leave, as for `wait_until`.
         extra_time_s: Added to the limit for the wait, such as a grace period.
     """
-    state = sandbox_pb2.SandboxState.Value(f"SANDBOX_STATE_{wanted}")
     changed: dict[str, sandbox_pb2.Sandbox] = {}
     failures: list[tuple[str, PrismError]] = []
+
+    @contextmanager
+    def may_fail(name: str) -> Iterator[None]:
+        try:
+            yield
+        except UnreachableError:
+            raise
+        except PrismError as error:
+            failures.append((name, error))
+
     what = names[0] if len(names) == 1 else f"{len(names)} sandboxes"
     with Client(settings.client_config()) as client, spinner(f"{activity} {what}") as show:
         for name in names:
-            try:
-                changed[name] = send(client, name)
-            except UnreachableError:
-                raise
-            except PrismError as error:
-                failures.append((name, error))
-        for name in list(changed) if wait else ():
-            try:
-                changed[name] = run(
-                    wait_until(
-                        client.connection,
-                        changed[name],
-                        state,
-                        starting_from,
-                        show_progress(show),
-                        client.connection.timeout_s + extra_time_s,
-                    )
-                )
-            except UnreachableError:
-                raise
-            except PrismError as error:
-                failures.append((name, error))
-                del changed[name]
-    write_changes(settings, len(names), changed.values(), failures)
+            request.sandbox, request.request_id = name, new_request_id()
+            with may_fail(name):
+                changed[name] = client.call(method, request)
+        if wanted is not None:
+            connection, limit_s = client.connection, client.connection.timeout_s + extra_time_s
+            for name in list(changed):
+                sandbox, on_change = changed.pop(name), show_progress(show)
+                waiting = wait_until(connection, sandbox, wanted, starting_from, on_change, limit_s)
+                with may_fail(name):
+                    changed[name] = run(waiting)
+    # For a single name, the result is not a list, and the error does not repeat the name.
+    if len(names) > 1:
+        write_each(settings.format, changed.values(), (each.name for each in changed.values()))
+    elif changed:
+        write_change(settings.format, changed[names[0]], changed[names[0]].name)
+    fail_if_any(settings, [(name if len(names) > 1 else "", error) for name, error in failures])
 
 
 @command("start", examples=["prismctl start web", "prismctl start web api"])
 def start(settings: Settings, names: Names, wait: Wait = True) -> None:
     """Start stopped sandboxes again, with the files that they had."""
-
-    def send(client: Client, name: str) -> sandbox_pb2.Sandbox:
-        request = sandbox_pb2.StartSandboxRequest(sandbox=name, request_id=new_request_id())
-        return client.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
-
-    stopped = {int(sandbox_pb2.SANDBOX_STATE_STOPPED)}
-    _change_state(settings, names, "starting", send, "READY", wait=wait, starting_from=stopped)
+    request = sandbox_pb2.StartSandboxRequest()
+    wanted = READY if wait else None
+    change_each(
+        settings,
+        names,
+        "starting",
+        lambda stubs: stubs.sandboxes.StartSandbox,
+        request,
+        wanted,
+        starting_from=(_STOPPED,),
+    )
 
 
 @command(
@@ -112,49 +120,46 @@ def stop(
     names: Names,
     grace: Annotated[
         float | None,
-        typer.Option(
+        time_option(
             "--grace",
-            metavar="TIME",
-            parser=quantities.parse_duration,
-            help="Time for the processes to end before they are killed.  [default: 5s]",
+            "Time for the processes to end before they are killed.  [default: 5s]",
+            may_be_zero=True,
         ),
     ] = None,
     wait: Wait = True,
 ) -> None:
     """Stop sandboxes: end all their processes, and keep their files."""
-
-    def send(client: Client, name: str) -> sandbox_pb2.Sandbox:
-        request = sandbox_pb2.StopSandboxRequest(
-            sandbox=name, request_id=new_request_id(), grace_period=to_duration(grace)
-        )
-        return client.call(lambda stubs: stubs.sandboxes.StopSandbox, request)
-
-    extra_time_s = grace or 0.0
-    _change_state(
-        settings, names, "stopping", send, "STOPPED", wait=wait, extra_time_s=extra_time_s
+    request = sandbox_pb2.StopSandboxRequest(grace_period=to_duration(grace))
+    wanted = _STOPPED if wait else None
+    change_each(
+        settings,
+        names,
+        "stopping",
+        lambda stubs: stubs.sandboxes.StopSandbox,
+        request,
+        wanted,
+        extra_time_s=grace or 0.0,
     )
 
 
 @command("pause", examples=["prismctl sandbox pause web", "prismctl sandbox pause web api"])
 def pause(settings: Settings, names: Names, wait: Wait = True) -> None:
     """Pause sandboxes: their processes are frozen, keep their memory and use no CPU time."""
-
-    def send(client: Client, name: str) -> sandbox_pb2.Sandbox:
-        request = sandbox_pb2.PauseSandboxRequest(sandbox=name, request_id=new_request_id())
-        return client.call(lambda stubs: stubs.sandboxes.PauseSandbox, request)
-
-    _change_state(settings, names, "pausing", send, "PAUSED", wait=wait)
+    request = sandbox_pb2.PauseSandboxRequest()
+    wanted = PAUSED if wait else None
+    change_each(
+        settings, names, "pausing", lambda stubs: stubs.sandboxes.PauseSandbox, request, wanted
+    )
 
 
 @command("resume", examples=["prismctl sandbox resume web", "prismctl sandbox resume web api"])
 def resume(settings: Settings, names: Names, wait: Wait = True) -> None:
     """Continue the processes of paused sandboxes."""
-
-    def send(client: Client, name: str) -> sandbox_pb2.Sandbox:
-        request = sandbox_pb2.ResumeSandboxRequest(sandbox=name, request_id=new_request_id())
-        return client.call(lambda stubs: stubs.sandboxes.ResumeSandbox, request)
-
-    _change_state(settings, names, "resuming", send, "READY", wait=wait)
+    request = sandbox_pb2.ResumeSandboxRequest()
+    wanted = READY if wait else None
+    change_each(
+        settings, names, "resuming", lambda stubs: stubs.sandboxes.ResumeSandbox, request, wanted
+    )
 
 
 # ── Removal ──────────────────────────────────────────────────────────────────────────────────────
@@ -260,7 +265,7 @@ def _remove(settings: Settings, chosen: list[tuple[str, str]], *, force: bool, w
         ((name, reference),) = chosen
         with client, spinner(f"removing {name}"):
             removed = remove_sandbox(client, reference, force=force, wait=wait)
-        write_results(settings, [removed], [name])
+        write_each(settings.format, [removed], [name])
         return
     requests = [_delete_request(reference, force=force, wait=wait) for _, reference in chosen]
     batch = delete_sandboxes(client.connection, requests)
@@ -268,7 +273,7 @@ def _remove(settings: Settings, chosen: list[tuple[str, str]], *, force: bool, w
     def write() -> None:
         removed = sorted(batch.succeeded)
         names = [chosen[position][0] for position in removed]
-        write_results(settings, [batch.succeeded[position] for position in removed], names)
+        write_each(settings.format, [batch.succeeded[position] for position in removed], names)
         failed = sorted(batch.failed)
         failures = [(chosen[position][0], batch.failed[position]) for position in failed]
         print_failures(settings, failures)

@@ -60,8 +60,7 @@ def logs(
         ),
     ] = None,
     timestamps: Annotated[
-        bool,
-        typer.Option("--timestamps", "-t", help="Print the time (UTC) before each line."),
+        bool, typer.Option("--timestamps", "-t", help="Print the time (UTC) before each line.")
     ] = False,
     exec_id: Annotated[
         str,

@@ -1,9 +1,8 @@
 """The `prismctl sandbox` command group, and the arguments and options that its commands share."""
 
 from collections.abc import Sequence
-from enum import Enum
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import typer
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -15,40 +14,13 @@ from prism_cli.completion import (
     complete_snapshot,
     complete_volume,
 )
+from prism_cli.option_kinds import cpu_option, size_option, time_option
 from prism_cli.terminal import quantities
 from prism_client.spec_texts import parse_network
 from prism_common.errors import InvalidArgumentError
 
 #: A larger number is a typing error: the largest cluster that was measured had fewer sandboxes.
 COUNT_MAX: Final = 100_000
-
-
-class OnNodeLossChoice(str, Enum):  # noqa: UP042
-    """What happens to a sandbox when its node is lost."""
-
-    LOST = "lost"
-    RESCHEDULE = "reschedule"
-
-
-class SpreadChoice(str, Enum):  # noqa: UP042
-    """Where the sandboxes of a group must be apart."""
-
-    NODE = "node"
-
-
-class OnPreemptionChoice(str, Enum):  # noqa: UP042
-    """What happens to a sandbox when one with a higher priority takes its place."""
-
-    KEEP = "keep"
-    REQUEUE = "requeue"
-    DELETE = "delete"
-
-
-class NetworkChoice(str, Enum):  # noqa: UP042
-    """Network access of a sandbox."""
-
-    NONE = "none"
-    EGRESS = "egress"
 
 
 Name = Annotated[
@@ -93,7 +65,7 @@ AllOrNothing = Annotated[
     ),
 ]
 Spread = Annotated[
-    SpreadChoice | None,
+    Literal["node"] | None,
     typer.Option("--spread", help="With --count: place each sandbox on another node."),
 ]
 SpecFile = Annotated[
@@ -150,47 +122,32 @@ StartCommand = Annotated[
 ]
 Cpu = Annotated[
     int | None,
-    typer.Option(
-        "--cpu",
-        metavar="CPU",
-        parser=quantities.parse_cpu,
-        help="CPU limit in cores, such as 2 or 500m.  [default: 1; fork keeps the old limit]",
+    cpu_option(
+        "--cpu", "CPU limit in cores, such as 2 or 500m.  [default: 1; fork keeps the old limit]"
     ),
 ]
 Memory = Annotated[
     int | None,
-    typer.Option(
-        "--memory",
-        metavar="SIZE",
-        parser=quantities.parse_bytes,
-        help="Memory limit, such as 1Gi.  [default: 2Gi; fork keeps the old limit]",
-    ),
+    size_option("--memory", "Memory limit, such as 1Gi.  [default: 2Gi; fork keeps the old limit]"),
 ]
 ReserveCpu = Annotated[
     int | None,
-    typer.Option(
+    cpu_option(
         "--reserve-cpu",
-        metavar="CPU",
-        parser=quantities.parse_cpu,
-        help="CPU time that it gets even if all others want more, such as 500m.  [default: none]",
+        "CPU time that it gets even if all others want more, such as 500m.  [default: none]",
     ),
 ]
 ReserveMemory = Annotated[
     int | None,
-    typer.Option(
+    size_option(
         "--reserve-memory",
-        metavar="SIZE",
-        parser=quantities.parse_bytes,
-        help="Memory that its node keeps for it, such as 512Mi.  [default: a 64th of --memory]",
+        "Memory that its node keeps for it, such as 512Mi.  [default: a 64th of --memory]",
     ),
 ]
 Disk = Annotated[
     int | None,
-    typer.Option(
-        "--disk",
-        metavar="SIZE",
-        parser=quantities.parse_bytes,
-        help="Limit for the files of the sandbox, without those of its image.  [default: 10Gi]",
+    size_option(
+        "--disk", "Limit for the files of the sandbox, without those of its image.  [default: 10Gi]"
     ),
 ]
 Processes = Annotated[
@@ -235,20 +192,15 @@ Selector = Annotated[
 ]
 Ttl = Annotated[
     float | None,
-    typer.Option(
-        "--ttl",
-        metavar="TIME",
-        parser=quantities.parse_positive_duration,
-        help="Remove the sandbox when it is older than this, such as 1h30m.  [default: never]",
+    time_option(
+        "--ttl", "Remove the sandbox when it is older than this, such as 1h30m.  [default: never]"
     ),
 ]
 IdleTimeout = Annotated[
     float | None,
-    typer.Option(
+    time_option(
         "--idle-timeout",
-        metavar="TIME",
-        parser=quantities.parse_positive_duration,
-        help="Remove the sandbox after this time without a running command or a port connection, "
+        "Remove the sandbox after this time without a running command or a port connection, "
         "such as 10m.  [default: never; with `sandbox run`: 1m]",
     ),
 ]
@@ -281,7 +233,7 @@ Runtime = Annotated[
     ),
 ]
 Network = Annotated[
-    NetworkChoice | None,
+    Literal["none", "egress"] | None,
     typer.Option(
         "--network",
         help="Network access: none, or egress to the addresses and names of --allow and "
@@ -354,7 +306,7 @@ Near = Annotated[
     ),
 ]
 OnNodeLoss = Annotated[
-    OnNodeLossChoice,
+    Literal["lost", "reschedule"],
     typer.Option(
         "--on-node-loss",
         help="What to do if the node is lost: lost waits until the node comes back; reschedule "
@@ -362,7 +314,7 @@ OnNodeLoss = Annotated[
     ),
 ]
 OnPreemption = Annotated[
-    OnPreemptionChoice,
+    Literal["keep", "requeue", "delete"],
     typer.Option(
         "--on-preemption",
         help="What to do if a sandbox with a higher priority takes its place: keep its files, and "

@@ -9,15 +9,15 @@ import typer
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.command import command
+from prism_cli.option_kinds import time_option
 from prism_cli.sandbox.options import Name
 from prism_cli.sandbox.port_forwarding import forward_ports
-from prism_cli.settings import Format, Settings
-from prism_cli.terminal import quantities
+from prism_cli.settings import Settings
 from prism_cli.terminal.errors import format_error, print_message
-from prism_cli.terminal.output import write_data, write_lines
+from prism_cli.terminal.output import write_change
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder, create_url
-from prism_client.aio.sandbox import find_sandbox
+from prism_client.aio.lifecycle import find_sandbox
 from prism_client.ports import wakes
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
@@ -101,15 +101,7 @@ def url(
     port: Annotated[
         int, typer.Argument(metavar="PORT", min=1, max=_PORT_MAX, help="Port of the sandbox.")
     ],
-    ttl: Annotated[
-        float,
-        typer.Option(
-            "--ttl",
-            metavar="TIME",
-            parser=quantities.parse_positive_duration,
-            help="How long the URL is valid, up to 30d.",
-        ),
-    ] = "1h",  # type: ignore[assignment]  # typer parses it
+    ttl: Annotated[float, time_option("--ttl", "How long the URL is valid, up to 30d.")] = "1h",  # type: ignore[assignment]  # typer parses it
     public: Annotated[
         bool | None,
         typer.Option(
@@ -128,10 +120,7 @@ def url(
     with Client(settings.client_config()) as client:
         connection, sandbox = run(find_sandbox(client.connection, name))
         made = run(create_url(connection, sandbox, port, ttl, public))
-        if settings.format in (Format.TABLE, Format.NAME):
-            write_lines([made])
-        else:
-            write_data(settings.format, {"url": made, "sandbox": sandbox.name, "port": port})
+        write_change(settings.format, {"url": made, "sandbox": sandbox.name, "port": port}, made)
         sys.stdout.flush()
         if problem := run(_find_problem(connection, sandbox, port, settings.timeout)):
             print_message(problem)

@@ -14,7 +14,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import CliError, SignalExitError, print_message
 from prism_cli.terminal.hints import hint_of_state
-from prism_cli.terminal.output import write_data, write_lines
+from prism_cli.terminal.output import write_each
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
 from prism_client.enums import state_name
@@ -159,13 +159,8 @@ def _write_addresses(
     for listener, remote in listeners:
         host, port = listener.getsockname()[:2]
         found.append((f"[{host}]:{port}" if ":" in host else f"{host}:{port}", remote))
-    if output is Format.NAME:
-        write_lines([address for address, _ in found])
-    elif output is Format.TABLE:
-        write_lines([f"{address} -> {name}:{remote}" for address, remote in found])
-    else:
-        write_data(
-            output,
-            [{"address": address, "sandbox": name, "port": remote} for address, remote in found],
-        )
+    items = [{"address": address, "sandbox": name, "port": remote} for address, remote in found]
+    is_table = output is Format.TABLE
+    lines = (f"{address} -> {name}:{remote}" if is_table else address for address, remote in found)
+    write_each(output, items, lines)
     sys.stdout.flush()  # a program may read the addresses from a pipe

@@ -1,19 +1,16 @@
 """Writes what commands have done with one or several sandboxes."""
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.views import describe_progress
-from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import (
     SignalExitError,
-    fail_if_any,
     print_message,
 )
-from prism_cli.terminal.output import as_data, write_change, write_data, write_lines
 from prism_cli.terminal.progress import progress
 from prism_client.aio.batches import Batch
 from prism_client.aio.watching import tell_refusals
@@ -36,43 +33,6 @@ def show_progress(show: Callable[[str], None]) -> Callable[[pb.Sandbox], None]:
         tell(sandbox)
 
     return on_change
-
-
-def write_result(settings: Settings, sandbox: pb.Sandbox) -> None:
-    """Write the name of a changed sandbox, or the whole sandbox as JSON or YAML."""
-    write_change(settings.format, sandbox, sandbox.name)
-
-
-def write_results(
-    settings: Settings, sandboxes: Collection[pb.Sandbox], names: Collection[str]
-) -> None:
-    """Write the names of changed sandboxes, or a list of sandboxes as JSON or YAML."""
-    if settings.format in (Format.TABLE, Format.NAME):
-        write_lines(names)
-    else:
-        write_data(settings.format, [as_data(sandbox) for sandbox in sandboxes])
-
-
-def write_changes(
-    settings: Settings,
-    total: int,
-    sandboxes: Collection[pb.Sandbox],
-    failures: Sequence[tuple[str, PrismError]],
-) -> None:
-    """Write the results of a command that changes sandboxes. Exit if some failed.
-
-    Args:
-        settings: Of the command.
-        total: The number of sandboxes that the user named. If it is 1, the result is not a list,
-            and the error does not repeat the name.
-        sandboxes: The sandboxes that were changed.
-        failures: The name of each other sandbox, and its error.
-    """
-    if total > 1:
-        write_results(settings, sandboxes, [sandbox.name for sandbox in sandboxes])
-    elif sandboxes:
-        write_result(settings, *sandboxes)
-    fail_if_any(settings, [(name if total > 1 else "", error) for name, error in failures])
 
 
 def send_all(batch: Batch[Any], title: str) -> None:

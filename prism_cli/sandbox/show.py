@@ -1,14 +1,13 @@
 """`prismctl ls` and `info`."""
 
-from enum import Enum
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import typer
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_cli.calls import call
 from prism_cli.command import command
-from prism_cli.completion import complete_node
+from prism_cli.option_kinds import node_option
 from prism_cli.sandbox.options import AllRegions, Name, Selector, Stale
 from prism_cli.sandbox.views import consistency, facts
 from prism_cli.settings import Format, Settings
@@ -21,15 +20,6 @@ from prism_common.errors import PrismError
 STATES: Final = [
     name.removeprefix("SANDBOX_STATE_") for name in sandbox_pb2.SandboxState.keys()[1:]
 ]
-
-
-class SortKey(str, Enum):  # noqa: UP042
-    """Values of `sandbox ls --sort`."""
-
-    NAME = "name"
-    AGE = "age"
-    STATE = "state"
-    NODE = "node"
 
 
 def _complete_state(incomplete: str) -> list[str]:
@@ -70,19 +60,11 @@ def ls(
             autocompletion=_complete_state,
         ),
     ] = None,
-    node: Annotated[
-        str,
-        typer.Option(
-            "--node",
-            metavar="NODE",
-            help="Only sandboxes on this node.",
-            autocompletion=complete_node,
-        ),
-    ] = "",
+    node: Annotated[str, node_option("Only sandboxes on this node.")] = "",
     sort: Annotated[
-        SortKey,
+        Literal["name", "age", "state", "node"],
         typer.Option("--sort", help="Sort the list; with age, the oldest sandbox comes first."),
-    ] = SortKey.AGE,
+    ] = "age",
     all_projects: Annotated[
         bool,
         typer.Option("--all-projects", "-A", help="Those of all projects; only for operators."),
@@ -98,7 +80,7 @@ def ls(
     labels = quantities.parse_selector(selector)
     with Client(settings.client_config()) as client:
         listing = Listing(
-            client, settings.format, labels, state or [], node, sort.value, stale, all_projects
+            client, settings.format, labels, state or [], node, sort, stale, all_projects
         )
         listing.run(watch, all_regions=all_regions)
 

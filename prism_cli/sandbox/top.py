@@ -1,13 +1,13 @@
 """`prismctl sandbox top`."""
 
-from enum import Enum
 from operator import attrgetter
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import typer
 
 from prism_cli.command import command
 from prism_cli.completion import complete_sandbox
+from prism_cli.option_kinds import time_option
 from prism_cli.sandbox.options import AllRegions, Selector
 from prism_cli.sandbox.usage import COLUMNS, Meter
 from prism_cli.settings import Settings
@@ -18,16 +18,6 @@ from prism_client.sync.event_loop import iterate, run
 from prism_common.regions import tag_of_sandbox
 
 _EVERY_S_DEFAULT: Final = 2.0
-
-
-class UsageKey(str, Enum):  # noqa: UP042
-    """Values of `--sort`."""
-
-    CPU = "cpu"
-    MEMORY = "memory"
-    DISK = "disk"
-    PROCESSES = "processes"
-    NAME = "name"
 
 
 @command(
@@ -52,18 +42,17 @@ def top(
     ] = None,
     selector: Selector = None,
     sort: Annotated[
-        UsageKey, typer.Option("--sort", help="Sort the list by this value, largest first.")
-    ] = UsageKey.CPU,
+        Literal["cpu", "memory", "disk", "processes", "name"],
+        typer.Option("--sort", help="Sort the list by this value, largest first."),
+    ] = "cpu",
     watch: Annotated[
         bool, typer.Option("--watch", "-w", help="Measure repeatedly until Ctrl-C.")
     ] = False,
     every: Annotated[
         float | None,
-        typer.Option(
+        time_option(
             "--every",
-            metavar="TIME",
-            parser=quantities.parse_positive_duration,
-            help=f"Time between measurements with --watch.  [default: {_EVERY_S_DEFAULT:.0f}s]",
+            f"Time between measurements with --watch.  [default: {_EVERY_S_DEFAULT:.0f}s]",
         ),
     ] = None,
     all_regions: AllRegions = False,
@@ -76,7 +65,7 @@ def top(
     # An id is enough to name a sandbox of any region.
     all_regions = all_regions or bool(names and all(map(tag_of_sandbox, names)))
     with Client(settings.client_config()) as client:
-        meter = Meter(client.connection, names or [], labels, sort.value, all_regions=all_regions)
+        meter = Meter(client.connection, names or [], labels, sort, all_regions=all_regions)
         if watch:
             if names:
                 run(meter.check_names())

@@ -1,67 +1,34 @@
 """`prismctl sandbox update`."""
 
 import time
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
-from google.protobuf.timestamp_pb2 import Timestamp
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_cli.command import command
+from prism_cli.option_kinds import cpu_option, size_option, time_option
+from prism_cli.sandbox.lifecycle import change_each
 from prism_cli.sandbox.options import Allow, AllowDns, Names, make_network
-from prism_cli.sandbox.results import write_changes
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
 from prism_cli.terminal.errors import nothing_to_change
-from prism_client.aio.options import new_request_id
-from prism_client.errors import UnreachableError
-from prism_client.sync.client import Client
-from prism_common.errors import PrismError
 
-_Cpu = Annotated[
-    int | None,
-    typer.Option(
-        "--cpu",
-        metavar="CPU",
-        parser=quantities.parse_cpu,
-        help="CPU limit in cores, such as 2 or 500m.",
-    ),
-]
-_Memory = Annotated[
-    int | None,
-    typer.Option(
-        "--memory",
-        metavar="SIZE",
-        parser=quantities.parse_bytes,
-        help="Memory limit, such as 1Gi.",
-    ),
-]
+_Cpu = Annotated[int | None, cpu_option("--cpu", "CPU limit in cores, such as 2 or 500m.")]
+_Memory = Annotated[int | None, size_option("--memory", "Memory limit, such as 1Gi.")]
 _ReserveCpu = Annotated[
     int | None,
-    typer.Option(
+    cpu_option(
         "--reserve-cpu",
-        metavar="CPU",
-        parser=quantities.parse_cpu,
-        help="CPU time that it gets even if all others want more, such as 500m; 1m gives it back.",
+        "CPU time that it gets even if all others want more, such as 500m; 1m gives it back.",
     ),
 ]
 _ReserveMemory = Annotated[
-    int | None,
-    typer.Option(
-        "--reserve-memory",
-        metavar="SIZE",
-        parser=quantities.parse_bytes,
-        help="Memory that its node keeps for it, such as 512Mi.",
-    ),
+    int | None, size_option("--reserve-memory", "Memory that its node keeps for it, such as 512Mi.")
 ]
 _Disk = Annotated[
     int | None,
-    typer.Option(
-        "--disk",
-        metavar="SIZE",
-        parser=quantities.parse_bytes,
-        help="Limit for the files of the sandbox, such as 20Gi. It can only grow.",
-    ),
+    size_option("--disk", "Limit for the files of the sandbox, such as 20Gi. It can only grow."),
 ]
 _Processes = Annotated[
     int | None,
@@ -71,12 +38,7 @@ _Processes = Annotated[
 ]
 _Ttl = Annotated[
     float | None,
-    typer.Option(
-        "--ttl",
-        metavar="TIME",
-        parser=quantities.parse_positive_duration,
-        help="Remove the sandbox after this time, counted from now, such as 1h30m.",
-    ),
+    time_option("--ttl", "Remove the sandbox after this time, counted from now, such as 1h30m."),
 ]
 _Label = Annotated[
     list[str] | None,
@@ -149,34 +111,7 @@ def update(
     network = make_network("egress" if deny_all else "", allow, allow_dns)
     if not limits.ByteSize() and not labels and ttl is None and network is None:
         raise nothing_to_change()
-    changes = {
-        "limits": limits,
-        "labels": labels,
-        "expire_time": None if ttl is None else _time_from_now(ttl),
-        "network": network,
-    }
-    _update(settings, names, changes)
-
-
-def _time_from_now(seconds: float) -> Timestamp:
-    timestamp = Timestamp()
-    timestamp.FromNanoseconds(time.time_ns() + round(seconds * 1e9))
-    return timestamp
-
-
-def _update(settings: Settings, names: list[str], changes: dict[str, Any]) -> None:
-    """Send the changes for each sandbox, and write the results."""
-    updated: list[sandbox_pb2.Sandbox] = []
-    failures: list[tuple[str, PrismError]] = []
-    with Client(settings.client_config()) as client:
-        for name in names:
-            request = sandbox_pb2.UpdateSandboxRequest(
-                sandbox=name, request_id=new_request_id(), **changes
-            )
-            try:
-                updated.append(client.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request))
-            except UnreachableError:
-                raise
-            except PrismError as error:
-                failures.append((name, error))
-    write_changes(settings, len(names), updated, failures)
+    request = sandbox_pb2.UpdateSandboxRequest(limits=limits, labels=labels, network=network)
+    if ttl is not None:
+        request.expire_time.FromNanoseconds(time.time_ns() + round(ttl * 1e9))
+    change_each(settings, names, "updating", lambda stubs: stubs.sandboxes.UpdateSandbox, request)

@@ -1,11 +1,11 @@
 """`prismctl sandbox snapshot` and `prismctl sandbox fork`."""
 
 import contextlib
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
-from prism_cli.command import command
+from prism_cli.command import command, takes_options
 from prism_cli.sandbox import options
 from prism_cli.sandbox.create.request import make_request
 from prism_cli.sandbox.create.start import create_many, numbered_requests
@@ -56,12 +56,14 @@ def snapshot(
         "prismctl sandbox fork web --allow-dns pypi.org:443",
     ],
 )
+@takes_options(
+    make_request, "cpu", "memory", "env", "label", "ttl", "idle_timeout", "allow", "allow_dns"
+)
 def fork(
     settings: Settings,
     name: options.Name,
     count: Annotated[
-        int,
-        typer.Option("--count", metavar="N", min=1, max=1000, help="Number of new sandboxes."),
+        int, typer.Option("--count", metavar="N", min=1, max=1000, help="Number of new sandboxes.")
     ] = 1,
     new_name: Annotated[
         str,
@@ -72,31 +74,15 @@ def fork(
             "[default: generated names]",
         ),
     ] = "",
-    cpu: options.Cpu = None,
-    memory: options.Memory = None,
-    env: options.Env = None,
-    label: options.Label = None,
-    ttl: options.Ttl = None,
-    idle_timeout: options.IdleTimeout = None,
-    allow: options.Allow = None,
-    allow_dns: options.AllowDns = None,
+    *,
+    given: dict[str, Any],
 ) -> None:
     """Create sandboxes with copies of a sandbox's disk, and print their names when they are ready.
 
     They have the limits, environment, labels and network access of the original, unless options
     say otherwise. Running programs are not copied.
     """
-    request = make_request(
-        name=new_name,
-        cpu=cpu,
-        memory=memory,
-        env=env,
-        label=label,
-        ttl=ttl,
-        idle_timeout=idle_timeout,
-        allow=allow,
-        allow_dns=allow_dns,
-    )
+    request = make_request(new_name, **given)
     # The server would find these errors only after the snapshot, which takes long.
     if request.name:
         validate_name(request.name, "name")

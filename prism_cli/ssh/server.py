@@ -17,7 +17,8 @@ from prism_cli.ssh.streams import StandardStreams
 from prism_cli.terminal.errors import print_message
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
-from prism_client.aio.sandbox import AsyncSandbox, find_sandbox
+from prism_client.aio.lifecycle import find_sandbox
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.config import ClientConfig
 
 if TYPE_CHECKING:

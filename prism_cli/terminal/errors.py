@@ -176,7 +176,7 @@ def print_message(line: str) -> None:
 
 
 def print_error(error: PrismError, settings: Settings, about: str = "") -> None:
-    """Print an error in one line, and its details if -v was given.
+    """Print an error in one line, and its details if --verbose was given.
 
     Args:
         error: The error.
@@ -217,8 +217,10 @@ def printable(text: str) -> str:
 def format_error(error: PrismError) -> str:
     """Return what is wrong and what to do, with the names of options instead of fields."""
     message = error.message or f"the server gave no message ({error.reason})"
-    for field, description in field_violations(error):
-        return f"{flag_of(field)}: {(description or message).removeprefix(f'{field}: ')}"
+    if error.field:
+        # The SDK may have put its own name of the field into the message.
+        message = getattr(error, "status", error).message or message
+        return f"{flag_of(error.field)}: {message.removeprefix(f'{error.field}: ')}"
     message = with_flag(message, is_invalid=error.reason == InvalidArgumentError.reason)
     hint = find_hint(error, status_name(error))
     if not hint or hint in message:
@@ -232,28 +234,13 @@ def status_name(error: PrismError) -> str:
     return str(status_code.name) if status_code is not None else ""
 
 
-def field_violations(error: PrismError) -> list[tuple[str, str]]:
-    """Return the invalid fields of the request, each with a description."""
-    status = getattr(error, "status", None)
-    if status is None:
-        return [(error.field, error.message)] if error.field else []
-    from google.rpc import error_details_pb2
-
-    found: list[tuple[str, str]] = []
-    bad = error_details_pb2.BadRequest()
-    for detail in status.details:
-        if detail.Is(bad.DESCRIPTOR):
-            detail.Unpack(bad)
-            found += [(each.field, each.description) for each in bad.field_violations]
-    return found
-
-
 def error_details(error: PrismError) -> list[str]:
-    """Return the lines that -v adds."""
+    """Return the lines that --verbose adds."""
     lines = [f"reason: {error.reason}"]
     if code := status_name(error):
         lines.append(f"status: {code}")
-    lines += [f"field {field}: {why}" for field, why in field_violations(error)]
+    if error.field:
+        lines.append(f"field: {error.field}")
     lines += [f"{key}: {value}" for key, value in sorted(error.metadata.items())]
     if error.retry_after_s is not None:
         lines.append(f"retry after: {error.retry_after_s:g} s")

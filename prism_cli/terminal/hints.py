@@ -10,7 +10,8 @@ import click
 
 from prism_common.errors import PrismError
 
-#: The option or argument that sets a field of a request.
+#: The option or argument that sets a field of a request. Fields of `spec` that are missing here
+#: have the option of the same field without `spec.`.
 _FLAG_OF_FIELD: Final = {
     "api": "--api",
     "name": "NAME",
@@ -23,12 +24,6 @@ _FLAG_OF_FIELD: Final = {
     "spec.main_process": "--start-command",
     "spec.main_process.args": "ARG",
     "spec.runtime": "--runtime",
-    "spec.env": "--env",
-    "spec.labels": "--label",
-    "spec.network.mode": "--network",
-    "spec.network.rules": "--allow",
-    "spec.network.names": "--allow-dns",
-    "spec.ttl": "--ttl",
     "spec.idle_timeout": "--idle-timeout",
     "spec.on_node_loss": "--on-node-loss",
     "spec.priority": "--priority",
@@ -37,13 +32,6 @@ _FLAG_OF_FIELD: Final = {
     "spec.secrets": "--secret",
     "spec.devices": "--device",
     "spec.node_selector": "--node-selector",
-    "spec.limits.cpu_millicores": "--cpu",
-    "spec.limits.memory_bytes": "--memory",
-    "spec.limits.disk_bytes": "--disk",
-    "spec.limits.processes_max": "--processes",
-    "spec.limits.output_bytes_per_second": "--output-rate",
-    "spec.limits.reserved_cpu_millicores": "--reserve-cpu",
-    "spec.limits.reserved_memory_bytes": "--reserve-memory",
     "limits.cpu_millicores": "--cpu",
     "limits.memory_bytes": "--memory",
     "limits.disk_bytes": "--disk",
@@ -167,7 +155,8 @@ def flag_of(field: str) -> str:
     for prefix in _FIELD_PREFIXES:
         name = name.removeprefix(prefix)
     name, bracket, key = name.partition("[")
-    return _FLAG_OF_FIELD.get(name, name) + (f" {key.rstrip(']')}" if bracket else "")
+    flag = _FLAG_OF_FIELD.get(name) or _FLAG_OF_FIELD.get(name.removeprefix("spec."), name)
+    return flag + (f" {key.rstrip(']')}" if bracket else "")
 
 
 def with_flag(message: str, *, is_invalid: bool) -> str:
@@ -179,7 +168,7 @@ def with_flag(message: str, *, is_invalid: bool) -> str:
             in "name: there is no volume x", and the field would only repeat it.
     """
     field, colon, rest = message.partition(": ")
-    if not colon or field not in _FLAG_OF_FIELD:
+    if not colon or _FLAG_OF_FIELD.keys().isdisjoint((field, field.removeprefix("spec."))):
         return message
     return f"{flag_of(field)}: {rest}" if is_invalid else rest
 

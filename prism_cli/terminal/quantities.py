@@ -4,7 +4,9 @@ The parsers raise click.BadParameter, which is a usage error, if a text is inval
 """
 
 import re
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from typing import Any, Final, TypeVar
 
 import click
 
@@ -12,45 +14,26 @@ from prism_client import quantities
 from prism_common.errors import InvalidArgumentError
 from prism_common.names import shorten
 
-
-def parse_cpu(text: str) -> int:
-    """Return millicores: `500m` is half a core, `2` and `0.5` count cores."""
-    try:
-        return quantities.parse_cpu(text)
-    except InvalidArgumentError as error:
-        raise click.BadParameter(error.message) from None
+Value = TypeVar("Value")
 
 
-def parse_priority(priority: int | str) -> int:
-    """Return a priority, which has a name such as `batch` or is a number."""
-    try:
-        return quantities.parse_priority(priority)
-    except InvalidArgumentError as error:
-        raise click.BadParameter(error.message) from None
+def _for_options(parse: Callable[[Any], Value]) -> Callable[[Any], Value]:
+    """Return a parser of the SDK with the errors of click, which then names the option."""
+
+    def parse_option(text: Any) -> Value:
+        try:
+            return parse(text)
+        except InvalidArgumentError as error:
+            raise click.BadParameter(error.message) from None
+
+    return parse_option
 
 
-def parse_bytes(text: str) -> int:
-    """Return bytes: `256Mi` and `1Gi` are powers of 1024, `256M` and `1G` of 1000."""
-    try:
-        return quantities.parse_bytes(text)
-    except InvalidArgumentError as error:
-        raise click.BadParameter(error.message) from None
-
-
-def parse_byte_rate(text: str) -> int:
-    """Return bytes per second, as `parse_bytes` does."""
-    try:
-        return quantities.parse_byte_rate(text)
-    except InvalidArgumentError as error:
-        raise click.BadParameter(error.message) from None
-
-
-def parse_duration(text: str) -> float:
-    """Return seconds: `1h30m`, `90s`, `500ms`; a bare number counts seconds."""
-    try:
-        return quantities.parse_duration(text)
-    except InvalidArgumentError as error:
-        raise click.BadParameter(error.message) from None
+parse_cpu: Final = _for_options(quantities.parse_cpu)
+parse_priority: Final = _for_options(quantities.parse_priority)
+parse_bytes: Final = _for_options(quantities.parse_bytes)
+parse_byte_rate: Final = _for_options(quantities.parse_byte_rate)
+parse_duration: Final = _for_options(quantities.parse_duration)
 
 
 def parse_positive_duration(text: str) -> float:

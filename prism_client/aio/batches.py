@@ -6,7 +6,6 @@ from contextlib import suppress
 from typing import Final, Generic, TypeAlias, TypeVar
 
 import grpc
-from google.rpc import error_details_pb2, status_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, complete
@@ -17,12 +16,12 @@ from prism_client.failures import (
     SANDBOX_ENDED_REASONS,
     Backoff,
     Deadline,
+    error_of,
     may_have_had_effect,
-    to_typed,
 )
 from prism_common.errors import InvalidArgumentError, PrismError
 from prism_common.limits import BATCH_ITEMS_MAX
-from prism_common.rpc.status import DOMAIN, RemoteError
+from prism_common.rpc.status import RemoteError
 
 Request = TypeVar("Request", pb.CreateSandboxRequest, pb.DeleteSandboxRequest)
 #: Sends several requests with one call and returns a result for each.
@@ -133,7 +132,7 @@ class Batch(Generic[Request]):
                         self.succeeded[position] = result.sandbox
                         finish(position)
                     else:
-                        errors[position] = _error_of(result)
+                        errors[position] = error_of(result)
             except UnreachableError as error:
                 if remaining is chunk and not may_have_had_effect(error):  # nothing was ever sent
                     self._unanswered.difference_update(chunk)
@@ -228,13 +227,6 @@ def _can_retry(error: PrismError) -> bool:
     if status is None or error.reason in (*SANDBOX_ENDED_REASONS, "DISK_FULL", "QUOTA_EXCEEDED"):
         return False
     return status.code in _BUSY
-
-
-def _error_of(result: pb.ItemResult) -> RemoteError:
-    """Return the error of one request, as if it had been sent with a call of its own."""
-    status = status_pb2.Status(code=result.code, message=result.message)
-    status.details.add().Pack(error_details_pb2.ErrorInfo(reason=result.reason, domain=DOMAIN))
-    return to_typed(RemoteError(status))
 
 
 async def create_copies(

@@ -1,10 +1,8 @@
 """The connection to a cluster: finds a control node that answers, and retries calls."""
 
 import asyncio
-import logging
-import os
-import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
+import copy
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar
@@ -23,6 +21,7 @@ from prism.secret.v1 import secret_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2_grpc
 from prism.volume.v1 import volume_pb2_grpc
 
+from prism_client.aio.channels import open_channel, why_unreachable
 from prism_client.compat import wait_for
 from prism_client.config import SOCKET_PREFIX, AddressSource, ClientConfig, load_config
 from prism_client.errors import ClientError, UnreachableError
@@ -38,11 +37,9 @@ from prism_client.failures import (
 )
 from prism_client.forks import use_grpc
 from prism_common import limits
-from prism_common.addresses import parse_address
 from prism_common.errors import PrismError
 from prism_common.regions import HERE, is_choice
 from prism_common.rpc import tls
-from prism_common.rpc.channels import CHANNEL_OPTIONS, ChannelWithMetadata
 from prism_common.rpc.status import RemoteError
 
 Response = TypeVar("Response")
@@ -61,23 +58,6 @@ _SOURCES: Final[dict[AddressSource, str]] = {
     "context file": ", as set in the context file",
     "default": ", the default addresses",
 }
-
-
-class _SpuriousErrorFilter(logging.Filter):
-    """Drops errors that asyncio logs when several event loops of a process use gRPC.
-
-    gRPC wakes all loops for each event, and the second finds nothing to read (grpc/grpc#25364).
-    This happens if a program uses `Sandbox` and `AsyncSandbox`, or another library with gRPC. It
-    also passes the last events of a closed loop to that loop, which refuses them.
-    """
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        error = record.exc_info[1] if record.exc_info else None
-        is_spurious = isinstance(error, BlockingIOError) or str(error) == "Event loop is closed"
-        return not is_spurious or "PollerCompletionQueue" not in record.getMessage()
-
-
-logging.getLogger("asyncio").addFilter(_SpuriousErrorFilter())
 
 
 class Stubs:
@@ -135,8 +115,6 @@ class Connection:
         self._addresses = list(config.addresses)
         self._address_source: AddressSource = config.address_source
         self._connect_timeout_s = config.connect_timeout_s
-        #: Why the last attempt to connect to an address failed.
-        self._connect_errors: dict[str, str] = {}
         self._link: Link | None = None
         #: Looks for a direct way to the region. The link before it still has its calls.
         self._search: asyncio.Task[None] | None = None
@@ -253,6 +231,7 @@ class Connection:
         timeout_s: float | None = None,
     ) -> AsyncIterator[Any]:
         """Yield all pages of a list. Each is a call like those of `call`."""
+        request = copy.copy(request)
         request.page_size = limits.PAGE_SIZE_MAX
         while True:
             page = await self.call(method, request, timeout_s)
@@ -372,63 +351,24 @@ class Connection:
     async def _open(self, deadline: Deadline) -> Link:
         connect_deadline = Deadline(min(self._connect_timeout_s, deadline.left_s))
         backoff = Backoff()
+        problems: dict[str, str] = {}
         while True:
             for _ in self._addresses:
-                if await self._accepts(min(_CONNECT_ATTEMPT_S, max(connect_deadline.left_s, 0.05))):
+                timeout_s = min(_CONNECT_ATTEMPT_S, max(connect_deadline.left_s, 0.05))
+                problem = await why_unreachable(self.address, timeout_s)
+                if not problem:
                     return self._new_link(self.address)
+                problems[self.address] = problem
                 self._addresses.append(self._addresses.pop(0))
             delay_s = backoff.next_s()
             if delay_s >= connect_deadline.left_s:
-                attempts = ", ".join(
-                    f"{address} ({self._connect_errors.get(address, 'not tried')})"
-                    for address in self._addresses
-                )
+                attempts = ", ".join(f"{address} ({why})" for address, why in problems.items())
                 source = _SOURCES[self._address_source]
                 raise UnreachableError(f"no answer from {attempts}{source}")
             await asyncio.sleep(delay_s)
 
-    async def _accepts(self, timeout_s: float) -> bool:
-        """Return whether the first address accepts a connection.
-
-        A plain TCP connection fails at once and says why. gRPC's own would take longer.
-        """
-        attempt: Coroutine[Any, Any, tuple[asyncio.StreamReader, asyncio.StreamWriter]]
-        if sys.platform != "win32" and self.address.startswith(SOCKET_PREFIX):
-            attempt = asyncio.open_unix_connection(self.address[len(SOCKET_PREFIX) :])
-        else:
-            address = parse_address(self.address, "api")
-            attempt = asyncio.open_connection(address.host, address.port)
-        try:
-            _, writer = await wait_for(attempt, timeout_s)
-        except asyncio.TimeoutError:
-            self._connect_errors[self.address] = "timed out"
-            return False
-        except OSError as error:
-            # An error of the name resolution has a negative number.
-            number = error.errno or 0
-            reason = os.strerror(number) if number > 0 else error.strerror or str(error)
-            self._connect_errors[self.address] = reason.lower()
-            return False
-        writer.close()
-        return True
-
     def _new_link(self, address: str) -> Link:
-        # A pool of its own: a new channel does not share the broken connection of an old one.
-        options: tuple[tuple[str, Any], ...] = (
-            *CHANNEL_OPTIONS,
-            ("grpc.use_local_subchannel_pool", 1),
-        )
-        is_socket = address.startswith(SOCKET_PREFIX)
-        if self._identity is None or is_socket:
-            channel = grpc.aio.insecure_channel(address, options=options)
-        else:
-            options = (*options, tls.target_name_option(tls.PeerRole.CONTROL))
-            credentials = self._identity.current().channel_credentials()
-            channel = grpc.aio.secure_channel(address, credentials, options=options)
-        metadata = self.config.metadata
-        if is_socket:  # whoever can open the socket needs no token
-            metadata = tuple(pair for pair in metadata if pair[0] != "authorization")
-        channel = ChannelWithMetadata(channel, metadata)
+        channel = open_channel(address, self._identity, self.config.metadata)
         return Link(address, channel, Stubs(channel))
 
     def leave(self, link: Link) -> None:

@@ -160,7 +160,9 @@ class SandboxInfo:
             memory_bytes=limits.memory_bytes,
             disk_bytes=limits.disk_bytes,
             create_time=to_datetime(sandbox.create_time),
-            expire_time=to_datetime(sandbox.expire_time) if has(sandbox, "expire_time") else None,
+            expire_time=to_datetime(sandbox.expire_time)
+            if sandbox.HasField("expire_time")
+            else None,
             priority=sandbox.spec.priority,
             preemption=sandbox.preemption,
             region=sandbox.region,
@@ -192,7 +194,7 @@ class RegionInfo:
     @classmethod
     def from_proto(cls, region: "region_pb2.Region") -> "RegionInfo":
         """Return the description of a region."""
-        has_contact = has(region, "last_contact_time")
+        has_contact = region.HasField("last_contact_time")
         return cls(
             name=region.name,
             is_here=region.is_here,
@@ -229,7 +231,7 @@ class ProcessInfo:
             id=info.exec_id,
             command=tuple(info.argv),
             is_running=info.running,
-            exit_code=info.exit.exit_code if has(info, "exit") else None,
+            exit_code=info.exit.exit_code if info.HasField("exit") else None,
             start_time=to_datetime(info.start_time),
         )
 
@@ -422,8 +424,3 @@ class FileEvent:
 def to_datetime(time: "Timestamp") -> datetime:
     """Return a time with the time zone UTC."""
     return time.ToDatetime(tzinfo=timezone.utc)
-
-
-def has(message: Any, field: str) -> bool:
-    """Return whether a field of a message is set."""
-    return bool(message.HasField(field))

@@ -15,15 +15,12 @@ from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.images import new_request
+from prism_client.aio.lifecycle import create_sandbox, find_sandbox
 from prism_client.aio.models import RegionInfo, SandboxInfo
 from prism_client.aio.opening import opening
 from prism_client.aio.options import SandboxOptions, StageOptions, check_texts, to_seconds
 from prism_client.aio.regions import describe_silence, list_everywhere, list_regions
-from prism_client.aio.sandbox import (
-    AsyncSandbox,
-    create_sandbox,
-    find_sandbox,
-)
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.secrets import AsyncSecrets
 from prism_client.aio.stored import AsyncImages, AsyncSnapshots
 from prism_client.aio.volumes import AsyncVolumes

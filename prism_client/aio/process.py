@@ -1,7 +1,6 @@
 """A command that runs in a sandbox."""
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncIterator
 from typing import Final
 
@@ -22,30 +21,6 @@ OUTPUT_LIMIT_BYTES: Final = 64 * MIB
 _KILL_TIMEOUT_S: Final = 5.0
 #: The module `signal` does not have it on Windows.
 _SIGKILL: Final = 9
-
-
-class _Tail:
-    """The last bytes of a stream, up to a limit."""
-
-    def __init__(self, limit: int) -> None:
-        self.is_truncated = False
-        self._limit = limit
-        self._parts: deque[memoryview] = deque()
-        self._size = 0
-
-    def add(self, data: bytes) -> None:
-        self._parts.append(memoryview(data))
-        self._size += len(data)
-        while self._size > self._limit:
-            self.is_truncated = True
-            excess = self._size - self._limit
-            first = self._parts.popleft()
-            if len(first) > excess:
-                self._parts.appendleft(first[excess:])
-            self._size -= min(len(first), excess)
-
-    def __bytes__(self) -> bytes:
-        return b"".join(self._parts)
 
 
 class AsyncProcess:
@@ -140,9 +115,14 @@ class AsyncProcess:
             SandboxGoneError: The sandbox ended before the command.
             ClientError: The connection stayed broken; the reason is CONNECTION_LOST.
         """
-        kept = {"stdout": _Tail(output_limit), "stderr": _Tail(output_limit)}
+        kept = {"stdout": bytearray(), "stderr": bytearray()}
+        is_truncated = False
         while (output := await self._receive()) is not None:
-            kept[output.stream].add(output.data)
+            tail = kept[output.stream]
+            tail += output.data
+            if len(tail) > output_limit:
+                del tail[: len(tail) - output_limit]
+                is_truncated = True
         ended = self._exit or pb.ExecExit()
         return Result(
             exit_code=_exit_code(ended),
@@ -150,8 +130,7 @@ class AsyncProcess:
             stderr_bytes=bytes(kept["stderr"]),
             signal=ended.signal,
             reason=ended.reason,
-            is_truncated=self._stream.missed_bytes > 0
-            or any(tail.is_truncated for tail in kept.values()),
+            is_truncated=is_truncated or self._stream.missed_bytes > 0,
         )
 
     async def communicate(

@@ -121,9 +121,7 @@ async def list_everywhere(
     """Return the sandboxes of all regions in order of creation, and the regions that are silent."""
 
     async def read(regional: Connection, timeout_s: float) -> list[pb.Sandbox]:
-        own = pb.ListSandboxesRequest()
-        own.CopyFrom(request)  # it gets the tokens of the pages
-        return (await list_sandboxes(regional, own, timeout_s))[0]
+        return (await list_sandboxes(regional, request, timeout_s))[0]
 
     answers, silent = await ask_regions(connection, read)
     found: list[pb.Sandbox] = []

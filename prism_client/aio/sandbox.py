@@ -18,8 +18,8 @@ from prism_client.aio.images import (
     commit_sandbox,
     create_snapshot,
     delete_snapshot,
-    new_request,
 )
+from prism_client.aio.lifecycle import create_sandbox, delete_sandbox, find_sandbox
 from prism_client.aio.models import (
     CommandError,
     CommandTimeoutError,
@@ -30,7 +30,6 @@ from prism_client.aio.models import (
 )
 from prism_client.aio.opening import opening
 from prism_client.aio.options import (
-    START_TIMEOUT_S,
     SandboxOptions,
     check_text,
     check_texts,
@@ -47,21 +46,15 @@ from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.watching import (
     PAUSED,
     READY,
-    starts_now,
-    tell_refusals,
     wait_for_start,
     wait_until,
 )
-from prism_client.failures import Deadline
 from prism_client.quantities import parse_cpu
 from prism_client.spec_texts import parse_network
-from prism_common.errors import InvalidArgumentError, NotFoundError, PrismError
-from prism_common.names import validate_name
+from prism_common.errors import InvalidArgumentError, PrismError
 
 OnDisconnect = Literal["keep", "kill"]
 _ON_DISCONNECT: Final = {"keep": pb.ON_DISCONNECT_KEEP, "kill": pb.ON_DISCONNECT_KILL}
-#: Limit for deleting a sandbox whose creation failed or was cancelled.
-_CLEANUP_TIMEOUT_S: Final = 10.0
 
 
 class AsyncSandbox:
@@ -500,102 +493,3 @@ class AsyncSandbox:
     async def delete(self) -> None:
         """Delete the sandbox with its files. Does nothing if it does not exist any more."""
         await delete_sandbox(self._connection, self.id)
-
-
-async def create_sandbox(
-    connection: Connection, image: str, options: SandboxOptions
-) -> tuple[Connection, pb.Sandbox]:
-    """Create a sandbox, and wait until it accepts commands. If that fails, delete it.
-
-    Returns:
-        The arguments of `AsyncSandbox`.
-    """
-    timeout_s = to_seconds("start_timeout", options.get("start_timeout", START_TIMEOUT_S))
-    request = await new_request(connection, image, options)
-    return await start_sandbox(connection, request, timeout_s)
-
-
-async def start_sandbox(
-    connection: Connection,
-    request: pb.CreateSandboxRequest,
-    timeout_s: float = START_TIMEOUT_S,
-) -> tuple[Connection, pb.Sandbox]:
-    """Create a sandbox as `create_sandbox` does, from a finished request."""
-    sandbox = pb.Sandbox()
-    deadline = Deadline(timeout_s)
-    try:
-        sandbox = await connection.call(
-            lambda stubs: stubs.sandboxes.CreateSandbox,
-            request,
-            timeout_s if request.wait_for_quota else None,
-        )
-        if request.wait_for_quota:
-            timeout_s = deadline.left_s
-        return connection, await wait_until(
-            connection,
-            sandbox,
-            READY,
-            on_change=tell_refusals(),
-            timeout_s=timeout_s,
-            waits_for_node=request.wait_for_node,
-            is_enough=starts_now,
-        )
-    except PrismError as error:
-        if sandbox.id:
-            await _delete_quietly(connection, sandbox.id)
-        error.message = name_option(error.message)
-        raise
-    except BaseException:  # cancelled
-        await complete(lambda: _delete_cancelled(connection, sandbox.id, request))
-        raise
-
-
-async def _delete_cancelled(
-    connection: Connection, sandbox_id: str, request: pb.CreateSandboxRequest
-) -> None:
-    """Delete a sandbox whose creation was cancelled, perhaps before its id was known."""
-    if not sandbox_id:
-        # The request id makes the server return the sandbox that it has created, if any.
-        request.wait_for_quota = False
-        try:
-            created = await connection.call(
-                lambda stubs: stubs.sandboxes.CreateSandbox, request, _CLEANUP_TIMEOUT_S
-            )
-        except PrismError:
-            return
-        sandbox_id = created.id
-    await _delete_quietly(connection, sandbox_id)
-
-
-async def find_sandbox(connection: Connection, name: str) -> tuple[Connection, pb.Sandbox]:
-    """Find a sandbox by its id or exact name. One of another region is called REGION/NAME.
-
-    Returns:
-        The arguments of `AsyncSandbox`.
-    """
-    region, _, name = check_text("name", name).rpartition("/")
-    if region:
-        connection = connection.in_region(validate_name(region, "region"))
-    request = pb.GetSandboxRequest(sandbox=name)
-    sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
-    if name not in (sandbox.id, sandbox.name):  # the server also takes a prefix
-        raise NotFoundError(f"no sandbox {name!r}; did you mean {sandbox.name}?")
-    # The server still knows the id for a while.
-    if sandbox.state in (pb.SANDBOX_STATE_DELETING, pb.SANDBOX_STATE_DELETED):
-        raise NotFoundError(f"sandbox {name} was deleted")
-    return connection, sandbox
-
-
-async def delete_sandbox(
-    connection: Connection, sandbox_id: str, timeout_s: float | None = None
-) -> None:
-    """Delete a sandbox at once, whatever runs in it."""
-    request = pb.DeleteSandboxRequest(sandbox=sandbox_id, force=True)
-    with suppress(NotFoundError):
-        await connection.call(lambda stubs: stubs.sandboxes.DeleteSandbox, request, timeout_s)
-
-
-async def _delete_quietly(connection: Connection, sandbox_id: str) -> None:
-    """Delete a sandbox after another error, which says more than the error of the deletion."""
-    with suppress(PrismError):
-        await complete(lambda: delete_sandbox(connection, sandbox_id, _CLEANUP_TIMEOUT_S))

@@ -12,6 +12,7 @@ from prism_client.aio.images import (
 )
 from prism_client.aio.models import ImageInfo, SnapshotInfo
 from prism_client.aio.options import check_text
+from prism_client.failures import error_of
 from prism_common.image_names import SNAPSHOT
 
 
@@ -72,13 +73,13 @@ class AsyncImages:
         return [ImageInfo.from_proto(each) for each in found]
 
     async def pull(self, image: str) -> None:
-        """Let all nodes fetch an image from its registry, so that sandboxes with it start at once.
+        """Let a node fetch an image from its registry, so that sandboxes with it start at once.
 
         Args:
             image: Reference such as "python:3.12-slim".
 
         Raises:
-            PrismError: A node cannot fetch it.
+            PrismError: The node cannot fetch it.
         """
         async for _ in pull_image(
             self._connection, image_pb2.PullImageRequest(image=check_text("image", image))
@@ -94,6 +95,9 @@ class AsyncImages:
         Raises:
             NotFoundError: No node has it.
             WrongStateError: A sandbox uses it.
+            PrismError: A node keeps it for another reason, for example because it is shared.
         """
         request = image_pb2.RemoveImageRequest(image=check_text("image", image))
-        await self._connection.call(lambda stubs: stubs.images.RemoveImage, request)
+        answer = await self._connection.call(lambda stubs: stubs.images.RemoveImage, request)
+        if answer.failures:
+            raise error_of(answer.failures[0])

@@ -52,9 +52,6 @@ _CHECKED: Final = "waiting for a node"
 _FULL: Final = "without enough free capacity"
 #: Limit for the question why a wait took too long.
 _EXPLAIN_TIMEOUT_S: Final = 2.0
-#: Sandboxes a page. Large environments can make a page larger than a message may be; then the
-#: client halves the number.
-_PAGE_SIZE: Final = 500
 
 
 async def watch(
@@ -233,25 +230,10 @@ async def list_sandboxes(
 
     `timeout_s` is the limit for each page; None: the connection's timeout.
     """
-    found: list[pb.Sandbox] = []
-    revision = 0
-    request.page_size = _PAGE_SIZE
-    while True:
-        try:
-            page = await connection.call(
-                lambda stubs: stubs.sandboxes.ListSandboxes, request, timeout_s
-            )
-        except RemoteError as error:
-            too_large = error.status_code is grpc.StatusCode.RESOURCE_EXHAUSTED
-            if not too_large or "larger than max" not in error.message or request.page_size == 1:
-                raise
-            request.page_size //= 2
-            continue
-        found += page.sandboxes
-        revision = revision or page.revision  # of the first page: later changes must be watched
-        if not page.next_page_token:
-            return found, revision
-        request.page_token = page.next_page_token
+    listed = connection.pages(lambda stubs: stubs.sandboxes.ListSandboxes, request, timeout_s)
+    pages = [page async for page in listed]
+    # Changes after the first page must be watched.
+    return [sandbox for page in pages for sandbox in page.sandboxes], pages[0].revision
 
 
 async def list_and_watch(
@@ -263,9 +245,7 @@ async def list_and_watch(
     arguments are those of `list_sandboxes`.
     """
     while True:
-        first_page = pb.ListSandboxesRequest()
-        first_page.CopyFrom(request)
-        found, revision = await list_sandboxes(connection, first_page, timeout_s)
+        found, revision = await list_sandboxes(connection, request, timeout_s)
         yield found
         changes = pb.WatchSandboxesRequest(
             revision=revision,

@@ -29,39 +29,18 @@ from prism_common.errors import InvalidArgumentError
 from prism_common.names import validate_labels
 
 #: Options of Prism that have no key in a compose file, for the key `x-prism` of a service.
-PRISM_OPTIONS: Final = frozenset(
-    {
-        *(
-            "allow",
-            "allow_dns",
-            "devices",
-            "disk",
-            "node_selector",
-            "output_rate",
-            "priority",
-            "on_preemption",
-        ),
-        *("public_ports", "runtime", "secrets", "start_timeout", "wake_on_request"),
-    }
-)
-_KEYS: Final = frozenset(
-    {
-        *("image", "build", "command", "entrypoint", "environment", "env_file", "working_dir"),
-        *("user", "ports", "volumes", "depends_on", "healthcheck", "cpus", "mem_limit"),
-        *(
-            "mem_reservation",
-            "pids_limit",
-            "deploy",
-            "networks",
-            "network_mode",
-            "hostname",
-            "container_name",
-        ),
-        *("labels", "profiles"),
-        # These make no difference: every sandbox has an init process and accepts commands.
-        *("init", "stdin_open", "tty", "stop_grace_period", "expose"),
-    }
-)
+PRISM_OPTIONS: Final = frozenset({
+    "allow", "allow_dns", "devices", "disk", "node_selector", "on_preemption", "output_rate",
+    "priority", "public_ports", "runtime", "secrets", "start_timeout", "wake_on_request",
+})  # fmt: skip
+_KEYS: Final = frozenset({
+    "image", "build", "command", "entrypoint", "environment", "env_file", "working_dir", "user",
+    "ports", "volumes", "depends_on", "healthcheck", "cpus", "mem_limit", "mem_reservation",
+    "pids_limit", "deploy", "networks", "network_mode", "hostname", "container_name", "labels",
+    "profiles",
+    # These make no difference: every sandbox has an init process and accepts commands.
+    "init", "stdin_open", "tty", "stop_grace_period", "expose",
+})  # fmt: skip
 _HINTS: Final = {
     "secrets": "mount a file of the project with `volumes`",
     "configs": "mount a file of the project with `volumes`",

@@ -8,11 +8,7 @@ from contextlib import AbstractContextManager
 
 from typing_extensions import Unpack
 
-from prism_client.aio.models import (
-    ProcessInfo,
-    Result,
-    SandboxInfo,
-)
+from prism_client.aio.models import ProcessInfo, Result, SandboxInfo
 from prism_client.aio.options import (
     SandboxOptions,
 )

@@ -61,13 +61,13 @@ class Images:
         return run(self._async.list())
 
     def pull(self, image: str) -> None:
-        """Let all nodes fetch an image from its registry, so that sandboxes with it start at once.
+        """Let a node fetch an image from its registry, so that sandboxes with it start at once.
 
         Args:
             image: Reference such as "python:3.12-slim".
 
         Raises:
-            PrismError: A node cannot fetch it.
+            PrismError: The node cannot fetch it.
         """
         run(self._async.pull(image))
 
@@ -80,5 +80,6 @@ class Images:
         Raises:
             NotFoundError: No node has it.
             WrongStateError: A sandbox uses it.
+            PrismError: A node keeps it for another reason, for example because it is shared.
         """
         run(self._async.delete(image))

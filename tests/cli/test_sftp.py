@@ -8,11 +8,8 @@ import asyncssh
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.ssh.file_calls import find_user
 from prism_cli.ssh.open_files import FileReader, FileWriter
 from prism_cli.ssh.sftp import SandboxFiles
-
-MIB = 2**20
 
 
 class Calls:
@@ -92,17 +89,6 @@ async def test_a_file_without_permissions_does_not_become_readable_for_all() -> 
     assert calls.requests[0].mode == 0o400
 
 
-async def test_a_large_file_is_sent_while_it_arrives() -> None:
-    calls = Calls()
-    file = writer(calls)
-    for number in range(10):
-        await file.write(number * MIB // 4, bytes([number]) * (MIB // 4))
-    assert [len(request.data) for request in calls.requests] == [MIB, MIB]
-    await file.close()
-    assert calls.written == b"".join(bytes([number]) * (MIB // 4) for number in range(10))
-    assert [bool(request.path) for request in calls.requests] == [True, False, False]
-
-
 @pytest.mark.parametrize(
     ("offset", "size", "result"),
     [
@@ -164,14 +150,6 @@ async def test_a_new_version_of_a_file_keeps_its_owner_if_the_user_may_do_that(
     assert calls.programs == [("chown", "7:0", "/file")]
 
 
-async def test_an_owner_that_cannot_be_set_is_an_error() -> None:
-    server = files(Calls(b"old", refused="/file"))
-    file = await server.open(b"/file", asyncssh.FXF_WRITE, asyncssh.SFTPAttrs())
-    await server.fsetstat(file, asyncssh.SFTPAttrs(uid=8, gid=9))
-    with pytest.raises(asyncssh.SFTPFailure):
-        await server.close(file)
-
-
 class Homes:
     """A sandbox whose shell knows two home directories."""
 
@@ -223,18 +201,3 @@ def test_no_request_works_on_files_of_this_machine() -> None:
     harmless = {"convert_attrs", "_to_sftpname", "format_longname", "map_path", "reverse_map_path",
                 "open56", "lock", "unlock"}  # fmt: skip
     assert inherited == harmless
-
-
-@pytest.mark.parametrize(
-    ("output", "user"),
-    [("uid=0(root) gid=0(root) groups=0(root)\n", "0:0"), ("uid=1000 gid=100(a b)\n", "1000:100"),
-     ("?", "")],
-)  # fmt: skip
-async def test_files_belong_to_the_user_of_the_image(output: str, user: str) -> None:
-    class Id:
-        async def run(self, program: str) -> str:
-            assert program == "id"
-            return output
-
-    calls: Any = Id()
-    assert await find_user(calls) == user

@@ -100,17 +100,6 @@ def test_nested_directories_have_a_limit(root: Path) -> None:
         list(context.walk(Source("", root)))
 
 
-def test_tar_files_are_unpacked(root: Path) -> None:
-    with tarfile.open(root / "x.tgz", "w:gz") as archive:
-        archive.add(root / "src", "./src")
-        archive.add(root / "link", "link")
-    assert is_tarball(root / "x.tgz")
-    assert not is_tarball(root / "a.py")
-    found = Entries(list(unpack(root / "x.tgz"))).found
-    assert found["./src/c.py"][1] == b"src/c.py"
-    assert found["link"][0].kind is Kind.SYMLINK
-
-
 def test_tar_files_cannot_fill_the_memory(tmp_path: Path) -> None:
     # Its name alone has 64 MiB. Compressed, the archive is a thousand times smaller.
     with tarfile.open(tmp_path / "name.tgz", "w:gz", format=tarfile.GNU_FORMAT) as archive:
@@ -156,16 +145,17 @@ def test_damaged_archive_has_an_error(root: Path) -> None:
         list(unpack(root / "x.tgz"))
 
 
-def test_holes_of_sparse_files_are_unpacked(root: Path) -> None:
+def test_tar_files_are_unpacked_with_their_holes_and_links(root: Path) -> None:
     with (root / "sparse").open("wb") as file:
         file.seek(1 << 20)
         file.write(b"end")
     for form in ("gnu", "posix"):
-        command = ["tar", "-cSJf", "x.txz", f"--format={form}", "sparse", "a.py"]
+        command = ["tar", "-cSJf", "x.txz", f"--format={form}", "sparse", "a.py", "link"]
         subprocess.run(command, cwd=root, check=True)
         found = Entries(list(unpack(root / "x.txz"))).found
         assert found["sparse"][1] == bytes(1 << 20) + b"end"
-        assert found["a.py"][1] == b"a.py"
+        assert (found["a.py"][1], found["link"][0].kind) == (b"a.py", Kind.SYMLINK)
+    assert not is_tarball(root / "a.py")
 
 
 def test_heredocs_keep_quotes_and_escapes() -> None:

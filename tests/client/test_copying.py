@@ -1,9 +1,8 @@
 """Copying between this machine and a sandbox."""
 
 import dataclasses
-import os
-import threading
 import time
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from prism_client.config import ClientConfig
 from prism_client.sync.event_loop import run
 from prism_common import limits
 from prism_common.archive import portable
+from prism_common.archive.parts import Part
 from tests.cli.fake_prism import BROKEN, FakePrism
 
 DATA = bytes(3_000_000)
@@ -38,44 +38,26 @@ def test_other_systems_than_linux_copy_in_both_directions(
     assert (tmp_path / "copy" / "big").read_bytes() == DATA
 
 
-def test_a_download_does_not_stall_while_the_caller_writes(
+def test_a_copy_does_not_stall_while_this_machine_is_slow(
     fake: FakePrism, config: ClientConfig, slack: int
 ) -> None:
-    fake.inside("/workspace/big").write_bytes(bytes(12_000_000))
-    received = 0
+    fake.inside("big").write_bytes(DATA)
+    fake.inside("to").mkdir()
+    copier = new_copier(dataclasses.replace(config, timeout_s=0.5 * slack))
+    archive: list[bytes] = []
 
     def write(data: bytes) -> None:
-        nonlocal received
-        if not received:
+        if not archive:
             time.sleep(0.75 * slack)  # longer than the timeout
-        received += len(data)
+        archive.append(data)
 
-    copier = new_copier(dataclasses.replace(config, timeout_s=0.5 * slack))
-    copier.download_archive("web", "/workspace/big", write)
-    assert received > 12_000_000
+    def read() -> Generator[Part, None, None]:
+        time.sleep(0.75 * slack)
+        yield from map(Part, archive)
 
-
-def test_an_upload_does_not_stall_while_the_source_waits(
-    fake: FakePrism, config: ClientConfig, slack: int
-) -> None:
-    (fake.inside("/workspace") / "source").write_bytes(DATA)
-    archive: list[bytes] = []
-    new_copier(config).download_archive("web", "/workspace/source", archive.append)
-    fake.inside("/workspace/to").mkdir()
-    reading, writing = os.pipe()
-
-    def feed() -> None:
-        time.sleep(0.75 * slack)  # longer than the timeout
-        with open(writing, "wb") as pipe:
-            pipe.write(b"".join(archive))
-
-    thread = threading.Thread(target=feed)
-    thread.start()
-    copier = new_copier(dataclasses.replace(config, timeout_s=0.5 * slack))
-    assert copier.upload_archive(reading, "web", "/workspace/to").files == 1
-    thread.join()
-    os.close(reading)
-    assert fake.inside("/workspace/to/source").read_bytes() == DATA
+    copier.download_archive("web", "big", write)
+    copier.upload_parts(read, "web", "to")
+    assert fake.inside("to/big").read_bytes() == DATA
 
 
 def test_progress_adds_up_also_if_a_copy_starts_again(
@@ -85,12 +67,12 @@ def test_progress_adds_up_also_if_a_copy_starts_again(
     (tmp_path / "big").write_bytes(DATA)
     progress: list[tuple[int, int | None]] = []
     copier = new_copier(config, lambda count, total: progress.append((count, total)))
+    fake.file_breaks.append((2_000_000, BROKEN))
     assert copier.upload(str(tmp_path / "big"), "web", "/workspace/").bytes == len(DATA)
     assert {total for _, total in progress if total} == {len(DATA)}
 
     # An agent that restarts refuses several attempts.
-    broken = BROKEN
-    fake.file_breaks += [(2_000_000, broken)] + [(0, broken)] * 5
+    fake.file_breaks += [(2_000_000, BROKEN)] + [(0, BROKEN)] * 5
     copier.download("web", "/workspace/big", str(tmp_path / "back"))
     assert (tmp_path / "back").read_bytes() == DATA
     assert sum(count for count, _ in progress) == 2 * len(DATA)

@@ -11,7 +11,7 @@ import pytest
 
 from prism_client import ClientError
 from prism_client.aio.building import download as module
-from prism_client.aio.building.download import clone, download, is_repository
+from prism_client.aio.building.download import clone, download
 from prism_client.spec_texts import parse_network
 
 DIGEST = f"sha256:{hashlib.sha256(b'content').hexdigest()}"
@@ -89,9 +89,3 @@ def test_repositories_are_not_fetched_through_a_proxy(
             clone(address, tmp_path / "git", parse_network([], ["localhost"]), keep_git=False)
         with pytest.raises(BlockingIOError):
             proxy.accept()
-
-
-def test_repositories() -> None:
-    assert is_repository("https://example.org/a.git#v1:docs")
-    assert is_repository("git@example.org:a.git")
-    assert not is_repository("https://example.org/a.tar")

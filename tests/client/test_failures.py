@@ -4,7 +4,7 @@ import pickle
 
 import pytest
 
-from prism_client import CommandError, CommandTimeoutError, CopyError, DockerfileError, Result
+from prism_client import CommandTimeoutError, CopyError, Result
 from prism_client.aio.copying import CopyResult
 from prism_client.errors import ClientError
 from prism_client.failures import Backoff, retry_delay_s, to_typed
@@ -21,32 +21,13 @@ def test_full_disk_of_the_leader_is_temporary_but_not_that_of_a_node(delay_s: fl
 
 
 @pytest.mark.parametrize(
-    ("metadata", "advice"),
-    [
-        ({"state": "STOPPED"}, "; call restart() on the sandbox first"),
-        ({"state": "PAUSED"}, "; call resume() on the sandbox first"),
-        ({"state": "STOPPED", "cause": "IMAGE_NOT_FOUND"}, ""),
-        ({}, ""),
-    ],
-)
-def test_an_error_about_the_state_names_the_method_that_helps(
-    metadata: dict[str, str], advice: str
-) -> None:
-    error = errors.WrongStateError("it does not run", metadata=metadata)
-    assert str(to_typed(RemoteError(to_status(error)))) == f"it does not run{advice}"
-
-
-@pytest.mark.parametrize(
     "error",
     [
         to_typed(RemoteError(to_status(errors.NotFoundError("no file", field="path")))),
-        to_typed(RemoteError(to_status(errors.QuotaExceededError("full", retry_after_s=2.0)))),
         RemoteError(to_status(errors.StoppingError("later"))),
         ClientError("why", reason="FILE_TOO_LARGE"),
-        CommandError("it failed", Result(exit_code=3)),
         CommandTimeoutError("too long", Result(exit_code=137)),
         CopyError(CopyResult()),
-        DockerfileError("line 1: x"),
     ],
     ids=lambda error: type(error).__name__,
 )

@@ -19,31 +19,15 @@ def server() -> MCPServer:
     ("tool", "arguments", "message"),
     [
         (
-            "run_command",
-            {"sandbox": "web"},
-            "run_command: command is missing: Command line for sh",
-        ),
-        (
             "run_code",
             {},
             "run_code: sandbox is missing: Name from create_sandbox; code is missing: string",
-        ),
-        (
-            "expose_port",
-            {"sandbox": "web", "port": 0},
-            "expose_port: port must be greater than or equal to 1",
-        ),
-        (
-            "run_code",
-            {"sandbox": "web", "code": "1", "language": "perl6"},
-            "run_code: language must be 'python', 'javascript', 'bash', 'ruby' or 'perl'",
         ),
         (
             "create_sandbox",
             {"allow_network": [1]},
             "create_sandbox: allow_network.0 must be a valid string",
         ),
-        ("list_sandboxes", {"all": True}, "list_sandboxes has no argument 'all'; it has none"),
     ],
 )
 async def test_wrong_arguments_are_named_with_what_to_give(

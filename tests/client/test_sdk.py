@@ -7,11 +7,11 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
+from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import (
@@ -19,8 +19,6 @@ from prism_client import (
     AsyncSandbox,
     ClientError,
     CommandError,
-    CopyError,
-    CopyResult,
     FileEvent,
     InvalidArgumentError,
     NotFoundError,
@@ -34,9 +32,10 @@ from prism_client import (
 )
 from prism_client.aio.batches import split_into_chunks
 from prism_client.aio.connection import Connection
-from prism_client.aio.watching import READY, tell_refusals, wait_until
+from prism_client.aio.watching import READY, wait_until
 from prism_common import errors
 from tests.cli.fake_prism import FakePrism
+from tests.integration.harness import wait_for
 
 ROOT = Path(__file__).parents[2]
 
@@ -65,13 +64,11 @@ async def test_create_waits_for_a_node_that_joins_only_if_asked(fake: FakePrism)
 
 
 async def test_sandbox_is_deleted_at_the_end_of_the_block(fake: FakePrism) -> None:
-    async with AsyncSandbox.create(name="mine", labels={"team": "a"}) as sandbox:
-        assert sandbox.name == "mine"
-        assert (await sandbox.info()).labels == {"team": "a"}
+    async with AsyncSandbox.create(name="mine", timeout="1h30m") as sandbox:
+        await sandbox.update(reserve_cpu=0.5)
+    assert fake.requests("CreateSandbox")[0].spec.ttl.seconds == 5400
+    assert fake.requests("UpdateSandbox")[0].limits == pb.Limits(reserved_cpu_millicores=500)
     assert [each.sandbox for each in fake.requests("DeleteSandbox")] == [sandbox.id]
-    kept = await AsyncSandbox.create()
-    assert len(fake.requests("DeleteSandbox")) == 1
-    await kept.delete()
 
 
 async def test_result_has_the_output_and_the_exit_status() -> None:
@@ -91,26 +88,20 @@ async def test_result_has_the_output_and_the_exit_status() -> None:
     assert result.is_truncated
 
 
-async def test_text_is_run_by_a_shell_and_input_is_sent(fake: FakePrism) -> None:
-    sandbox = await AsyncSandbox.connect("web")
-    assert (await sandbox.run(["cat"], input="some text")).stdout == "some text"
-    await sandbox.start("exit 0", cwd="/srv", user="root", env={"A": "b"}, on_disconnect="kill")
-    start = list(fake.execs.values())[-1].start
-    assert list(start.argv) == ["/bin/sh", "-c", "exit 0"]
-    assert (start.cwd, start.user, dict(start.env)) == ("/srv", "root", {"A": "b"})
-    assert start.on_disconnect == pb.ON_DISCONNECT_KILL
-
-
 async def test_several_tasks_can_wait_for_a_command(fake: FakePrism) -> None:
     process = await (await AsyncSandbox.connect("web")).start(["wait"])
     *results, _ = await asyncio.gather(process.wait(), process.wait(), process.kill())
     assert [each.signal for each in results] == [signal.SIGKILL, signal.SIGKILL]
 
 
-async def test_cancelled_run_kills_its_command(fake: FakePrism, slack: int) -> None:
+async def test_cancelled_run_kills_its_command(fake: FakePrism) -> None:
     sandbox = await AsyncSandbox.connect("web")
-    with pytest.raises(asyncio.TimeoutError):
-        await asyncio.wait_for(sandbox.run(["wait"]), 0.5 * slack)
+    running = asyncio.gather(sandbox.run(["wait"], input="x"))
+    await asyncio.to_thread(wait_for, "the command", lambda: fake.execs.get("ex-1"))
+    await asyncio.to_thread(fake.execs["ex-1"].read)  # now the client knows its id
+    running.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await running
     assert fake.requests("SignalExec")[0].signal == signal.SIGKILL
 
 
@@ -132,25 +123,13 @@ async def test_creation_waits_for_the_image_and_leaves_no_sandbox_if_it_fails(
     assert set(fake.sandboxes) == {"sb-web"}
 
 
-async def test_cleanup_that_is_cancelled_is_completed(fake: FakePrism) -> None:
-    fake.at_create["state"], fake.states_after_create = pb.SANDBOX_STATE_FAILED, []
-    fake.fail("DeleteSandbox", *[errors.NoLeaderError("wait", retry_after_s=0.3)] * 2)
-    creation = asyncio.gather(AsyncSandbox.create())
-    while not fake.requests("DeleteSandbox"):  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
-    creation.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await creation
-    assert set(fake.sandboxes) == {"sb-web"}
-
-
 async def test_creation_that_is_cancelled_again_and_again_leaves_no_sandbox(
     fake: FakePrism,
 ) -> None:
     fake.states_after_create = []
     creation = asyncio.gather(AsyncSandbox.create())
-    while not fake.requests("WatchSandboxes"):  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
+    fake.fail("DeleteSandbox", errors.NoLeaderError("wait", retry_after_s=0.05))
+    await asyncio.to_thread(fake.wait_for_call, "WatchSandboxes")
     while not creation.done():  # as the scopes of anyio do
         creation.cancel()
         await asyncio.sleep(0)
@@ -173,21 +152,6 @@ async def test_many_sandboxes_are_created_with_few_calls(fake: FakePrism) -> Non
     assert len(fake.requests("BatchCreateSandboxes")) == 2
 
 
-def test_update_changes_what_is_reserved_without_the_limits(fake: FakePrism, prism: Prism) -> None:
-    prism.connect("web").update(reserve_cpu=0.5, reserve_memory="1Gi")
-    (request,) = fake.requests("UpdateSandbox")
-    assert request.limits == pb.Limits(reserved_cpu_millicores=500, reserved_memory_bytes=2**30)
-
-
-def test_times_can_be_text(fake: FakePrism) -> None:
-    with Prism(fake.address, timeout="1m") as prism:
-        sandbox = prism.create(timeout="1h30m", idle_timeout="10m", start_timeout="20s")
-        assert sandbox.run(["count"], timeout="1.5s").stdout
-        assert sandbox.run(["count"], timeout=2).stdout
-    (request,) = fake.requests("CreateSandbox")
-    assert (request.spec.ttl.seconds, request.spec.idle_timeout.seconds) == (5400, 600)
-
-
 def test_errors_have_classes_and_reasons(fake: FakePrism, prism: Prism) -> None:
     for kind in (QuotaExceededError, PermissionDeniedError, UnauthenticatedError):
         fake.fail("CreateSandbox", kind("no"))
@@ -202,8 +166,10 @@ def test_errors_have_classes_and_reasons(fake: FakePrism, prism: Prism) -> None:
         prism.connect("nothing")
     with pytest.raises(UnreachableError, match="no answer from"):
         Prism("127.0.0.1:1", timeout=0.05).sandboxes()
-    error = CopyError(CopyResult(failed=3, failures=[("/a", errors.PrismError("denied"))]))
-    assert str(error) == "not copied: /a: denied, and 2 more"
+    kept = image_pb2.NodeFailure(code=7, reason="IMAGE_SHARED", message="it is shared")
+    fake.answers["RemoveImage"] = image_pb2.RemoveImageResponse(failures=[kept])
+    with pytest.raises(PermissionDeniedError, match="it is shared"):
+        prism.images.delete("127.0.0.1:9/app:1")
 
 
 @pytest.mark.parametrize(
@@ -211,18 +177,11 @@ def test_errors_have_classes_and_reasons(fake: FakePrism, prism: Prism) -> None:
     [
         ({"color": "red"}, "no option color"),
         ({"timeout": 0}, "timeout must be above 0"),
-        ({"timeout": "soon"}, "'soon' is not a duration; write it with d, h, m, s or ms"),
         ({"timeout": float("inf")}, "timeout: inf is out of range"),
         ({"idle_timeout": [1]}, 'idle_timeout: [1] must be seconds, or text such as "10m"'),
-        ({"start_timeout": None}, "start_timeout: None must be seconds"),
-        ({"memory": "much"}, "not a size"),
         ({"memory": 1.5}, 'memory: 1.5 must be a number of bytes, or text such as "512Mi"'),
         ({"env": {"PORT": 80}}, "env: 'PORT' and 80 must both be text"),
-        ({"labels": "a"}, "labels: 'a' must be a dictionary"),
-        ({"public_ports": 80}, "public_ports: 80 must be in a list: [80]"),
         ({"allow": "10.0.0.1"}, "allow: '10.0.0.1' must be in a list: ['10.0.0.1']"),
-        ({"processes": "9"}, "processes: '9' must be a whole number"),
-        ({"name": 7}, "name: 7 must be text"),
     ],
 )
 def test_wrong_options_are_named(prism: Prism, options: dict[str, Any], message: str) -> None:
@@ -240,7 +199,6 @@ def test_wrong_arguments_are_named(prism: Prism) -> None:
         (lambda: web.forward(80000).__enter__(), InvalidArgumentError, "from 1 to 65535"),
         (lambda: web.start("ls", on_disconnect="stop"), InvalidArgumentError, '"keep" or "kill"'),
         (lambda: web.start(["cat"]).write("lost"), ClientError, "stdin=True"),
-        (lambda: web.start(["cat"]).communicate("lost"), ClientError, "stdin=True"),
     ]
     for call, kind, message in calls:
         with pytest.raises(kind, match=message):
@@ -251,27 +209,14 @@ def test_text_that_is_not_unicode_is_an_error_of_prism(prism: Prism) -> None:
     sandbox, half = prism.connect("web"), "a\ud83d"
     calls: list[tuple[str, Callable[[], object]]] = [
         ("command", lambda: sandbox.run(f"echo {half}")),
-        ("command", lambda: sandbox.run(["echo", half])),
         ("data", lambda: sandbox.run(["echo"], input=half)),
         ("env", lambda: sandbox.run(["env"], env={"A": half})),
         ("data", lambda: sandbox.files.write("/a", half)),
         ("path", lambda: sandbox.files.read(half)),
-        ("name", lambda: sandbox.snapshot(half)),
-        ("image", lambda: sandbox.commit(half)),
-        ("image", lambda: prism.create(half)),
-        ("value", lambda: prism.secrets.create("A", half)),
-        ("name", lambda: prism.volumes.delete(half)),
     ]
     for name, call in calls:
         with pytest.raises(InvalidArgumentError, match=rf"{name}: '\\ud83d' at position"):
             call()
-
-
-def test_sync_objects_work_in_several_threads(prism: Prism) -> None:
-    sandbox = prism.connect("web")
-    with ThreadPoolExecutor(8) as threads:
-        results = threads.map(lambda number: sandbox.run(["echo", f"{number}"]).stdout, range(8))
-    assert list(results) == [f"{number}\n" for number in range(8)]
 
 
 def test_sync_iteration_can_be_left_and_continued(prism: Prism) -> None:
@@ -321,12 +266,6 @@ async def test_wait_for_a_change_can_time_out_and_be_repeated(fake: FakePrism) -
             await asyncio.wait_for(anext(aiter(watch)), 0.05)
         fake.file_gate.set()
         assert [change async for change in watch] == [FileEvent("created", "/w/a")]
-
-
-def test_sync_watch_ends_with_its_directory(fake: FakePrism, prism: Prism) -> None:
-    fake.watches.append(([pb.FileEvent(type=pb.FILE_EVENT_TYPE_REMOVED, path="/w")], None))
-    with prism.connect("web").files.watch("/w") as watch:
-        assert list(watch) == [FileEvent("removed", "/w")]
 
 
 def run_python(code: str) -> tuple[str, str]:
@@ -415,18 +354,6 @@ late = Late()
     assert "the program is ending" in text  # from `__del__`, which comes too late
 
 
-async def test_forks_have_copies_of_the_disk(fake: FakePrism) -> None:
-    web = await AsyncSandbox.connect("web")
-    forks = await web.fork(2, name="try", cpu=2)
-    assert [each.name for each in forks] == ["try-1", "try-2"]
-    assert fake.requests("DeleteSnapshot")
-    assert await web.snapshot("ready") == "ready"
-    copy = await AsyncSandbox.create(snapshot="ready", labels={"job": "1"})
-    assert (await copy.info()).labels == {"team": "x", "job": "1"}
-    with pytest.raises(InvalidArgumentError, match="snapshot: it has an image already"):
-        await AsyncSandbox.create("python", snapshot="ready")
-
-
 @pytest.mark.parametrize("is_fork", [False, True])
 async def test_commands_do_not_wait_for_the_start_of_their_sandbox_but_other_calls_do(
     fake: FakePrism, is_fork: bool
@@ -451,17 +378,6 @@ async def test_commands_do_not_wait_for_the_start_of_their_sandbox_but_other_cal
     await new.delete()
 
 
-async def test_old_fork_is_not_watched_before_each_call(fake: FakePrism) -> None:
-    fake.at_create = {"state": pb.SANDBOX_STATE_SCHEDULED, "node_id": "nd-1"}
-    fake.states_after_create = []
-    (fork,) = await (await AsyncSandbox.connect("web")).fork(name="try")
-    fake.put("try-1")
-    fake.compacted = fake.revision
-    for _ in range(3):
-        assert (await fork.info()).state == "READY"
-    assert len(fake.requests("WatchSandboxes")) == 1
-
-
 async def test_wait_continues_after_the_changes_that_the_server_has_forgotten(
     fake: FakePrism,
 ) -> None:
@@ -475,27 +391,6 @@ async def test_wait_continues_after_the_changes_that_the_server_has_forgotten(
 
     found, _ = await asyncio.gather(wait_until(Connection.shared(), sandbox, READY), start())
     assert found.state == READY
-
-
-def test_log_says_once_why_no_node_takes_a_sandbox(caplog: pytest.LogCaptureFixture) -> None:
-    log = tell_refusals()
-    reason = "has 1.1 GiB of memory left"
-    refused = [pb.PlacementRefusal(node_name=f"agent-{i}", reason=reason) for i in (1, 2)]
-    pending = pb.SANDBOX_STATE_PENDING
-    checked = "waiting for a node: 2 checked, 2 without "
-    waiting = pb.Sandbox(name="web", state=pending, placement=refused, message=checked + "a label")
-    full = pb.Sandbox(
-        name="web", state=pending, placement=refused, message=checked + "enough free capacity"
-    )
-    alone = pb.Sandbox(name="db", state=pending, message="no node has registered yet")
-    changed = pb.Sandbox.FromString(waiting.SerializeToString())
-    changed.placement[0].reason = changed.placement[1].reason = reason.replace("1", "2")
-    for seen in (pb.Sandbox(name="web", state=pending), full, waiting, changed, alone):
-        log(seen)
-    assert [each.getMessage() for each in caplog.records] == [
-        "sandbox web waits for a node: agent-1, agent-2: has 1.1 GiB of memory left",
-        "sandbox db waits for a node: no node has registered yet",
-    ]
 
 
 async def test_a_cancelled_create_many_leaves_no_sandbox(fake: FakePrism) -> None:

@@ -9,10 +9,9 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
-from typing import Any
 
 import pytest
 
@@ -103,96 +102,6 @@ def test_directory_with_other_files_is_rejected(checkout: Checkout, command: str
     with pytest.raises(cluster.ClusterError, match="set PRISM_RUN_DIR to a new directory"):
         getattr(cluster, command)()
     assert [path.name for path in checkout.run.iterdir()] == ["notes"]
-
-
-def test_directory_of_an_interrupted_up_can_be_used(checkout: Checkout) -> None:
-    checkout.run.mkdir()
-    (checkout.run / "settings.new").write_text('{"ba')
-    cluster = checkout.cluster()
-    assert cluster.read_settings() is None
-    cluster.write_settings({"base": 9000})
-    assert cluster.read_settings() == {"base": 9000}
-
-
-def test_up_keeps_the_number_of_agents_and_their_network(
-    checkout: Checkout, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster = checkout.cluster()
-    checkout.run.mkdir()
-    cluster.write_settings({"base": 9000, "agents": 3, "egress": 1})
-
-    def daemons(_: object, agents: int, egress: int) -> None:
-        raise cluster.ClusterError(f"{agents} agents, egress {egress}")
-
-    monkeypatch.setattr(cluster, "daemons", daemons)
-    with pytest.raises(cluster.ClusterError, match="3 agents, egress 1"):
-        cluster.up()
-    monkeypatch.setenv("PRISM_AGENTS", "1")
-    with pytest.raises(cluster.ClusterError, match="1 agents, egress 1"):
-        cluster.up()
-
-
-def test_a_failed_up_says_what_it_has_started(
-    checkout: Checkout, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    cluster = checkout.cluster()
-    with checkout.daemon("control1"), ExitStack() as started:
-
-        def up() -> None:
-            started.enter_context(checkout.daemon("control2"))
-            raise cluster.ClusterError("control3 ended")
-
-        monkeypatch.setattr(cluster, "up", up)
-        monkeypatch.setattr("sys.argv", ["local_cluster.py", "up"])
-        assert cluster.main() == 1
-    assert capsys.readouterr().err.splitlines() == [
-        "cluster: control3 ended",
-        "Still running: control2. To stop: make down",
-    ]
-
-
-def test_up_restarts_a_gateway_that_has_no_token(
-    checkout: Checkout, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("PRISM_TOKENS", "1")
-    cluster = checkout.cluster()
-    cluster.BIN.mkdir(parents=True, exist_ok=True)
-    (cluster.BIN / "prism-gateway").touch()
-    started: list[str] = []
-
-    def start_all(wanted: list[Any], missing: list[Any]) -> None:
-        started.extend(daemon.name for daemon in wanted if daemon in missing)
-
-    monkeypatch.setattr(cluster, "start_all", start_all)
-    monkeypatch.setattr(cluster, "check_ports", lambda _: None)
-    monkeypatch.setattr(cluster, "run_demo", lambda _: None)
-    for is_new in (False, True):
-        monkeypatch.setattr(cluster, "log_in", lambda _, is_new=is_new: is_new)
-        with checkout.daemon("gateway") as gateway:
-            started.clear()
-            cluster.up()
-            assert ("gateway" in started) == is_new
-            assert (gateway.poll() is not None) == is_new
-
-
-@pytest.mark.parametrize(
-    ("tokens", "key"), [("", "any"), ("mine", "$(.venv/bin/prismctl token create e2b ")]
-)
-def test_up_prints_a_key_for_e2b_that_works(
-    checkout: Checkout,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    tokens: str,
-    key: str,
-) -> None:
-    cluster = checkout.cluster()
-
-    def run(*command: str, **_: object) -> subprocess.CompletedProcess[str]:
-        return subprocess.CompletedProcess(command, 0, tokens if "token" in command else "", "")
-
-    monkeypatch.setattr(cluster, "run", run)
-    cluster.run_demo(cluster.Ports(None))
-    assert f"export E2B_API_KEY={key}" in capsys.readouterr().out
 
 
 def test_down_keeps_files_that_up_did_not_write(

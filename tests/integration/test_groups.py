@@ -9,14 +9,9 @@ import pytest_asyncio
 from prism_client import AsyncPrism
 from prism_common.errors import PrismError
 from tests.integration import harness
-from tests.integration.agent.conftest import why_no_sandboxes
-from tests.integration.agent.process import AgentProcess
+from tests.integration.two_nodes import run_agents
 
-_REASON = why_no_sandboxes()
-pytestmark = [
-    pytest.mark.asyncio(loop_scope="module"),
-    pytest.mark.skipif(bool(_REASON), reason=_REASON),
-]
+pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -24,18 +19,10 @@ async def prism(
     cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[AsyncPrism]:
     """A cluster with two nodes, each with room for two sandboxes."""
-    api, directory = cluster.nodes[0].api, tmp_path_factory.mktemp("agents")
-    flags = ("--runtime=namespaces", "--on-exit=delete", "--slots=2")
-    agents = [
-        AgentProcess(directory / name, api, *flags, f"--name={name}") for name in ("one", "two")
-    ]
-    for agent in agents:
-        await agent.start()
-    cluster.nodes[0].wait_for_nodes(2)
-    async with AsyncPrism(api) as made:
+    control, directory = cluster.nodes[0], tmp_path_factory.mktemp("agents")
+    agents = run_agents(control, directory, "--on-exit=delete", "--slots=2")
+    async with agents, AsyncPrism(control.api) as made:
         yield made
-    for agent in agents:
-        await agent.end()
 
 
 async def test_a_group_waits_until_there_is_room_for_all(prism: AsyncPrism) -> None:

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
@@ -13,8 +13,9 @@ from prism_agent.registry.client import RegistryClient
 from prism_client import AsyncPrism, PrismError
 from tests.image_builder import busybox_image
 from tests.integration import harness
-from tests.integration.agent.conftest import running, why_no_sandboxes
+from tests.integration.agent.conftest import why_no_sandboxes
 from tests.integration.agent.process import AgentProcess
+from tests.integration.two_nodes import run_agents
 from tests.registry import Registry, open_registries
 
 pytestmark = pytest.mark.skipif(
@@ -33,15 +34,9 @@ async def two_nodes(
     directory: Path, *flags: str
 ) -> AsyncIterator[tuple[harness.ControlNode, dict[str, AgentProcess]]]:
     """Run a control node and two agents, which it yields by their names."""
-    async with AsyncExitStack() as stack:
-        control = stack.enter_context(harness.cluster(directory / "control", 1)).nodes[0]
-        agents = {}
-        for name in ("one", "two"):
-            own = (f"--name={name}", "--runtime=namespaces")
-            agent = AgentProcess(directory / name, control.api, *own, *flags)
-            agents[name] = await stack.enter_async_context(running(agent))
-        control.wait_for_nodes(2)
-        yield control, agents
+    with harness.cluster(directory / "control", 1) as cluster:
+        async with run_agents(cluster.nodes[0], directory, *flags) as agents:
+            yield cluster.nodes[0], agents
 
 
 async def test_snapshots_survive_the_loss_of_their_node(tmp_path: Path, registry: Registry) -> None:

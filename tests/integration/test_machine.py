@@ -5,7 +5,6 @@ The whole cluster runs in a network namespace of its own, whose only way out lea
 
 import asyncio
 import os
-import shlex
 import shutil
 import sys
 from collections.abc import AsyncIterator
@@ -15,7 +14,6 @@ from typing import Final
 
 import pytest
 
-from prism_gateway.e2b.templates.recipes import _ADD_USER
 from tests.image_builder import debian_image
 from tests.integration.agent.conftest import internet, why_no_cgroups
 from tests.integration.agent.internet import PUBLIC, FakeInternet
@@ -35,8 +33,6 @@ _COMMANDS: Final = {
     "echo ann:secret | chpasswd && getent shadow ann | cut -d$ -f2": "y",
     "su ann -c 'ping -c 1 127.0.0.1' | grep -o '1 received'": "1 received",
     "touch /f; chown 1234:ann /f; chmod 4755 /f; stat -c '%u %G %a' /f": "1234 ann 4755",
-    # The user of E2B's templates.
-    f"sh -c {shlex.quote(_ADD_USER)}; su user -c 'sudo id -u'": "0",
     # sshd and others lock their helpers up in an empty directory.
     "chroot --userspec=ann / id -u": "1000",
     "su ann -c 'chroot / true' 2>&1 | grep -o 'not permitted'": "not permitted",

@@ -8,14 +8,9 @@ import pytest_asyncio
 
 from prism_client import AsyncPrism, AsyncSandbox
 from tests.integration import harness
-from tests.integration.agent.conftest import why_no_sandboxes
-from tests.integration.agent.process import AgentProcess
+from tests.integration.two_nodes import run_agents
 
-_REASON = why_no_sandboxes()
-pytestmark = [
-    pytest.mark.asyncio(loop_scope="module"),
-    pytest.mark.skipif(bool(_REASON), reason=_REASON),
-]
+pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -23,12 +18,10 @@ async def full(
     cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[AsyncPrism]:
     """A cluster with room for two sandboxes."""
-    data, api = tmp_path_factory.mktemp("agent") / "data", cluster.nodes[0].api
-    agent = AgentProcess(data, api, "--runtime=namespaces", "--on-exit=delete", "--slots=2")
-    await agent.start()
-    async with AsyncPrism(api) as prism:
-        yield prism
-    await agent.end()
+    control, directory = cluster.nodes[0], tmp_path_factory.mktemp("agents")
+    agents = run_agents(control, directory, "--on-exit=delete", "--slots=2", names=["one"])
+    async with agents, AsyncPrism(control.api) as made:
+        yield made
 
 
 async def _until(sandbox: AsyncSandbox, state: str) -> None:

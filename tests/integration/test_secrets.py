@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 from click.testing import CliRunner
-from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
 
 from prism_agent.images import skopeo
 from prism_agent.runtime.rootfs.disk_copy import data_ranges
@@ -130,9 +129,7 @@ async def test_sandbox_gets_secrets_that_reach_no_disk_of_its_node(
         assert prismctl(control, "-o", "yaml", "secret", "rm", "UNUSED") == "- name: UNUSED"
 
     shown += prismctl(control, "sandbox", "info", "a", "-o", "json")
-    backup = cluster_pb2_grpc.ClusterServiceStub(control.channel).Backup(
-        cluster_pb2.BackupRequest(), timeout=60
-    )
+    backup = control.call("Backup")
     shown += b"".join(part.data for part in backup).decode(errors="replace")
     for value in (VALUE, CERTIFICATE, new):
         assert value not in shown

@@ -7,8 +7,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-from prism.image.v1 import image_pb2, image_pb2_grpc
-from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
@@ -32,11 +30,11 @@ async def node_of(sandbox: AsyncSandbox) -> str:
 @contextlib.contextmanager
 def cordoned(cluster: harness.Cluster, node: str) -> Iterator[None]:
     """Let new sandboxes start on the other node."""
-    cluster.nodes[0].nodes.CordonNode(node_pb2.CordonNodeRequest(node=node))
+    cluster.nodes[0].call("CordonNode", node=node)
     try:
         yield
     finally:
-        cluster.nodes[0].nodes.UncordonNode(node_pb2.UncordonNodeRequest(node=node))
+        cluster.nodes[0].call("UncordonNode", node=node)
 
 
 async def test_forks_run_beside_the_original_and_leave_no_snapshot(prism: AsyncPrism) -> None:
@@ -62,25 +60,27 @@ async def test_another_node_fetches_the_snapshot_and_pulls_its_image(
     prism: AsyncPrism, cluster: harness.Cluster, registry: Registry, tmp_path: Path
 ) -> None:
     layout = busybox_image(tmp_path / "layout", environment={"FROM": "image"})
-    image, channel = registry.push(layout, "snapshots/app:1"), cluster.nodes[0].channel
-    snapshots = snapshot_pb2_grpc.SnapshotServiceStub(channel)
+    image, control = registry.push(layout, "snapshots/app:1"), cluster.nodes[0]
     show = "echo $FROM; busybox sha1sum /data"
     async with prism.create(image) as original:
         await original.run("head -c 5000000 /dev/urandom > /data", check=True)
         expected, node = (await original.run(show, check=True)).stdout, await node_of(original)
         await original.snapshot("ready")
-    remove = image_pb2.RemoveImageRequest(image=image, node=node)
-    with pytest.raises(grpc.RpcError, match="used by a snapshot"):
-        image_pb2_grpc.ImageServiceStub(channel).RemoveImage(remove)
+    with pytest.raises(PrismError, match="used by a snapshot"):
+        control.call("RemoveImage", image=image, node=node)
     with cordoned(cluster, node):
         async with prism.create(snapshot="ready") as copy:
             assert (await copy.run(show)).stdout == expected
-            found = snapshots.GetSnapshot(snapshot_pb2.GetSnapshotRequest(name="ready"))
+            found = control.call("GetSnapshot", name="ready")
             assert sorted(each.node_name for each in found.copies) == ["one", "two"]
             # A node reads only what one of its sandboxes needs.
             read = snapshot_pb2.ReadSnapshotRequest(name="ready", node_id=found.copies[0].node_id)
             with pytest.raises(grpc.RpcError, match="no sandbox of node"):
-                next(snapshot_pb2_grpc.SnapshotTransferServiceStub(channel).ReadSnapshot(read))
+                next(
+                    snapshot_pb2_grpc.SnapshotTransferServiceStub(control.channel).ReadSnapshot(
+                        read
+                    )
+                )
             # The sandbox has its own disk, and starts again without the snapshot.
             await prism.snapshots.delete("ready")
             await copy.restart()
@@ -133,6 +133,5 @@ async def test_other_nodes_get_committed_images_from_the_node_that_made_them(
             for each in (copy, other):
                 assert await node_of(each) != node
                 assert (await each.run("cat /srv/a/file")).stdout == "kept\n"
-    images = image_pb2_grpc.ImageServiceStub(cluster.nodes[0].channel)
-    assert len(images.GetImage(image_pb2.GetImageRequest(image=made)).copies) == 2
+    assert len(cluster.nodes[0].call("GetImage", image=made).copies) == 2
     await prism.snapshots.delete("of-made")

@@ -1,7 +1,9 @@
 """Fixtures for a cluster with two nodes. A test file that imports them has one such cluster."""
 
+import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
 
 import pytest
 import pytest_asyncio
@@ -14,19 +16,35 @@ from tests.integration.agent.process import AgentProcess
 from tests.registry import Registry
 
 
+@contextlib.asynccontextmanager
+async def run_agents(
+    control: harness.ControlNode,
+    directory: Path,
+    *flags: str,
+    names: Sequence[str] = ("one", "two"),
+) -> AsyncIterator[dict[str, AgentProcess]]:
+    """Run agents with real sandboxes for the block, and yield them by their names."""
+    if reason := why_no_sandboxes():
+        pytest.skip(reason)
+    async with contextlib.AsyncExitStack() as stack:
+        found = {}
+        for name in names:
+            own = (f"--name={name}", "--runtime=namespaces")
+            agent = AgentProcess(directory / name, control.api, *own, *flags)
+            found[name] = await stack.enter_async_context(running(agent))
+        await asyncio.to_thread(control.wait_for_nodes, len(names))
+        yield found
+
+
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def agents(
     cluster: harness.Cluster, registry: Registry, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[dict[str, AgentProcess]]:
     """The agents by their names. They may use the registry."""
-    if reason := why_no_sandboxes() or skopeo.problem():
+    if reason := skopeo.problem():
         pytest.skip(reason)
-    directory, found = tmp_path_factory.mktemp("agents"), {}
-    async with contextlib.AsyncExitStack() as stack:
-        for name in ("one", "two"):
-            flags = (f"--name={name}", "--runtime=namespaces", "--on-exit=delete")
-            agent = AgentProcess(directory / name, cluster.nodes[0].api, *flags)
-            found[name] = await stack.enter_async_context(running(agent))
+    directory = tmp_path_factory.mktemp("agents")
+    async with run_agents(cluster.nodes[0], directory, "--on-exit=delete") as found:
         yield found
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import typer
 
-from prism_cli.command import CommandLine, command
+from prism_cli.command import CommandLine, command, takes_options
 from prism_cli.sandbox import options
 from prism_cli.sandbox.create.request import make_request
 from prism_cli.sandbox.create.start import (
@@ -15,9 +15,8 @@ from prism_cli.sandbox.create.start import (
     refuse_options_beside_file,
     start_from_snapshots,
 )
-from prism_cli.sandbox.options import OnNodeLossChoice, OnPreemptionChoice
-from prism_cli.sandbox.results import write_result
 from prism_cli.settings import Settings
+from prism_cli.terminal.output import write_change
 
 
 @command(
@@ -45,6 +44,7 @@ from prism_cli.settings import Settings
         'NAME=$(prismctl create) && prismctl exec "$NAME" uname -a',
     ],
 )
+@takes_options(make_request)
 def create(
     settings: Settings,
     argv: list[str],
@@ -56,38 +56,10 @@ def create(
     file: options.SpecFile = None,
     compose: options.ComposeFile = None,
     profile: options.Profile = None,
-    image: options.Image = "host",
     from_snapshot: options.FromSnapshot = None,
-    start_command: options.StartCommand = False,
-    cpu: options.Cpu = None,
-    memory: options.Memory = None,
-    disk: options.Disk = None,
-    processes: options.Processes = None,
-    output_rate: options.OutputRate = None,
-    reserve_cpu: options.ReserveCpu = None,
-    reserve_memory: options.ReserveMemory = None,
-    env: options.Env = None,
-    label: options.Label = None,
-    ttl: options.Ttl = None,
-    idle_timeout: options.IdleTimeout = None,
-    public_port: options.PublicPort = None,
-    wake_on_request: options.WakeOnRequest = False,
-    runtime: options.Runtime = "",
-    network: options.Network = None,
-    allow: options.Allow = None,
-    allow_dns: options.AllowDns = None,
-    volume: options.Volume = None,
-    secret: options.Secret = None,
-    device: options.Device = None,
-    node_selector: options.NodeSelector = None,
-    near: options.Near = "",
-    on_node_loss: options.OnNodeLoss = OnNodeLossChoice.LOST,
-    priority: options.Priority = 0,
-    on_preemption: options.OnPreemption = OnPreemptionChoice.KEEP,
-    request_id: options.RequestId = None,
+    *,
+    given: dict[str, Any],
     wait: options.Wait = True,
-    wait_for_quota: options.WaitForQuota = False,
-    wait_for_node: options.WaitForNode = False,
 ) -> None:
     """Create one or more sandboxes, and print each name when the sandbox is ready.
 
@@ -102,41 +74,8 @@ def create(
     """
     if name and name_option and name != name_option:
         raise typer.BadParameter(f"the argument NAME is {name!r} already", param_hint="'--name'")
-    given: dict[str, Any] = {
-        "name": name or name_option or "",
-        "image": image,
-        "start_command": start_command,
-        "args": argv,
-        "cpu": cpu,
-        "memory": memory,
-        "disk": disk,
-        "processes": processes,
-        "output_rate": output_rate,
-        "reserve_cpu": reserve_cpu,
-        "reserve_memory": reserve_memory,
-        "env": env,
-        "label": label,
-        "ttl": ttl,
-        "idle_timeout": idle_timeout,
-        "public_port": public_port,
-        "wake_on_request": wake_on_request,
-        "runtime": runtime,
-        "network": network.value if network else "",
-        "allow": allow,
-        "allow_dns": allow_dns,
-        "volume": volume,
-        "secret": secret,
-        "device": device,
-        "node_selector": node_selector,
-        "near": near,
-        "on_node_loss": on_node_loss.value,
-        "priority": priority,
-        "on_preemption": on_preemption.value,
-        "request_id": request_id,
-        "wait_for_quota": wait_for_quota,
-        "wait_for_node": wait_for_node,
-    }
-    group = {"all_or_nothing": all_or_nothing, "spread": spread.value if spread else ""}
+    given |= {"name": name or name_option or "", "args": argv}
+    group = {"all_or_nothing": all_or_nothing, "spread": spread or ""}
     others = {"count": count, "from": from_snapshot, **group}
     if compose is not None:
         _create_services(settings, compose, profile or [], given, {**others, "file": file})
@@ -194,7 +133,8 @@ def _create(
             if value:
                 flag = f"'--{name.replace('_', '-')}'"
                 raise typer.BadParameter("needs --count", param_hint=flag)
-        write_result(settings, create_one(settings, request, wait))
+        sandbox = create_one(settings, request, wait)
+        write_change(settings.format, sandbox, sandbox.name)
         return
     if request.wait_for_quota:
         raise typer.BadParameter(

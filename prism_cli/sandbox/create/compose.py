@@ -6,9 +6,9 @@ from pathlib import Path
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.sandbox.results import write_results
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import print_message
+from prism_cli.terminal.output import write_each
 from prism_cli.terminal.quantities import parse_pairs
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection
@@ -50,7 +50,7 @@ def create_services(
         options["idle_timeout"] = idle_timeout
     with Client(settings.client_config()) as client:
         created = run(_start(client.connection, project, options))
-    write_results(settings, created, [each.name for each in created])
+    write_each(settings.format, created, [each.name for each in created])
     sys.stdout.flush()
     for service, sandbox in zip(project.services, created, strict=True):
         for port in service.ports:

@@ -5,7 +5,7 @@ from typing import Any, cast
 import typer
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.sandbox.options import make_network
+from prism_cli.sandbox import options
 from prism_cli.terminal.hints import flag_of
 from prism_cli.terminal.quantities import parse_pairs
 from prism_client.aio import options as sandbox_options
@@ -17,39 +17,39 @@ from prism_common.names import shorten
 
 
 def make_request(
-    *,
     name: str = "",
-    image: str = "",
-    start_command: bool = False,
     args: list[str] | None = None,
-    cpu: int | None = None,
-    memory: int | None = None,
-    disk: int | None = None,
-    processes: int | None = None,
-    output_rate: int | None = None,
-    reserve_cpu: int | None = None,
-    reserve_memory: int | None = None,
-    env: list[str] | None = None,
-    label: list[str] | None = None,
-    ttl: float | None = None,
-    idle_timeout: float | None = None,
-    public_port: list[int] | None = None,
-    wake_on_request: bool = False,
-    runtime: str = "",
-    network: str = "",
-    allow: list[str] | None = None,
-    allow_dns: list[str] | None = None,
-    volume: list[str] | None = None,
-    secret: list[str] | None = None,
-    device: list[str] | None = None,
-    node_selector: list[str] | None = None,
-    near: str = "",
-    on_node_loss: str = "lost",
-    priority: int | str = 0,
-    on_preemption: str = "keep",
-    request_id: str | None = None,
-    wait_for_quota: bool = False,
-    wait_for_node: bool = False,
+    *,
+    image: options.Image = "host",
+    start_command: options.StartCommand = False,
+    cpu: options.Cpu = None,
+    memory: options.Memory = None,
+    disk: options.Disk = None,
+    processes: options.Processes = None,
+    output_rate: options.OutputRate = None,
+    reserve_cpu: options.ReserveCpu = None,
+    reserve_memory: options.ReserveMemory = None,
+    env: options.Env = None,
+    label: options.Label = None,
+    ttl: options.Ttl = None,
+    idle_timeout: options.IdleTimeout = None,
+    public_port: options.PublicPort = None,
+    wake_on_request: options.WakeOnRequest = False,
+    runtime: options.Runtime = "",
+    network: options.Network = None,
+    allow: options.Allow = None,
+    allow_dns: options.AllowDns = None,
+    volume: options.Volume = None,
+    secret: options.Secret = None,
+    device: options.Device = None,
+    node_selector: options.NodeSelector = None,
+    near: options.Near = "",
+    on_node_loss: options.OnNodeLoss = "lost",
+    priority: options.Priority = 0,
+    on_preemption: options.OnPreemption = "keep",
+    request_id: options.RequestId = None,
+    wait_for_quota: options.WaitForQuota = False,
+    wait_for_node: options.WaitForNode = False,
 ) -> pb.CreateSandboxRequest:
     """Return the request for the options of `prismctl create`.
 
@@ -59,7 +59,7 @@ def make_request(
     Raises:
         BadParameter: An option has an invalid value.
     """
-    options: dict[str, Any] = {
+    values: dict[str, Any] = {
         "name": name,
         "cpu": cpu and f"{cpu}m",
         "memory": memory,
@@ -86,7 +86,7 @@ def make_request(
         "wait_for_quota": wait_for_quota,
         "wait_for_node": wait_for_node,
     }
-    given = {key: value for key, value in options.items() if value is not None}
+    given = {key: value for key, value in values.items() if value is not None}
     try:
         request = sandbox_options.make_request(image, cast("SandboxOptions", given))
         # Here, a volume can have several paths.
@@ -94,7 +94,7 @@ def make_request(
     except InvalidArgumentError as error:
         flag = flag_of(f"spec.{error.field}")
         raise typer.BadParameter(error.message, param_hint=f"'{flag}'") from None
-    if (access := make_network(network, allow, allow_dns)) is not None:
+    if (access := options.make_network(network or "", allow, allow_dns)) is not None:
         request.spec.network.CopyFrom(access)
     request.request_id = request_id or request.request_id
     return request

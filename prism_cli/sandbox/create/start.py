@@ -16,7 +16,6 @@ from prism_cli.sandbox.create.request import create_sandbox
 from prism_cli.sandbox.results import (
     send_all,
     show_progress,
-    write_results,
     write_results_at_end,
 )
 from prism_cli.settings import Settings
@@ -27,7 +26,7 @@ from prism_cli.terminal.errors import (
     print_failures,
     print_message,
 )
-from prism_cli.terminal.output import spinner
+from prism_cli.terminal.output import spinner, write_each
 from prism_cli.terminal.progress import Advance, progress
 from prism_client.aio.batches import create_sandboxes, delete_all
 from prism_client.aio.connection import Connection
@@ -213,7 +212,7 @@ def create_many(
 
     def write() -> None:
         sandboxes = [batch.succeeded[position] for position in sorted(batch.succeeded)]
-        write_results(settings, sandboxes, list(map(client.connection.name_of, sandboxes)))
+        write_each(settings.format, sandboxes, list(map(client.connection.name_of, sandboxes)))
         sys.stdout.flush()
         failures = [
             (requests[position].name or f"sandbox {position + 1}", batch.failed[position])

@@ -28,8 +28,9 @@ from prism_client.aio.images import (
     import_image,
     list_images,
 )
+from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.options import SandboxOptions, new_request_id
-from prism_client.aio.sandbox import AsyncSandbox, create_sandbox
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.errors import ClientError
 from prism_client.spec_texts import parse_network
 from prism_common.dockerfile.parser import DockerfileError, Instruction, parse

@@ -46,12 +46,13 @@ def pack(sources: Iterable[Source], owner: Owner) -> Generator[Part, None, None]
         ClientError: A file became shorter meanwhile.
         OSError: A file cannot be read.
     """
-    pieces = _Pieces()
+    buffer = bytearray()
     for source in sources:
         for data in _pack(source, owner):
-            yield from pieces.add(data)
-    yield from pieces.add(END)
-    yield Part(pieces.take())
+            buffer += data
+            yield from _take_parts(buffer)
+    yield Part(bytes(buffer))
+    yield Part(END)
 
 
 def pack_directories(path: str, owner: Owner) -> Generator[Part, None, None]:
@@ -101,37 +102,18 @@ def rewrite(
             if not problem.is_warning:
                 raise ClientError(f"{os.fsdecode(problem.path)}: {problem.message}")
         reader.feed(part.data)
-        yield from writer.pieces.flush()
+        yield from _take_parts(writer.buffer)
     if not reader.is_complete:
         raise ClientError("the node ended the archive too early")
-    yield Part(writer.pieces.take() + END)
+    yield Part(bytes(writer.buffer))
+    yield Part(END)
 
 
-class _Pieces:
-    """Collects data into parts of at most 1 MiB."""
-
-    def __init__(self) -> None:
-        self._pieces: list[bytes] = []
-        self._size = 0
-
-    def add(self, data: bytes) -> Iterator[Part]:
-        self.append(data)
-        yield from self.flush()
-
-    def append(self, data: bytes) -> None:
-        self._pieces.append(data)
-        self._size += len(data)
-
-    def flush(self) -> Iterator[Part]:
-        if self._size >= CHUNK_BYTES_MAX:
-            data = self.take()
-            for begin in range(0, len(data), CHUNK_BYTES_MAX):
-                yield Part(data[begin : begin + CHUNK_BYTES_MAX])
-
-    def take(self) -> bytes:
-        data = b"".join(self._pieces)
-        self._pieces, self._size = [], 0
-        return data
+def _take_parts(buffer: bytearray) -> Iterator[Part]:
+    """Yield and remove whole parts of 1 MiB from the beginning of a buffer."""
+    while len(buffer) >= CHUNK_BYTES_MAX:
+        yield Part(bytes(buffer[:CHUNK_BYTES_MAX]))
+        del buffer[:CHUNK_BYTES_MAX]
 
 
 class _Rewriter:
@@ -146,7 +128,7 @@ class _Rewriter:
     ) -> None:
         self._left_out = left_out
         self._exclude = exclude
-        self.pieces = _Pieces()
+        self.buffer = bytearray()
         self._owner = owner
         self._mode = mode
         self._rest = 0
@@ -167,15 +149,15 @@ class _Rewriter:
         if self._mode is not None and entry.kind is not Kind.SYMLINK:
             entry.mode = self._mode
         self._rest = entry.data_bytes
-        self.pieces.append(encode(entry))
+        self.buffer += encode(entry)
 
     def write(self, data: memoryview) -> None:
         if not self._is_left_out:
-            self.pieces.append(bytes(data))
+            self.buffer += data
 
     def end(self) -> None:
         if not self._is_left_out:
-            self.pieces.append(padding(self._rest))
+            self.buffer += padding(self._rest)
 
 
 def _pack(source: Source, owner: Owner) -> Iterator[bytes]:

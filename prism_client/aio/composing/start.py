@@ -20,6 +20,7 @@ from prism_client.aio.composing.health import (
     wait_until_healthy,
 )
 from prism_client.aio.connection import Connection, complete
+from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.options import (
     START_TIMEOUT_S,
     SandboxOptions,
@@ -27,7 +28,7 @@ from prism_client.aio.options import (
     new_request_id,
     to_seconds,
 )
-from prism_client.aio.sandbox import AsyncSandbox, start_sandbox
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.compat import TaskGroup
 from prism_client.compose.model import ComposeError, Condition, Project, Service

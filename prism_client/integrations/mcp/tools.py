@@ -14,10 +14,10 @@ from pydantic import Field
 from prism_client import AsyncProcess, AsyncSandbox, NotFoundError
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.forwarding import PortForwarder, create_url
+from prism_client.aio.lifecycle import create_sandbox, find_sandbox
 from prism_client.aio.models import SandboxInfo
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.regions import describe_silence, full_name, list_everywhere
-from prism_client.aio.sandbox import create_sandbox, find_sandbox
 from prism_client.integrations.mcp.output import PAGE_BYTES, describe, read_page, read_summary
 
 #: Returns the address at which a port of a sandbox can be reached.

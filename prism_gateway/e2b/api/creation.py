@@ -9,9 +9,10 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.images import new_request
+from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.regions import list_regions
-from prism_client.aio.sandbox import AsyncSandbox, delete_sandbox, start_sandbox
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_common.errors import InvalidArgumentError
 from prism_common.image_names import parse_image
 from prism_common.limits import TTL_S_MAX

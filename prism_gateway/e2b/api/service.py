@@ -11,7 +11,8 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route, Router
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.sandbox import AsyncSandbox, delete_sandbox
+from prism_client.aio.lifecycle import delete_sandbox
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_common.errors import PrismError
 from prism_common.limits import TTL_S_MAX
 from prism_common.regions import HERE

@@ -16,8 +16,8 @@ import msgspec
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, complete
+from prism_client.aio.lifecycle import delete_sandbox
 from prism_client.aio.options import SandboxOptions
-from prism_client.aio.sandbox import delete_sandbox
 from prism_client.aio.watching import list_sandboxes
 from prism_common.errors import NotFoundError, PrismError, QueueFullError, WrongStateError
 from prism_daemon.fairness import has_share

@@ -14,8 +14,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.files import AsyncFiles
+from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.options import SandboxOptions, make_request
-from prism_client.aio.sandbox import AsyncSandbox, start_sandbox
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import list_sandboxes
 from prism_common.errors import (
     AlreadyExistsError,

@@ -15,7 +15,8 @@ from prism.access.v1 import access_pb2
 from prism.project.v1 import project_pb2, project_pb2_grpc
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.sandbox import AsyncSandbox, create_sandbox, find_sandbox
+from prism_client.aio.lifecycle import create_sandbox, find_sandbox
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.config import load_config
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess

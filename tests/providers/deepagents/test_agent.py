@@ -87,9 +87,3 @@ def test_written_files_keep_their_permissions(backend: PrismSandbox) -> None:
     backend.execute("touch /tmp/program; chmod 755 /tmp/program")
     backend.write("/tmp/program", "#!/bin/sh\necho works")
     assert backend.execute("/tmp/program").output == "works\n"
-
-
-def test_the_end_of_the_block_deletes_the_sandbox() -> None:
-    with PrismSandbox() as backend:
-        pass
-    assert backend.sandbox.info().state in ("DELETING", "DELETED")

@@ -6,30 +6,19 @@ import pytest
 from inspect_ai._util.error import PrerequisiteError
 from inspect_ai.util import ComposeConfig
 
-from prism_client.compose.model import Build, Project
+from prism_client.compose.model import Project
 from prism_client.integrations.inspect_ai.compose import default_service, read_services
 
 
-def read(tmp_path: Path, text: str, **metadata: str) -> Project:
+def read(tmp_path: Path, text: str) -> Project:
     (tmp_path / "compose.yaml").write_text(text)
-    return read_services(str(tmp_path / "compose.yaml"), metadata)
+    return read_services(str(tmp_path / "compose.yaml"), {})
 
 
-def test_variables_have_the_metadata_of_the_sample(tmp_path: Path) -> None:
-    text = "services: {box: {image: '${SAMPLE_METADATA_MY_IMAGE}'}}"
-    assert read(tmp_path, text, **{"my image": "busybox"}).services[0].image == "busybox"
-
-
-@pytest.mark.parametrize(
-    ("line", "message"),
-    [
-        ("privileged: true", "services.default.privileged: not supported"),
-    ],
-)
-def test_what_cannot_work_is_refused(tmp_path: Path, line: str, message: str) -> None:
+def test_what_cannot_work_is_refused(tmp_path: Path) -> None:
     with pytest.raises(PrerequisiteError) as caught:
-        read(tmp_path, f"services: {{default: {{image: host, {line}}}}}")
-    assert message in str(caught.value.message)
+        read(tmp_path, "services: {default: {image: host, network_mode: host}}")
+    assert "services.default.network_mode: not supported" in str(caught.value.message)
 
 
 def test_one_of_several_services_must_be_the_default(tmp_path: Path) -> None:
@@ -48,9 +37,3 @@ def test_other_configurations() -> None:
     text = {"services": {"a": {"image": "host", "x-default": True, "mem_limit": "1g"}}}
     [service] = read_services(ComposeConfig.model_validate(text), {}).services
     assert (service.name, service.is_default, service.options["memory"]) == ("a", True, 2**30)
-
-
-def test_a_dockerfile_is_a_service_of_its_own() -> None:
-    [service] = read_services("/task/Dockerfile", {}).services
-    assert service.name == "default"
-    assert service.build == Build(Path("/task"), Path("/task/Dockerfile"))

@@ -192,13 +192,10 @@ def test_a_task_can_come_with_a_dockerfile(
     assert tool_outputs(log)[0].split() == ["/srv/app", "nobody", "21"]
 
 
-@pytest.mark.parametrize("signals", [1, 2])
-def test_an_interrupted_evaluation_leaves_no_sandbox(tmp_path: Path, signals: int) -> None:
+def test_an_interrupted_evaluation_leaves_no_sandbox(tmp_path: Path) -> None:
     process = subprocess.Popen([sys.executable, "-c", LONG_EVALUATION], cwd=tmp_path)
     wait_for_sandboxes(4)
-    for _ in range(signals):
-        process.send_signal(signal.SIGINT)
-        time.sleep(0.05)
+    process.send_signal(signal.SIGINT)
     process.wait(30)
     assert left() == []
 

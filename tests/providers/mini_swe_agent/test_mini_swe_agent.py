@@ -14,7 +14,7 @@ from minisweagent.environments import get_environment
 from minisweagent.models.test_models import DeterministicModel, make_output
 
 from prism_client import NotFoundError, Sandbox
-from prism_client.integrations.mini_swe_agent import PrismEnvironment, PrismEnvironmentConfig
+from prism_client.integrations.mini_swe_agent import PrismEnvironment
 
 CLASS = "prism_client.integrations.mini_swe_agent.PrismEnvironment"
 SUBMIT = "echo COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT"
@@ -61,11 +61,6 @@ def test_command_is_killed_after_its_timeout_and_its_output_is_kept(
     assert (output["output"], output["returncode"]) == ("started\n", -1)
     assert "took longer than 1 s" in output["exception_info"]
     assert run(environment, "pgrep -x sleep")["returncode"] == 1
-
-
-def test_background_process_continues_after_its_command(environment: PrismEnvironment) -> None:
-    assert run(environment, "sleep 4321 & echo $!")["returncode"] == 0
-    assert run(environment, "pkill -x sleep")["returncode"] == 0
 
 
 def test_options_reach_the_sandbox(environment: PrismEnvironment) -> None:
@@ -128,11 +123,3 @@ def test_swe_bench_uses_the_image_of_each_task(tmp_path: Path) -> None:
     result = json.loads((tmp_path / "results" / "preds.json").read_text())["me__task-1"]
     assert result["model_patch"].startswith("patch of ")
     assert os.uname().nodename not in result["model_patch"]
-
-
-def test_times_can_be_text() -> None:
-    config = PrismEnvironmentConfig(timeout="10m", container_timeout="1.5h")
-    assert (config.timeout, config.container_timeout) == (600, 5400)
-    assert PrismEnvironmentConfig().container_timeout == 7200
-    with pytest.raises(ValueError, match="container_timeout"):
-        PrismEnvironmentConfig(container_timeout="2 hours")

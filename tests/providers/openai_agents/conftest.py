@@ -1,6 +1,5 @@
 """Sessions of the Agents SDK in sandboxes of the cluster."""
 
-import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
@@ -8,26 +7,13 @@ import pytest
 from agents.sandbox import Manifest
 from agents.sandbox.session import SandboxSession
 
-from prism_client import AsyncPrism, AsyncSandbox, NotFoundError
+from prism_client import AsyncPrism
 from prism_client.integrations.openai_agents import (
     PrismSandboxClient,
     PrismSandboxClientOptions,
-    PrismSandboxSessionState,
 )
 
 StartSession = Callable[..., Awaitable[SandboxSession]]
-
-
-class RecordingClient(PrismSandboxClient):
-    """A client that knows which sandboxes it has created."""
-
-    def __init__(self, prism: AsyncPrism) -> None:
-        super().__init__(prism)
-        self.created: list[AsyncSandbox] = []
-
-    async def _create_sandbox(self, state: PrismSandboxSessionState) -> AsyncSandbox:
-        self.created.append(await super()._create_sandbox(state))
-        return self.created[-1]
 
 
 @pytest.fixture
@@ -40,11 +26,9 @@ async def prism() -> AsyncIterator[AsyncPrism]:
 @pytest.fixture
 async def client(prism: AsyncPrism) -> AsyncIterator[PrismSandboxClient]:
     """The client that is tested. At the end of the test, all its sandboxes must be deleted."""
-    client = RecordingClient(prism)
-    yield client
-    for sandbox in client.created:
-        with contextlib.suppress(NotFoundError):
-            assert (await sandbox.info()).state in ("DELETING", "DELETED")
+    before = {each.id for each in await prism.sandboxes()}
+    yield PrismSandboxClient(prism)
+    assert {each.id for each in await prism.sandboxes() if each.state != "DELETING"} <= before
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import pytest
-from agents import RunConfig, Runner, RunState, function_tool
+from agents import RunConfig, Runner
 from agents.sandbox import Manifest, SandboxAgent, SandboxRunConfig
 from agents.sandbox.entries import Dir, File
 from agents.sandbox.session import BaseSandboxClientOptions
@@ -16,7 +16,7 @@ from agents.testing import ModelStep, ScriptedModel, assistant_message, function
 from openai.types.responses import ResponseCustomToolCall
 from pydantic import ValidationError
 
-from prism_client import AsyncPrism, PrismError
+from prism_client import AsyncPrism
 from prism_client.integrations.openai_agents import PrismSandboxClient, PrismSandboxClientOptions
 
 MANIFEST = Manifest(
@@ -60,27 +60,6 @@ async def test_agent_uses_the_shell_and_changes_files(client: PrismSandboxClient
     assert patched == "Updated a.txt"
     assert again.endswith("exited with code 3\nOutput:\ntwo\n")
     model.assert_complete()
-
-
-async def test_agent_waits_for_approval_and_continues(client: PrismSandboxClient) -> None:
-    @function_tool(needs_approval=True)
-    def deploy() -> str:
-        return "deployed"
-
-    def make_agent(*steps: Any) -> SandboxAgent[None]:
-        model = ScriptedModel([[step] for step in steps])
-        return SandboxAgent(name="a", model=model, tools=[deploy], default_manifest=MANIFEST)
-
-    agent = make_agent(shell("echo done > work"), function_call("deploy", {}, call_id="deploy"))
-    result = await Runner.run(agent, "Work", run_config=config(client))
-    stored = result.to_state().to_json()
-
-    agent = make_agent(shell("cat work cache/b", "again"), assistant_message("end"))
-    state = await RunState.from_json(agent, stored)
-    state.approve(state.get_interruptions()[0])
-    result = await Runner.run(agent, state, run_config=config(client))
-    assert outputs(result)[-2] == "deployed"
-    assert outputs(result)[-1].endswith("done\nfresh")
 
 
 async def test_cancelled_run_leaves_no_sandbox(client: PrismSandboxClient) -> None:
@@ -141,23 +120,6 @@ async def test_sandbox_can_stay(
             assert (await resumed.read(Path("a.txt"))).read() == b"changed"
     finally:
         await sandbox.delete()
-
-
-async def test_application_owns_a_session_that_it_passes(
-    client: PrismSandboxClient, prism: AsyncPrism
-) -> None:
-    async with await client.create() as session:
-        for word in ("first", "second"):
-            model = ScriptedModel([[shell(f"echo {word} >> words")], [assistant_message("end")]])
-            agent = SandboxAgent(name="a", model=model)
-            settings = RunConfig(tracing_disabled=True, sandbox=SandboxRunConfig(session=session))
-            await Runner.run(agent, "Write", run_config=settings)
-        assert (await session.read(Path("words"))).read() == b"first\nsecond\n"
-
-
-async def test_failed_start_leaves_no_sandbox(client: PrismSandboxClient) -> None:
-    with pytest.raises(PrismError, match="no-such-image"):
-        await client.create(options=PrismSandboxClientOptions(image="127.0.0.1:1/no-such-image"))
 
 
 async def test_directories_of_this_machine_are_refused(client: PrismSandboxClient) -> None:

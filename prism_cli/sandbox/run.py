@@ -1,0 +1,168 @@
+"""`prismctl run`."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated, Any, Final
+
+import typer
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_cli.command import CommandLine, command, takes_options
+from prism_cli.sandbox.attached_exec import AttachedExec, run_attached
+from prism_cli.sandbox.create.request import create_sandbox, make_request
+from prism_cli.sandbox.exec import (
+    Cwd,
+    ExecTimeout,
+    Interactive,
+    Terminal,
+    User,
+    local_terminal,
+    make_start,
+)
+from prism_cli.sandbox.lifecycle import remove_sandbox
+from prism_cli.sandbox.results import show_progress
+from prism_cli.settings import Settings
+from prism_cli.terminal.errors import CliError, SignalExitError, print_message
+from prism_cli.terminal.local import LocalTerminal
+from prism_cli.terminal.output import (
+    spinner,
+)
+from prism_client.aio.watching import READY, starts_now, wait_until
+from prism_client.failures import had_no_effect, may_have_had_effect
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import run as run_async
+from prism_common.errors import PrismError
+
+#: If prismctl is killed, the cluster removes the sandbox of `run` when it was idle for this time.
+_ABANDONED_S: Final = 60.0
+#: The options of `create` that make sense for a sandbox with one command.
+_OPTIONS: Final = (
+    "image", "cpu", "memory", "disk", "processes", "output_rate", "env", "label", "ttl",
+    "idle_timeout", "runtime", "network", "allow", "allow_dns", "volume", "secret", "device",
+    "node_selector", "priority",
+)  # fmt: skip
+
+
+@command(
+    "run",
+    takes=CommandLine.OPTIONAL,
+    examples=[
+        "prismctl run python3 -c 'print(6 * 7)'",
+        "prismctl run --cpu 2 --memory 1Gi --exec-timeout 10m make test",
+        "prismctl run --image node:22 node -p '6 * 7'",
+        "prismctl run -it --image python:3.12-slim",
+        "echo 'print(6 * 7)' | prismctl run -i python3 -",
+    ],
+)
+@takes_options(make_request, *_OPTIONS)
+def run(
+    settings: Settings,
+    argv: list[str],
+    name: Annotated[
+        str,
+        typer.Option(
+            "--name", metavar="NAME", help="Name of the sandbox.  [default: a generated name]"
+        ),
+    ] = "",
+    *,
+    given: dict[str, Any],
+    interactive: Interactive = False,
+    tty: Terminal = False,
+    cwd: Cwd = "",
+    user: User = "",
+    exec_timeout: ExecTimeout = None,
+) -> None:
+    """Create a sandbox, run one command in it, and remove the sandbox.
+
+    Without COMMAND, the image's own command runs, as with docker run.
+
+    The sandbox is also removed if the command fails or is interrupted. prismctl ends with the exit
+    status of the command.
+    """
+    if not argv and given["image"] == "host":
+        raise typer.BadParameter(
+            "name a command, or choose an image that has one of its own: --image IMAGE",
+            param_hint="COMMAND",
+        )
+    given["idle_timeout"] = given["idle_timeout"] or _ABANDONED_S
+    request = make_request(name, **given)
+    terminal = local_terminal(tty)
+    start = make_start(
+        argv, stdin=interactive, tty=tty, env=None, cwd=cwd, user=user, exec_timeout=exec_timeout
+    )
+    raise typer.Exit(_run_in_new(settings, request, start, terminal))
+
+
+def _run_in_new(
+    settings: Settings,
+    request: sandbox_pb2.CreateSandboxRequest,
+    start: sandbox_pb2.ExecStart,
+    terminal: LocalTerminal | None,
+) -> int:
+    """Create a sandbox, run one command in it, remove it, and return the exit status."""
+    with Client(settings.client_config()) as client, remove_at_end(client, request) as created:
+        with spinner("creating a sandbox") as show:
+            sandbox = create_sandbox(client, request)
+            created.CopyFrom(sandbox)
+            # Perhaps no node has enough free capacity, or the image must be pulled. Unlike the
+            # exec, this wait can say so.
+            run_async(
+                wait_until(
+                    client.connection,
+                    sandbox,
+                    READY,
+                    on_change=show_progress(show),
+                    is_enough=starts_now,
+                )
+            )
+        start.sandbox, start.wait_ready = sandbox.id, True
+        attached = AttachedExec(
+            client, sandbox.id, start, stdin=start.stdin, terminal=terminal, detach_keys=False
+        )
+        return run_attached(attached, list(start.argv), "run")
+
+
+@contextmanager
+def remove_at_end(
+    client: Client, request: sandbox_pb2.CreateSandboxRequest
+) -> Iterator[sandbox_pb2.Sandbox]:
+    """Remove the sandbox that the block creates, even if its creation has no known result.
+
+    In that case the request is sent again. The request id makes the server return the sandbox that
+    it has created before, if there is one. Otherwise it creates one, which is then removed.
+
+    Args:
+        client: The connection to the cluster.
+        request: The request that the block sends.
+
+    Yields:
+        A message into which the block copies the new sandbox.
+    """
+    sandbox = sandbox_pb2.Sandbox()
+    is_outcome_unknown = False
+    try:
+        yield sandbox
+    except (KeyboardInterrupt, SignalExitError):
+        is_outcome_unknown = True
+        raise
+    except PrismError as error:
+        is_outcome_unknown = may_have_had_effect(error)
+        if error.reason == "WAIT_TIMEOUT":
+            raise CliError(f"{error.message}; it is removed") from None
+        raise
+    finally:
+        try:
+            if is_outcome_unknown and not sandbox.id:
+                sandbox = create_sandbox(client, request)
+            if sandbox.id:
+                # The node removes it in any case. To wait for that would take 60 ms.
+                remove_sandbox(client, sandbox.id, force=True, wait=False)
+        except (PrismError, KeyboardInterrupt) as error:
+            why = error.message if isinstance(error, PrismError) else "interrupted"
+            if sandbox.id:
+                print_message(
+                    f"sandbox {sandbox.name} may still exist ({why}); "
+                    f"remove it: prismctl rm {sandbox.name}"
+                )
+            elif not had_no_effect(error):
+                print_message(f"a new sandbox may exist ({why}); prismctl ls lists it last")

@@ -1,0 +1,76 @@
+"""Commands that begin before their sandbox is known to be ready, or lose their client."""
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_client import AsyncPrism
+from tests.integration import harness
+from tests.integration.agent.conftest import running
+from tests.integration.agent.process import MAIN, AgentProcess
+
+#: An agent that kills commands soon after their client has left, and reports late.
+_PROGRAM = f"""
+from functools import partialmethod
+from prism_agent.execs.manager import ExecManager
+from prism_agent.sandboxes.reports import ReportQueue
+ExecManager.__init__ = partialmethod(ExecManager.__init__, disconnect_grace_s=0.5)
+put = ReportQueue.put
+ReportQueue.put = lambda *args, **given: put(*args, **(given | dict(delay_s=600)))
+{MAIN}
+"""
+
+
+@pytest.fixture
+async def control(tmp_path: Path) -> AsyncIterator[harness.ControlNode]:
+    with harness.cluster(tmp_path, 1) as cluster:
+        (node,) = cluster.nodes
+        agent = AgentProcess(
+            tmp_path / "agent", node.api, "--runtime=namespaces", "--on-exit=delete"
+        )
+        agent.program = _PROGRAM
+        async with running(agent):
+            yield node
+
+
+async def test_commands_and_files_work_before_the_control_plane_knows_that_the_sandbox_is_ready(
+    control: harness.ControlNode,
+) -> None:
+    async with AsyncPrism(control.api, timeout=60) as prism:
+        first = await prism.create()
+        assert (await first.run("echo early")).stdout == "early\n"
+        plain = pb.ExecRequest(start=pb.ExecStart(sandbox=first.id, argv=["true"]))
+        assert list(control.sandboxes.Exec(iter([plain])))[-1].HasField("exit")
+        # A call for a file waits for the start, too.
+        second = await prism.create(name="second")
+        assert await second.files.read("/etc/hostname") == "second\n"
+        assert "READY" not in {each.state for each in await prism.sandboxes()}
+
+
+async def test_a_command_ends_after_its_client_was_killed(control: harness.ControlNode) -> None:
+    async with AsyncPrism(control.api, timeout=60) as prism:
+        await (await prism.create(name="web")).run("true")
+
+    def kill_client(on_disconnect: str) -> None:
+        command = (
+            sys.executable, "-m", "prism_cli", f"--api={control.api}", "exec", "web",
+            f"--on-disconnect={on_disconnect}", "sh", "-c", "echo up; sleep 1000",
+        )  # fmt: skip
+        with subprocess.Popen(command, env=harness.environment(), stdout=subprocess.PIPE) as client:
+            assert client.stdout.readline() == b"up\n"
+            client.kill()
+
+    def execs() -> list[pb.ExecInfo]:
+        return control.call("ListExecs", sandbox="web").execs
+
+    for each in ("keep", "kill"):
+        await asyncio.to_thread(kill_client, each)
+    harness.wait_for("the end", lambda: not execs()[-1].running)
+    _, kept, killed = execs()
+    assert killed.exit == pb.ExecExit(exit_code=137, signal=9, reason="DISCONNECTED")
+    assert kept.running
