@@ -1,7 +1,7 @@
 """Generates names and ids, and validates names, ids, labels and environment variables."""
 
-import os
 import re
+import secrets
 from typing import Final
 
 from prism_common import limits
@@ -32,38 +32,16 @@ _NOUNS = (
 )  # fmt: skip
 
 
-#: All combinations. Their number is a power of two, so random bits select each equally often.
-_PAIRS = tuple(f"{adjective}-{noun}" for adjective in _ADJECTIVES for noun in _NOUNS)
-
-#: Number of digits of an id.
-_DIGITS = 20
-#: Random digits for the next ids, read from the system for 256 ids at once. Each new sandbox needs
-#: two ids.
-_POOL_SIZE = 256
-_pool: list[str] = []
-
-
-def _random_digits() -> str:
-    """Return 20 random hexadecimal digits. Thread-safe."""
-    try:
-        return _pool.pop()  # atomic
-    except IndexError:
-        text = os.urandom(_POOL_SIZE * _DIGITS // 2).hex()
-        first, *others = (text[at : at + _DIGITS] for at in range(0, len(text), _DIGITS))
-        _pool.extend(others)
-        return first
-
-
 def generate_name(digits: int = 8) -> str:
     """Return a random readable name: cosmic-dragon-3f2a91c7, or cosmic-dragon with 0 digits."""
-    random = _random_digits()
-    pair = _PAIRS[int(random[-4:], 16) % len(_PAIRS)]
-    return f"{pair}-{random[:digits]}" if digits else pair
+    random = secrets.token_bytes(12)
+    pair = f"{_ADJECTIVES[random[-2] % len(_ADJECTIVES)]}-{_NOUNS[random[-1] % len(_NOUNS)]}"
+    return f"{pair}-{random.hex()[:digits]}" if digits else pair
 
 
 def generate_id(prefix: str) -> str:
     """Return a random id of 80 bits: the prefix, a dash, and 20 hexadecimal digits."""
-    return f"{prefix}-{_random_digits()}"
+    return f"{prefix}-{secrets.token_hex(10)}"
 
 
 def validate_id(value: str, prefix: str, field: str) -> None:

@@ -1,6 +1,5 @@
 """Names of regions, patterns for them, and the part of a sandbox's id that names its region."""
 
-import functools
 import hashlib
 import re
 from typing import Final
@@ -59,7 +58,6 @@ def matches(name: str, patterns: str) -> bool:
     return False
 
 
-@functools.lru_cache(maxsize=1024)
 def tag_of_region(name: str) -> str:
     """Return the digits with which the ids of a region's sandboxes end."""
     return hashlib.sha256(name.encode()).hexdigest()[:_TAG_DIGITS]

@@ -3,7 +3,7 @@
 import asyncio
 import html
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, MutableMapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, MutableMapping
 from typing import Any, Final
 
 import grpc
@@ -19,25 +19,32 @@ _BODY_TIMEOUT_S: Final = 30.0
 _BODIES_BYTES_MAX: Final = 128 * MIB
 _SMALL_BODY_BYTES: Final = 16 * KIB
 
+#: The header of answers that nobody may keep.
+NO_STORE: Final = (b"cache-control", b"no-store")
+
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
-_STATUS: Final = {
-    grpc.StatusCode.INVALID_ARGUMENT: 400,
-    grpc.StatusCode.OUT_OF_RANGE: 400,
-    grpc.StatusCode.UNAUTHENTICATED: 401,
-    grpc.StatusCode.PERMISSION_DENIED: 403,
-    grpc.StatusCode.NOT_FOUND: 404,
-    grpc.StatusCode.ALREADY_EXISTS: 409,
-    grpc.StatusCode.FAILED_PRECONDITION: 409,
-    grpc.StatusCode.ABORTED: 409,
-    grpc.StatusCode.RESOURCE_EXHAUSTED: 429,
-    grpc.StatusCode.UNIMPLEMENTED: 501,
-    grpc.StatusCode.UNAVAILABLE: 503,
-    grpc.StatusCode.DEADLINE_EXCEEDED: 504,
+#: HTTP status of each code, as google/rpc/code.proto documents it. Connect uses the same.
+STATUS_OF_CODE: Final = {
+    "CANCELLED": 499,
+    "INVALID_ARGUMENT": 400,
+    "DEADLINE_EXCEEDED": 504,
+    "NOT_FOUND": 404,
+    "ALREADY_EXISTS": 409,
+    "PERMISSION_DENIED": 403,
+    "UNAUTHENTICATED": 401,
+    "RESOURCE_EXHAUSTED": 429,
+    "FAILED_PRECONDITION": 400,
+    "ABORTED": 409,
+    "OUT_OF_RANGE": 400,
+    "UNIMPLEMENTED": 501,
+    "UNAVAILABLE": 503,
 }
+#: The same for E2B's REST API, whose clients expect a conflict if the state is wrong.
+_STATUS: Final = {**STATUS_OF_CODE, "FAILED_PRECONDITION": 409, "CANCELLED": 500}
 #: Errors of waits for a new sandbox. The gateway finds them itself, so they have no gRPC status.
 _STATUS_OF_WAIT: Final = {"NO_SUITABLE_NODE": 409, "WAIT_TIMEOUT": 504}
 
@@ -70,7 +77,7 @@ def http_status(error: PrismError) -> int:
     """Return the HTTP status for an error."""
     if isinstance(error, RefusedError):
         return error.status
-    return _STATUS_OF_WAIT.get(error.reason) or _STATUS.get(grpc_code(error), 500)
+    return _STATUS_OF_WAIT.get(error.reason) or _STATUS.get(grpc_code(error).name, 500)
 
 
 class BodyMemory:
@@ -157,21 +164,31 @@ async def read_body(receive: Receive, limit: int, *, is_known: bool = False) -> 
 
 
 async def send_answer(
-    send: Send, status: int, body: bytes = b"", content_type: bytes = b"application/json"
+    send: Send,
+    status: int,
+    body: bytes = b"",
+    content_type: bytes = b"application/json",
+    headers: Iterable[tuple[bytes, bytes]] = (),
 ) -> None:
-    """Answer a request."""
-    headers = [(b"content-length", str(len(body)).encode())] if status != 204 else []
+    """Answer a request. `headers` are further ones, besides the length and the type."""
+    fields = [(b"content-length", str(len(body)).encode())] if status != 204 else []
     if body:
-        headers.append((b"content-type", content_type))
-    await send({"type": "http.response.start", "status": status, "headers": headers})
+        fields.append((b"content-type", content_type))
+    await send({"type": "http.response.start", "status": status, "headers": [*fields, *headers]})
     await send({"type": "http.response.body", "body": body})
+
+
+async def send_json(
+    send: Send, status: int, value: object, headers: Iterable[tuple[bytes, bytes]] = ()
+) -> None:
+    """Answer a request with JSON."""
+    await send_answer(send, status, json.dumps(value).encode(), headers=headers)
 
 
 async def send_error(send: Send, error: PrismError) -> None:
     """Answer with an error, as E2B's API describes it."""
     status = http_status(error)
-    body = {"code": status, "message": error.message}
-    await send_answer(send, status, json.dumps(body, ensure_ascii=False).encode())
+    await send_json(send, status, {"code": status, "message": error.message})
 
 
 async def send_stream(
@@ -191,11 +208,13 @@ async def send_stream(
             await send({"type": "http.response.body", "body": chunk, "more_body": True})
         await send({"type": "http.response.body", "body": b""})
 
-    async def wait_for_disconnect() -> None:
-        while (await receive())["type"] != "http.disconnect":
-            pass
+    await run_until_first_ends(send_all(), wait_for_disconnect(receive))
 
-    await run_until_first_ends(send_all(), wait_for_disconnect())
+
+async def wait_for_disconnect(receive: Receive) -> None:
+    """Wait until the client of a request or a WebSocket has gone. What it sends is dropped."""
+    while not (await receive())["type"].endswith(".disconnect"):
+        pass
 
 
 async def run_until_first_ends(*work: Coroutine[Any, Any, None]) -> None:
@@ -236,11 +255,5 @@ async def send_problem_page(send: Send, error: PrismError, page: str, policy: by
         policy: The content security policy of the page.
     """
     body = page.format(message=html.escape(error.message)).encode()
-    headers = [
-        (b"content-type", b"text/html; charset=utf-8"),
-        (b"content-security-policy", policy),
-        (b"cache-control", b"no-store"),
-        (b"content-length", str(len(body)).encode()),
-    ]
-    await send({"type": "http.response.start", "status": http_status(error), "headers": headers})
-    await send({"type": "http.response.body", "body": body})
+    headers = [(b"content-security-policy", policy), NO_STORE]
+    await send_answer(send, http_status(error), body, b"text/html; charset=utf-8", headers)

@@ -116,7 +116,7 @@ class GatewayApp:
                 message = {**message, "type": f"websocket.{message['type']}"}
             if not status and not message["type"].endswith("http.response.body"):
                 status = message.get("status", 101)
-                self.metrics.add_time(name, time.monotonic() - began_s)
+                self.metrics.first_byte.labels(name).observe(time.monotonic() - began_s)
                 _add_request_id(message, request_id)
             try:
                 await send(message)
@@ -133,11 +133,8 @@ class GatewayApp:
                 await self._cluster.update_policy()
             if name == "e2b" and not self._cluster.needs_tokens:
                 check_host(Headers(scope["headers"]), self._domain)
-            self.metrics.open_requests[name] += 1
-            try:
+            with self.metrics.open_requests.labels(name).track_inprogress():
                 await service(scope, receive, watched_send)
-            finally:
-                self.metrics.open_requests[name] -= 1
         except DisconnectedError:
             pass
         except PrismError as error:
@@ -157,7 +154,7 @@ class GatewayApp:
         finally:
             if span is not None:
                 span.end("OK" if 0 < status < 500 else str(status))
-            self.metrics.requests[name, status] += 1
+            self.metrics.requests.labels(name, status).inc()
 
     def _find_service(self, scope: Scope) -> tuple[str, Service]:
         """Return the name of the service that answers a request, and the service.

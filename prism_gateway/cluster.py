@@ -100,12 +100,8 @@ class Cluster:
             raise UnauthenticatedError(
                 "the API key is not a token of this cluster; get one with `prismctl token create`"
             )
-        key = f"{token} {project} {region}"
-        if (known := self._clients.get(key)) is not None:
-            self._clients.move_to_end(key)
-            return known
         config = replace(self._config, token=token, project=project, region=region)
-        return _find(self._clients, key, config)
+        return _find(self._clients, f"{token} {project} {region}", config)
 
     def find(self, public_id: str) -> tuple[Connection, str]:
         """Return the gateway's own connection to the project of a sandbox, and the sandbox's id.

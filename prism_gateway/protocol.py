@@ -4,7 +4,7 @@ import asyncio
 from typing import Any, Final
 
 import httptools
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
 from wsproto import WSConnection
 from wsproto.events import BytesMessage, CloseConnection, Ping, TextMessage
@@ -55,40 +55,6 @@ class _BlockedProtocol(asyncio.Protocol):
         if self._blocked_timer is not None:
             self._blocked_timer.cancel()
             self._blocked_timer = None
-
-
-class _AnswerWriter:
-    """Sends the headers of an answer together with the first part of its body.
-
-    Each write is a system call and wakes the client. Both take longer than reading a small request.
-    """
-
-    def __init__(self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop) -> None:
-        self._transport = transport
-        self._loop = loop
-        self._has_begun = False
-        self._first = b""
-        self.is_closing = transport.is_closing
-
-    def write(self, data: bytes) -> None:
-        """Send data."""
-        if not self._has_begun:
-            self._has_begun, self._first = True, data
-            self._loop.call_soon(self._send_first)
-        elif self._first:
-            first, self._first = self._first, b""
-            self._transport.write(first + data)
-        else:
-            self._transport.write(data)
-
-    def _send_first(self) -> None:
-        if self._first:
-            self.write(b"")
-
-    def close(self) -> None:
-        """Close the connection after everything was sent."""
-        self._send_first()
-        self._transport.close()
 
 
 class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
@@ -213,11 +179,6 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
             raise ValueError("the headers are too large")
         if not self.parser.should_upgrade() or self._should_upgrade():
             super().on_headers_complete()
-
-    def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
-        writer: Any = _AnswerWriter(self.transport, self.loop)
-        cycle.transport = writer
-        super()._start_asgi_task(cycle, app)
 
     def on_message_complete(self) -> None:
         """Tell the application that the body is complete."""

@@ -124,8 +124,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self._sent: asyncio.Future[None] | None = None
         self._code: grpc.StatusCode | None = None
         self._details = ""
-        self._trailers: Sequence[tuple[str, str | bytes]] = ()
-        #: The same as headers. They are converted early, so that mistakes are the handler's errors.
+        #: Trailing metadata. They are converted early, so that mistakes are the handler's errors.
         self._trailing_headers = b""
         self._callbacks: list[Callable[[Any], None]] = []
         self._is_done = False
@@ -443,12 +442,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
 
     def set_trailing_metadata(self, trailing_metadata: Any) -> None:
         """Set metadata that is sent with the status."""
-        self._trailers = tuple(trailing_metadata)
-        self._trailing_headers = headers.encode(self._trailers)
-
-    def trailing_metadata(self) -> Any:
-        """Return the metadata that is sent with the status."""
-        return self._trailers
+        self._trailing_headers = headers.encode(trailing_metadata)
 
     def set_code(self, code: grpc.StatusCode) -> None:
         """Set the status that is sent if the handler returns."""
@@ -462,21 +456,9 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         """Return the status; None if it is not known yet."""
         return self._code
 
-    def details(self) -> str:
-        """Return the text of the status."""
-        return self._details
-
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
         """Call a function when the call has ended."""
         self._callbacks.append(callback)
-
-    def cancelled(self) -> bool:
-        """Return whether the client has cancelled the call, or its connection was lost."""
-        return self.is_closed
-
-    def done(self) -> bool:
-        """Return whether the call has ended."""
-        return self._is_done or self.is_closed
 
     def set_compression(self, compression: grpc.Compression) -> None:
         """Do nothing: answers are not compressed."""

@@ -52,11 +52,6 @@ class CallLimiter:
         self._projects: dict[str, _Usage] = {}
         self._total = _Usage()
 
-    @property
-    def calls(self) -> int:
-        """Number of calls in progress."""
-        return self._total.calls
-
     def acquire(self, client: str, size: int, project: str = "") -> None:
         """Count a new call. The caller must call `release` when the call has ended.
 

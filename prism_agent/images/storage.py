@@ -376,15 +376,14 @@ class Storage:
 
     def _load_config(self, entry: ImageEntry, name: str) -> ImageConfig:
         try:
-            found = msgspec.json.decode(self.read_config(entry), type=_ConfigFile)
-            config = _convert_config(found.config or _ContainerConfig())
+            architecture, config = parse_config(self.read_config(entry))
         except (OSError, ValueError, RecursionError) as error:
             raise ImageUnusableError(
                 f"image {name}: its configuration cannot be used: {error}"
             ) from None
-        if found.architecture not in ("", ARCHITECTURE):
+        if architecture not in ("", ARCHITECTURE):
             raise ImageUnusableError(
-                f"image {name}: it is for {found.architecture}, but this node has {ARCHITECTURE}: "
+                f"image {name}: it is for {architecture}, but this node has {ARCHITECTURE}: "
                 "use another image, or another node",
                 reason="IMAGE_ARCHITECTURE",
             )
@@ -406,18 +405,20 @@ def _changing(path: Path) -> Iterator[list[dict[str, Any]]]:
         lock.write(os.urandom(_LOCK_BYTES))
 
 
-def _convert_config(found: _ContainerConfig) -> ImageConfig:
-    """Return the settings in an OCI image configuration.
+def parse_config(content: bytes) -> tuple[str, ImageConfig]:
+    """Return the architecture and the settings in an OCI image configuration.
 
     Raises:
         ValueError: It is not a valid configuration.
     """
+    file = msgspec.json.decode(content, type=_ConfigFile)
+    found = file.config or _ContainerConfig()
     texts = [found.user, found.working_dir, found.stop_signal, *(found.env or ())]
     if any("\0" in text for text in (*texts, *(found.entrypoint or ()), *(found.cmd or ()))):
         raise ValueError("it has a text with a zero byte")
     pairs = (text.partition("=") for text in found.env or ())
     directory = found.working_dir
-    return ImageConfig(
+    return file.architecture, ImageConfig(
         user=found.user,
         environment={key: value for key, _, value in pairs if key},
         working_directory=os.path.normpath(f"/{directory.lstrip('/')}") if directory else "",

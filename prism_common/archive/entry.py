@@ -5,7 +5,6 @@ use the sparse format 1.0 of GNU tar.
 """
 
 import enum
-import functools
 import struct
 from array import array
 from dataclasses import dataclass, field
@@ -125,12 +124,7 @@ def _pax(records: dict[str, bytes], attributes: dict[bytes, bytes]) -> bytes:
         # A key ends at the first "=".
         key = ATTRIBUTE + name.replace(b"%", b"%25").replace(b"=", b"%3D")
         data += _record(key, value)
-    return _pax_header(len(data)) + data + padding(len(data))
-
-
-@functools.lru_cache(maxsize=256)
-def _pax_header(size: int) -> bytes:
-    return _ustar(b"PaxHeader", b"x", 0o644, 0, 0, size, 0, b"")
+    return _ustar(b"PaxHeader", b"x", 0o644, 0, 0, len(data), 0, b"") + data + padding(len(data))
 
 
 def _record(key: bytes, value: bytes) -> bytes:
@@ -147,11 +141,6 @@ def _is_utf8(value: bytes) -> bool:
     except UnicodeDecodeError:
         return False
     return True
-
-
-def checksum(block: bytes) -> int:
-    """Return the sum of all bytes."""
-    return sum(block.replace(b"\0", b""))  # most bytes are zeros, and `sum` is slow
 
 
 def _ustar(
@@ -174,8 +163,4 @@ def _ustar(
         b"",
         b"",
     )
-    return b"%s%06o\0 %s" % (
-        header[: _CHECKSUM.start],
-        checksum(header),
-        header[_CHECKSUM.stop :],
-    )
+    return b"%s%06o\0 %s" % (header[: _CHECKSUM.start], sum(header), header[_CHECKSUM.stop :])

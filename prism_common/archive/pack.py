@@ -4,7 +4,8 @@ import errno
 import os
 import stat
 from array import array
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator
+from functools import partial
 from typing import Final
 
 from prism_common.archive.attributes import read_attributes
@@ -58,7 +59,6 @@ class Packer(PartBuilder):
         id_of: Callable[[int], int] = lambda number: number,
     ) -> None:
         super().__init__()
-        self.data_bytes = 0
         self.total_bytes: int | None = None
         self._root = root
         self._name = name
@@ -237,7 +237,9 @@ class Packer(PartBuilder):
                 self.total_bytes = entry.data_bytes
             self._add(encode(entry))
             yield from self._flush()
-            yield from self._pack_areas(descriptor, path, entry.areas or (0, size))
+            yield from self._pack_areas(
+                path, entry.areas or (0, size), partial(os.pread, descriptor)
+            )
             self._add(padding(entry.data_bytes))
         finally:
             os.close(descriptor)
@@ -259,31 +261,6 @@ class Packer(PartBuilder):
             self._linked_bytes -= len(first)
         entry.kind, entry.target = Kind.HARD_LINK, first
         return True
-
-    def _pack_areas(
-        self, descriptor: int, path: bytes, areas: "Sequence[int] | array[int]"
-    ) -> Iterator[Part]:
-        is_damaged = False
-        for index in range(0, len(areas), 2):
-            at, end = areas[index], areas[index] + areas[index + 1]
-            while at < end:
-                size = min(end - at, CHUNK_BYTES_MAX)
-                data, message = b"", "it became shorter during the copy"
-                if not is_damaged:
-                    try:
-                        data = os.pread(descriptor, size, at)
-                    except OSError as error:
-                        message = reason(error)
-                    if not data:
-                        is_damaged = True
-                        self._add_problem(Problem(path, message))
-                        yield from self._flush(is_damaged=True)
-                data = data or bytes(size)
-                at += len(data)
-                self.data_bytes += len(data)
-                self._add(data)
-                if self._is_due():
-                    yield from self._flush()
 
 
 def _read_all(descriptor: int, size: int) -> bytes:

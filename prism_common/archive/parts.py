@@ -1,7 +1,7 @@
 """The parts in which an archive is sent."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -33,6 +33,7 @@ class PartBuilder:
     """Collects headers, data and problems into parts. Base class of all packers."""
 
     def __init__(self) -> None:
+        self.data_bytes = 0
         self._pieces: list[bytes] = []
         self._size = 0
         self._problems: list[Problem] = []
@@ -57,6 +58,32 @@ class PartBuilder:
         if is_damaged:
             yield Part(is_damaged=True)
         self._sent_s = time.monotonic()
+
+    def _pack_areas(
+        self, path: bytes, areas: Sequence[int], read: Callable[[int, int], bytes]
+    ) -> Iterator[Part]:
+        """Add the data of a file. `read` gets a size and an offset; `areas` as in `Entry`."""
+        is_damaged = False
+        for index in range(0, len(areas), 2):
+            at, end = areas[index], areas[index] + areas[index + 1]
+            while at < end:
+                size = min(end - at, CHUNK_BYTES_MAX)
+                data, message = b"", "it became shorter during the copy"
+                if not is_damaged:
+                    try:
+                        data = read(size, at)
+                    except OSError as error:
+                        message = reason(error)
+                    if not data:
+                        is_damaged = True
+                        self._add_problem(Problem(path, message))
+                        yield from self._flush(is_damaged=True)
+                data = data or bytes(size)
+                at += len(data)
+                self.data_bytes += len(data)
+                self._add(data)
+                if self._is_due():
+                    yield from self._flush()
 
     def _fail(self, path: bytes, error: OSError | PrismError) -> None:
         message = error.message if isinstance(error, PrismError) else reason(error)

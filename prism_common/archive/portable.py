@@ -15,10 +15,9 @@ from typing import Final
 
 from prism_common.archive.entry import END, Entry, Kind, encode, padding
 from prism_common.archive.parts import Part, PartBuilder
-from prism_common.archive.problems import FailedError, Problem, reason
-from prism_common.archive.writer import ArchiveWriter, NewFile
+from prism_common.archive.problems import FailedError, Problem
+from prism_common.archive.writer import ArchiveWriter, NewFile, check_replaceable
 from prism_common.errors import WrongStateError
-from prism_common.limits import CHUNK_BYTES_MAX
 
 #: Nobody else may write, and no rights of other users. Windows gives everybody all permissions.
 _MODE_MASK: Final = 0o755 if sys.platform == "win32" else 0o7777
@@ -165,25 +164,7 @@ class PortablePacker(PartBuilder):
             entry = self._entry(path, Kind.FILE, status)
             entry.size = status.st_size
             self._add(encode(entry))
-            left = entry.size
-            is_damaged = False
-            while left:
-                size = min(left, CHUNK_BYTES_MAX)
-                data, message = b"", "it became shorter during the copy"
-                if not is_damaged:
-                    try:
-                        data = opened.read(size)
-                    except OSError as error:
-                        message = reason(error)
-                    if not data:
-                        is_damaged = True
-                        self._add_problem(Problem(path, message))
-                        yield from self._flush(is_damaged=True)
-                data = data or bytes(size)
-                left -= len(data)
-                self._add(data)
-                if self._is_due():
-                    yield from self._flush()
+            yield from self._pack_areas(path, (0, entry.size), lambda size, _at: opened.read(size))
             self._add(padding(entry.size))
 
 
@@ -211,11 +192,6 @@ class PortableUnpacker(ArchiveWriter):
     def _create(self, entry: Entry, names: list[bytes]) -> None:
         if entry.kind is Kind.DIRECTORY:
             self._go_to(names, entry.mode)
-            return
-        if not names:
-            raise FailedError("skipped: it has no name")
-        if entry.kind is Kind.OTHER:
-            self._warn(names, "skipped: it is a pipe or a device")
             return
         if entry.kind is Kind.SYMLINK and sys.platform == "win32":
             self._warn(names, "skipped: links are not copied to Windows")
@@ -300,12 +276,7 @@ def _check_directory(path: str) -> None:
 def _give_name(temporary: str, path: str) -> None:
     """Rename a new file or link. It replaces a file or a link, but nothing else."""
     try:
-        with contextlib.suppress(FileNotFoundError):
-            mode = os.lstat(path).st_mode
-            if stat.S_ISDIR(mode):
-                raise FailedError("a directory has this name already")
-            if not stat.S_ISREG(mode) and not stat.S_ISLNK(mode):
-                raise FailedError("a pipe, a socket or a device has this name already")
+        check_replaceable(path)
         os.replace(temporary, path)
     finally:
         # It is still there after an error, and if both are names of the same file.

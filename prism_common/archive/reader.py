@@ -3,14 +3,13 @@
 Reads the pax and GNU formats, with the sparse files of both.
 """
 
-import functools
 import re
 from array import array
 from collections.abc import Generator, Iterator
 from typing import Final, Protocol, TypeAlias
 
 from prism_common.archive.attributes import is_copied
-from prism_common.archive.entry import ATTRIBUTE, BLOCK, HEADER, Entry, Kind, checksum
+from prism_common.archive.entry import ATTRIBUTE, BLOCK, HEADER, Entry, Kind
 from prism_common.errors import InvalidArgumentError
 from prism_common.limits import KIB, MIB
 
@@ -132,7 +131,7 @@ class ArchiveReader:
             if not any(block):
                 self.is_complete = True
                 return
-            header = _parse_header(block)
+            header = _Header(block)
             if header.kind == b"x":
                 records |= _parse_records((yield from self._take_header(header.size)))
             elif header.kind == b"g":
@@ -224,7 +223,7 @@ class _Header:
         self._magic: bytes = fields[9]
         self._prefix: bytes = fields[13]
         # The field itself counts as eight spaces.
-        if _octal(stored) != checksum(block) - checksum(stored) + 8 * ord(" "):
+        if _octal(stored) != sum(block) - sum(stored) + 8 * ord(" "):
             raise ArchiveError(
                 "this is not a tar archive, or it is damaged; a compressed archive must be "
                 "unpacked first, for example with zcat"
@@ -264,10 +263,6 @@ def _attributes(records: dict[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
             name = key.removeprefix(ATTRIBUTE).replace(b"%3D", b"=").replace(b"%25", b"%")
             if is_copied(name):
                 yield name, value
-
-
-#: The headers of pax records are often the same.
-_parse_header: Final = functools.lru_cache(maxsize=64)(_Header)
 
 
 def _parse_number(text: bytes, *, can_be_negative: bool = False) -> int:

@@ -18,7 +18,7 @@ from prism_common.archive.attributes import write_attributes
 from prism_common.archive.directories import DirectoryWalk, path_of
 from prism_common.archive.entry import Entry, Kind
 from prism_common.archive.problems import FailedError, Problem, reason
-from prism_common.archive.writer import ArchiveWriter, NewFile
+from prism_common.archive.writer import ArchiveWriter, NewFile, check_replaceable
 from prism_common.errors import PrismError, WrongStateError
 from prism_common.limits import MIB
 
@@ -86,12 +86,6 @@ class Unpacker(ArchiveWriter):
         check: Raises PrismError for the descriptor of a directory that must not be entered, such
             as /proc. Is called for the root of each other file system.
         on_first: Is called with the first entry, before anything is written.
-
-    Attributes:
-        files: Files and links that were written.
-        data_bytes: Bytes of files that were written.
-        problems: What was not written: the first 1,000 problems.
-        failures: The number of all problems, without warnings.
     """
 
     def __init__(
@@ -205,11 +199,6 @@ class Unpacker(ArchiveWriter):
         if entry.kind is Kind.DIRECTORY:
             self._create_directory(entry, names)
             return
-        if not names:
-            raise FailedError("skipped: it has no name")
-        if entry.kind is Kind.OTHER:
-            self._warn(names, "skipped: it is a pipe or a device")
-            return
         self._go_to(names[:-1])
         directory, name = self._walk.descriptor, names[-1]
         if entry.kind is Kind.FILE:
@@ -220,7 +209,6 @@ class Unpacker(ArchiveWriter):
                 entry,
                 self._owners,
                 lambda message: self._warn(names, message),
-                is_in_new=self._directories[-1].is_new,
             )
             return
         if entry.kind is Kind.SYMLINK:
@@ -273,7 +261,7 @@ class Unpacker(ArchiveWriter):
         try:
             make(name)
         except FileExistsError:
-            _check_replaceable(directory, name)
+            check_replaceable(name, directory)
             make(self._temporary)
             try:
                 os.rename(self._temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
@@ -305,7 +293,6 @@ class _NewFile(NewFile):
         entry: Its attributes.
         owners: Whom it belongs to.
         warn: Is called with a message if an extended attribute is left out.
-        is_in_new: Whether the directory is new, so that no other file can have the name.
     """
 
     def __init__(
@@ -316,13 +303,10 @@ class _NewFile(NewFile):
         entry: Entry,
         owners: Owners,
         warn: Callable[[str], None],
-        *,
-        is_in_new: bool,
     ) -> None:
         super().__init__(entry)
         self._owners = owners
         self._warn = warn
-        self._is_in_new = is_in_new
         self._name = name
         self._directory = directory
         self._temporary = temporary
@@ -344,8 +328,7 @@ class _NewFile(NewFile):
         if problem := owners.write_attributes(descriptor, entry.attributes):
             self._warn(problem)
         os.utime(descriptor, ns=(entry.modified_ns, entry.modified_ns))
-        if not self._is_in_new:
-            _check_replaceable(self._directory, self._name)
+        check_replaceable(self._name, self._directory)
         os.rename(
             self._temporary, self._name, src_dir_fd=self._directory, dst_dir_fd=self._directory
         )
@@ -357,13 +340,3 @@ class _NewFile(NewFile):
         os.close(self._descriptor)
         with contextlib.suppress(OSError):
             os.unlink(self._temporary, dir_fd=self._directory)
-
-
-def _check_replaceable(directory: int, name: bytes) -> None:
-    """Refuse to replace a directory, a device or a pipe."""
-    with contextlib.suppress(FileNotFoundError):
-        mode = os.stat(name, dir_fd=directory, follow_symlinks=False).st_mode
-        if stat.S_ISDIR(mode):
-            raise FailedError("a directory has this name already")
-        if not stat.S_ISREG(mode) and not stat.S_ISLNK(mode):
-            raise FailedError("a pipe, a socket or a device has this name already")

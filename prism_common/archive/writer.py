@@ -1,12 +1,15 @@
 """What the unpackers of all platforms have in common."""
 
+import contextlib
 import errno
+import os
+import stat
 from abc import ABC, abstractmethod
 from array import array
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from prism_common.archive.entry import Entry
+from prism_common.archive.entry import Entry, Kind
 from prism_common.archive.problems import FailedError, MovedError, Problem, reason
 from prism_common.archive.reader import ArchiveReader
 from prism_common.errors import PrismError
@@ -130,7 +133,12 @@ class ArchiveWriter(ABC):
                 return
             self._unusable = None
             self._names = names
-            self._create(entry, names)
+            if not names and entry.kind is not Kind.DIRECTORY:
+                raise FailedError("skipped: it has no name")
+            if entry.kind is Kind.OTHER:
+                self._warn(names, "skipped: it is a pipe or a device")
+            else:
+                self._create(entry, names)
         except MovedError:
             raise
         except (OSError, PrismError, FailedError) as error:
@@ -182,7 +190,7 @@ class ArchiveWriter(ABC):
 
     @abstractmethod
     def _create(self, entry: Entry, names: list[bytes]) -> None:
-        """Create an entry. For a file, set `_file`; count a link in `files`.
+        """Create a file, a directory or a link. For a file, set `_file`; count a link in `files`.
 
         Args:
             entry: The entry.
@@ -207,3 +215,13 @@ class ArchiveWriter(ABC):
         if names[:1] != [self._top]:
             raise FailedError("skipped: the archive must have only one file or directory")
         return [self._name, *names[1:]]
+
+
+def check_replaceable(name: bytes | str, directory: int | None = None) -> None:
+    """Refuse to replace a directory, a device or a pipe."""
+    with contextlib.suppress(FileNotFoundError):
+        mode = os.stat(name, dir_fd=directory, follow_symlinks=False).st_mode
+        if stat.S_ISDIR(mode):
+            raise FailedError("a directory has this name already")
+        if not stat.S_ISREG(mode) and not stat.S_ISLNK(mode):
+            raise FailedError("a pipe, a socket or a device has this name already")

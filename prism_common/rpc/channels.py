@@ -36,7 +36,7 @@ additional: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("additional", d
 class ChannelWithMetadata(grpc.aio.Channel):
     """A channel that sends the same metadata with each call that has none of its own.
 
-    Each call also gets the metadata in `caller.additional`, such as the id of an HTTP request.
+    Each call also gets the metadata in `additional`, such as the id of an HTTP request.
 
     It is not an interceptor, because an interceptor costs an additional task for each call.
     """

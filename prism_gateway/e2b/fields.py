@@ -5,14 +5,22 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final
 
+from starlette.requests import Request
+
 from prism_common.errors import InvalidArgumentError
 from prism_common.names import shorten
+from prism_gateway.answers import read_body
 from prism_gateway.json_limits import check_json
 
 #: Enough for 64 KiB of environment variables and all metadata.
-BODY_BYTES_MAX: Final = 1024 * 1024
+_BODY_BYTES_MAX: Final = 1024 * 1024
 _PAGE_DEFAULT: Final = 100
 _PAGE_MAX: Final = 1000
+
+
+async def read_fields(request: Request) -> dict[str, Any]:
+    """Return the JSON object in the body of a request to the REST API."""
+    return parse_object(await read_body(request.receive, _BODY_BYTES_MAX))
 
 
 def parse_object(body: bytes) -> dict[str, Any]:
@@ -74,6 +82,18 @@ def get_texts(fields: Mapping[str, Any], name: str) -> dict[str, str]:
         return {}
     if not isinstance(value, dict) or not all(isinstance(each, str) for each in value.values()):
         raise InvalidArgumentError(f"{name}: must be an object whose values are text", field=name)
+    return value
+
+
+def get_list(fields: Mapping[str, Any], name: str) -> list[str]:
+    """Return a field that is a list of texts; an empty one if it is missing.
+
+    Raises:
+        InvalidArgumentError: It is something else.
+    """
+    value = fields.get(name) or []
+    if not isinstance(value, list) or not all(isinstance(each, str) for each in value):
+        raise InvalidArgumentError(f"{name}: must be a list of texts", field=name)
     return value
 
 

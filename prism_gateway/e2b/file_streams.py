@@ -12,61 +12,28 @@ from prism_common.limits import CHUNK_BYTES_MAX
 from prism_gateway.answers import Receive, Send, send_stream
 
 
-class FileWriter:
-    """Writes a file. It appears when it is complete.
-
-    Args:
-        stream: The call, which has sent the first message.
-    """
-
-    def __init__(self, stream: RequestStream) -> None:
-        self._stream = stream
-
-    @classmethod
-    async def open(cls, connection: Connection, first: pb.WriteFileRequest) -> "FileWriter":
-        """Begin to write a file.
-
-        Args:
-            connection: The connection to the cluster. There is no retry.
-            first: The request without data.
-        """
-        link = await connection.connect(Deadline(connection.timeout_s))
-        stub: Any = link.stubs.sandboxes
-        stream = RequestStream(connection, link, stub.WriteFile())
-        try:
-            await stream.write(first)
-        except BaseException:
-            stream.cancel()
-            raise
-        return cls(stream)
-
-    async def write(self, data: bytes) -> None:
-        """Append data to the file."""
-        for begin in range(0, len(data), CHUNK_BYTES_MAX):
-            part = data[begin : begin + CHUNK_BYTES_MAX]
-            await self._stream.write(pb.WriteFileRequest(data=part))
-
-    async def finish(self) -> pb.FileInfo:
-        """Complete the file, and return its description."""
-        info: pb.FileInfo = await self._stream.finish()
-        return info
-
-    def cancel(self) -> None:
-        """Drop the file, unless it is complete."""
-        self._stream.cancel()
-
-
 async def write_file(
     connection: Connection, first: pb.WriteFileRequest, chunks: AsyncIterator[bytes]
 ) -> pb.FileInfo:
-    """Write a file from a stream, and return its description."""
-    writer = await FileWriter.open(connection, first)
+    """Write a file from a stream, and return its description. It appears when it is complete.
+
+    Args:
+        connection: The connection to the cluster. There is no retry.
+        first: The request without data.
+        chunks: The content.
+    """
+    link = await connection.connect(Deadline(connection.timeout_s))
+    stub: Any = link.stubs.sandboxes
+    stream = RequestStream(connection, link, stub.WriteFile())
     try:
+        await stream.write(first)
         async for chunk in chunks:
-            await writer.write(chunk)
-        return await writer.finish()
+            for begin in range(0, len(chunk), CHUNK_BYTES_MAX):
+                await stream.write(pb.WriteFileRequest(data=chunk[begin : begin + CHUNK_BYTES_MAX]))
+        info: pb.FileInfo = await stream.finish()
     finally:
-        writer.cancel()
+        stream.cancel()
+    return info
 
 
 async def read_file(connection: Connection, request: pb.ReadFileRequest) -> AsyncIterator[bytes]:

@@ -8,13 +8,13 @@ import asyncio
 import logging
 import ssl
 import time
-from collections import Counter
 from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
+from prometheus_client import Counter
 
 from prism_client.aio.streams.requests import RequestStream
 from prism_common.addresses import parse_address
@@ -243,7 +243,7 @@ class Permissions:
         ways: Counts the new connections, as "direct" or "control".
     """
 
-    def __init__(self, ways: Counter[str]) -> None:
+    def __init__(self, ways: Counter) -> None:
         self.ways = ways
         self._known: dict[Hashable, Permission] = {}
         self._watching: set[asyncio.Task[None]] = set()

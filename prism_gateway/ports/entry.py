@@ -6,7 +6,6 @@ refuses what they send, except links to the page.
 """
 
 import re
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
@@ -16,7 +15,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_common.errors import NotFoundError
 from prism_daemon import tickets
 from prism_daemon.tokens import is_token
-from prism_gateway.answers import RefusedError, Scope, Send
+from prism_gateway.answers import NO_STORE, RefusedError, Scope, Send, send_answer
 from prism_gateway.cluster import Cluster, is_public_id, public_id
 from prism_gateway.hosts import Headers, SandboxPort
 
@@ -159,12 +158,10 @@ async def send_cookie(scope: Scope, send: Send, entry: Entry) -> None:
     headers = [
         (b"location", location),
         (b"set-cookie", cookie.encode("latin-1")),
-        (b"cache-control", b"no-store"),
+        NO_STORE,
         (b"referrer-policy", b"no-referrer"),
-        (b"content-length", b"0"),
     ]
-    await send({"type": "http.response.start", "status": 303, "headers": headers})
-    await send({"type": "http.response.body", "body": b""})
+    await send_answer(send, 303, headers=headers)
 
 
 def without_own_cookies(value: bytes) -> bytes:
@@ -215,10 +212,3 @@ def _host_of(origin: str) -> str:
         return urlsplit(origin).netloc.lower()
     except ValueError:
         return ""
-
-
-def remove_pairs(
-    headers: Iterable[tuple[bytes, bytes]], names: frozenset[bytes]
-) -> list[tuple[bytes, bytes]]:
-    """Return the headers without some names."""
-    return [(name, value) for name, value in headers if name not in names]

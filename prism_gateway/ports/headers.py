@@ -1,8 +1,7 @@
 """The headers that pass through a proxy."""
 
 import re
-from collections.abc import Iterable, Iterator
-from functools import lru_cache
+from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 from prism_gateway.ports.entry import without_own_cookies
@@ -57,8 +56,6 @@ _BEYOND_PORT: Final = frozenset(
 )
 #: The gateway's server adds a date of its own.
 _NOT_FOR_CLIENT: Final = _BEYOND_PORT | {b"date"}
-#: Names of headers that are remembered as programs get them.
-_NAMES_MAX: Final = 1000
 #: A cookie for the whole domain would also reach other sandboxes and the gateway.
 _DOMAIN: Final = re.compile(rb";\s*domain\s*=[^;]*", re.IGNORECASE)
 
@@ -77,8 +74,7 @@ def to_program(headers: Iterable[tuple[bytes, bytes]], scheme: str, new_host: st
         scheme = {"http": "https", "ws": "wss"}.get(scheme, scheme)
     for_program = list(_for_program(kept))
     if new_host:
-        others = (pair for pair in for_program if pair[0] != b"host")
-        for_program = [(b"host", new_host.encode()), *others]
+        for_program = [(b"host", new_host.encode()), *remove_pairs(for_program, {b"host"})]
     return [
         *for_program,
         (b"x-forwarded-host", host),
@@ -91,12 +87,7 @@ def capitalize(headers: Pairs) -> Pairs:
 
     Some programs look for `Host` only. The names that the client has sent are not known any more.
     """
-    return [(_capitalize(name), value) for name, value in headers]
-
-
-@lru_cache(_NAMES_MAX)
-def _capitalize(name: bytes) -> bytes:
-    return b"-".join(map(bytes.capitalize, name.split(b"-")))
+    return [(b"-".join(map(bytes.capitalize, name.split(b"-"))), value) for name, value in headers]
 
 
 def to_client(headers: Iterable[tuple[bytes, bytes]]) -> Pairs:
@@ -126,3 +117,8 @@ def _without_connection(headers: Iterable[tuple[bytes, bytes]]) -> Pairs:
         for part in value.split(b",")
     }
     return [(name, value) for name, value in pairs if name not in _OF_CONNECTION | named]
+
+
+def remove_pairs(headers: Iterable[tuple[bytes, bytes]], names: Container[bytes]) -> Pairs:
+    """Return the headers without some names."""
+    return [(name, value) for name, value in headers if name not in names]

@@ -1,9 +1,9 @@
 """HTTP connections to programs in sandboxes, which serve one request after the other."""
 
 import asyncio
+import time
 from collections.abc import Hashable
 from typing import Final
-from weakref import WeakValueDictionary
 
 import httptools
 
@@ -31,12 +31,10 @@ class Program:
 
     Args:
         tunnel: An open connection to its port.
-        pool: The connections that may serve the same requests.
     """
 
-    def __init__(self, tunnel: Tunnel, pool: "Pool") -> None:
+    def __init__(self, tunnel: Tunnel) -> None:
         self.tunnel = tunnel
-        self.pool = pool
         #: Whether a part of the answer to the current request has arrived.
         self.has_answered = False
         #: Whether the connection can serve another request.
@@ -146,22 +144,19 @@ class Program:
 class Pool:
     """Keeps connections for the next request, because opening one takes longer than a request.
 
-    All of them lead to the same port, and were opened with the same token or ticket. The control
-    plane ends them when it becomes invalid.
-
-    Args:
-        in_use: The pools that have idle connections.
+    Connections with the same `Tunnel.key` lead to the same port, and were opened with the same
+    token or ticket. The control plane ends them when it becomes invalid.
     """
 
-    def __init__(self, in_use: "set[Pool]") -> None:
-        self._in_use = in_use
-        #: Idle connections, with the time since when they are; the last one was used last.
-        self._idle: list[tuple[Program, float]] = []
+    def __init__(self) -> None:
+        #: Idle connections by key, with the time since when they are; the last one was used last.
+        self._idle: dict[Hashable, list[tuple[Program, float]]] = {}
 
-    def take(self) -> Program | None:
+    def take(self, key: Hashable) -> Program | None:
         """Return an idle connection that is still open; None if there is none."""
-        while self._idle:
-            program, _ = self._idle.pop()
+        idle = self._idle.get(key)
+        while idle:
+            program, _ = idle.pop()
             if not program.tunnel.has_news:
                 return program
             program.tunnel.close()
@@ -169,42 +164,19 @@ class Pool:
 
     def release(self, program: Program) -> None:
         """Keep a connection if it can serve another request; otherwise close it."""
-        if not program.can_repeat or len(self._idle) >= _IDLE_MAX:
+        idle = self._idle.setdefault(program.tunnel.key, [])
+        if not program.can_repeat or len(idle) >= _IDLE_MAX:
             program.tunnel.close()
             return
         program.tunnel.read_ahead()
-        if not self._idle:
-            self._in_use.add(self)
-        self._idle.append((program, asyncio.get_running_loop().time()))
-
-    def close_unused(self, since_s: float) -> None:
-        """Close the connections that were not used since a time of the loop."""
-        old = [program for program, idle_s in self._idle if idle_s <= since_s]
-        del self._idle[: len(old)]  # they are the first ones
-        for program in old:
-            program.tunnel.close()
-        if not self._idle:
-            self._in_use.discard(self)
-
-
-class Programs:
-    """The pools of connections, by port and client. `run` closes idle connections."""
-
-    def __init__(self) -> None:
-        self._pools: WeakValueDictionary[Hashable, Pool] = WeakValueDictionary()
-        self._in_use: set[Pool] = set()
-
-    def pool(self, key: Hashable) -> Pool:
-        """Return the pool for a port and a client."""
-        pool = self._pools.get(key)
-        if pool is None:
-            pool = self._pools[key] = Pool(self._in_use)
-        return pool
+        idle.append((program, time.monotonic()))
 
     async def run(self) -> None:
         """Close idle connections until cancelled."""
-        loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(_CHECK_S)
-            for pool in tuple(self._in_use):
-                pool.close_unused(loop.time() - _IDLE_S)
+            for key, idle in list(self._idle.items()):
+                while idle and time.monotonic() - idle[0][1] >= _IDLE_S:
+                    idle.pop(0)[0].tunnel.close()
+                if not idle:
+                    del self._idle[key]

@@ -1,6 +1,5 @@
 """Forwards requests to web servers in sandboxes."""
 
-import json
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
@@ -12,7 +11,7 @@ from prism_gateway.answers import (
     RefusedError,
     Scope,
     Send,
-    send_answer,
+    send_json,
     send_problem_page,
 )
 from prism_gateway.cluster import Cluster
@@ -29,7 +28,7 @@ from prism_gateway.ports.entry import (
     replace_name,
     send_cookie,
 )
-from prism_gateway.ports.programs import Program, Programs
+from prism_gateway.ports.programs import Pool, Program
 from prism_gateway.ports.requests import forward_request, has_body
 from prism_gateway.ports.tunnel import Tunnel
 from prism_gateway.ports.waking import open_when_ready, wake
@@ -92,13 +91,13 @@ class PortProxy:
         self._check = check
         self._cluster = cluster
         self._starters = starters
-        self._programs = Programs()
+        self._pool = Pool()
         self._permissions = Permissions(metrics.port_connections)
         self._idle_timeout_s = idle_timeout_s
 
     async def run(self) -> None:
         """Close idle connections until cancelled."""
-        await self._programs.run()
+        await self._pool.run()
 
     def to(self, target: SandboxPort) -> Callable[[Scope, Receive, Send], Awaitable[None]]:
         """Return the proxy for one port, as an ASGI application."""
@@ -129,17 +128,17 @@ class PortProxy:
                     "header Prism-Token",
                 )
             secret = "" if access.is_open else entry.secret
-            pool = self._programs.pool((connection, found, secret))
+            tunnel = Tunnel(connection, found, secret, self._permissions, self._idle_timeout_s)
             if access.new_host:
                 scope[NEW_HOST] = access.new_host
             if (
                 _can_repeat(scope)
-                and (program := pool.take())
+                and (program := self._pool.take(tunnel.key))
                 and await self._reuse(program, scope, receive, send)
             ):
                 return
             try:
-                tunnel = await self._open(connection, found, secret)
+                await self._open(tunnel, connection, found)
             except UnauthenticatedError:
                 if entry.is_link:  # a visitor has no token, and needs none
                     raise bad_link(401, found) from None
@@ -153,10 +152,10 @@ class PortProxy:
             if scope["type"] == "websocket" or is_page(scope):
                 raise RefusedError(502, message) from None
             body = {"sandboxId": target.sandbox, "port": target.port, "code": 502}
-            await send_answer(send, 502, json.dumps({**body, "message": message}).encode())
+            await send_json(send, 502, {**body, "message": message})
             return
         if scope["type"] == "http" and not (entry.wants_cookie and secret):
-            await self._exchange(Program(tunnel, pool), scope, receive, send)
+            await self._exchange(Program(tunnel), scope, receive, send)
             return
         try:
             if scope["type"] == "websocket":
@@ -193,12 +192,12 @@ class PortProxy:
             # A program that ignores a body can take it for the next request. Then the answer would
             # reach another client.
             if is_complete and not has_body(scope):
-                program.pool.release(program)
+                self._pool.release(program)
             else:
                 program.tunnel.close()
 
-    async def _open(self, connection: Connection, target: SandboxPort, secret: str) -> Tunnel:
-        tunnel = Tunnel(connection, target, secret, self._permissions, self._idle_timeout_s)
+    async def _open(self, tunnel: Tunnel, connection: Connection, target: SandboxPort) -> None:
+        """Open a tunnel. Wake the sandbox, or start the program, if that is needed."""
         try:
             await tunnel.open()
         except PrismError as error:
@@ -210,7 +209,6 @@ class PortProxy:
                 await tunnel.open()
             else:
                 raise
-        return tunnel
 
 
 def _can_repeat(scope: Scope) -> bool:

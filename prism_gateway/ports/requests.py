@@ -12,13 +12,15 @@ from prism_gateway.answers import (
     Send,
     read_chunks,
     run_until_first_ends,
+    wait_for_disconnect,
 )
 from prism_gateway.ports import headers
 from prism_gateway.ports.entry import NEW_HOST
 from prism_gateway.ports.programs import Program
 
 #: After this time, the gateway looks whether somebody still waits for the answer, and whether the
-#: sandbox runs. Most answers are complete before, so they need no task for this.
+#: sandbox runs. Most answers are complete before, so they save a task, which would cost a quarter
+#: more CPU time.
 _ORDINARY_S: Final = 0.5
 
 
@@ -62,8 +64,7 @@ async def forward_request(program: Program, scope: Scope, receive: Receive, send
             await program.tunnel.write(size + chunk + (b"\r\n" if is_chunked else b""))
         if is_chunked:
             await program.tunnel.write(b"0\r\n\r\n")
-        while (await receive())["type"] != "http.disconnect":
-            pass
+        await wait_for_disconnect(receive)
 
     await run_until_first_ends(_send_answer(program, send), send_body())
 
@@ -107,7 +108,6 @@ class _Watch:
         with suppress(PrismError):
             if not program.has_answered and not await program.tunnel.is_running():
                 program.tunnel.close()
-        while (await self._receive())["type"] != "http.disconnect":
-            pass
+        await wait_for_disconnect(self._receive)
         self.client_has_gone = True
         program.tunnel.close()

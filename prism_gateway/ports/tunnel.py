@@ -49,7 +49,8 @@ class Tunnel:
             own = replace(connection.config, token=secret)
             self._options["metadata"] = own.metadata
         self._permissions = permissions
-        self._key = (connection, target, secret)
+        #: Equal for tunnels to the same port with the same rights.
+        self.key = (connection, target, secret)
         #: The connection to the agent; None: the data pass a control node.
         self.direct: DirectStream | None = None
         self._stream: RequestStream | None = None
@@ -74,15 +75,15 @@ class Tunnel:
         else:
             await self._open_directly(permissions)
         if permissions is not None:
-            permissions.ways["control" if self.direct is None else "direct"] += 1
+            permissions.ways.labels("control" if self.direct is None else "direct").inc()
 
     async def _open_directly(self, permissions: Permissions) -> None:
         """Open a connection to the agent if possible; otherwise one over a control node."""
-        self.direct = await permissions.connect(self._key)
+        self.direct = await permissions.connect(self.key)
         if self.direct is not None:
             return
-        async with permissions.asking(self._key):
-            self.direct = await permissions.connect(self._key)
+        async with permissions.asking(self.key):
+            self.direct = await permissions.connect(self.key)
             if self.direct is not None:
                 return
             port = await self._call(is_direct=True)
@@ -92,7 +93,7 @@ class Tunnel:
             certificate = self._connection.certificate
             permission = Permission(stream, port, certificate.client if certificate else None)
             sandbox = self._target.sandbox
-            self.direct = await permissions.connect_first(self._key, sandbox, permission)
+            self.direct = await permissions.connect_first(self.key, sandbox, permission)
         if self.direct is None:
             await self._call(is_direct=False)  # this also finds out why it is not possible
 

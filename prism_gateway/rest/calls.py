@@ -13,7 +13,13 @@ from prism_client.failures import Deadline
 from prism_common.errors import InvalidArgumentError, PrismError
 from prism_common.limits import BATCH_ITEMS_MAX
 from prism_common.names import generate_id
-from prism_gateway.answers import Receive, Send, run_until_first_ends, send_answer
+from prism_gateway.answers import (
+    Receive,
+    Send,
+    run_until_first_ends,
+    send_answer,
+    wait_for_disconnect,
+)
 from prism_gateway.rest.errors import describe_error, to_text
 from prism_gateway.rest.messages import write_json
 from prism_gateway.rest.routes import Route
@@ -114,12 +120,6 @@ class Call:
                 await events.send("{}", kind="end", is_last=True)
 
         await run_until_first_ends(send_all(), wait_for_disconnect(receive), events.fill_pauses())
-
-
-async def wait_for_disconnect(receive: Receive) -> None:
-    """Wait until the client of a request has gone."""
-    while (await receive())["type"] != "http.disconnect":
-        pass
 
 
 class _EventSender:

@@ -10,27 +10,8 @@ from google.rpc import code_pb2
 
 from prism_common.errors import PrismError
 from prism_common.rpc.status import to_status
-from prism_gateway.answers import RefusedError
+from prism_gateway.answers import STATUS_OF_CODE, RefusedError, Send, send_answer
 
-#: HTTP status of each code, as google/rpc/code.proto documents it.
-_HTTP_STATUS: Final = {
-    "CANCELLED": 499,
-    "UNKNOWN": 500,
-    "INVALID_ARGUMENT": 400,
-    "DEADLINE_EXCEEDED": 504,
-    "NOT_FOUND": 404,
-    "ALREADY_EXISTS": 409,
-    "PERMISSION_DENIED": 403,
-    "UNAUTHENTICATED": 401,
-    "RESOURCE_EXHAUSTED": 429,
-    "FAILED_PRECONDITION": 400,
-    "ABORTED": 409,
-    "OUT_OF_RANGE": 400,
-    "UNIMPLEMENTED": 501,
-    "INTERNAL": 500,
-    "UNAVAILABLE": 503,
-    "DATA_LOSS": 500,
-}
 #: Codes of the errors that the gateway itself finds, by their HTTP status.
 _CODE: Final = {
     401: "UNAUTHENTICATED",
@@ -47,7 +28,7 @@ def describe_error(error: PrismError) -> tuple[int, dict[str, Any]]:
     """Return the HTTP status of an error, and its JSON."""
     status = to_status(error)
     code = code_pb2.Code.Name(status.code) if status.code in code_pb2.Code.values() else "UNKNOWN"
-    http_status = _HTTP_STATUS.get(code, 500)
+    http_status = STATUS_OF_CODE.get(code, 500)
     if isinstance(error, RefusedError):
         http_status = error.status
         code = _CODE.get(http_status, "INVALID_ARGUMENT")
@@ -85,15 +66,15 @@ def _to_dict(detail: Any) -> dict[str, Any]:
         return {"@type": detail.type_url}
 
 
-def error_answer(error: PrismError) -> tuple[int, list[tuple[bytes, bytes]], bytes]:
-    """Return the status, the headers and the body of the answer for an error."""
+async def send_api_error(send: Send, error: PrismError) -> None:
+    """Answer a request with an error."""
     status, body = describe_error(error)
-    headers = [(b"content-type", b"application/json")]
+    headers = []
     if error.retry_after_s is not None:
         headers.append((b"retry-after", str(math.ceil(error.retry_after_s)).encode()))
     if status == 401:
         headers.append((b"www-authenticate", b"Bearer"))
-    return status, headers, to_text(body).encode()
+    await send_answer(send, status, to_text(body).encode(), headers=headers)
 
 
 def to_text(body: dict[str, Any]) -> str:

@@ -11,7 +11,14 @@ from typing import Final
 from prism.access.v1 import login_pb2 as pb
 
 from prism_common.errors import PrismError, UnauthenticatedError
-from prism_gateway.answers import RefusedError, Scope, Send, send_problem_page
+from prism_gateway.answers import (
+    NO_STORE,
+    RefusedError,
+    Scope,
+    Send,
+    send_answer,
+    send_problem_page,
+)
 from prism_gateway.cluster import Cluster
 from prism_gateway.hosts import Headers
 from prism_gateway.rest.access import COOKIE, find_cookie, make_cookie, read_query
@@ -132,11 +139,5 @@ def _redirect_uri(headers: Headers, *, is_secure: bool) -> str:
 
 
 async def _redirect(send: Send, url: str, *cookies: bytes) -> None:
-    headers = [
-        (b"location", url.encode()),
-        (b"cache-control", b"no-store"),
-        (b"content-length", b"0"),
-    ]
-    headers += [(b"set-cookie", cookie) for cookie in cookies]
-    await send({"type": "http.response.start", "status": 303, "headers": headers})
-    await send({"type": "http.response.body", "body": b""})
+    headers = [(b"location", url.encode()), NO_STORE, *((b"set-cookie", each) for each in cookies)]
+    await send_answer(send, 303, headers=headers)

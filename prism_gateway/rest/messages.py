@@ -1,8 +1,9 @@
 """Converts between JSON or query parameters and protobuf messages."""
 
 import asyncio
+import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -12,9 +13,10 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from prism_common.errors import InvalidArgumentError
-from prism_common.limits import KIB
+from prism_common.limits import BATCH_ITEMS_MAX, KIB
 from prism_common.names import shorten
 from prism_gateway.json_limits import check_json
+from prism_gateway.rest.routes import Route
 
 Result = TypeVar("Result")
 
@@ -83,6 +85,32 @@ def read_json(body: bytes | str, message: Message) -> None:
         raise InvalidArgumentError("the JSON has too many levels") from None
     except (TypeError, ValueError, AttributeError, OverflowError) as error:
         raise InvalidArgumentError(f"the JSON does not fit: {shorten(str(error), 200)}") from None
+
+
+def read_requests(route: Route, body: bytes) -> Sequence[Message]:
+    """Return the messages in the body of a request.
+
+    It is one JSON object. If the RPC has a stream of requests, it can also be an array of them.
+    """
+    request = route.new_request()
+    if route.is_upload or not route.rpc.client_streaming or not body.lstrip().startswith(b"["):
+        if body:
+            target: Any = request if route.body == "*" else getattr(request, route.body)
+            read_json(body, target)
+        return [request]
+    check_json(body)
+    try:
+        parts = json.loads(body)
+    except (ValueError, RecursionError):
+        raise InvalidArgumentError("the body is not valid JSON") from None
+    if len(parts) > BATCH_ITEMS_MAX:
+        raise InvalidArgumentError(f"the body has more than {BATCH_ITEMS_MAX} messages")
+    requests = []
+    for part in parts:
+        message = route.new_request()
+        read_json(json.dumps(part), message)
+        requests.append(message)
+    return requests or [request]
 
 
 def _explain(error: json_format.ParseError) -> InvalidArgumentError:

@@ -1,17 +1,16 @@
 """The REST API: finds the RPC for each request, reads its message, and limits open streams."""
 
-import json
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from google.protobuf.message import Message
 
 from prism_client.aio.connection import Connection
-from prism_common.errors import InvalidArgumentError, PrismError, TooManyCallsError
-from prism_common.limits import BATCH_ITEMS_MAX, MESSAGE_BYTES_MAX
+from prism_common.errors import PrismError, TooManyCallsError
+from prism_common.limits import MESSAGE_BYTES_MAX
 from prism_gateway.answers import Message as Event
 from prism_gateway.answers import (
     Receive,
@@ -21,15 +20,15 @@ from prism_gateway.answers import (
     read_body,
     run_until_first_ends,
     send_answer,
+    wait_for_disconnect,
 )
 from prism_gateway.cluster import Cluster, get_caller
 from prism_gateway.hosts import Headers
-from prism_gateway.json_limits import check_json
 from prism_gateway.rest import logins
 from prism_gateway.rest.access import Access, read_query
-from prism_gateway.rest.calls import Call, continue_after, wait_for_disconnect
-from prism_gateway.rest.errors import error_answer
-from prism_gateway.rest.messages import LARGE_BYTES, convert, read_json, set_field
+from prism_gateway.rest.calls import Call, continue_after
+from prism_gateway.rest.errors import send_api_error
+from prism_gateway.rest.messages import LARGE_BYTES, convert, read_requests, set_field
 from prism_gateway.rest.openapi import describe_api
 from prism_gateway.rest.routes import Route, Router
 from prism_gateway.rest.sessions import Sessions
@@ -89,10 +88,7 @@ class RestApi:
         except PrismError as error:
             if has_begun:
                 raise
-            status, headers, body = error_answer(error)
-            headers.append((b"content-length", str(len(body)).encode()))
-            await send({"type": "http.response.start", "status": status, "headers": headers})
-            await send({"type": "http.response.body", "body": body})
+            await send_api_error(send, error)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         method = scope.get("method", "")  # a WebSocket has none
@@ -132,7 +128,7 @@ async def _answer(
         # It takes much memory, and up to seconds, so strangers must not be able to ask for it.
         await get_caller(connection)
     body = await read_body(receive, limit, is_known=must_know) if has_json else b""
-    requests = await convert(len(body), partial(_read_requests, route, body))
+    requests = await convert(len(body), partial(read_requests, route, body))
     _set_fields(requests[0], scope, variables)
     call = Call(connection, route, requests, headers.get("prism-timeout"))
     if route.is_upload:
@@ -154,32 +150,6 @@ def _set_fields(request: Message, scope: Scope, variables: dict[str, bytes]) -> 
     """Set the fields of a message that are in the query or in the path."""
     for name, value in [*read_query(scope["query_string"]), *variables.items()]:
         set_field(request, name, value)
-
-
-def _read_requests(route: Route, body: bytes) -> Sequence[Message]:
-    """Return the messages in the body of a request.
-
-    It is one JSON object. If the RPC has a stream of requests, it can also be an array of them.
-    """
-    request = route.new_request()
-    if route.is_upload or not route.rpc.client_streaming or not body.lstrip().startswith(b"["):
-        if body:
-            target: Any = request if route.body == "*" else getattr(request, route.body)
-            read_json(body, target)
-        return [request]
-    check_json(body)
-    try:
-        parts = json.loads(body)
-    except (ValueError, RecursionError):
-        raise InvalidArgumentError("the body is not valid JSON") from None
-    if len(parts) > BATCH_ITEMS_MAX:
-        raise InvalidArgumentError(f"the body has more than {BATCH_ITEMS_MAX} messages")
-    requests = []
-    for part in parts:
-        message = route.new_request()
-        read_json(json.dumps(part), message)
-        requests.append(message)
-    return requests or [request]
 
 
 class StreamLimit:

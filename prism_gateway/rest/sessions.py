@@ -11,11 +11,10 @@ from prism.access.v1 import access_pb2, login_pb2
 from prism_common.errors import InvalidArgumentError, PrismError, UnauthenticatedError
 from prism_common.limits import KIB
 from prism_daemon.tokens import is_token
-from prism_gateway.answers import Receive, RefusedError, Scope, Send, read_body
+from prism_gateway.answers import NO_STORE, Receive, RefusedError, Scope, Send, read_body, send_json
 from prism_gateway.cluster import Cluster, get_caller
 from prism_gateway.hosts import Headers
 from prism_gateway.rest.access import COOKIE, Access, find_cookie, make_cookie
-from prism_gateway.rest.errors import to_text
 
 _BODY_BYTES_MAX: Final = 4 * KIB
 #: How long a browser that signs out may wait for the cluster.
@@ -104,10 +103,5 @@ def _read_token(body: bytes) -> str:
 
 
 async def _answer(send: Send, body: dict[str, Any], cookie: bytes = b"") -> None:
-    headers = [(b"content-type", b"application/json"), (b"cache-control", b"no-store")]
-    if cookie:
-        headers.append((b"set-cookie", cookie))
-    text = to_text(body).encode()
-    headers.append((b"content-length", str(len(text)).encode()))
-    await send({"type": "http.response.start", "status": 200, "headers": headers})
-    await send({"type": "http.response.body", "body": text})
+    headers = [NO_STORE, (b"set-cookie", cookie)] if cookie else [NO_STORE]
+    await send_json(send, 200, body, headers)

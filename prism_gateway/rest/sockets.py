@@ -10,7 +10,13 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from prism_common.errors import InvalidArgumentError, PrismError
 from prism_common.limits import CHUNK_BYTES_MAX, MESSAGE_BYTES_MAX
-from prism_gateway.answers import Receive, RefusedError, Send, run_until_first_ends
+from prism_gateway.answers import (
+    Receive,
+    RefusedError,
+    Send,
+    run_until_first_ends,
+    wait_for_disconnect,
+)
 from prism_gateway.cluster import get_caller
 from prism_gateway.rest.calls import PAUSE_S_MAX, Call, add_request_id
 from prism_gateway.rest.errors import describe_error, to_text
@@ -53,14 +59,9 @@ async def serve_watch(call: Call, receive: Receive, send: Send) -> None:
             await send_text((await write_json(response)).decode())
 
     async def forward(receive: Receive, send: Send) -> None:
-        await run_until_first_ends(forward_responses(), _wait_for_close(receive), fill_pauses())
+        await run_until_first_ends(forward_responses(), wait_for_disconnect(receive), fill_pauses())
 
     await _serve(forward, receive, send)
-
-
-async def _wait_for_close(receive: Receive) -> None:
-    while (await receive())["type"] != "websocket.disconnect":
-        pass
 
 
 async def _serve(

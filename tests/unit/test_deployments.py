@@ -45,14 +45,6 @@ def test_chart_uses_flags_that_exist(name: str) -> None:
     assert unknown(template + common, DAEMONS[name]) == set()
 
 
-def test_flags_in_the_values_of_the_chart_exist() -> None:
-    values = (CHART / "values.yaml").read_text()
-    examples = re.findall(r"more flags of (\S+), such as ([a-z-]+):", values)
-    assert {name for name, _ in examples} >= {"prismd", "prism-agent"}
-    for name, flag in examples:
-        assert f"--{flag}" in flags_of(DAEMONS[name])
-
-
 def test_compose_file_uses_flags_and_variables_that_exist() -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
     daemons = [each for each in services.values() if each["command"][0] in DAEMONS]

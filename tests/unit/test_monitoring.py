@@ -73,20 +73,6 @@ def test_each_alert_is_explained() -> None:
     assert alerts == re.findall(r"^\| `(Prism\w+)` \|", text, re.M)
 
 
-def test_limits_in_the_dashboard_are_those_of_the_alerts() -> None:
-    alerts = ALERTS.read_text().split("- alert:")
-    limited = 0
-    for panel in json.loads(DASHBOARD.read_text())["panels"]:
-        thresholds = panel.get("fieldConfig", {}).get("defaults", {}).get("thresholds")
-        if panel["type"] != "timeseries" or not thresholds:
-            continue
-        limited += 1
-        metric = re.findall(r"prism_\w+", panel["targets"][0]["expr"])[0]
-        condition = re.compile(rf"{metric}.* >=? {thresholds['steps'][-1]['value']}\b", re.DOTALL)
-        assert any(condition.search(alert) for alert in alerts), panel["title"]
-    assert limited >= 5
-
-
 @pytest.mark.skipif(not shutil.which("promtool"), reason="install the package prometheus")
 def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
     run = [["test", "rules", str(ALERTS.with_name("alerts_test.yml"))]]

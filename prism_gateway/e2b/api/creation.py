@@ -29,10 +29,6 @@ from prism_gateway.e2b.templates.snapshots import find_snapshot, has_snapshot
 from prism_gateway.e2b.users import USER, add_user
 from prism_gateway.e2b.volumes.names import find_volume
 
-#: Fields that ask for something that Prism does not have.
-_NOT_OFFERED: Final = {
-    "iam": "sandboxes have no identity for other services",
-}
 #: Key of the metadata that chooses the region, since E2B's SDKs have no option for it.
 _REGION: Final = "prism-region"
 #: Release 1 of E2B's packages. They send no token with `run_code`, unlike release 2.
@@ -57,9 +53,10 @@ async def create(
     Raises:
         InvalidArgumentError: A field is invalid, or asks for something that Prism does not have.
     """
-    for name, reason in _NOT_OFFERED.items():
-        if fields.get(name):
-            raise InvalidArgumentError(f"{name}: {reason}", field=name)
+    if fields.get("iam"):
+        raise InvalidArgumentError(
+            "iam: sandboxes have no identity for other services", field="iam"
+        )
     template = get_text(fields, "templateID", TEMPLATE_DEFAULT)
     region = get_texts(fields, "metadata").get(_REGION, "")
     if region:
@@ -79,19 +76,7 @@ async def create(
         network["allow_internet_access"] = False
     if made := make_network(network, has_internet=settings.has_internet):
         request.spec.network.CopyFrom(made)
-    record = Record(
-        metadata=get_texts(fields, "metadata"),
-        template=template,
-        user=program.user,
-        is_open=fields.get("secure") is False,
-        has_open_interpreter=fields.get("secure") is None
-        and bool(_FIRST_RELEASE.match(headers.get("user-agent", ""))),
-        is_private=get_object(fields, "network").get("allowPublicTraffic") is False,
-        pause_s=timeout_s if is_paused else 0,
-        keeps_memory=fields.get("autoPauseMemory") is not False,
-        host=get_text(get_object(fields, "network"), "maskRequestHost"),
-        wakes=is_paused and get_object(fields, "autoResume").get("enabled") is True,
-    )
+    record = _make_record(fields, headers, template, program.user, timeout_s if is_paused else 0)
     # A snapshot has the labels of its sandbox.
     others = without_record(request.spec.labels)
     request.spec.labels.clear()
@@ -179,6 +164,24 @@ async def _give_to_user(
     command = 'for each do [ "$(stat -c %u%a "$each")" != 0755 ] || chown "$0:" "$each"; done'
     await AsyncSandbox(connection, sandbox).run(
         ["/bin/sh", "-c", command, USER, *directories], user="root", check=True
+    )
+
+
+def _make_record(
+    fields: Mapping[str, Any], headers: Mapping[str, str], template: str, user: str, pause_s: int
+) -> Record:
+    return Record(
+        metadata=get_texts(fields, "metadata"),
+        template=template,
+        user=user,
+        is_open=fields.get("secure") is False,
+        has_open_interpreter=fields.get("secure") is None
+        and bool(_FIRST_RELEASE.match(headers.get("user-agent", ""))),
+        is_private=get_object(fields, "network").get("allowPublicTraffic") is False,
+        pause_s=pause_s,
+        keeps_memory=fields.get("autoPauseMemory") is not False,
+        host=get_text(get_object(fields, "network"), "maskRequestHost"),
+        wakes=bool(pause_s) and get_object(fields, "autoResume").get("enabled") is True,
     )
 
 

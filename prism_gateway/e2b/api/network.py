@@ -10,6 +10,7 @@ from prism_client.aio.options import new_request_id
 from prism_client.spec_texts import parse_network
 from prism_common.errors import InvalidArgumentError
 from prism_gateway.answers import RefusedError
+from prism_gateway.e2b.fields import get_list
 from prism_gateway.e2b.settings import EVERYWHERE
 
 _FIELDS: Final = (
@@ -34,7 +35,7 @@ def make_network(network: Mapping[str, Any], *, has_internet: bool) -> pb.Networ
     for name, value in network.items():
         if name not in _FIELDS and value:
             raise InvalidArgumentError(f"network.{name}: is not supported", field=f"network.{name}")
-    denied, allowed = _texts(network, "denyOut"), _texts(network, "allowOut")
+    denied, allowed = get_list(network, "denyOut"), get_list(network, "allowOut")
     if network.get("allow_internet_access") is False:
         denied = [EVERYWHERE]
     if not has_internet:
@@ -63,13 +64,6 @@ def describe_network(network: pb.Network) -> dict[str, Any]:
     if EVERYWHERE in allowed:
         return {"allowOut": [], "denyOut": []}
     return {"allowOut": allowed, "denyOut": [EVERYWHERE]}
-
-
-def _texts(network: Mapping[str, Any], name: str) -> list[str]:
-    found = network.get(name) or []
-    if not isinstance(found, list) or not all(isinstance(each, str) for each in found):
-        raise InvalidArgumentError(f"network.{name}: must be a list of texts")
-    return found
 
 
 async def change_network(

@@ -15,13 +15,13 @@ from prism_client.aio.sandbox import AsyncSandbox, delete_sandbox
 from prism_common.errors import PrismError
 from prism_common.limits import TTL_S_MAX
 from prism_common.regions import HERE
-from prism_gateway.answers import RefusedError, http_status, read_body
+from prism_gateway.answers import RefusedError, http_status
 from prism_gateway.cluster import Cluster, get_sandbox, may_run_programs
 from prism_gateway.e2b.api import listing, measures
 from prism_gateway.e2b.api.creation import create
 from prism_gateway.e2b.api.network import change_network, make_network
 from prism_gateway.e2b.api.shapes import describe, describe_access
-from prism_gateway.e2b.fields import BODY_BYTES_MAX, get_number, parse_object
+from prism_gateway.e2b.fields import get_number, read_fields
 from prism_gateway.e2b.lifecycle import (
     PAUSED_MAX,
     TIMEOUT_DEFAULT_S,
@@ -102,7 +102,7 @@ class SandboxApi:
 
     async def _create(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         connect = partial(self._connect, request)
         sandbox = await create(connect, fields, self._settings, request.headers)
         return JSONResponse(await describe_access(connection, sandbox, self._settings), 201)
@@ -130,7 +130,7 @@ class SandboxApi:
     async def _resume(self, request: Request) -> Response:
         """Continue a paused sandbox, and see to it that it lives at least for the timeout."""
         connection = self._connect(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         timeout_s = get_number(fields, "timeout", 0, TTL_S_MAX) or TIMEOUT_DEFAULT_S
         if not await may_run_programs(connection):
             raise RefusedError(403, "connecting to a sandbox needs a token with the role user")
@@ -149,7 +149,7 @@ class SandboxApi:
 
     async def _set_timeout(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         timeout_s = get_number(fields, "timeout", 0, TTL_S_MAX)
         if timeout_s is None:
             raise RefusedError(400, "timeout: missing")
@@ -160,7 +160,7 @@ class SandboxApi:
     async def _refresh(self, request: Request) -> Response:
         """Extend the life of a sandbox, as old SDKs do all the time."""
         connection = self._connect(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         duration_s = get_number(fields, "duration", 0, 3600) or 15
         sandbox = await get_sandbox(connection, request.path_params["id"])
         end = datetime.now(UTC) + timedelta(seconds=duration_s)
@@ -170,7 +170,7 @@ class SandboxApi:
 
     async def _pause(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         sandbox = await get_sandbox(connection, request.path_params["id"])
         if sandbox.state != pb.SANDBOX_STATE_READY:
             raise RefusedError(409, f"sandbox {sandbox.id} is paused already")
@@ -182,7 +182,7 @@ class SandboxApi:
 
     async def _change_network(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         sandbox = await get_sandbox(connection, request.path_params["id"])
         network = make_network(fields, has_internet=self._settings.has_internet)
         await change_network(connection, sandbox, network)
@@ -190,7 +190,7 @@ class SandboxApi:
 
     async def _fork(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         count = get_number(fields, "count", 1, _FORKS_MAX) or 1
         timeout_s = get_number(fields, "timeout", 1, TTL_S_MAX) or TIMEOUT_DEFAULT_S
         sandbox = await get_sandbox(connection, request.path_params["id"])

@@ -30,9 +30,7 @@ async def describe_access(
     key = await settings.keys.find(connection)
     return {
         **_common(sandbox, settings),
-        "clientID": sandbox.node_name,
         "envdAccessToken": settings.access.token(sandbox.id, key),
-        "domain": settings.domain,
         "trafficAccessToken": settings.access.token(sandbox.id, key, "traffic")
         if is_private
         else None,
@@ -48,8 +46,6 @@ def describe(sandbox: pb.Sandbox, settings: Settings) -> dict[str, Any]:
     record = read_record(sandbox.spec.labels)
     return {
         **_common(sandbox, settings),
-        "clientID": sandbox.node_name,
-        "domain": settings.domain,
         "startedAt": format_time(start),
         "endAt": format_time(end),
         "state": "paused" if is_paused else "running",
@@ -88,4 +84,6 @@ def _common(sandbox: pb.Sandbox, settings: Settings) -> dict[str, Any]:
         "templateID": template,
         "alias": template,
         "envdVersion": ENVD_VERSION,
+        "clientID": sandbox.node_name,
+        "domain": settings.domain,
     }

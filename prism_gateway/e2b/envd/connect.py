@@ -10,13 +10,13 @@ import binascii
 import json
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, TypeVar
 
 import grpc
 
 from prism_common.errors import InvalidArgumentError, PrismError
 from prism_common.limits import MIB
-from prism_gateway.answers import BodyMemory, RefusedError, grpc_code
+from prism_gateway.answers import STATUS_OF_CODE, BodyMemory, RefusedError, grpc_code
 from prism_gateway.e2b.fields import parse_object
 
 #: Input for a command comes in base64, which is a third larger.
@@ -24,25 +24,6 @@ MESSAGE_BYTES_MAX: Final = 16 * MIB
 STREAM_TYPE: Final = "application/connect+json"
 _END: Final = 0b10
 _PREFIX: Final = struct.Struct(">BI")
-#: HTTP status of a simple call that fails, by the name of its code.
-_STATUS: Final = {
-    "canceled": 499,
-    "unknown": 500,
-    "invalid_argument": 400,
-    "deadline_exceeded": 504,
-    "not_found": 404,
-    "already_exists": 409,
-    "permission_denied": 403,
-    "resource_exhausted": 429,
-    "failed_precondition": 400,
-    "aborted": 409,
-    "out_of_range": 400,
-    "unimplemented": 501,
-    "internal": 500,
-    "unavailable": 503,
-    "data_loss": 500,
-    "unauthenticated": 401,
-}
 _CODES_OF_HTTP: Final = {
     400: "invalid_argument",
     401: "unauthenticated",
@@ -65,7 +46,8 @@ def error_code(error: PrismError) -> str:
 def describe_error(error: PrismError) -> tuple[int, dict[str, str]]:
     """Return the HTTP status and the body for a simple call that failed."""
     code = error_code(error)
-    return _STATUS.get(code, 500), {"code": code, "message": error.message}
+    status = STATUS_OF_CODE.get("CANCELLED" if code == "canceled" else code.upper(), 500)
+    return status, {"code": code, "message": error.message}
 
 
 async def read_messages(chunks: AsyncIterator[bytes]) -> AsyncIterator[dict[str, Any]]:
@@ -143,17 +125,10 @@ def to_base64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
-class Received(Generic[Item]):
-    """An item of a stream."""
-
-    def __init__(self, item: Item) -> None:
-        self.item = item
-
-
 async def with_keepalive(
     receive: Callable[[], Awaitable[Item]],
-) -> AsyncIterator[Received[Item] | None]:
-    """Yield what `receive` returns, again and again; None when it takes longer than the interval.
+) -> AsyncIterator[tuple[Item] | None]:
+    """Yield each result of `receive` in a tuple; None when it takes longer than the interval.
 
     The wait goes on meanwhile, so nothing is lost.
     """
@@ -165,9 +140,8 @@ async def with_keepalive(
             if not done:
                 yield None
                 continue
-            (item,) = receiving.result()
-            receiving = None
-            yield Received(item)
+            received, receiving = receiving.result(), None
+            yield received
     finally:
         if receiving is not None:
             receiving.cancel()

@@ -135,9 +135,10 @@ async def watch(call: SandboxCall, request: _Message) -> AsyncGenerator[_Message
             if received is None:
                 yield {"keepalive": {}}
                 continue
-            if received.item is None:  # the directory was removed
+            (events,) = received
+            if events is None:  # the directory was removed
                 return
-            for event in received.item:
+            for event in events:
                 entry: _Message = {}
                 if wants_entry:
                     with suppress(NotFoundError):

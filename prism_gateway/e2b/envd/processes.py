@@ -4,11 +4,9 @@ import zlib
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Final
 
-from google.protobuf.duration_pb2 import Duration
 from google.protobuf.empty_pb2 import Empty
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection
 from prism_client.aio.options import new_request_id
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.streams.requests import RequestStream
@@ -18,7 +16,7 @@ from prism_common.limits import CHUNK_BYTES_MAX
 from prism_common.names import shorten
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.envd.connect import get_bytes, to_base64, with_keepalive
-from prism_gateway.e2b.fields import get_object, get_text, get_texts
+from prism_gateway.e2b.fields import get_list, get_object, get_text, get_texts
 
 _Message = Mapping[str, Any]
 _SIGNALS: Final = {"SIGNAL_SIGTERM": 15, "SIGNAL_SIGKILL": 9, 15: 15, 9: 9}
@@ -35,16 +33,13 @@ def number_of(exec_id: str) -> int:
 async def start(call: SandboxCall, request: _Message) -> AsyncIterator[_Message]:
     """Start a command, and stream its output. It goes on if the client disconnects."""
     process = get_object(request, "process")
-    arguments = process.get("args") or []
-    if not isinstance(arguments, list) or not all(isinstance(each, str) for each in arguments):
-        raise InvalidArgumentError("process.args: must be a list of texts", field="process.args")
     if get_text(request, "tag"):
         raise InvalidArgumentError("tag: commands have no tags here; use the pid", field="tag")
     size = get_object(request, "pty").get("size")
     command = pb.ExecStart(
         sandbox=call.sandbox,
         request_id=new_request_id(),
-        argv=[get_text(process, "cmd"), *arguments],
+        argv=[get_text(process, "cmd"), *get_list(process, "args")],
         env=get_texts(process, "envs"),
         cwd=await call.resolve(get_text(process, "cwd")),
         user=call.user,
@@ -52,9 +47,7 @@ async def start(call: SandboxCall, request: _Message) -> AsyncIterator[_Message]
         terminal=None if size is None else _parse_size(size),
     )
     if call.timeout_s is not None:
-        duration = Duration()
-        duration.FromNanoseconds(int(call.timeout_s * 1e9))
-        command.timeout.CopyFrom(duration)
+        command.timeout.FromNanoseconds(int(call.timeout_s * 1e9))
     stream = ExecStream(
         call.connection, call.sandbox, command, skips_unread=True, may_lose_input=True
     )
@@ -84,7 +77,7 @@ async def _follow(stream: ExecStream, *, has_terminal: bool) -> AsyncIterator[_M
             if received is None:
                 yield {"event": {"keepalive": {}}}
                 continue
-            part = received.item
+            (part,) = received
             if isinstance(part, pb.ExecExit):
                 yield {"event": {"end": _describe_end(part)}}
                 return
@@ -148,9 +141,7 @@ async def stream_input(call: SandboxCall, requests: AsyncIterator[_Message]) -> 
 async def close_stdin(call: SandboxCall, request: _Message) -> _Message:
     """Close the standard input of a command."""
     found = await _find(call, request)
-    await send_input(
-        call.connection, call.sandbox, found.exec_id, [pb.AttachExecRequest(stdin_eof=Empty())]
-    )
+    await _attach(call, found.exec_id, [pb.AttachExecRequest(stdin_eof=Empty())])
     return {}
 
 
@@ -158,9 +149,7 @@ async def update(call: SandboxCall, request: _Message) -> _Message:
     """Change the size of a command's terminal."""
     size = _parse_size(get_object(get_object(request, "pty"), "size"))
     found = await _find(call, request)
-    await send_input(
-        call.connection, call.sandbox, found.exec_id, [pb.AttachExecRequest(resize=size)]
-    )
+    await _attach(call, found.exec_id, [pb.AttachExecRequest(resize=size)])
     return {}
 
 
@@ -182,7 +171,7 @@ async def _send(call: SandboxCall, exec_id: str, data: bytes) -> None:
         pb.AttachExecRequest(stdin=data[begin : begin + CHUNK_BYTES_MAX])
         for begin in range(0, len(data), CHUNK_BYTES_MAX)
     ]
-    await send_input(call.connection, call.sandbox, exec_id, parts)
+    await _attach(call, exec_id, parts)
 
 
 def _input_of(message: _Message) -> bytes:
@@ -216,8 +205,8 @@ def _parse_size(size: object) -> pb.WindowSize:
     return pb.WindowSize(rows=min(rows, 65535), columns=min(columns, 65535))
 
 
-async def send_input(
-    connection: Connection, sandbox: str, exec_id: str, requests: Sequence[pb.AttachExecRequest]
+async def _attach(
+    call: SandboxCall, exec_id: str, requests: Sequence[pb.AttachExecRequest]
 ) -> None:
     """Send requests to a command, such as input, and return when it has got them.
 
@@ -227,15 +216,15 @@ async def send_input(
         RemoteError: The command has ended, or the connection broke.
         UnreachableError: No control node accepts a connection.
     """
-    link = await connection.connect(Deadline(connection.timeout_s))
-    call = RequestStream(connection, link, link.stubs.sandboxes.AttachExec())
-    start = pb.AttachStart(sandbox=sandbox, exec_id=exec_id, input_only=True)
+    link = await call.connection.connect(Deadline(call.connection.timeout_s))
+    stream = RequestStream(call.connection, link, link.stubs.sandboxes.AttachExec())
+    start = pb.AttachStart(sandbox=call.sandbox, exec_id=exec_id, input_only=True)
     try:
         for request in (pb.AttachExecRequest(start=start), *requests):
-            if not await call.write(request):
+            if not await stream.write(request):
                 return  # the command has ended
-        await call.end()
-        while await call.read() is not None:
+        await stream.end()
+        while await stream.read() is not None:
             pass
     finally:
-        call.cancel()
+        stream.cancel()

@@ -1,6 +1,5 @@
 """Answers the requests that E2B's SDKs send to the `envd` of a sandbox."""
 
-import json
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import partial
@@ -22,6 +21,7 @@ from prism_gateway.answers import (
     read_chunks,
     send_answer,
     send_error,
+    send_json,
     send_stream,
 )
 from prism_gateway.cluster import Cluster, get_sandbox
@@ -56,6 +56,7 @@ _STREAMS: Final[dict[str, Callable[[SandboxCall, _Message], AsyncIterator[_Messa
     "/process.Process/Connect": processes.connect,
     "/filesystem.Filesystem/WatchDir": filesystem.watch,
 }
+_CONNECT_TYPES: Final = ("application/json", connect.STREAM_TYPE)
 _STREAM_INPUT: Final = "/process.Process/StreamInput"
 
 
@@ -104,8 +105,7 @@ class Envd:
             if gone := await _find_end(connection, sandbox_id, error):
                 await _answer_gone(send, name, gone)
             elif path in self._calls or path in _STREAMS or path == _STREAM_INPUT:
-                status, description = connect.describe_error(error)
-                await send_answer(send, status, json.dumps(description).encode())
+                await send_json(send, *connect.describe_error(error))
             else:
                 await send_error(send, error)
 
@@ -136,24 +136,24 @@ class Envd:
                 await transfers.download(call, query.get("path", ""), receive, send)
             else:
                 written = await transfers.upload(call, query.get("path", ""), headers, receive)
-                await send_answer(send, 200, written)
+                await send_json(send, 200, written)
         elif path == "/metrics":
-            await send_answer(
-                send, 200, json.dumps(await _metrics(connection, sandbox_id)).encode()
-            )
+            await send_json(send, 200, await _metrics(connection, sandbox_id))
         elif path == "/envs":
             sandbox = await get_sandbox(connection, sandbox_id)
-            await send_answer(send, 200, json.dumps(dict(sandbox.spec.env)).encode())
-        elif headers.get("content-type").partition(";")[0] not in (
-            "application/json",
-            connect.STREAM_TYPE,
-        ):
+            await send_json(send, 200, dict(sandbox.spec.env))
+        elif headers.get("content-type").partition(";")[0] in _CONNECT_TYPES:
+            await self._serve_connect(call, path, receive, send)
+        else:
             raise RefusedError(415, "use the Connect protocol with JSON")
-        elif path in self._calls:
+
+    async def _serve_connect(
+        self, call: SandboxCall, path: str, receive: Receive, send: Send
+    ) -> None:
+        """Answer a call of the Connect protocol."""
+        if path in self._calls:
             body = await read_body(receive, connect.MESSAGE_BYTES_MAX, is_known=True)
-            request = parse_object(body)
-            answer = await self._calls[path](call, request)
-            await send_answer(send, 200, json.dumps(answer, ensure_ascii=False).encode())
+            await send_json(send, 200, await self._calls[path](call, parse_object(body)))
         elif path in _STREAMS:
             requests = connect.read_messages(read_chunks(receive))
             first = await anext(requests, None)
@@ -213,8 +213,7 @@ class Envd:
 
 
 async def _answer_gone(send: Send, name: str, error: PrismError) -> None:
-    body = {"sandboxId": name, "message": error.message, "code": 502}
-    await send_answer(send, 502, json.dumps(body).encode())
+    await send_json(send, 502, {"sandboxId": name, "message": error.message, "code": 502})
 
 
 def _was_killed(message: _Message) -> bool:

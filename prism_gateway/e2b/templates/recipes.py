@@ -9,7 +9,7 @@ from typing import Any, Final
 from prism_common.dockerfile.words import quote
 from prism_common.errors import InvalidArgumentError
 from prism_common.names import shorten, validate_user
-from prism_gateway.e2b.fields import get_text
+from prism_gateway.e2b.fields import get_list, get_text
 from prism_gateway.e2b.templates.labels import LABEL, Details, write_label
 from prism_gateway.e2b.users import HOME, LOCKED, SUDOERS, USER
 
@@ -106,9 +106,7 @@ def make_recipe(image: str, fields: Mapping[str, Any], details: Details) -> Reci
         try:
             if not isinstance(step, dict):
                 raise InvalidArgumentError("must be an object")
-            arguments = step.get("args") or []
-            if not all(isinstance(each, str) for each in arguments):
-                raise InvalidArgumentError("args: must be a list of texts")
+            arguments = get_list(step, "args")
             title = " ".join([get_text(step, "type"), *arguments])
             titles.append(" ".join(title.split())[:_TITLE_MAX])
             writer.translate(number, get_text(step, "type"), arguments, get_text(step, "filesHash"))

@@ -14,9 +14,9 @@ from prism_client.aio.options import SandboxOptions
 from prism_common.errors import InvalidArgumentError, NotFoundError
 from prism_common.image_names import DOCKER_HUB, parse_image
 from prism_common.names import HOST_IMAGE, shorten
-from prism_gateway.answers import RefusedError, read_body, read_chunks
+from prism_gateway.answers import RefusedError, read_chunks
 from prism_gateway.cluster import Cluster, may_run_programs, public_id
-from prism_gateway.e2b.fields import BODY_BYTES_MAX, get_number, get_text, parse_limit, parse_object
+from prism_gateway.e2b.fields import get_number, get_text, parse_limit, read_fields
 from prism_gateway.e2b.settings import EVERYWHERE, OWN_TEMPLATES, Settings
 from prism_gateway.e2b.templates import records
 from prism_gateway.e2b.templates.builds import Build, Builds
@@ -88,7 +88,7 @@ class Templates:
 
     async def _create(self, request: Request) -> Response:
         connection = await self._authorize(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         given = get_text(fields, "name") or get_text(fields, "alias")
         name = without_tag(given)
         tag = given.removeprefix(name).removeprefix(":")
@@ -137,7 +137,7 @@ class Templates:
 
     async def _start(self, request: Request) -> Response:
         connection = await self._authorize(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         build = await self._builds.find(connection, request.path_params["build"])
         cpu, memory = build.details.cpu, build.details.memory
         start, ready = get_text(fields, "startCmd"), get_text(fields, "readyCmd")
@@ -205,7 +205,7 @@ class Templates:
 
     async def _assign_tags(self, request: Request) -> Response:
         connection = await self._authorize(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         target, tags = get_text(fields, "target"), _get_tags(fields)
         name, image = without_tag(target), to_image(target)
         images = [_new_image(name, each) for each in tags]
@@ -219,7 +219,7 @@ class Templates:
 
     async def _remove_tags(self, request: Request) -> Response:
         connection = await self._authorize(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         name = get_text(fields, "name")
         for image in [to_image(name, tag) for tag in _get_tags(fields)]:
             await _get_image(connection, image)

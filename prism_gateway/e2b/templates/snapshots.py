@@ -12,9 +12,8 @@ from prism_client.aio.options import new_request_id
 from prism_client.aio.regions import ask_regions
 from prism_common.errors import InvalidArgumentError, NotFoundError
 from prism_common.regions import HERE
-from prism_gateway.answers import read_body
 from prism_gateway.cluster import get_sandbox, split_public_id
-from prism_gateway.e2b.fields import BODY_BYTES_MAX, get_text, parse_limit, parse_object
+from prism_gateway.e2b.fields import get_text, parse_limit, read_fields
 from prism_gateway.e2b.templates.names import to_snapshot
 
 
@@ -56,7 +55,7 @@ class Snapshots:
 
     async def _create(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         sandbox = await get_sandbox(connection, request.path_params["id"])
         name = get_text(fields, "name")
         saved = await create_snapshot(connection, sandbox.id, new_request_id(), to_snapshot(name))

@@ -16,9 +16,9 @@ from prism_client.aio.models import to_datetime
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_common.errors import AlreadyExistsError, InvalidArgumentError, NotFoundError
 from prism_common.names import shorten
-from prism_gateway.answers import RefusedError, read_body, read_chunks
+from prism_gateway.answers import RefusedError, read_chunks
 from prism_gateway.cluster import Cluster
-from prism_gateway.e2b.fields import BODY_BYTES_MAX, format_time, get_number, parse_object
+from prism_gateway.e2b.fields import format_time, get_number, read_fields
 from prism_gateway.e2b.file_streams import send_file, write_file
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.volumes import host
@@ -129,7 +129,7 @@ class VolumeContents:
 
     async def _update(self, request: Request) -> Response:
         file = await self._open(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         await file.stat()
         await file.set_attributes(fields)
         return JSONResponse(_describe(await file.stat()))

@@ -11,9 +11,9 @@ from starlette.routing import Route
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.volumes import list_volumes
-from prism_gateway.answers import RefusedError, read_body
+from prism_gateway.answers import RefusedError
 from prism_gateway.cluster import get_caller
-from prism_gateway.e2b.fields import BODY_BYTES_MAX, get_text, parse_object
+from prism_gateway.e2b.fields import get_text, read_fields
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.volumes import host
 from prism_gateway.e2b.volumes.names import find_volume, public_id
@@ -42,7 +42,7 @@ class Volumes:
 
     async def _create(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = parse_object(await read_body(request.receive, BODY_BYTES_MAX))
+        fields = await read_fields(request)
         wanted = pb.CreateVolumeRequest(name=get_text(fields, "name"))
         made = await connection.call(lambda stubs: stubs.volumes.CreateVolume, wanted)
         return JSONResponse(await self._describe(connection, made), 201)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from prism_common.archive import local, portable
-from prism_common.archive.entry import BLOCK, Entry, checksum
+from prism_common.archive.entry import BLOCK, Entry
 from prism_common.archive.reader import ArchiveError, ArchiveReader
 
 #: An archive that arrives in pieces of this size must mean the same.
@@ -47,7 +47,7 @@ def _with_checksums(data: bytes) -> bytes:
     """Correct the checksum of each header. Otherwise, hardly any change would get past it."""
     blocks = [data[at : at + BLOCK] for at in range(0, len(data), BLOCK)]
     return b"".join(
-        block[:148] + b"%07o\0" % (checksum(block[:148] + b" " * 8 + block[156:])) + block[156:]
+        block[:148] + b"%07o\0" % (sum(block[:148] + b" " * 8 + block[156:])) + block[156:]
         if len(block) == BLOCK and block[257:262] == b"ustar"
         else block
         for block in blocks

@@ -5,7 +5,6 @@ import os
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_agent.execs import streams
 from prism_agent.execs.streams import encode_outputs
 from prism_agent.supervisor import protocol
 from prism_agent.supervisor.output_ring import Ring
@@ -35,8 +34,7 @@ def _read(ring: Ring) -> None:
         if not outputs:
             return
         assert after > offset
-        for output in outputs:
-            streams._log_response("id", output)
+        assert all(each.stream in pb.OutputStream.values() for each in outputs)
         size = sum(len(each.data) for each in outputs)
         for sequence in (0, outputs[0].sequence):
             sent = [pb.ExecResponse.FromString(each) for each in encode_outputs(outputs, sequence)]

@@ -10,7 +10,7 @@ from prism_gateway.hosts import Headers, find_sandbox_port
 from prism_gateway.ports import headers
 from prism_gateway.ports.entry import find_entry
 from prism_gateway.ports.paths import enter_path
-from prism_gateway.ports.programs import Pool, Program
+from prism_gateway.ports.programs import Program
 
 _DOMAIN = "example.org"
 
@@ -79,4 +79,4 @@ async def _forward(program: Program, method: str) -> None:
 def _read_answer(data: bytes, method: str) -> None:
     tunnel: Any = _Tunnel(data)
     with contextlib.suppress(StopIteration):  # it waits for nothing
-        _forward(Program(tunnel, Pool(set())), method).send(None)
+        _forward(Program(tunnel), method).send(None)

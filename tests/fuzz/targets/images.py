@@ -6,9 +6,7 @@ import json
 import tempfile
 from pathlib import Path
 
-import msgspec
-
-from prism_agent.images import pull, storage
+from prism_agent.images import storage
 from prism_agent.images.archive import open_archive, read_archive
 from prism_agent.images.commits import layout
 from prism_agent.images.worker import tasks
@@ -30,14 +28,14 @@ def run(data: bytes) -> None:
         assert not list(scratch.iterdir())
     # These functions say that they raise ValueError.
     with contextlib.suppress(ValueError):
-        pull._parse(data)
-    with contextlib.suppress(ValueError):
         layout.layer_digests(data)
     with contextlib.suppress(ValueError):
-        found = msgspec.json.decode(data, type=storage._ConfigFile)
-        config = storage._convert_config(found.config or storage._ContainerConfig())
+        _, config = storage.parse_config(data)
         assert config.working_directory[:1] in ("", "/")
         assert "\0" not in "".join((*config.command, *config.entrypoint, config.user))
     request = {"base": data.decode(errors="replace"), "changes": ["ENV A=1"], "settings": ""}
-    with contextlib.suppress(PrismError, *tasks._DAMAGED):
+    # These errors end only the worker process.
+    with contextlib.suppress(
+        PrismError, ValueError, RecursionError, LookupError, TypeError, AttributeError
+    ):
         tasks.configure(io.BytesIO(json.dumps(request).encode()))

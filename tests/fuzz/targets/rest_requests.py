@@ -6,9 +6,8 @@ from google.protobuf.message import Message
 
 from prism_common.errors import PrismError
 from prism_gateway.rest.access import read_query
-from prism_gateway.rest.messages import read_json, set_field, to_json
+from prism_gateway.rest.messages import read_json, read_requests, set_field, to_json
 from prism_gateway.rest.routes import Router
-from prism_gateway.rest.service import _read_requests
 
 _router = Router()
 
@@ -20,7 +19,7 @@ def run(data: bytes) -> None:
     with contextlib.suppress(PrismError):
         route, variables = _router.find(method, path)
         has_json = route.body and not route.is_upload
-        requests = _read_requests(route, body if has_json else b"")
+        requests = read_requests(route, body if has_json else b"")
         for pair in (*read_query(query.encode("latin-1")), *variables.items()):
             with contextlib.suppress(PrismError):
                 set_field(requests[0], *pair)

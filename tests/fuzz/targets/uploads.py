@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
 from prism_common.errors import PrismError
-from prism_gateway.e2b.envd import transfers
+from prism_gateway.e2b.envd import bodies
 from prism_gateway.e2b.envd.connect import get_bytes, read_messages
 
 _BOUNDARY = b"b"
@@ -14,27 +14,6 @@ _BOUNDARY = b"b"
 _PIECE_BYTES = 7
 #: Most that gzip can make of a byte.
 _UNPACKED_MAX = 1100
-
-
-class _Writer:
-    """Collects the files instead of writing them."""
-
-    def __init__(self) -> None:
-        self.files: list[list[Any]] = []
-        self._is_open = False
-
-    async def begin(self, path: str) -> None:
-        assert not self._is_open
-        self._is_open = True
-        self.files.append([path, b""])
-
-    async def write(self, data: bytes) -> None:
-        assert self._is_open
-        self.files[-1][1] += data
-
-    async def finish(self) -> None:
-        assert self._is_open
-        self._is_open = False
 
 
 async def _pieces(data: bytes, size: int) -> AsyncIterator[bytes]:
@@ -53,14 +32,12 @@ async def _read_messages(chunks: AsyncIterator[bytes]) -> list[Any]:
 
 
 async def _read_parts(chunks: AsyncIterator[bytes]) -> list[Any]:
-    writer: Any = _Writer()
-    await transfers._write_parts(writer, "", _BOUNDARY, chunks)
-    files: list[Any] = writer.files
-    return files
+    files = bodies.read_files(_BOUNDARY, chunks)
+    return [(name, b"".join([data async for data in content])) async for name, content in files]
 
 
 async def _unpack(chunks: AsyncIterator[bytes]) -> list[Any]:
-    return [b"".join([data async for data in transfers._unpack(chunks)])]
+    return [b"".join([data async for data in bodies.unpack_gzip(chunks)])]
 
 
 _READERS: tuple[Callable[[AsyncIterator[bytes]], Coroutine[Any, Any, list[Any]]], ...] = (

@@ -26,10 +26,13 @@ class Handler(BaseHTTPRequestHandler):
         self.send_header("Clear-Site-Data", '"cookies"')
         self.send_header("Service-Worker-Allowed", "/")
         self.send_header("Access-Control-Allow-Credentials", "true")
+        self.send_header("Secure-Session-Registration", "(ES256)")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
         self.close_connection = self.close_connection or self.path == "/hangup"
+
+    do_POST = do_GET  # noqa: N815 - it reads no body
 
 
 if __name__ == "__main__":

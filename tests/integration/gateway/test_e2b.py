@@ -100,6 +100,9 @@ def test_files_belong_to_the_user(gateway: GatewayClient, sandbox: E2BSandbox) -
     headers["Content-Type"] = "multipart/form-data; boundary=x"
     assert len(gateway.request("POST", "/files", body, headers).json) == 2
     assert sandbox.run("cat one two")[1] == "12"
+    # A file appears only when it is complete.
+    assert gateway.request("POST", "/files", parts % (b"half", b"1"), headers).status == 400
+    assert sandbox.run("test -e half")[0] == 1
     body = b'--x\r\nContent-Disposition: form-data; name="file"\r\n\r\n3\r\n--x--\r\n'
     assert gateway.request("POST", "/files?path=three", body, headers).json[0]["name"] == "three"
 

@@ -98,6 +98,7 @@ async def test_a_port_needs_a_token_of_its_project(setup: Setup) -> None:
     refused = setup.get()
     assert refused.status == 401
     assert f"prismctl sandbox url {setup.sandbox.id} 8000" in refused.json["message"]
+    assert setup.get(**BROWSER).headers["content-type"].startswith("text/html")
     own = {"Authorization": "Basic eDp5", "Cookie": "a=1; prism-session=x"}
     answer = setup.get("/x?y=1", PORT, Prism_Token=setup.user, Prism_Project="blue", **own)
     assert answer.status == 200
@@ -110,6 +111,16 @@ async def test_a_port_needs_a_token_of_its_project(setup: Setup) -> None:
     assert setup.get(Prism_Token=damaged).status == 401
     assert setup.get(Authorization=f"Bearer {setup.user}").status == 401
     assert setup.get(Prism_Token="é").status == 401
+
+
+async def test_each_request_of_a_load_balancer_is_checked(setup: Setup) -> None:
+    with contextlib.closing(http.client.HTTPConnection(setup.gateway.address, timeout=60)) as one:
+        for token, status in ((setup.user, 200), ("", 401), (setup.stranger, 403)) * 2:
+            one.request("GET", "/", headers={"Host": setup.host(), "Prism-Token": token})
+            answer = one.getresponse()
+            answer.read()
+            assert answer.status == status
+    assert b'way="direct"' in setup.gateway.request("GET", "/metrics").body
 
 
 async def test_names_of_sandboxes_need_a_token_of_their_project(setup: Setup) -> None:
@@ -159,7 +170,9 @@ async def test_a_changed_or_expired_signature_opens_nothing(setup: Setup, slack:
     ]
     for text in forged:
         for port_number in (PORT, OTHER_PORT):
-            assert setup.get(f"/?prism-ticket={text}", port_number).status in (401, 403)
+            refused = setup.get(f"/?prism-ticket={text}", port_number)
+            assert refused.status in (401, 403)
+            assert "get a new one with `prismctl sandbox url" in refused.json["message"]
     # The ticket allows no other call.
     assert setup.gateway.request("GET", "/e2b/sandboxes", None, {"X-API-Key": ticket}).status == 401
     short = await setup.ticket(ttl=slack)
@@ -198,26 +211,11 @@ async def test_a_connection_serves_several_requests_of_one_client(setup: Setup) 
     assert connection("/hangup", setup.user) == first
     assert connection("/", setup.user) != first
     assert connection("/", setup.operator) != connection("/", setup.user)
-
-
-async def test_connections_lead_directly_to_the_node(setup: Setup) -> None:
-    def connections(way: str) -> float:
-        text = setup.gateway.request("GET", "/metrics").body.decode()
-        found = re.search(rf'prism_gateway_port_connections_total{{way="{way}"}} (\S+)', text)
-        return float(found[1]) if found else 0
-
-    before = connections("direct"), connections("control")
-    with contextlib.closing(
-        http.client.HTTPConnection(setup.gateway.address, timeout=60)
-    ) as client:
-        # One connection, as that of a load balancer, for requests of several users.
-        for token, status in ((setup.user, 200), ("", 401), (setup.stranger, 403)) * 3:
-            client.request("GET", "/hangup", headers={"Host": setup.host(), "Prism-Token": token})
-            answer = client.getresponse()
-            answer.read()
-            assert answer.status == status
-    assert connections("direct") > before[0]
-    assert connections("control") == before[1]
+    # The program takes a body for the next request, whose answer another visitor would get.
+    headers = {"Host": setup.host(), "Prism-Token": setup.user}
+    hidden = b"GET /hidden HTTP/1.1\r\nHost: a\r\nX: "
+    posted = setup.gateway.request("POST", "/", hidden, headers).json
+    assert connection("/", setup.user) != posted["connection"]
 
 
 async def test_a_path_has_no_rights_on_the_gateways_host(setup: Setup) -> None:
@@ -235,7 +233,7 @@ async def test_a_path_has_no_rights_on_the_gateways_host(setup: Setup) -> None:
     assert policy == "sandbox allow-scripts allow-forms allow-popups allow-downloads"
     assert not {
         "access-control-allow-credentials", "clear-site-data", "service-worker-allowed",
-        "set-cookie",
+        "set-cookie", "secure-session-registration",
     } & page.headers.keys()  # fmt: skip
     assert get(f"{inside}/redirect").headers["location"] == f"{inside}/elsewhere"
     assert get(f"{inside}/sw.js", **{"Service-Worker": "script"}).status == 403

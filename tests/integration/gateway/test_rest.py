@@ -48,6 +48,8 @@ def test_sandboxes_are_created_listed_changed_and_deleted(gateway: GatewayClient
         "POST", "/v1/sandboxes", {"name": "life", "spec": {"labels": {"a": "b"}}}
     )
     assert made.status == 200
+    wrong = gateway.request("POST", "/v1/sandboxes", {"spec": {"limits": {"cpu": 1}}})
+    assert wrong.json["error"]["message"] == "spec.limits.cpu: there is no such field"
     changed = gateway.request("PATCH", path, {"labels": {"a.example/c": "d"}})
     assert changed.json["spec"]["labels"] == {"a": "b", "a.example/c": "d"}
     for selector in ("labelSelector.a.example/c=d", "labelSelector%5Ba.example/c%5D=d"):
@@ -183,12 +185,9 @@ def test_websocket_reports_errors_as_a_message(gateway: GatewayClient, sandbox: 
             last = list(iter(terminal.receive, None))[-1]
             assert terminal.close_code == code
             assert ("error" in last) == (code != 1000)
-    with SocketClient(gateway.address, "/v1/sandboxes/none/execs") as terminal:
-        terminal.send({"start": {"argv": ["true"]}})
-        assert terminal.receive()["error"]["code"] == 404
-    page = {"Origin": "http://evil.example"}
-    with SocketClient(gateway.address, f"{sandbox}/execs", page) as terminal:
-        assert terminal.status == 403
+    for path, status in (("/session", 400), ("/metrics", 404)):
+        with SocketClient(gateway.address, path) as other:
+            assert other.status == status
 
 
 def test_watches_are_websockets_too(gateway: GatewayClient, sandbox: str) -> None:
@@ -204,9 +203,6 @@ def test_watches_are_websockets_too(gateway: GatewayClient, sandbox: str) -> Non
         assert watch.receive()["error"]["code"] == 404
         assert watch.receive() is None
         assert watch.close_code == 4404
-    page = {"Origin": "http://evil.example"}
-    with SocketClient(gateway.address, "/v1/cluster:watch", page) as watch:
-        assert watch.status == 403
 
 
 def test_messages_of_websockets_cannot_be_compressed(gateway: GatewayClient) -> None:
@@ -223,42 +219,26 @@ def test_messages_of_websockets_cannot_be_compressed(gateway: GatewayClient) -> 
     assert "sec-websocket-extensions" not in answer.headers
 
 
-@pytest.mark.parametrize(
-    ("headers", "status"),
-    [
-        ({}, 200),
-        ({"Origin": "http://evil.example"}, 403),
-        ({"Sec-Fetch-Site": "cross-site"}, 403),
-        ({"Host": "evil.example"}, 403),
-        # Everybody can write a text that looks like a token, and an open cluster accepts it.
-        ({"Host": "evil.example", "Authorization": "Bearer abc"}, 403),
-    ],
-)
-def test_web_pages_cannot_use_an_open_cluster(
-    gateway: GatewayClient, headers: dict[str, str], status: int
-) -> None:
-    assert gateway.request("GET", "/v1/sandboxes", None, headers).status == status
-
-
-def test_web_pages_cannot_guess_the_names_of_sandboxes_in_an_open_cluster(
-    gateway: GatewayClient, sandbox: str
-) -> None:
-    name = sandbox.rpartition("/")[2]
+def test_web_pages_cannot_use_an_open_cluster(gateway: GatewayClient, sandbox: str) -> None:
     # Everybody can write a text that looks like a token, and an open cluster accepts it.
-    token = {"Prism-Token": create_token()}
-    page = gateway.request("GET", f"/ports/{name}/8000/", None, {"Origin": "null", **token})
-    rebound = {"Host": "evil.example", "E2b-Sandbox-Id": name, "E2b-Sandbox-Port": "8000"}
-    assert page.status == gateway.request("GET", "/", None, rebound | token).status == 401
-    assert f"prismctl sandbox url {name} 8000" in page.json["message"]
-
-
-def test_web_pages_cannot_use_the_api_of_e2b(gateway: GatewayClient) -> None:
-    def status(host: str) -> int:
-        headers = {"Host": host, "X-API-Key": "e2b_00"}
-        return gateway.request("GET", "/e2b/sandboxes", None, headers).status
-
-    assert [status(host) for host in (gateway.address, "gateway:8080")] == [200, 200]
-    assert status("evil.example:8080") == 403
+    token, evil = create_token(), {"Host": "evil.example"}
+    for path, headers, status in (
+        ("/v1/sandboxes", {"Origin": "http://evil.example"}, 403),
+        ("/v1/sandboxes", evil | {"Authorization": f"Bearer {token}"}, 403),
+        ("/e2b/sandboxes", evil | {"X-API-Key": token}, 403),
+        # Names of sandboxes can be guessed.
+        ("/ports/rest/8000/", {"Origin": "null", "Prism-Token": token}, 401),
+        (
+            "/",
+            evil | {"E2b-Sandbox-Id": "rest", "E2b-Sandbox-Port": "80", "Prism-Token": token},
+            401,
+        ),
+    ):
+        assert gateway.request("GET", path, None, headers).status == status, (path, headers)
+    with SocketClient(
+        gateway.address, f"{sandbox}/execs", {"Origin": "http://evil.example"}
+    ) as page:
+        assert page.status == 403
 
 
 def test_hostile_requests_are_refused(gateway: GatewayClient) -> None:
@@ -268,10 +248,15 @@ def test_hostile_requests_are_refused(gateway: GatewayClient) -> None:
     assert gateway.request("GET", "/healthz", None, two_lengths).status == 400
     twice = "prism-project=a&prism-project=b"
     assert gateway.request("GET", f"/v1/sandboxes?{twice}").status == 400
-    assert gateway.request("GET", "/v1/sandboxes/%ff").status == 400
+    for rest in ("/%ff", "?%ff=1", "?" + "pageSize=1&" * 1000):
+        assert gateway.request("GET", f"/v1/sandboxes{rest}").status == 400
+    assert gateway.request("GET", "/assets/../index.html").status == 404
 
 
-def test_description_is_served(gateway: GatewayClient) -> None:
+def test_description_and_console_are_served(gateway: GatewayClient) -> None:
     description = gateway.request("GET", "/openapi.json").json
     operation = description["paths"]["/v1/sandboxes/{sandbox}:stop"]["post"]
     assert operation["summary"] == "Ends all processes of a READY sandbox"
+    page = gateway.request("GET", "/").headers
+    assert "script-src 'self';" in page["content-security-policy"]
+    assert gateway.request("GET", "/", None, {"If-None-Match": page["etag"]}).status == 304

@@ -63,7 +63,7 @@ def common_flags(collector: Collector) -> tuple[str, ...]:
     return (f"--traces=http://127.0.0.1:{collector.server_port}",)
 
 
-def test_trace_follows_a_create_and_an_exec_to_the_node(
+def test_trace_follows_a_create_an_exec_and_a_batch_to_the_node(
     gateway: GatewayClient, collector: Collector
 ) -> None:
     parent = {"traceparent": f"00-{TRACE}-00f067aa0ba902b7-01"}
@@ -82,11 +82,7 @@ def test_trace_follows_a_create_and_an_exec_to_the_node(
         ("prism-agent", "AgentService/Exec"),
     }
     harness.wait_for(f"{wanted}", lambda: wanted <= collector.spans())
-
-
-def test_trace_follows_a_batch_to_the_node(gateway: GatewayClient, collector: Collector) -> None:
     parent = {"traceparent": f"00-{TRACE_OF_BATCH}-00f067aa0ba902b7-01"}
-    answer = gateway.request("POST", "/v1/sandboxes:batchCreate", {"requests": [{}]}, parent)
-    assert answer.status == 200, answer.body
-    wanted = {("prismd", "commit"), ("prism-agent", "start sandbox")}
-    harness.wait_for(f"{wanted}", lambda: wanted <= collector.spans(TRACE_OF_BATCH))
+    gateway.request("POST", "/v1/sandboxes:batchCreate", {"requests": [{}]}, parent)
+    start = ("prism-agent", "start sandbox")
+    harness.wait_for("the batch", lambda: start in collector.spans(TRACE_OF_BATCH))

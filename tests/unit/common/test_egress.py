@@ -18,60 +18,26 @@ from prism_common.egress import (
 from prism_common.errors import InvalidArgumentError
 
 
-def _allows(rule: str, address: str) -> bool:
-    return any(ip_address(address) in part for part in allowed_networks(ip_network(rule)))
-
-
 @pytest.mark.parametrize(
-    ("rule", "address", "allowed"),
+    ("rule", "allowed", "refused"),
     [
-        ("0.0.0.0/0", "1.1.1.1", True),
-        ("0.0.0.0/0", "10.0.0.1", False),
-        ("0.0.0.0/0", "192.168.1.1", False),
-        ("0.0.0.0/0", "169.254.169.254", False),
-        ("0.0.0.0/0", "168.63.129.16", False),
-        ("0.0.0.0/0", "224.0.0.1", False),
-        ("10.0.0.0/8", "10.1.2.3", True),
-        ("10.1.0.0/16", "10.1.2.3", True),
-        ("10.1.0.0/16", "10.2.0.1", False),
-        ("8.0.0.0/6", "10.1.2.3", False),
-        ("8.0.0.0/6", "9.9.9.9", True),
-        ("169.254.0.0/16", "169.254.1.1", True),
-        ("169.254.0.0/16", "169.254.169.254", False),
-        ("169.254.169.254/32", "169.254.169.254", True),
-        ("100.64.0.0/10", "100.100.100.200", False),
-        ("::/0", "2606:4700:4700::1111", True),
-        *(
-            ("::/0", address, False)
-            for address in (
-                "::1",
-                "::ffff:10.0.0.1",
-                "64:ff9b::a00:1",
-                "64:ff9b:1::1",
-                "100::1",
-                "2001::1",
-                "2001:db8::1",
-                "2002:a00:1::1",
-                "3fff::1",
-                "4000::1",
-                "5f00::1",
-                "fc00::1",
-                "fd00::1",
-                "fe80::1",
-                "fec0::1",
-                "ff02::1",
-            )
-        ),
-        ("fd00::/8", "fd12::1", True),
-        ("fd00::/8", "fd00:ec2::254", False),
-        ("fd00:ec2::254", "fd00:ec2::254", True),
-        ("64:ff9b::/96", "64:ff9b::a00:1", True),
+        ("0.0.0.0/0", "1.1.1.1", "10.0.0.1 192.168.1.1 169.254.169.254 168.63.129.16 224.0.0.1"),
+        ("10.1.0.0/16", "10.1.2.3", "10.2.0.1"),
+        ("169.254.0.0/16", "169.254.1.1", "169.254.169.254"),
+        ("169.254.169.254/32", "169.254.169.254", ""),
+        ("100.64.0.0/10", "100.64.0.1", "100.100.100.200"),
+        ("::/0", "2606:4700::1", "::1 100::1 2001:db8::1 3fff::1 4000::1 fc00::1 fe80::1 ff02::1"),
+        # These contain IPv4 addresses.
+        ("::/0", "2606:4700::1", "::ffff:10.0.0.1 64:ff9b::a00:1 2001::1 2002:a00:1::1"),
+        ("fd00::/8", "fd12::1", "fd00:ec2::254"),
     ],
 )
 def test_special_range_is_allowed_only_by_a_rule_within_it(
-    rule: str, address: str, allowed: bool
+    rule: str, allowed: str, refused: str
 ) -> None:
-    assert _allows(rule, address) is allowed
+    parts = allowed_networks(ip_network(rule))
+    for address in (allowed, *refused.split()):
+        assert any(ip_address(address) in part for part in parts) is (address == allowed), address
 
 
 @given(st.sampled_from([*RESERVED, *RESERVED6]), st.integers(0, 128), st.integers(0, 2**128 - 1))

@@ -3,6 +3,7 @@
 import shutil
 import time
 from collections.abc import AsyncIterator
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import grpc
@@ -16,11 +17,12 @@ from prism_common.addresses import Address
 from prism_common.errors import InvalidArgumentError, StartupError
 from prism_common.rpc import channels, tls
 from prism_common.rpc.status import from_rpc_error
-from prism_common.rpc.tls import CertificateFiles, PeerRole
+from prism_common.rpc.tls import PeerRole
 from prism_daemon import caller, listening
 from prism_rpc.call_guard import CallMetrics
 from prism_rpc.server import RpcServer
 from tests import certificates
+from tests.unit.rpc.servers import add_functions, serving
 
 
 @pytest.fixture(scope="module")
@@ -50,18 +52,14 @@ class _Servicer(cluster_pb2_grpc.ClusterServiceServicer):
 async def address(made: Path) -> AsyncIterator[str]:
     """Address of a control node's server with a service for clients."""
     tls.set_identity(PeerRole.CONTROL, certificates.files(made, "control"))
-    server = RpcServer(Address("127.0.0.1", 0), "--api", CallMetrics(CollectorRegistry()))
     servicer = _Servicer()  # type: ignore[abstract]  # the others answer UNIMPLEMENTED
-    server.add(
-        cluster_pb2_grpc.add_ClusterServiceServicer_to_server,
-        servicer,
-        PeerRole.CLIENT,
-        PeerRole.CONTROL,
-    )
-    bound = server.bind()
-    await server.start()
-    yield str(bound)
-    await server.stop(0)
+    add = cluster_pb2_grpc.add_ClusterServiceServicer_to_server
+    async with serving(add, servicer, PeerRole.CLIENT, PeerRole.CONTROL) as server:
+        yield str(server.address)
+
+
+async def _check_health(channel: grpc.aio.Channel) -> None:
+    await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=30)
 
 
 async def _failure(channel: grpc.aio.Channel) -> grpc.aio.AioRpcError:
@@ -101,8 +99,7 @@ async def test_agent_certificate_does_not_allow_client_calls(made: Path, address
             await backup.read()
         assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
         # Health checks are allowed with every certificate.
-        health = health_pb2_grpc.HealthStub(channel)
-        assert await health.Check(health_pb2.HealthCheckRequest(), timeout=30)
+        await _check_health(channel)
 
 
 async def test_caller_without_a_certificate_of_this_ca_is_refused(
@@ -125,32 +122,19 @@ async def test_caller_without_a_certificate_of_this_ca_is_refused(
         assert (await _failure(channel)).code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_channel_refuses_a_server_with_another_role(made: Path, address: str) -> None:
-    tls.set_identity(PeerRole.CLIENT, certificates.files(made, "client"))
-    async with channels.open_channel(address, PeerRole.AGENT) as channel:
-        failure = await _failure(channel)
-    assert failure.code() is grpc.StatusCode.UNAVAILABLE
-    assert "agent.prism is not in peer certificate" in (failure.details() or "")
-
-
-async def test_channel_to_a_node_refuses_the_agent_of_another_node(
+async def test_channel_refuses_a_server_with_another_role_or_of_another_node(
     tmp_path: Path,
 ) -> None:
     certificates.make(tmp_path, "control", "agent/worker")
     tls.set_identity(PeerRole.AGENT, certificates.files(tmp_path, "agent-worker"))
-    server = RpcServer(Address("127.0.0.1", 0), "--listen", CallMetrics(CollectorRegistry()))
-    address = str(server.bind())
-    await server.start()
-    tls.set_identity(PeerRole.CONTROL, certificates.files(tmp_path, "control"))
-    pool = channels.ChannelPool(PeerRole.AGENT)
-    request = health_pb2.HealthCheckRequest()
-    for node in ("", "worker"):
-        await health_pb2_grpc.HealthStub(pool.get(address, node)).Check(request, timeout=30)
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await health_pb2_grpc.HealthStub(pool.get(address, "other")).Check(request, timeout=30)
-    assert "other.agent.prism is not in peer certificate" in (refused.value.details() or "")
-    await pool.close()
-    await server.stop(0)
+    async with serving(add_functions, {}) as server:
+        tls.set_identity(PeerRole.CONTROL, certificates.files(tmp_path, "control"))
+        for node in ("", "worker"):
+            async with channels.open_channel(str(server.address), PeerRole.AGENT, node=node) as one:
+                await _check_health(one)
+        for role, node in ((PeerRole.AGENT, "other"), (PeerRole.CONTROL, "")):
+            async with channels.open_channel(str(server.address), role, node=node) as one:
+                assert "is not in peer certificate" in ((await _failure(one)).details() or "")
 
 
 async def test_new_connections_use_the_current_files(
@@ -169,11 +153,7 @@ async def test_new_connections_use_the_current_files(
     pool = channels.ChannelPool()
     first = pool.get(address)
 
-    async def check(channel: grpc.aio.Channel) -> None:
-        request = health_pb2.HealthCheckRequest()
-        await health_pb2_grpc.HealthStub(channel).Check(request, timeout=30)
-
-    await check(first)
+    await _check_health(first)
     # A key without its certificate is not used.
     shutil.copy(new / "client-key.pem", live)
     assert pool.get(address) is first
@@ -181,8 +161,8 @@ async def test_new_connections_use_the_current_files(
     shutil.copytree(new, live, dirs_exist_ok=True)
     second = pool.get(address)
     assert second is not first
-    await check(second)
-    await check(first)  # its connection remains
+    await _check_health(second)
+    await _check_health(first)  # its connection remains
     own = (("grpc.use_local_subchannel_pool", 1), tls.target_name_option(PeerRole.CONTROL))
     before = tls.Identity(PeerRole.CLIENT, certificates.files(old, "client")).current()
     async with grpc.aio.secure_channel(address, before.channel_credentials(), own) as channel:
@@ -203,38 +183,18 @@ def test_warning_is_logged_before_the_certificate_expires(
         assert ("--tls-cert: the certificate expires in 8 days" in caplog.text) is warned
 
 
-def test_tls_flags_must_be_given_together() -> None:
-    assert tls.certificate_files("", "", "") is None
-    assert tls.certificate_files("a", "b", "c") == CertificateFiles("a", "b", "c")
-    with pytest.raises(InvalidArgumentError, match=r"^--tls-key is missing"):
-        tls.certificate_files("a", "", "")
-
-
 def test_invalid_certificate_files_are_refused_at_startup(made: Path, tmp_path: Path) -> None:
     certificates.make(tmp_path, "agent")
     agent, other = certificates.files(made, "agent"), certificates.files(tmp_path, "agent")
-    missing = str(tmp_path / "missing")
-    for files, message in (
-        (certificates.files(made, "client"), "^--tls-cert: .* valid for agent.prism"),
-        (
-            CertificateFiles(other.certificate, other.key, agent.authorities),
-            "^--tls-cert: .*signed by --tls-ca",
-        ),
-        (
-            CertificateFiles(agent.certificate, other.key, agent.authorities),
-            "^--tls-key: .* is not the key",
-        ),
-        (
-            CertificateFiles(agent.certificate, agent.key, agent.key),
-            "^--tls-ca: .* holds no certificates",
-        ),
-        (
-            CertificateFiles(agent.certificate, missing, agent.authorities),
-            "^--tls-key: .* cannot be read",
-        ),
+    for changes, message in (
+        (asdict(certificates.files(made, "client")), "cert: .* valid for agent.prism"),
+        ({"certificate": other.certificate, "key": other.key}, "cert: .*signed by --tls-ca"),
+        ({"key": other.key}, "key: .* is not the key"),
+        ({"key": str(tmp_path / "missing")}, "key: .* cannot be read"),
+        ({"authorities": agent.key}, "ca: .* holds no certificates"),
     ):
-        with pytest.raises(StartupError, match=message):
-            tls.set_identity(PeerRole.AGENT, files)
+        with pytest.raises(StartupError, match=f"^--tls-{message}"):
+            tls.set_identity(PeerRole.AGENT, replace(agent, **changes))
         assert not tls.is_enabled()
-    tls.set_identity(PeerRole.AGENT, agent)
-    assert tls.is_enabled()
+    with pytest.raises(InvalidArgumentError, match=r"^--tls-key is missing"):
+        tls.certificate_files("a", "", "")

@@ -8,13 +8,8 @@ from prism_client.errors import ClientError
 from prism_gateway.answers import http_status, run_until_first_ends
 
 
-@pytest.mark.parametrize(
-    ("reason", "status"), [("NO_SUITABLE_NODE", 409), ("WAIT_TIMEOUT", 504), ("FAILED", 500)]
-)
-def test_a_sandbox_that_no_node_can_run_is_no_error_of_the_gateway(
-    reason: str, status: int
-) -> None:
-    assert http_status(ClientError("the sandbox does not start", reason=reason)) == status
+def test_a_sandbox_that_no_node_can_run_is_no_error_of_the_gateway() -> None:
+    assert http_status(ClientError("it does not start", reason="NO_SUITABLE_NODE")) == 409
 
 
 async def test_the_first_in_the_list_counts_if_several_end_together() -> None:

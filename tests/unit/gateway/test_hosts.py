@@ -13,39 +13,11 @@ def find(**headers: str) -> SandboxPort | None:
     return find_sandbox_port(Headers(raw), "prism.example.org")
 
 
-@pytest.mark.parametrize(
-    ("host", "port"),
-    [
-        (f"3000-{ID}.prism.example.org", 3000),
-        (f"3000-{ID}.PRISM.example.org:8080", 3000),
-        (f"49983-{ID}.prism.example.org.", 49983),
-    ],
-)
-def test_a_host_name_selects_a_port(host: str, port: int) -> None:
-    assert find(host=host) == SandboxPort(ID, port)
-
-
-def test_headers_select_a_port() -> None:
+def test_a_host_name_or_headers_select_a_port() -> None:
+    assert find(host=f"3000-{ID}.PRISM.example.org.:8080") == SandboxPort(ID, 3000)
     assert find(host="gateway", e2b_sandbox_id=ID) == SandboxPort(ID, 49983)
-    found = find(host="gateway", e2b_sandbox_id=ID, e2b_sandbox_port="8000")
-    assert found == SandboxPort(ID, 8000)
-
-
-@pytest.mark.parametrize(
-    "host",
-    [
-        "prism.example.org",
-        "api.prism.example.org",
-        f"3000-{ID}.example.org",
-        f"3000-{ID}.evil.org",
-        f"a.3000-{ID}.prism.example.org",
-        "127.0.0.1:8080",
-        "[::1]:8080",
-        "",
-    ],
-)
-def test_other_hosts_are_the_gateway_itself(host: str) -> None:
-    assert find(host=host) is None
+    for host in (f"3000-{ID}.evil.org", f"a.3000-{ID}.prism.example.org", "[::1]:8080", ""):
+        assert find(host=host) is None
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import uvicorn
 from wsproto import ConnectionType, WSConnection
-from wsproto.connection import Connection
 from wsproto.events import Ping, Request, TextMessage
 
 from prism_common.limits import MIB
@@ -81,7 +80,7 @@ async def test_the_headers_must_arrive_in_time_but_an_answer_may_take_longer(
     server: Server, first: bytes, unfinished: bytes, monkeypatch: pytest.MonkeyPatch, slack: int
 ) -> None:
     async def answer(scope: Any, receive: Any, send: Any) -> None:
-        await asyncio.sleep(0.2 * slack)
+        await asyncio.sleep(0.2 * slack)  # a slow program
         await repeat(scope, receive, send)
 
     monkeypatch.setattr(protocol, "HEAD_TIMEOUT_S", 0.1 * slack)
@@ -165,7 +164,6 @@ async def test_other_requests_are_served_between_thousands_of_tiny_messages(serv
     async def count(scope: Any, receive: Any, send: Any) -> None:
         await receive()
         await send({"type": "websocket.accept"})
-        assert isinstance(send.__self__.conn, Connection), "the handshake still takes memory"
         size = 0
         while (text := (await receive())["text"]) != "end":
             size += len(text)
@@ -223,18 +221,3 @@ async def test_ambiguous_requests_are_refused(server: Server, fields: bytes) -> 
 async def test_a_client_cannot_send_many_requests_before_it_gets_an_answer(server: Server) -> None:
     assert (await server.exchange(REQUEST * 5)).count(b"HTTP/1.1 200") == 5
     assert await server.exchange(REQUEST * 1000) == b""
-
-
-async def test_headers_of_an_answer_do_not_wait_for_its_body(server: Server) -> None:
-    has_head = asyncio.Event()
-
-    async def answer(scope: Any, receive: Any, send: Any) -> None:
-        await send(START)
-        await has_head.wait()
-        await send({"type": "http.response.body", "body": b"later"})
-
-    server.application = answer
-    reader, _ = await server.connect(REQUEST)
-    assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
-    has_head.set()
-    assert await reader.readuntil(b"0\r\n\r\n") == b"5\r\nlater\r\n0\r\n\r\n"

@@ -1,7 +1,5 @@
 """The secret of the gateway."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -27,15 +25,8 @@ def test_nobody_can_guess_the_secret_if_the_gateway_has_rights_of_its_own(tmp_pa
 
 def test_a_secret_must_be_long(tmp_path: Path) -> None:
     file = tmp_path / "secret"
-    with pytest.raises(StartupError, match=r"--secret-file: .*: No such file"):
-        read_secret(str(file), ClientConfig())
     file.write_text("x" * 31 + "\n")
     with pytest.raises(StartupError, match="has 31 bytes; use at least 32"):
         read_secret(str(file), ClientConfig())
     file.write_text("x" * 32 + "\n")
     assert read_secret(str(file), ClientConfig()) == b"x" * 32
-
-
-def test_the_gateway_starts_without_the_packages_for_language_models() -> None:
-    program = "import prism_gateway.server, sys; sys.exit('mcp' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

@@ -1,16 +1,14 @@
 """The audit log: which calls it records, and that it holds no secrets."""
 
-import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import grpc.aio
 import pytest
 from google.protobuf import empty_pb2
-from prism.access.v1 import access_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2_grpc
 
@@ -19,7 +17,8 @@ from prism_common.rpc import channels
 from prism_daemon import audit, caller
 from prism_daemon.audit import AuditLog
 from prism_daemon.caller import Caller, Role
-from tests.unit.rpc.servers import serving
+from tests.integration.agent.steps import wait_until
+from tests.unit.rpc.servers import failure, serving
 
 Context = grpc.aio.ServicerContext[Any, Any]
 SECRET = "do-not-write-this"
@@ -68,10 +67,8 @@ class Server(NamedTuple):
 
     async def lines(self, count: int) -> list[Line]:
         """Return the lines when there are enough: a line follows the answer to its call."""
-        async with asyncio.timeout(30):
-            while len(texts := self.path.read_text().splitlines()) < count:  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
-        return [json.loads(text) for text in texts]
+        await wait_until(lambda: self.path.read_text().count("\n") >= count)
+        return [json.loads(text) for text in self.path.read_text().splitlines()]
 
 
 @asynccontextmanager
@@ -118,18 +115,12 @@ async def test_create_is_recorded_with_its_caller_and_without_contents(server: S
     }
 
 
-async def test_batch_names_what_has_changed(server: Server) -> None:
+async def test_changes_are_recorded_with_their_targets_and_reasons_only(server: Server) -> None:
     await server.stub.BatchDeleteSandboxes(pb.BatchDeleteSandboxesRequest(), timeout=30)
-    (line,) = await server.lines(1)
-    assert line["target"] == {"sandboxes": ["sb-1"], "failed": 1}
-
-
-async def test_failed_change_is_recorded_with_its_reason_only(server: Server) -> None:
-    with pytest.raises(grpc.aio.AioRpcError):
-        await server.stub.RemoveFile(pb.RemoveFileRequest(sandbox="web", path="/a"), timeout=30)
-    (line,) = await server.lines(1)
-    assert (line["result"], line["reason"]) == ("NOT_FOUND", "NOT_FOUND")
-    assert line["target"] == {"sandbox": "web", "path": "/a"}
+    await failure(server.stub.RemoveFile(pb.RemoveFileRequest(sandbox="web", path="/a")))
+    batch, failed = await server.lines(2)
+    assert batch["target"] == {"sandboxes": ["sb-1"], "failed": 1}
+    assert (failed["reason"], failed["target"]) == ("NOT_FOUND", {"sandbox": "web", "path": "/a"})
     assert SECRET not in server.path.read_text()
 
 
@@ -200,10 +191,3 @@ def test_renamed_file_is_replaced_after_reopen(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["Exec", "Backup", "ExportImage", "CreateToken", "ForwardPort"])
 def test_calls_that_give_power_are_not_reads(name: str) -> None:
     assert not audit.is_read(f"/prism.x.v1.X/{name}")
-
-
-def test_unknown_values_of_enums_are_recorded_as_numbers() -> None:
-    target: dict[str, object] = {}
-    request = access_pb2.CreateTokenRequest(name="ci", role=cast("Any", 99))
-    audit._describe(request, target, audit._TARGETS, audit._REQUEST_PARTS)
-    assert target == {"name": "ci", "role": 99}

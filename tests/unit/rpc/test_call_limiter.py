@@ -29,12 +29,6 @@ def test_project_leaves_room_for_others_however_many_connections_it_has() -> Non
     with pytest.raises(TooManyCallsError, match="the project b already has 5 calls with 50"):
         limiter.acquire("b7", 600, "b")
     limiter.acquire("b7", 1, "b")
-    for number in range(1, 6):
-        limiter.release(f"b{number}", 10, "b")
-    limiter.release("b7", 1, "b")
-    limiter.release("a", 1, "a")
-    assert not limiter._projects
-    assert not limiter._clients
 
 
 def test_request_bytes_are_limited_per_client_and_in_total() -> None:

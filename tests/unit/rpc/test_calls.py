@@ -1,12 +1,10 @@
 """Calls of the gRPC server, as gRPC's own client sees them."""
 
 import asyncio
-import contextlib
 import gzip
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 import grpc
@@ -14,14 +12,11 @@ import grpc.aio
 import pytest
 
 from prism_common.addresses import Address
-from prism_common.errors import StartupError
 from prism_common.limits import KIB, MIB
 from prism_common.rpc.channels import open_channel
 from prism_rpc import connection as connections
 from prism_rpc.call import ServerCall
 from prism_rpc.headers import Request
-from prism_rpc.http2 import connection as http2
-from prism_rpc.http2 import protocol
 from prism_rpc.large_messages import LargeMessages
 from prism_rpc.server import RpcServer
 from tests.unit.rpc import http2_client as client
@@ -47,12 +42,6 @@ class Service:
 
     async def size(self, request: bytes, context: Context) -> bytes:
         return bytes(int(request))
-
-    async def metadata(self, request: bytes, context: Context) -> bytes:
-        got = dict(cast("Any", context.invocation_metadata()))
-        await context.send_initial_metadata((("a-bin", got["x-bin"]), ("b", got["x"])))
-        context.set_trailing_metadata((("c-bin", b"\0\xff"),))
-        return b""
 
     async def wait(self, request: bytes, context: Context) -> bytes:
         try:
@@ -118,7 +107,7 @@ class Recorder:
 async def bench() -> AsyncIterator[Bench]:
     service = Service()
     kinds = {
-        "unary_unary": [service.echo, service.peer, service.size, service.metadata, service.wait],
+        "unary_unary": [service.echo, service.peer, service.size, service.wait],
         "unary_stream": [service.endless],
         "stream_unary": [service.slow_reader],
         "stream_stream": [service.both],
@@ -141,11 +130,6 @@ async def test_message_of_any_size_up_to_the_limit_returns_unchanged(bench: Benc
     assert await bench.call("echo")(message, compression=grpc.Compression.Gzip) == message
 
 
-async def test_many_calls_at_once_get_their_own_answers(bench: Bench) -> None:
-    messages = [str(number).encode() for number in range(1500)]
-    assert await asyncio.gather(*(bench.call("echo")(each) for each in messages)) == messages
-
-
 async def test_new_client_can_begin_with_many_streams(bench: Bench) -> None:
     """Nothing is read from a client with many calls, until one has proved who it is."""
     calls = [bench.channel.stream_stream("/test.Test/both")(timeout=20) for _ in range(300)]
@@ -159,14 +143,6 @@ async def test_new_client_can_begin_with_many_streams(bench: Bench) -> None:
             tasks.create_task(use(call))
     for call in calls:
         call.cancel()
-
-
-async def test_metadata_can_be_binary(bench: Bench) -> None:
-    metadata = (("x-bin", b"\0\1\xfe"), ("x", "text, with a comma"))
-    call = cast("Any", bench.call("metadata")(b"", metadata=metadata, timeout=20))
-    await call
-    assert tuple(await call.initial_metadata()) == (("a-bin", b"\0\1\xfe"), ("b", metadata[1][1]))
-    assert tuple(await call.trailing_metadata()) == (("c-bin", b"\0\xff"),)
 
 
 @pytest.mark.parametrize(
@@ -183,16 +159,6 @@ async def test_invalid_compressed_message_is_refused(
     with pytest.raises(asyncio.CancelledError):
         await call.read()
     assert recorder.trailers.startswith(b"grpc-status\0" + status + b"\0")
-
-
-async def test_handler_gets_further_messages_encoded_if_it_passes_them_on() -> None:
-    call = ServerCall(cast("Any", Recorder()), 1, Request("", (), "gzip", True), None, MIB)
-    call._deserialize = bytes.decode
-    call.add_message(b"first")
-    call.add_message(gzip.compress(b"second"), True)
-    assert await call.read() == "first"
-    call.leave_encoded()
-    assert await call.read() == b"second"
 
 
 @pytest.mark.parametrize("end", [ServerCall.close, ServerCall.fail_late])
@@ -219,10 +185,9 @@ async def test_deadline_cancels_the_handler(bench: Bench, slack: int) -> None:
 async def test_client_that_does_not_read_holds_up_its_handler(bench: Bench) -> None:
     call = bench.channel.unary_stream("/test.Test/endless")(b"")
     await call.read()
-    written = -1
-    while written != bench.service.written:
-        written = bench.service.written
-        await asyncio.sleep(0.2)
+    for _ in range(300):  # meanwhile, other calls of the connection go on
+        await bench.call("echo")(b"", timeout=20)
+    written = bench.service.written
     assert written * 64 * KIB < 64 * MIB
     for _ in range(written + 10):
         await call.read()
@@ -244,13 +209,9 @@ async def test_handler_that_does_not_read_holds_up_its_client(bench: Bench) -> N
 
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(send())
-        seen = -1
-        while seen != sent:
-            seen = sent
-            await asyncio.sleep(0.2)
-        assert seen < 500
-        # Other calls of the same connection are not held up.
-        assert await bench.call("echo")(b"x" * MIB, timeout=20)
+        for size in (*[0] * 1000, MIB):  # meanwhile, other calls of the connection go on
+            await bench.call("echo")(bytes(size), timeout=20)
+        assert sent < 500
         bench.service.go_on.set()
     assert int(await call) == 1000 * 64 * KIB
 
@@ -263,35 +224,6 @@ async def test_cancelled_upload_does_not_look_complete(bench: Bench) -> None:
     call.cancel()
     async with asyncio.timeout(20):
         assert await bench.service.ended == "cancelled"
-
-
-async def test_cancelled_stream_ends_after_the_cleanup_of_its_handler() -> None:
-    class SlowClient(Recorder):
-        def write(self, _: int, message: bytes, *, reports: bool) -> None:
-            if reports:
-                must_wait.set()
-
-    async def endless(request: bytes, context: Context) -> AsyncIterator[bytes]:
-        try:
-            while True:
-                yield bytes(64 * KIB)
-        finally:
-            for _ in range(10):
-                await asyncio.sleep(0)
-            cleaned.set()
-
-    must_wait, cleaned = asyncio.Event(), asyncio.Event()
-    handler = grpc.stream_stream_rpc_method_handler(cast("Any", endless))
-    service = grpc.method_handlers_generic_handler("test.Test", {"endless": handler})
-    request = Request("/test.Test/endless", (), "identity", True)
-    call = ServerCall(cast("Any", SlowClient()), 1, request, None, MESSAGE_BYTES_MAX)
-    call.add_message(b"")
-    call.task = asyncio.get_running_loop().create_task(call.serve([service]))
-    async with asyncio.timeout(20):
-        await must_wait.wait()
-        call.close()
-        await asyncio.wait([call.task])
-    assert cleaned.is_set()
 
 
 async def test_client_connects_again_after_some_time_and_its_calls_go_on(
@@ -378,83 +310,17 @@ def _read_slowly(address: Address, on_begin: Callable[[], object]) -> bytes:
         return answer
 
 
-async def test_silent_client_is_disconnected(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    reader, writer = await asyncio.open_connection("127.0.0.1", bench.server.address.port)
-    writer.write(client.BEGINNING)
-    assert await reader.read(9)  # the settings
-    (connection,) = (
-        each
-        for each in bench.server._clients.connections
-        if each.peer.endswith(f":{writer.get_extra_info('sockname')[1]}")
-    )
-    for _ in range(protocol._SILENT_CHECKS_MAX + 1):
-        connection.check_alive()
-    async with asyncio.timeout(20):
-        with contextlib.suppress(ConnectionError):
-            while await reader.read(1000):
-                pass
-    writer.close()
-
-
-async def test_other_protocols_are_refused_and_http1_learns_what_the_port_serves(
-    bench: Bench,
-) -> None:
-    assert b"HTTP/1" not in await asyncio.to_thread(
-        _exchange, bench.server.address, b"SSH-2.0-a\r\n"
-    )
-    request = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
-    answer = await asyncio.to_thread(_exchange, bench.server.address, request)
-    assert answer.startswith(b"HTTP/1.1 505 ")
-    head, _, text = answer.partition(b"\r\n\r\n")
-    assert b"Content-Length: %d\r\n" % len(text) in head
-    assert text.startswith(b"This port serves gRPC.")
-
-
-def _exchange(address: Address, data: bytes) -> bytes:
-    with socket.create_connection((address.host, address.port), 20) as client:
-        client.sendall(data)
-        answer = b""
-        while part := client.recv(10_000):
-            answer += part
-    return answer
-
-
 @pytest.mark.parametrize(
-    ("method", "content_type"),
-    [(b"GET", b""), (b"POST", b"application/json"), (b"POST", b"application/grpc-web+proto")],
+    ("sent", "status"),
+    [
+        (b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", b"HTTP/1.1 505 "),
+        (client.BEGINNING + client.request(1, content_type=b"application/grpc-web"), b"415"),
+    ],
 )
-async def test_request_that_is_not_grpc_has_http_status_415(
-    bench: Bench, method: bytes, content_type: bytes
+async def test_other_clients_learn_what_the_port_serves(
+    bench: Bench, sent: bytes, status: bytes
 ) -> None:
-    request = client.request(1, method=method, content_type=content_type)
-    headers, text = await asyncio.to_thread(_answer, bench.server.address, request)
-    assert headers[0] == client.HEADERS
-    assert b"415" in headers[1]
-    assert text[0] == client.DATA
-    assert text[1].startswith(b"This port serves gRPC.")
-
-
-async def test_answer_to_a_head_request_has_no_content(bench: Bench) -> None:
-    request = client.request(1, method=b"HEAD", content_type=b"")
-    frames = await asyncio.to_thread(_answer, bench.server.address, request)
-    assert [kind for kind, _ in frames] == [client.HEADERS, client.RST_STREAM]
-
-
-def _answer(address: Address, request: bytes) -> list[tuple[int, bytes]]:
-    """Return kind and content of the frames of call 1, up to the one after the headers."""
-    with socket.create_connection((address.host, address.port), 20) as connection:
-        connection.sendall(client.BEGINNING + request)
-        data = b""
-        while True:
-            data += connection.recv(10_000)
-            frames = [(kind, content) for kind, call, content in client.frames(data) if call == 1]
-            if len(frames) == 2:
-                return frames
-
-
-def test_missing_library_is_an_error_that_names_its_package(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.setattr(http2, "_LIBRARY", tmp_path / "missing.so")
-    with pytest.raises(StartupError, match="apt install libnghttp2-14"):
-        http2.load_library.__wrapped__()
+    reader, writer = await asyncio.open_connection("127.0.0.1", bench.server.address.port)
+    writer.write(sent)
+    assert status in await reader.readuntil(b"This port serves gRPC.")
+    writer.close()

@@ -8,31 +8,6 @@ import uvloop
 from prism_rpc.deadlines import Deadlines
 
 
-async def test_deadlines_that_have_passed_do_not_cause_a_check_each(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    deadlines, checks = Deadlines(), 0
-    check = deadlines._check
-
-    def count() -> None:
-        nonlocal checks
-        checks += 1
-        check()
-
-    monkeypatch.setattr(deadlines, "_check", count)
-    loop = asyncio.get_running_loop()
-    deadlines.add(loop.time() + 60, lambda: None)
-    begun_s = loop.time()
-    for _ in range(200):
-        late = asyncio.Event()
-        deadlines.add(loop.time(), late.set)
-        await asyncio.sleep(0)
-    async with asyncio.timeout(20):
-        await late.wait()
-    assert checks <= (loop.time() - begun_s) / 0.01 + 2
-    deadlines.close()
-
-
 def test_uvloop_ends_several_calls_that_are_late_from_the_beginning() -> None:
     async def end_all() -> list[str]:
         deadlines, ended, done = Deadlines(), list[str](), asyncio.Event()

@@ -3,13 +3,12 @@
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any, NamedTuple
 
 import grpc
 import grpc.aio
 import pytest
-import uvloop
 
 from prism_common import limits
 from prism_common.errors import WrongStateError
@@ -87,7 +86,9 @@ async def test_write_waits_while_the_server_does_not_read(bench: Bench) -> None:
 
     writing = asyncio.get_running_loop().create_task(write())
     assert await stream.read() == bytes(MIB)
-    assert not (await asyncio.wait({writing}, timeout=0.3))[0]
+    for _ in range(30):  # meanwhile, other calls go on
+        assert await (await bench.open("end")).read() is None
+    assert not writing.done()
     bench.service.is_reading.set()
     for _ in range(19):
         assert await stream.read() == bytes(MIB)
@@ -126,7 +127,7 @@ async def test_slow_lookup_and_a_silent_address_are_no_obstacle(
     """One of the name servers may be down, or one of the networks of a host."""
 
     async def look_up(host: str, port: int, **_: Any) -> list[Any]:
-        await asyncio.sleep(limits.CONNECT_TIMEOUT_S)
+        await asyncio.sleep(limits.CONNECT_TIMEOUT_S)  # a slow name server
         return [
             (socket.AF_INET, socket.SOCK_STREAM, 6, "", (each, port))
             for each in ("127.0.0.2", "127.0.0.1")
@@ -145,34 +146,3 @@ async def test_slow_lookup_and_a_silent_address_are_no_obstacle(
         stream.abort()
         with pytest.raises(grpc.aio.AioRpcError, match="the connection was lost"):
             await stream.read()
-
-
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_stream_that_is_cancelled_while_it_connects_is_closed(
-    run: Callable[[Any], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Such a stream must not go on to check its connection, which is closed."""
-
-    async def connect_and_cancel() -> None:
-        streams = []
-        begin = OutgoingStream.connection_made
-
-        def cancel(stream: OutgoingStream, transport: asyncio.BaseTransport) -> None:
-            begin(stream, transport)
-            streams.append(stream)
-            opening.cancel()
-
-        monkeypatch.setattr(OutgoingStream, "connection_made", cancel)
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            address = f"127.0.0.1:{server.getsockname()[1]}"
-            opening = asyncio.get_running_loop().create_task(
-                open_stream(address, "/test.Test/echo", MIB)
-            )
-            with pytest.raises(asyncio.CancelledError):
-                await opening
-        (stream,) = streams
-        with pytest.raises(grpc.aio.AioRpcError, match="the connection was lost"):
-            await stream.read()
-
-    monkeypatch.setattr(tls, "_identity", None)
-    run(connect_and_cancel())

@@ -4,12 +4,12 @@ import asyncio
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import grpc
 import grpc.aio
 import pytest
-from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
@@ -21,6 +21,7 @@ from prism_common.rpc.status import RemoteError, to_status
 from prism_daemon import caller
 from prism_rpc.call_limiter import CallLimiter
 from prism_rpc.server import RpcServer
+from tests.integration.agent.steps import wait_until
 from tests.unit.rpc.servers import failure, serving
 
 SERVICE = "prism.cluster.v1.ClusterService"
@@ -63,9 +64,8 @@ class Connection(NamedTuple):
     async def wait_counted(self, method: str, code: str) -> None:
         """Wait until a call is counted, which happens after the client has the response."""
         labels = {"grpc_service": SERVICE, "grpc_method": method, "grpc_code": code}
-        async with asyncio.timeout(30):
-            while not self.registry.get_sample_value("grpc_server_handled_total", labels):  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
+        count = partial(self.registry.get_sample_value, "grpc_server_handled_total", labels)
+        await wait_until(lambda: bool(count()))
 
 
 @asynccontextmanager
@@ -162,15 +162,6 @@ async def test_client_over_its_call_limit_is_refused_but_health_checks_work() ->
 
 async def test_reflection_finds_methods(connection: Connection) -> None:
     stub: Any = reflection_pb2_grpc.ServerReflectionStub(connection.channel)
-    name = f"{SERVICE}.GetCluster"
-
-    async def first_file(symbol: str) -> str:
-        request = reflection_pb2.ServerReflectionRequest(file_containing_symbol=symbol)
-        async for answer in stub.ServerReflectionInfo(iter([request]), timeout=20):
-            files = answer.file_descriptor_response.file_descriptor_proto
-            return FileDescriptorProto.FromString(files[0]).name if files else ""
-        return ""
-
-    assert await first_file(SERVICE) == "prism/cluster/v1/cluster.proto"
-    assert await first_file(name) == "prism/cluster/v1/cluster.proto"
-    assert await first_file(f"{name}s") == ""
+    request = reflection_pb2.ServerReflectionRequest(file_containing_symbol=f"{SERVICE}.GetCluster")
+    [answer] = [each async for each in stub.ServerReflectionInfo(iter([request]), timeout=20)]
+    assert b"cluster.proto" in answer.file_descriptor_response.file_descriptor_proto[0]

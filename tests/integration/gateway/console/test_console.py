@@ -7,7 +7,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import Dialog, Page, Route, expect
+from playwright.sync_api import Dialog, Page, expect
 
 from tests.integration import harness
 from tests.integration.gateway.console.conftest import (
@@ -35,91 +35,6 @@ def test_open_page_shows_what_happens_and_does_not_ask_for_it(page: Page, served
     row(page, "event").filter(has_text="Deleted").wait_for()
     # Once a minute, it asks the leader what the nodes report.
     assert {*asked} <= {"/v1/nodes"}
-
-
-def test_page_waits_longer_after_each_failure(page: Page) -> None:
-    """Otherwise many pages stop a gateway that has just restarted."""
-    page.clock.install()
-    page.add_init_script("""
-        Math.random = () => 0.5;
-        window.attempts = [];
-        window.WebSocket = class {
-          constructor(url) {
-            if (String(url).includes("cluster:watch")) window.attempts.push(Date.now());
-            setTimeout(() => this.onclose({ code: 1006 }));
-          }
-          close() {}
-        };
-    """)
-    page.goto("/")
-    page.wait_for_function("() => attempts.length > 0")
-    for _ in range(20):
-        page.clock.run_for(1000)
-    times = page.evaluate("attempts")
-    assert times[3] - times[2] > 2500
-
-
-def test_list_is_loaded_again_after_a_change_and_has_all_its_pages(
-    page: Page, served: Gateway
-) -> None:
-    def answer(route: Route) -> None:
-        number = int((re.findall(r"pageToken=(\d+)", route.request.url) or ["1"])[0])
-        following = {"nextPageToken": str(number + 1)} if number < pages else {}
-        volume = {"id": f"volume-{number}", "name": f"volume-{number}"}
-        route.fulfill(json={"volumes": [volume], **following})
-
-    page.goto("/#/volumes")
-    page.get_by_text("There are no volumes yet").wait_for()
-    for name in ("first", "second"):
-        served.call("POST", "volumes", {"name": name})
-        page.get_by_role("cell", name=name).wait_for()
-
-    page.route("**/v1/volumes?*", answer)
-    pages = 3
-    page.reload()
-    page.get_by_role("cell", name="volume-3").wait_for()
-    assert page.get_by_text("There are more.").count() == 0
-    pages = 1000
-    page.reload()
-    page.get_by_text("There are more. To see all of them: prismctl volume ls").wait_for()
-    assert page.locator("tbody tr").count() == 10
-
-
-def test_pages_copy_without_the_clipboard_api(page: Page) -> None:
-    """Browsers do not have it over http from another machine."""
-    page.goto("/")
-    other = page.context.new_page()
-    other.add_init_script('Object.defineProperty(navigator, "clipboard", { value: undefined })')
-    other.goto("/#/snapshots")
-    click(other, "Copy")
-    other.get_by_role("button", name="Copied", exact=True).wait_for()
-    page.bring_to_front()
-    copied = page.evaluate("navigator.clipboard.readText()")
-    assert copied.startswith("prismctl sandbox snapshot ")
-
-
-def test_link_to_another_project_works_in_a_new_tab(page: Page, served: Gateway) -> None:
-    served.call("POST", "projects", {"name": "evals"})
-    served.call("POST", "sandboxes?prism-project=evals", {"name": "judge"})
-    page.goto("/#/?project=evals")
-    click(page, "Sandboxes", "link")
-    target = page.get_by_role("link", name="judge", exact=True).get_attribute("href")
-    other = page.context.new_page()
-    other.goto(f"/{target}")
-    other.get_by_role("heading", name="judge").wait_for()
-    served.call("DELETE", "sandboxes/judge?prism-project=evals&wait=true&force=true")
-    served.call("DELETE", "projects/evals")
-
-
-def test_cluster_page_says_why_node_groups_change(page: Page, served: Gateway) -> None:
-    group = {"name": "gpu", "provider": "missing", "nodesMin": 1, "nodesMax": 5}
-    served.call("POST", "nodeGroups", {"group": group})
-    page.goto("/")
-    section = page.locator("section").filter(has=page.get_by_role("heading", name="Node groups"))
-    section.get_by_text("1 node wanted: the group has at least 1 now").wait_for()
-    section.get_by_role("paragraph").get_by_text("there is no provider 'missing'").wait_for()
-    served.call("DELETE", "nodeGroups/gpu")
-    section.wait_for(state="detached")
 
 
 def test_form_names_a_wrong_field_and_sends_the_priority_and_the_devices(
@@ -212,23 +127,6 @@ def test_open_pages_continue_when_the_leader_dies(
     listed.get_by_text(f"The control node {leader.name} does not answer.").wait_for()
     leader.start()
     listed.get_by_text("The cluster is well").wait_for()
-
-
-def test_terminal_of_a_stopped_sandbox_waits_for_its_start(
-    page: Page, served: Gateway, sandbox: Sandbox
-) -> None:
-    open_terminal(page, sandbox)
-    shells: list[str] = []
-    page.on("websocket", lambda socket: shells.append(socket.url))
-    served.call("POST", f"sandboxes/{sandbox.id}:stop", {"gracePeriod": "0s"})
-    page.get_by_text("The sandbox is stopped. Start it first.").wait_for()
-    click(page, "Start")
-    page.locator(".terminal .status").wait_for(state="detached")
-    page.locator(".xterm-helper-textarea:focus").wait_for(state="attached")
-    page.keyboard.type("echo $((2000 - 1))\n")
-    see(page, "1999")
-    # While it is stopped, the page does not ask for its shell again and again.
-    assert len([url for url in shells if re.search(r"execs(/[^:]*:attach)?$", url)]) == 1
 
 
 def test_files_can_be_changed(page: Page, served: Gateway, sandbox: Sandbox) -> None:

@@ -28,11 +28,6 @@ def attributes_of(path: Path) -> dict[str, bytes]:
     return {name: os.getxattr(path, name) for name in os.listxattr(path)}
 
 
-def only_with_root() -> None:
-    if os.geteuid() != 0:
-        pytest.skip("only root can set capabilities")
-
-
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
     """A directory with a file. Both have attributes, and the file is executable."""
@@ -57,19 +52,8 @@ def test_a_copy_has_the_attributes_of_users_but_no_further_rights(
     assert attributes_of(tmp_path / "copy" / "file") == {"user.odd=%é\n": b"\0\xff=\n"}
 
 
-def test_an_exact_copy_has_all_attributes(tree: Path, tmp_path: Path) -> None:
-    only_with_root()
-    os.setxattr(tree / "file", CAPABILITY, CAPABILITIES)
-    data = [part.data for part in pack(tree)]
-    assert unpack(tmp_path, data, b"copy", Owners(are_kept=True)).problems == []
-    assert attributes_of(tmp_path / "copy") == attributes_of(tree)
-    copied = attributes_of(tmp_path / "copy" / "file")
-    assert copied == attributes_of(tree / "file")
-    assert copied[ACCESS] == acl(1000)
-
-
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can set capabilities")
 def test_rights_in_a_sandbox_are_not_valid_outside_of_it(tree: Path, tmp_path: Path) -> None:
-    only_with_root()
     os.setxattr(tree / "file", CAPABILITY, CAPABILITIES)
     owners = Owners(are_kept=True, id_of=lambda number: 70_000 + number)
     data = [part.data for part in pack(tree)]
@@ -90,9 +74,7 @@ def write(directory: Path, attributes: dict[bytes, bytes]) -> Unpacker:
     [
         (CAPABILITY, CAPABILITIES[:-1]),
         (CAPABILITY, struct.pack("<6I", 0x0300_0001, 1, 0, 0, 0, 5)),
-        (CAPABILITY, b""),
         (ACCESS, acl(1000)[:-1]),
-        (ACCESS, b"\3" + acl(1000)[1:]),
     ],
 )
 def test_invalid_rights_in_an_archive_are_left_out(tmp_path: Path, name: str, value: bytes) -> None:

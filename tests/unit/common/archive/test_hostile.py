@@ -4,9 +4,8 @@ import gc
 import os
 import tracemalloc
 from array import array
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Protocol
 
 import pytest
 
@@ -17,11 +16,7 @@ from prism_common.errors import WrongStateError
 from prism_common.limits import MIB
 from tests.unit.common.archive import trees
 
-
-class Unpack(Protocol):
-    def __call__(
-        self, directory: Path, data: Iterable[bytes], name: bytes = b""
-    ) -> ArchiveWriter: ...
+Unpack = Callable[..., ArchiveWriter]
 
 
 @pytest.fixture(params=["linux", "portable"])
@@ -128,7 +123,11 @@ def test_only_files_are_replaced(unpack: Unpack, tmp_path: Path) -> None:
         (b"\x1f\x8b" + bytes(600), "not a tar archive"),
         (encode(Entry(b"x" * 2_000_000, Kind.FILE)), "of headers"),
         (encode(Entry(b"x\0y" + b"z" * 100, Kind.FILE)), "NUL"),
+        (encode(Entry(b"x", Kind.FILE, size=100, areas=array("q", (0, 10, 5, 10)))), "overlap"),
+        (encode(Entry(b"x", Kind.FILE, size=100, areas=array("q", (50, 2**62)))), "outside"),
+        (encode(Entry(b"x", Kind.FILE, modified_ns=1)).replace(b"21 mtime", b"00 mtime"), "pax"),
     ],
+    ids=["gzip", "long name", "NUL", "areas overlap", "area outside", "record without length"],
 )
 def test_an_invalid_archive_is_refused(
     unpack: Unpack, tmp_path: Path, data: bytes, words: str
@@ -136,15 +135,6 @@ def test_an_invalid_archive_is_refused(
     with pytest.raises(ArchiveError, match=words):
         unpack(tmp_path, [data])
     assert os.listdir(tmp_path) == []
-
-
-@pytest.mark.parametrize("areas", [(0, 10, 5, 10), (0, 200), (50, 2**62)])
-def test_areas_of_a_sparse_file_must_be_inside_of_it(
-    unpack: Unpack, tmp_path: Path, areas: tuple[int, ...]
-) -> None:
-    header = encode(Entry(b"x", Kind.FILE, size=100, areas=array("q", areas)))
-    with pytest.raises(ArchiveError):
-        unpack(tmp_path, [header])
 
 
 def test_an_interrupted_archive_leaves_no_incomplete_file(unpack: Unpack, tmp_path: Path) -> None:
@@ -196,14 +186,6 @@ def test_attributes_of_directories_in_each_other_are_limited(tmp_path: Path) -> 
     result = trees.unpack(tmp_path, [*entries, END])
     messages = {each.message for each in result.problems}
     assert "its extended attributes were left out: too many" in messages
-
-
-def test_a_record_without_length_is_refused(unpack: Unpack, tmp_path: Path) -> None:
-    header = encode(Entry(b"x", Kind.FILE, attributes={b"user.a": b"b"}))
-    damaged = header.replace(b"25 SCHILY", b"00 SCHILY")
-    assert damaged != header
-    with pytest.raises(ArchiveError, match="pax header"):
-        unpack(tmp_path, [damaged])
 
 
 def test_names_of_waiting_directories_use_little_memory(

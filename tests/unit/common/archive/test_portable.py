@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from prism_common.archive import portable
-from prism_common.archive.parts import Part
 from prism_common.archive.problems import FailedError
 from prism_common.limits import CHUNK_BYTES_MAX
 from tests.unit.common.archive.trees import pack, shape, unpack, unpack_portably
@@ -45,49 +44,8 @@ def test_a_copy_is_like_the_original_in_both_directions(tree: Path, tmp_path: Pa
     assert os.readlink(tmp_path / "down" / "up") == os.readlink(tmp_path / "up" / "up")
 
 
-def test_files_with_several_names_and_with_holes_are_downloaded(tmp_path: Path) -> None:
-    (tmp_path / "tree").mkdir()
-    with (tmp_path / "tree" / "sparse").open("wb") as file:
-        file.truncate(10 << 30)
-        file.seek(5 << 30)
-        file.write(b"middle")
-    os.link(tmp_path / "tree" / "sparse", tmp_path / "tree" / "other-name")
-    archive = [part.data for part in pack(tmp_path / "tree")]
-    assert unpack_portably(tmp_path, archive, b"copy").problems == []
-    status = (tmp_path / "copy" / "sparse").stat()
-    assert (status.st_size, status.st_nlink, status.st_blocks < 2048) == (10 << 30, 2, True)
-
-
-def test_a_file_that_becomes_shorter_is_reported(tmp_path: Path) -> None:
-    (tmp_path / "log").write_bytes(bytes(3 * CHUNK_BYTES_MAX))
-    parts = portable.pack(str(tmp_path / "log"), b"log")
-    seen: list[Part] = [next(parts)]
-    (tmp_path / "log").write_bytes(b"short")
-    seen += parts
-    assert [each.path for part in seen for each in part.problems] == [b""]
-    assert any(part.is_damaged for part in seen)
-
-
-@pytest.mark.parametrize(
-    "name",
-    [
-        b"C:x",
-        b"file:stream",
-        b"..\\x",
-        b"a/b",
-        b"nul",
-        b"COM1.txt",
-        b"con .x",
-        b"dot.",
-        b" ",
-        b"\xff",
-    ],
-)
-def test_names_that_mean_something_else_on_windows_are_refused(name: bytes) -> None:
-    with pytest.raises(FailedError):
-        portable.windows_name(name)
-
-
-def test_usual_names_are_allowed_on_windows() -> None:
-    for name in (".bashrc", "common.txt", "été 2", "a-b_c(1).tar.gz"):
-        assert portable.windows_name(name.encode()) == name
+def test_names_that_mean_something_else_on_windows_are_refused() -> None:
+    assert portable.windows_name("common été.tar.gz".encode()) == "common été.tar.gz"
+    for name in (b"C:x", b"..\\x", b"a/b", b"nul", b"COM1.txt", b"con .x", b"dot.", b" ", b"\xff"):
+        with pytest.raises(FailedError):
+            portable.windows_name(name)

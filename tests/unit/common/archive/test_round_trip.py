@@ -1,18 +1,16 @@
 """Copies are like the original, and tar understands the archives."""
 
-import io
 import os
 import subprocess
-import tarfile
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from prism_common.archive.entry import Entry
 from prism_common.archive.pack import Packer
 from prism_common.archive.unpack import Owners, Unpacker
 from prism_common.limits import CHUNK_BYTES_MAX, MIB
-from tests.unit.common.archive.trees import copy, opened, pack, shape, unpack
+from tests.unit.common.archive.trees import copy, opened, pack, shape, unpack, unpack_portably
 
 ODD_NAME = b"line\nbreak \xff\xfe"
 
@@ -61,10 +59,7 @@ def test_set_id_bits_are_kept_only_with_the_owners(tmp_path: Path) -> None:
     unpack(tmp_path, data, b"plain")
     assert (tmp_path / "plain").stat().st_mode & 0o7777 == 0o755
 
-    def owner_of(entry: Entry) -> tuple[int, int]:
-        return entry.uid, entry.gid
-
-    unpack(tmp_path, data, b"exact", Owners(owner_of, are_kept=True))
+    unpack(tmp_path, data, b"exact", Owners(are_kept=True))
     assert (tmp_path / "exact").stat().st_mode & 0o7777 == 0o6755
 
 
@@ -76,7 +71,8 @@ def test_an_existing_directory_keeps_its_permissions(tmp_path: Path) -> None:
     assert (tmp_path / "copy" / "tmp").stat().st_mode & 0o7777 == 0o1777
 
 
-def test_holes_are_kept(tmp_path: Path) -> None:
+@pytest.mark.parametrize("unpack", [unpack, unpack_portably])
+def test_holes_are_kept(tmp_path: Path, unpack: Callable[..., object]) -> None:
     size = 10 << 30
     (tmp_path / "tree").mkdir()
     with (tmp_path / "tree" / "sparse").open("wb") as file:
@@ -149,8 +145,6 @@ def test_tar_reads_the_archives(tree: Path, tmp_path: Path) -> None:
     data = b"".join(part.data for part in pack(tree, b"copy"))
     subprocess.run(["tar", "-xp", "-C", tmp_path], input=data, check=True, capture_output=True)
     assert shape(tmp_path / "copy") == shape(tree)
-    with tarfile.open(fileobj=io.BytesIO(data)) as archive:
-        assert len(archive.getmembers()) == len(shape(tree))
 
 
 def test_a_file_that_becomes_shorter_is_reported_and_not_kept(tmp_path: Path) -> None:

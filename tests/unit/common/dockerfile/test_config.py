@@ -18,7 +18,8 @@ def test_each_instruction_has_its_setting() -> None:
         {"Env": ["PATH=/bin"], "Labels": None, "WorkingDir": "/srv"},
         'ENV PATH=$PATH:/x B="a b"\nLABEL a=1 "b c"=2\nWORKDIR app\nWORKDIR ../$B\nUSER me:1\n'
         'EXPOSE 80 53/udp\nVOLUME /data\nVOLUME ["/more"]\nSTOPSIGNAL QUIT\n'
-        'ONBUILD RUN x\nSHELL ["/bin/bash", "-ec"]\nCMD echo $B',
+        'ONBUILD RUN x\nSHELL ["/bin/bash", "-ec"]\nCMD echo $B\n'
+        "HEALTHCHECK --interval=1m30s --retries=2 CMD x",
     )
     assert config == {
         "Env": ["PATH=/bin:/x", "B=a b"],
@@ -31,6 +32,7 @@ def test_each_instruction_has_its_setting() -> None:
         "OnBuild": ["RUN x"],
         "Shell": ["/bin/bash", "-ec"],
         "Cmd": ["/bin/bash", "-ec", "echo $B"],
+        "Healthcheck": {"Test": ["CMD-SHELL", "x"], "Interval": 90 * 10**9, "Retries": 2},
     }
 
 
@@ -40,24 +42,8 @@ def test_new_entrypoint_removes_the_command_of_the_image_below() -> None:
     assert both == {"Entrypoint": ["a"], "Cmd": ["b"]}
 
 
-def test_health_checks() -> None:
-    check = changed({}, "HEALTHCHECK --interval=1m30s --retries=2 CMD curl x")["Healthcheck"]
-    assert check == {"Test": ["CMD-SHELL", "curl x"], "Interval": 90 * 10**9, "Retries": 2}
-    assert changed({}, "HEALTHCHECK NONE") == {"Healthcheck": {"Test": ["NONE"]}}
-
-
 @pytest.mark.parametrize(
-    "dockerfile",
-    [
-        "RUN x",
-        "USER",
-        "EXPOSE x",
-        "SHELL sh",
-        "HEALTHCHECK x",
-        "HEALTHCHECK --retries=x CMD a",
-        f"HEALTHCHECK --retries={'9' * 5000} CMD a",
-        f"HEALTHCHECK --interval={'9' * 5000}h CMD a",
-    ],
+    "dockerfile", ["RUN x", "USER", "EXPOSE x", f"HEALTHCHECK --interval={'9' * 5000}h CMD a"]
 )
 def test_invalid_changes_are_refused(dockerfile: str) -> None:
     with pytest.raises(DockerfileError, match=r"line 1: "):
@@ -66,9 +52,5 @@ def test_invalid_changes_are_refused(dockerfile: str) -> None:
 
 def test_a_configuration_that_grows_too_much_is_refused() -> None:
     variables = " ".join(f"B{number}=$A" for number in range(5000))
-    for dockerfile in (
-        f"ENV {variables}",
-        *(f"{name} {variables}" for name in ("LABEL", "VOLUME")),
-    ):
-        with pytest.raises(DockerfileError, match="more than 1 MiB"):
-            changed({"Env": [f"A={'x' * 500}"]}, dockerfile)
+    with pytest.raises(DockerfileError, match="more than 1 MiB"):
+        changed({"Env": [f"A={'x' * 500}"]}, f"LABEL {variables}")

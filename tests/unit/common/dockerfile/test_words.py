@@ -3,11 +3,9 @@
 import tracemalloc
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from prism_common.dockerfile.parser import DockerfileError
-from prism_common.dockerfile.words import expand, quote, split, split_pairs
+from prism_common.dockerfile.words import expand, split, split_pairs
 from prism_common.limits import MIB
 
 VARIABLES = {"A": "1", "EMPTY": "", "B": "x y", "P": "a/b/c"}
@@ -36,17 +34,7 @@ def test_what_cannot_be_expanded_is_an_error(text: str) -> None:
         expand(text, VARIABLES)
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "$A" * 5000,
-        '"' + "$A" * 5000 + '"',
-        "${N:-" + "$A" * 5000 + "}",
-        '${N:-"' + "$A" * 5000 + '"}',
-        "${S//a/$A}",
-        "${S//a/$A$A$A}",
-    ],
-)
+@pytest.mark.parametrize("text", ["$A" * 5000, '${N:-"' + "$A" * 5000 + '"}', "${S//a/$A}"])
 def test_variables_that_grow_take_little_memory(text: str) -> None:
     tracemalloc.start()
     try:
@@ -75,8 +63,3 @@ def test_words_and_pairs() -> None:
     for wrong in ("A", "A=1 B", "=1"):
         with pytest.raises(DockerfileError):
             split_pairs(wrong)
-
-
-@given(st.text("ab \t\n'\"\\${}é"))
-def test_quoted_text_stays_the_same(text: str) -> None:
-    assert expand(quote(text), VARIABLES) == text

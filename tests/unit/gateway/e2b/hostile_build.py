@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import resource
-import signal
 from pathlib import Path
 from typing import Any
 
@@ -31,13 +30,10 @@ async def _build(connection: Any, _root: Path, image: str, options: Any, _more: 
             resource.setrlimit(resource.RLIMIT_CPU, (1, 2))
             while True:
                 pass
-        case "kill":
-            os.kill(os.getpid(), signal.SIGKILL)
         case "wait":
             options["on_output"](f"{os.getpid()}\n")
             await asyncio.Event().wait()
         case "certificate":
-            connection._identity._next_check_s = 0.0  # looks for a renewed one
             options["on_output"](f"{len(connection.certificate.key)}\n")
         case "rights":
             options["on_output"](f"{json.dumps(_find_rights())}\n")

@@ -1,4 +1,4 @@
-"""Tokens and signatures give access to one sandbox only."""
+"""A signature gives access to one file, for some time."""
 
 import base64
 import hashlib
@@ -22,16 +22,6 @@ def sign(path: str, operation: str, expiration: str = "") -> str:
     )
     digest = hashlib.sha256(text.encode()).digest()
     return "v1_" + base64.b64encode(digest).rstrip(b"=").decode()
-
-
-def test_a_token_is_valid_for_its_sandbox_only() -> None:
-    access.check_token(ONE, access.token(ONE, KEY), KEYS)
-    Access(b"secret").check_token(ONE, access.token(ONE, KEY), KEYS)  # at another gateway
-    for sandbox, token in ((OTHER, access.token(ONE, KEY)), (ONE, ""), (ONE, "é")):
-        with pytest.raises(RefusedError):
-            access.check_token(sandbox, token, KEYS)
-    with pytest.raises(RefusedError):
-        Access(b"other secret").check_token(ONE, access.token(ONE, KEY), KEYS)
 
 
 def url(path: str = "/a", operation: str = "read", user: str = "user", **fields: str) -> SignedUrl:

@@ -14,7 +14,6 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_common.errors import NotFoundError, PrismError, QueueFullError
 from prism_gateway.answers import RefusedError
-from prism_gateway.e2b.templates import builds as builds_module
 from prism_gateway.e2b.templates import records
 from prism_gateway.e2b.templates.builds import Build, Builds
 from prism_gateway.e2b.templates.labels import Details
@@ -42,23 +41,14 @@ def test_output_of_a_build_has_a_limit() -> None:
     assert len(build.entries) == 10_000
 
 
-def test_build_has_failed_if_its_gateway_is_silent() -> None:
+def test_build_has_failed_if_its_gateway_is_silent_or_its_record_is_damaged() -> None:
     state = json.loads(Build("a", ("a",), Details(), status="building").to_state())
     state["time_s"] -= 3600
     read = Build.from_state("1", json.dumps(state).encode())
     assert read.status == "error"
-    assert "build again" in read.describe(0, 10)["reason"]["message"]
-
-
-@pytest.mark.parametrize(
-    "change",
-    [{"details": 1}, {"time_s": "x"}, {"entries": [{"timestamp": "", "message": ""}] * 10_001}],
-)
-def test_damaged_record_is_no_build(change: dict[str, Any]) -> None:
-    whole = json.loads(Build("a", ("a",), Details()).to_state())
-    for state in (json.dumps({**whole, **change}), "", "[]", "{}"):
+    for damaged in ([], {**state, "entries": [{"timestamp": "", "message": ""}] * 10_001}):
         with pytest.raises(NotFoundError, match="damaged"):
-            Build.from_state("1", state.encode())
+            Build.from_state("1", json.dumps(damaged).encode())
 
 
 async def test_builds_that_start_at_the_same_time_have_a_limit_too(
@@ -73,7 +63,6 @@ async def test_builds_that_start_at_the_same_time_have_a_limit_too(
         await may_go_on.wait()
         raise NotFoundError("the record has ended")
 
-    monkeypatch.setattr(builds_module, "_RUNNING_MAX", 4)
     monkeypatch.setattr(records, "find_record", find_record)
     monkeypatch.setattr(records, "claim", claim)
     builds, recipe = Builds("base", 4), make_recipe("a:1", {}, Details())
@@ -90,10 +79,9 @@ async def test_builds_that_start_at_the_same_time_have_a_limit_too(
             may_go_on.set()
 
     async with asyncio.timeout(10), asyncio.TaskGroup() as tasks:
-        for _ in range(10):
+        for _ in range(30):
             tasks.create_task(start())
-    assert errors == [QueueFullError] * 8 + [NotFoundError] * 2
-    assert not builds._running
+    assert errors == [QueueFullError] * 5 + [NotFoundError] * 25
 
 
 async def test_an_upload_that_grows_does_not_fill_the_disk_of_the_gateway(

@@ -11,18 +11,6 @@ from prism_gateway.e2b.envd.transfers import parse_metadata
 from prism_gateway.hosts import Headers
 
 
-async def parts(data: bytes, size: int) -> AsyncIterator[bytes]:
-    for begin in range(0, len(data), size):
-        yield data[begin : begin + size]
-
-
-@pytest.mark.parametrize("size", [1, 7, 1000])
-async def test_messages_can_arrive_in_any_parts(size: int) -> None:
-    messages = [{"a": 1}, {}, {"b": "ü" * 50}]
-    data = b"".join(map(connect.frame, messages))
-    assert [each async for each in connect.read_messages(parts(data, size))] == messages
-
-
 @pytest.mark.parametrize(
     "data",
     [
@@ -33,9 +21,11 @@ async def test_messages_can_arrive_in_any_parts(size: int) -> None:
     ],
 )
 async def test_a_malformed_stream_is_refused(data: bytes) -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        yield data
+
     with pytest.raises(InvalidArgumentError):
-        async for _ in connect.read_messages(parts(data, 1000)):
-            pass
+        await anext(connect.read_messages(chunks()))
 
 
 async def test_an_error_ends_a_stream() -> None:

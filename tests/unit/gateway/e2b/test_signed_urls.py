@@ -40,7 +40,6 @@ class Setup:
             return KEYS
 
         monkeypatch.setattr(signed_urls, "list_everywhere", list_everywhere)
-        monkeypatch.setattr(signed_urls, "_LIST_S", 0.01)
         settings = SimpleNamespace(access=access, keys=SimpleNamespace(by_project=by_project))
         cluster = SimpleNamespace(own=None)
         self.search = UrlSearch(cast("Any", cluster), cast("Any", settings))

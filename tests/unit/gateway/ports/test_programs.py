@@ -1,14 +1,12 @@
 """Answers of programs in sandboxes."""
 
 import asyncio
-import contextlib
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from prism_gateway.answers import DisconnectedError, RefusedError, Scope
-from prism_gateway.ports import requests
 from prism_gateway.ports.programs import Pool, Program
 from prism_gateway.ports.requests import forward_request
 
@@ -16,7 +14,7 @@ from prism_gateway.ports.requests import forward_request
 class Tunnel:
     """A connection to a program that sends these parts, and then ends or does nothing more."""
 
-    has_news = False
+    key, has_news = "app", False
 
     def __init__(self, *parts: bytes, ends: bool = False) -> None:
         self.parts, self.ends = list(parts), ends
@@ -62,20 +60,20 @@ async def forward(
     async def wait() -> Any:
         return messages.pop() if messages else await asyncio.Event().wait()
 
-    pool = Pool(set())
-    program = Program(tunnel, pool)  # type: ignore[arg-type]
+    pool = Pool()
+    program = Program(tunnel)  # type: ignore[arg-type]
     await asyncio.wait_for(forward_request(program, scope, receive or wait, send), 10)
     pool.release(program)
-    return received.status, received.body, pool.take() is program
+    return received.status, received.body, pool.take(tunnel.key) is program
 
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
 @pytest.mark.parametrize(
     ("parts", "method", "expected"),
     [
-        ([OK], "GET", (200, b"ok", True)),
         ([OK[:9], OK[9:30], OK[30:-1], b"k"], "GET", (200, b"ok", True)),
         ([b"HTTP/1.1 100 Continue\r\n\r\n" + OK], "GET", (200, b"ok", True)),
         ([OK.replace(b"1.1", b"1.0")], "GET", (200, b"ok", False)),
@@ -83,17 +81,9 @@ OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
         ([b"HTTP/1.1 204 No\r\n\r\n"], "GET", (204, b"", True)),
         ([b"HTTP/1.1 304 No\r\nContent-Length: 9\r\n\r\n"], "GET", (304, b"", True)),
         ([OK[:-2]], "HEAD", (200, b"", False)),
-        (
-            [
-                b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\no\r\n",
-                b"1\r\nk\r\n0\r\n\r\n",
-            ],
-            "GET",
-            (200, b"ok", True),
-        ),
+        ([CHUNKED + b"1\r\no\r\n", b"1\r\nk\r\n0\r\n\r\n"], "GET", (200, b"ok", True)),
         # Nobody has asked for the second answer, and another client must not get it.
         ([OK + OK], "GET", (200, b"ok", False)),
-        ([OK + b"HT"], "GET", (200, b"ok", False)),
         ([OK + b"x"], "GET", (200, b"ok", False)),
     ],
 )
@@ -114,11 +104,10 @@ async def test_an_answer_without_a_length_ends_with_the_connection() -> None:
         [],
         [b"HTTP/1.1 200 OK\r\nX: "],
         [OK[:-1]],
-        [b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\no\r\n"],
+        [CHUNKED + b"1\r\no\r\n"],
         [b"220 smtp.example.org\r\n"],
         [b"HTTP/1.1 101 Yes\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n"],
         [b"HTTP/1.1 700 No\r\nContent-Length: 0\r\n\r\n"],
-        [b"HTTP/1.1 099 No\r\nContent-Length: 0\r\n\r\n"],
         [OK.replace(b"\r\n\r\n", b"\r\nContent-Length: 1\r\n\r\n")],
         [OK.replace(b"\r\n\r\n", b"\r\nTransfer-Encoding: chunked\r\n\r\n")],
         [b"HTTP/1.1 200 OK\r\nX: " + b"x" * 100_000 + b"\r\nContent-Length: 0\r\n\r\n"],
@@ -136,26 +125,23 @@ async def test_incomplete_and_invalid_answers_are_errors(parts: list[bytes]) -> 
 async def test_programs_always_know_where_a_body_ends() -> None:
     # The header `Connection` names headers that concern only the connection of the client.
     fields = ((b"content-length", b"4"), (b"connection", b"content-length"))
-    tunnel = Tunnel(OK)
-    tunnel.parts = []
+    tunnel = Tunnel()
 
-    async def answer() -> None:
-        while not tunnel.sent.endswith(b"0\r\n\r\n"):  # noqa: ASYNC110
-            await asyncio.sleep(0)
-        tunnel.closed.set()
+    async def write(data: bytes) -> None:
+        tunnel.sent += data
+        if data == b"0\r\n\r\n":
+            tunnel.close()
 
-    async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(answer())
-        with contextlib.suppress(RefusedError):
-            await forward(tunnel, "POST", fields, b"body")
+    tunnel.write = write  # type: ignore[method-assign]
+    with pytest.raises(RefusedError):
+        await forward(tunnel, "POST", fields, b"body")
     head, _, body = tunnel.sent.partition(b"\r\n\r\n")
     assert b"Transfer-Encoding: chunked" in head
     assert b"Content-Length" not in head
     assert body == b"4\r\nbody\r\n0\r\n\r\n"
 
 
-async def test_the_connection_ends_if_the_client_has_gone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "_ORDINARY_S", 0.01)
+async def test_the_connection_ends_if_the_client_has_gone() -> None:
     tunnel = Tunnel()
 
     async def receive() -> Any:

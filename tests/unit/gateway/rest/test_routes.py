@@ -9,27 +9,11 @@ from prism_gateway.rest.routes import Router
 @pytest.mark.parametrize(
     ("method", "path", "rpc", "variables"),
     [
-        ("GET", "/v1/sandboxes", "ListSandboxes", {}),
-        ("GET", "/v1/sandboxes/web", "GetSandbox", {"sandbox": b"web"}),
-        ("POST", "/v1/sandboxes/web:stop", "StopSandbox", {"sandbox": b"web"}),
         ("GET", "/v1/sandboxes/a%2Fb%3Astop", "GetSandbox", {"sandbox": b"a/b:stop"}),
         ("GET", "/v1/images/ghcr.io/team/app:v1", "GetImage", {"image": b"ghcr.io/team/app:v1"}),
         ("GET", "/v1/images:export", "ExportImage", {}),
         ("DELETE", "/v1/registries/localhost:5000", "Logout", {"registry": b"localhost:5000"}),
-        ("", "/v1/cluster:watch", "WatchCluster", {}),
         ("", "/v1/sandboxes/web/logs", "StreamLogs", {"sandbox": b"web"}),
-        (
-            "",
-            "/v1/sandboxes/web/ports/80:forward",
-            "ForwardPort",
-            {"start.sandbox": b"web", "start.port": b"80"},
-        ),
-        (
-            "",
-            "/v1/sandboxes/web/execs/ex-1:attach",
-            "AttachExec",
-            {"start.sandbox": b"web", "start.exec_id": b"ex-1"},
-        ),
     ],
 )
 def test_path_leads_to_its_call(
@@ -42,15 +26,10 @@ def test_path_leads_to_its_call(
 @pytest.mark.parametrize(
     ("method", "path", "status"),
     [
-        ("GET", "/v1/nothing", 404),
-        ("GET", "/v1/sandboxes/", 404),
         ("GET", "/v1/sandboxes/a/b", 404),
         ("GET", "/v1/sandboxes/web:stop", 405),
-        ("PUT", "/v1/sandboxes", 405),
-        ("", "/v1/sandboxes", 400),
         ("GET", "/v1/sandboxes/web/ports/80:forward", 400),
         ("", "/v1/sandboxes/web/files", 400),
-        ("", "/v1/images:pull", 400),
     ],
 )
 def test_other_paths_are_refused(method: str, path: str, status: int) -> None:

@@ -1,0 +1,79 @@
+"""Headers of a program act only on its own host, and it sees no secrets of the gateway."""
+
+import asyncio
+import re
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+from wsproto.utilities import generate_accept_token
+
+from prism_gateway.answers import RefusedError
+from prism_gateway.ports.headers import to_program
+from prism_gateway.ports.programs import Program
+from prism_gateway.ports.requests import forward_request
+from prism_gateway.ports.websocket import forward_websocket
+
+#: Browsers and proxies apply these to other hosts, or to a whole host that others may share.
+WIDE = (
+    b"Clear-Site-Data Strict-Transport-Security Alt-Svc NEL Report-To Public-Key-Pins Expect-CT "
+    b"X-Accel-Redirect X-Sendfile"
+)
+LINES = b"".join(b"%b: wide\r\n" % name for name in WIDE.split()) + (
+    b"Set-Cookie: a=1; dOmAiN = .example.org; Path=/\r\nService-Worker-Allowed: /\r\n"
+)
+#: What is left of them.
+OWN = [(b"set-cookie", b"a=1; Path=/"), (b"service-worker-allowed", b"/")]
+
+
+def request(host: bytes = b"app", path: bytes = b"/") -> dict[str, Any]:
+    headers = [(b"host", host)]
+    return {
+        "method": "GET",
+        "scheme": "ws",
+        "raw_path": path,
+        "query_string": b"",
+        "headers": headers,
+    }
+
+
+def headers_of(send: AsyncMock) -> list[tuple[bytes, bytes]]:
+    return [pair for call in send.call_args_list for pair in call.args[0].get("headers", ())]
+
+
+async def test_headers_of_a_page_are_removed_also_in_early_hints_and_trailers() -> None:
+    answer = b"HTTP/1.1 103 Early Hints\r\n%b\r\nHTTP/1.1 200 OK\r\n%b" % (LINES, LINES)
+    answer += b"Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n%b\r\n" % LINES
+    tunnel: Any = SimpleNamespace(write=AsyncMock(), read=AsyncMock(side_effect=[answer]))
+    send = AsyncMock()
+    await forward_request(Program(tunnel), request(), asyncio.Event().wait, send)
+    assert headers_of(send) == OWN
+
+
+async def test_headers_of_an_accepted_websocket_are_removed() -> None:
+    async def read() -> bytes:
+        if send.called:
+            await asyncio.Event().wait()
+        [key] = re.findall(rb"(?i)sec-websocket-key: (\S+)", tunnel.write.call_args.args[0])
+        head = b"HTTP/1.1 101 Switching\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+        return head + b"Sec-WebSocket-Accept: %b\r\n%b\r\n" % (generate_accept_token(key), LINES)
+
+    tunnel: Any = SimpleNamespace(write=AsyncMock(), read=read)
+    receive, send = AsyncMock(return_value={"type": "websocket.disconnect"}), AsyncMock()
+    await forward_websocket(tunnel, request(), receive, send)
+    assert headers_of(send) == OWN
+
+
+@pytest.mark.parametrize(("host", "path"), [(b"a..b", b"/"), (b"a", b"/\xff")])
+async def test_an_invalid_request_for_a_websocket_is_refused(host: bytes, path: bytes) -> None:
+    with pytest.raises(RefusedError, match="not valid"):
+        await forward_websocket(AsyncMock(), request(host, path), AsyncMock(), AsyncMock())
+
+
+def test_a_program_sees_no_secrets_of_the_gateway() -> None:
+    cookie = (b"cookie", b"prism-session=a; own=1; __Host-prism-port=b")
+    tokens = [(name, b"secret") for name in (b"x-access-token", b"e2b-traffic-access-token")]
+    got = to_program([(b"host", b"app"), cookie, *tokens, (b"x-forwarded-proto", b"https")], "http")
+    forwarded = {b"x-forwarded-host": b"app", b"x-forwarded-proto": b"https"}
+    assert dict(got) == {b"host": b"app", b"cookie": b"own=1", **forwarded}
