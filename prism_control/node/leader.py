@@ -177,7 +177,7 @@ class LeaderDuties:
     def expect_image(self, node_id: str, reference: str) -> None:
         """Place sandboxes as if a node had reported an image. Does nothing on a follower."""
         if self._scheduler is not None:
-            self._scheduler.expect_image(node_id, reference)
+            self._scheduler.cluster.expect_image(node_id, reference)
 
     async def run(self) -> None:
         """Do the leader's work whenever this member is the leader, until cancelled."""
@@ -191,7 +191,7 @@ class LeaderDuties:
         """Do the leader's work until this member loses leadership of `term`."""
         machine = self._replica.machine
         host = parse_address(self._me.api_address, "api").host
-        self._scheduler = Scheduler.from_machine(
+        self._scheduler = Scheduler(
             machine,
             random.Random().random,  # noqa: S311 - it only spreads the load
             now_ms=monotonic_ms(),
@@ -210,7 +210,7 @@ class LeaderDuties:
                 liveness=self._liveness,
                 submit=self._batcher.submit,
                 record_usage=usage.put,
-                record_load=self._scheduler.record_load,
+                record_load=self._scheduler.cluster.record_load,
                 control_addresses=[m.api_address for m in self._driver.configuration.members],
                 now_ms=self._batcher.clock.now_ms,
             )

@@ -84,8 +84,6 @@ class Core(LeaderState):
     `take_ready` returns. The module docstring describes the exact order.
     """
 
-    __slots__ = ("_handlers", "_transfer_result")
-
     def __init__(
         self,
         config: CoreConfig,

@@ -18,8 +18,6 @@ _CANDIDATE_TICKS: Final = 5
 class Election:
     """The election timer and the votes of the current campaign."""
 
-    __slots__ = ("_random", "_ticks", "_timeout", "_votes", "elapsed", "is_shortened")
-
     def __init__(self, random: RandomSource, election_ticks: int) -> None:
         self._random = random
         self._ticks = election_ticks

@@ -36,8 +36,6 @@ _FROM_LEADER = (AppendRequest, Heartbeat, SnapshotRequest)
 class FollowerState(MemberState):
     """Answers vote requests, and replicates the leader's log."""
 
-    __slots__ = ()
-
     # ------------------------------------------------------------------ terms
 
     def _adopt_term(self, message: Message) -> bool:

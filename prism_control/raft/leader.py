@@ -46,8 +46,6 @@ if TYPE_CHECKING:
 class LeaderState(FollowerState):
     """Replicates and commits entries, confirms reads, and changes configuration and leader."""
 
-    __slots__ = ()
-
     # ------------------------------------------------------------------ leading
 
     def _tick_leader(self, replication: Replication) -> None:

@@ -25,8 +25,6 @@ def _term(entry: Entry) -> int:
 class Log:
     """The entries after `base_index`, up to and including `last_index`."""
 
-    __slots__ = ("_entries", "base_index", "base_term", "last_index", "last_term", "persisted")
-
     def __init__(self, base_index: int, base_term: int, entries: Sequence[Entry]) -> None:
         """Create the log from the entries on disk.
 

@@ -29,31 +29,6 @@ if TYPE_CHECKING:
 class MemberState:
     """The fields of one member, and the transitions of its role and term."""
 
-    __slots__ = (
-        "_applied",
-        "_applying",
-        "_configurations",
-        "_election",
-        "_forwarded_reads",
-        "_ignored_request",
-        "_limits",
-        "_outbox",
-        "_received_snapshot",
-        "_reported_soft_state",
-        "_saved_hard_state",
-        "_transfer",
-        "_unpersisted_ready",
-        "commit",
-        "config",
-        "leader",
-        "log",
-        "replication",
-        "role",
-        "snapshot",
-        "term",
-        "vote",
-    )
-
     def __init__(
         self,
         config: CoreConfig,

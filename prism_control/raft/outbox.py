@@ -11,8 +11,6 @@ if TYPE_CHECKING:
 class Outbox:
     """Collects messages and read results until the next `Ready`, in the order of their creation."""
 
-    __slots__ = ("_after_persist", "_now", "_reads", "_reads_dropped")
-
     def __init__(self) -> None:
         #: Only messages of a leader, which promise nothing that must first be on its own disk.
         self._now: list[Message] = []

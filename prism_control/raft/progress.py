@@ -32,24 +32,6 @@ class ProgressState(enum.IntEnum):
 class Progress:
     """Replication state of one member, as seen by the leader. The leader also has its own."""
 
-    __slots__ = (
-        "_inflight",
-        "announce_up_to",
-        "command_version",
-        "commit_sent",
-        "inflight_bytes",
-        "match",
-        "next",
-        "pending_snapshot",
-        "probe_sent",
-        "read_round",
-        "recent_active",
-        "retry_due",
-        "send_up_to",
-        "state",
-        "ticks_since_contact",
-    )
-
     def __init__(self, next_index: int) -> None:
         self.state = ProgressState.PROBE
         #: The follower's log is durable and equal to the leader's up to this index; never

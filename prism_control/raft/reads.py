@@ -32,8 +32,6 @@ class _Round(NamedTuple):
 class LeaderReads:
     """Reads that the leader has not confirmed yet. A new leader starts with a new instance."""
 
-    __slots__ = ("_rounds", "_waiting", "length", "number")
-
     def __init__(self) -> None:
         #: Reads that do not belong to a round yet.
         self._waiting: list[PendingRead] = []
@@ -80,8 +78,6 @@ class LeaderReads:
 
 class ForwardedReads:
     """Reads that a follower has sent to the leader and that are not answered yet."""
-
-    __slots__ = ("_sent_tick", "_tick", "_ticks_max")
 
     def __init__(self, ticks_max: int) -> None:
         self._ticks_max = ticks_max

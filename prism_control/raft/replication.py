@@ -32,21 +32,6 @@ if TYPE_CHECKING:
 class Replication:
     """Sends each follower the entries that it lacks, and computes what a quorum has stored."""
 
-    __slots__ = (
-        "_configuration",
-        "_heartbeat_elapsed",
-        "_id",
-        "_limits",
-        "_log",
-        "_outbox",
-        "_quorum_followers",
-        "_term",
-        "progress",
-        "reads",
-        "replicates_to_all",
-        "uncommitted_bytes",
-    )
-
     def __init__(
         self,
         id: MemberId,

@@ -18,8 +18,6 @@ class Transfer:
     shows whether the transfer succeeded.
     """
 
-    __slots__ = ("_term", "_ticks_left", "_was_sent", "to")
-
     def __init__(self, to: MemberId, term: int, ticks_max: int) -> None:
         #: The member that should become leader.
         self.to = to

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import islice
 from typing import Final, TypeAlias
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 from prism_control.scheduler.start_queue import StartQueue
 from prism_control.state.events import Event, SandboxChanged
@@ -35,10 +35,9 @@ from prism_control.state.model import (
 STARTS_MAX: Final = 256
 #: Maximum number of assignments in one batch.
 BATCH_MAX: Final = 1000
-#: Maximum size of environments and labels in one batch, so that it stays below the message limit of
-#: 4 MiB.
+#: A batch ends at this size, so that it stays below the message limit of 4 MiB.
 _BATCH_BYTES_MAX: Final = 2 * 1024 * 1024
-#: Size of an assignment without its image, environment and labels.
+#: Size of an assignment without its spec.
 _ASSIGNMENT_BYTES: Final = 512
 
 _UNDER_WAY: Final = frozenset({SandboxState.SCHEDULED, SandboxState.STARTING})
@@ -300,23 +299,6 @@ def _sent_state(row: SandboxRow) -> _SentState:
 
 
 def _size(assignment: Assignment) -> int:
-    spec = assignment.spec
-    if spec is None:
-        return _ASSIGNMENT_BYTES
-    size = _ASSIGNMENT_BYTES + len(spec.image)
-    size += sum(len(mount.name) + 4 * len(mount.path) + 64 for mount in spec.volumes)
-    others = spec.egress or spec.main_args or spec.private
-    if not (spec.env or spec.labels or spec.node_selector or others):
-        return size
-    pairs = spec.env + spec.labels + spec.node_selector
-    # Names are ASCII. A character of a value can take up to four bytes; the factors 2 here and
-    # below account for that.
-    texts = sum(len(key) + len(value) * (1 if value.isascii() else 2) for key, value in pairs)
-    if spec.egress is not None:
-        rows = spec.egress.rules + spec.egress.names
-        texts += sum(len(row.target) + 8 * len(row.ports) + 8 for row in rows)
-    if spec.private is not None:
-        texts += 40 + sum(len(each) + 2 for each in (spec.private.name, *spec.private.hostnames))
-    if spec.main_args:
-        texts += sum(2 * len(each) + 4 for each in spec.main_args)
-    return size + 2 * texts
+    """Return the most bytes that an assignment can have in a message."""
+    # Short texts and numbers take up to twice as many bytes in protobuf.
+    return _ASSIGNMENT_BYTES + 2 * len(msgpack.encode(assignment.spec))

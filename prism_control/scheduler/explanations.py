@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final
 
-from prism_control.scheduler.groups import GroupNodes
-from prism_control.scheduler.pending import PendingSandboxes
-from prism_control.scheduler.private_networks import PrivateNetworks, whole_shape
+from prism_control.scheduler.cluster import ClusterView
+from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
+from prism_control.scheduler.private_networks import whole_shape
 from prism_control.scheduler.views import NodeView, Shape, view_of_group
-from prism_control.scheduler.volumes import VolumeNodes
 from prism_control.state.commands import Explanation
 from prism_control.state.model import NO_NODE_CAN_RUN, REFUSALS_MAX, PlacementRefusal
 from prism_control.state.node_groups import NodeGroupRow
@@ -29,28 +27,18 @@ class Explainer:
     """Explains the shapes for which no node has room.
 
     Args:
-        nodes: All nodes, by id.
+        cluster: The nodes, and what is on them.
         pending: The sandboxes that wait.
-        private_networks: Where private networks are.
-        volumes: Where volumes are.
-        groups: Where sandboxes are that must be apart.
+        node_groups: The cluster can start nodes of these groups.
     """
 
     def __init__(
-        self,
-        nodes: Mapping[str, NodeView],
-        pending: PendingSandboxes,
-        private_networks: PrivateNetworks,
-        volumes: VolumeNodes,
-        groups: GroupNodes,
+        self, cluster: ClusterView, pending: PendingSandboxes, node_groups: tuple[NodeGroupRow, ...]
     ) -> None:
-        self._nodes = nodes
+        self._cluster = cluster
+        self._nodes = cluster.nodes
         self._pending = pending
-        self._private_networks = private_networks
-        self._volumes = volumes
-        self._groups = groups
-        #: The cluster can start nodes of these groups.
-        self.node_groups: tuple[NodeGroupRow, ...] = ()
+        self.node_groups = node_groups
         #: When the next explanations are possible.
         self.next_ms = 0
 
@@ -67,36 +55,40 @@ class Explainer:
             if queue.explain_ms <= now_ms and shapes:
                 shapes -= 1
                 queue.explain_ms = now_ms + _EXPLAIN_MS
-                self._pending.set_explanation(queue, *self.explain(queue.shape, queue.members))
+                self._pending.set_explanation(queue, *self._explain(queue))
             explanation = self._pending.explain(queue, budget)
             if explanation is not None:
                 budget -= len(explanation.sandbox_ids)
                 found.append(explanation)
         return tuple(found)
 
-    def explain(self, shape: Shape, count: int = 1) -> tuple[str, tuple[PlacementRefusal, ...]]:
+    def _explain(self, queue: ShapeQueue) -> tuple[str, tuple[PlacementRefusal, ...]]:
         """Return why no node can take a shape: a summary, and the reasons of the closest nodes.
 
         Examines all nodes. Nodes that could take the shape are not listed.
-
-        Args:
-            shape: The shape.
-            count: The number of sandboxes that wait. Those of a group may have to start together.
         """
+        shape, count = queue.shape, queue.members
         coming = self._coming_node(shape)
+        if queue.kept_out is not None:
+            return f"{queue.kept_out.why}; {coming}" if coming else queue.kept_out.why, ()
         if not self._nodes:
             return coming or "no node has registered yet: start prism-agent on a machine", ()
         if shape.private is not None:
-            bound = self._private_networks.explain(shape)
+            bound = self._cluster.private_networks.explain(shape)
             if bound is not None:
                 return bound
             shape = whole_shape(shape)
-        if shape.volumes and (found := self._volumes.explain(shape, self._nodes)) is not None:
+        if (
+            shape.volumes
+            and (found := self._cluster.volumes.explain(shape, self._nodes)) is not None
+        ):
             return found
         if coming and not any(view.could_run(shape) for view in self._nodes.values()):
             return coming, ()
         closed, unsuitable, full = [], [], []
-        if shape.group is not None and (why := self._groups.explain(shape, self._nodes, count)):
+        if shape.group is not None and (
+            why := self._cluster.groups.explain(shape, self._nodes, count)
+        ):
             return coming if coming and why.startswith(NO_NODE_CAN_RUN) else why, ()
         beginning = NO_NODE_CAN_RUN
         for view in self._nodes.values():

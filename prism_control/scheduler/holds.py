@@ -9,13 +9,13 @@ else for the first in the queue, when it has waited for a while.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
-from prism_control.scheduler.pending import ShapeQueue
-from prism_control.scheduler.shares import ProjectShares
-from prism_control.scheduler.views import NodeView, Shape
+from prism_control.scheduler.cluster import ClusterView
+from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
+from prism_control.scheduler.views import NodeView
 from prism_control.state.model import ResourceAmounts
 
 #: Projects for which a node is searched, those with the lowest shares. Some need more than any node
@@ -33,6 +33,14 @@ PATIENCE_MS: Final = 10_000
 #: If it has not found room in this time, those that run may never end. Then others get the room for
 #: as long.
 _HOLD_MS: Final = 120_000
+#: What the other sandboxes are told. It names nobody, because they may be in another project.
+_FOR_FIRST: Final = (
+    "the free room is kept for a large sandbox or a group that waits too, for at most "
+    f"{_HOLD_MS // 60_000} minutes"
+)
+_FOR_POOREST: Final = (
+    "the free room is kept for a large sandbox of a project that has less of the cluster"
+)
 
 
 class Placed(NamedTuple):
@@ -42,64 +50,59 @@ class Placed(NamedTuple):
         projects: The projects of the sandboxes.
         priority: Capacity is held only for sandboxes with at least this priority.
         now_ms: The time of the decision.
+        is_overdue: Whether the first in the queue must let them pass; see `is_overdue`.
     """
 
     projects: Collection[str]
     priority: int
     now_ms: int
+    is_overdue: bool = False
 
 
 @contextmanager
-def hold(
-    shares: ProjectShares,
-    waiting: Sequence[ShapeQueue],
-    placed: Placed,
-    nodes_for: Callable[[Shape], Sequence[NodeView]],
-) -> Iterator[bool]:
-    """Let no other sandbox take what one of the waiting ones needs, during the block.
-
-    Args:
-        shares: The shares of the projects.
-        waiting: The sandboxes for which no node has room.
-        placed: What is placed in the block.
-        nodes_for: Returns the nodes that a shape can use.
+def hold(cluster: ClusterView, pending: PendingSandboxes, placed: Placed) -> Iterator[str]:
+    """Let no other sandbox take what one of the parked ones needs, during the block.
 
     Yields:
-        Whether it holds anything.
+        Why capacity is held, for the other sandboxes; empty if none is held.
     """
     # Capacity that is held for a sandbox without a free device would only be lost to others.
     waiting = [
         queue
-        for queue in waiting
-        if queue.shape.private is None and not (queue.shape.volumes or queue.shape.devices)
+        for queue in (pending.shapes() if placed.projects else ())
+        if queue.parked
+        and queue.shape.private is None
+        and not (queue.shape.volumes or queue.shape.devices)
     ]
-    found = _hold_for_poorest(shares, waiting, placed, nodes_for) if shares.are_needed else []
-    found = found or _hold_for_first(shares, waiting, placed, nodes_for)
+    if not waiting:
+        yield ""
+        return
+    found, why = _hold_for_poorest(cluster, waiting, placed), _FOR_POOREST
+    if not found and not placed.is_overdue:
+        found, why = _hold_for_first(cluster, waiting, placed), _FOR_FIRST
     for view, held in found:
         view.allocate(held, 1)
     try:
-        yield bool(found)
+        yield why if found else ""
     finally:
         for view, held in found:
             view.allocate(held, -1)
+            cluster.forget_candidates()
 
 
 def _hold_for_poorest(
-    shares: ProjectShares,
-    waiting: Sequence[ShapeQueue],
-    placed: Placed,
-    nodes_for: Callable[[Shape], Sequence[NodeView]],
+    cluster: ClusterView, waiting: Sequence[ShapeQueue], placed: Placed
 ) -> list[tuple[NodeView, ResourceAmounts]]:
     """Return nodes, and what to hold on each; nothing if no project has to be protected."""
-    lowest = min(map(shares.share, placed.projects), default=0.0)
+    lowest = min(map(cluster.shares.share, placed.projects), default=0.0)
     # A group can need more than the share of its project.
     poorer = {queue.shape.project: queue for queue in waiting if not queue.is_group}
-    ordered = sorted((shares.share(project), project) for project in poorer)
+    ordered = sorted((cluster.shares.share(project), project) for project in poorer)
     for share, project in ordered[:_PROJECTS_MAX]:
         if share >= lowest:
             break
         queue = poorer[project]
-        found = _hold_on(nodes_for(queue.shape), queue)
+        found = _hold_on(cluster.usable(queue.shape), queue)
         if found:
             return found
     return []
@@ -112,11 +115,16 @@ def is_patient(queue: ShapeQueue, now_ms: int) -> bool:
     return PATIENCE_MS <= (now_ms - queue.waits_since_ms) % (2 * _HOLD_MS) < _HOLD_MS
 
 
+def is_overdue(queue: ShapeQueue, now_ms: int) -> bool:
+    """Whether room was kept from sandboxes for as long as one turn may last.
+
+    Otherwise, the turns of several large sandboxes could follow each other without an end.
+    """
+    return queue.kept_out is not None and now_ms - queue.kept_out.since_ms >= _HOLD_MS
+
+
 def _hold_for_first(
-    shares: ProjectShares,
-    waiting: Sequence[ShapeQueue],
-    placed: Placed,
-    nodes_for: Callable[[Shape], Sequence[NodeView]],
+    cluster: ClusterView, waiting: Sequence[ShapeQueue], placed: Placed
 ) -> list[tuple[NodeView, ResourceAmounts]]:
     """Return what to hold for the most important and oldest sandbox that has waited for long."""
     patient = [
@@ -133,9 +141,9 @@ def _hold_for_first(
         if considered[project] > _TURN_SHAPES_MAX:
             continue
         # Nobody can lock out the others by waiting for more than its share.
-        if not shares.may_hold(project, _needed(queue), placed.projects):
+        if not cluster.shares.may_hold(project, _needed(queue), placed.projects):
             continue
-        if found := _hold_on(nodes_for(queue.shape), queue):
+        if found := _hold_on(cluster.usable(queue.shape), queue):
             return found if queue.is_group else found[:1]
     return []
 

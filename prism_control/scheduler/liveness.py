@@ -68,8 +68,6 @@ class LivenessConfig:
 class _WatchedNode:
     """A node that is not LOST."""
 
-    __slots__ = ("last_heartbeat_ms", "loss_proposed", "retry_ms", "row", "silent_since_ms")
-
     def __init__(self, row: NodeRow, silent_since_ms: int, last_heartbeat_ms: int | None) -> None:
         self.row = row
         #: Monotonic time from which silence is counted: the last heartbeat or the start of this

@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from prism_control.scheduler.views import QueueEntry, Shape
 from prism_control.state.commands import Explanation
@@ -21,6 +21,8 @@ from prism_control.state.model import NO_NODE_CAN_RUN, PlacementRefusal
 #: Retries are only a fallback, because freed capacity unparks every shape that it could fit.
 _RETRY_MS_MIN: Final = 1000
 _RETRY_MS_MAX: Final = 30_000
+#: Retry interval of a shape whose room is kept for others. No event says when that ends.
+_KEPT_OUT_RETRY_MS: Final = 2000
 #: Maximum sandboxes of a shape that are updated when its explanation changes, because each update
 #: increases the revision.
 _REEXPLAINED_MAX: Final = 100
@@ -30,27 +32,15 @@ _STALE_MAX: Final = 64
 _SEARCHED_MAX: Final = 2000
 
 
+class KeptOut(NamedTuple):
+    """Why and since when sandboxes must not use the free room, although it is enough for them."""
+
+    why: str
+    since_ms: int
+
+
 class ShapeQueue:
     """The pending sandboxes of one shape."""
-
-    __slots__ = (
-        "attempts",
-        "entries",
-        "explain_cursor",
-        "explain_ms",
-        "explained",
-        "explanation",
-        "held",
-        "members",
-        "parked",
-        "preempt_failures",
-        "preempt_ms",
-        "ready",
-        "ready_entry",
-        "retry_ms",
-        "shape",
-        "waits_since_ms",
-    )
 
     def __init__(self, shape: Shape) -> None:
         self.shape = shape
@@ -74,6 +64,8 @@ class ShapeQueue:
         self.retry_ms = 0
         #: Since when no node has had room; None: one has.
         self.waits_since_ms: int | None = None
+        #: Set while they wait only because room is kept for others.
+        self.kept_out: KeptOut | None = None
         #: The latest message and refusals. They may be replaced from `explain_ms` on.
         self.explanation: tuple[str, tuple[PlacementRefusal, ...]] | None = None
         self.explain_ms = 0
@@ -99,6 +91,11 @@ class ShapeQueue:
             self.waits_since_ms = now_ms
         self.retry_ms = now_ms + min(_RETRY_MS_MIN << min(self.attempts, 10), _RETRY_MS_MAX)
         self.attempts += 1
+
+    def keep_out(self, why: str, now_ms: int) -> None:
+        """Record that a parked shape would have room if that were not kept for others."""
+        self.kept_out = KeptOut(why, now_ms if self.kept_out is None else self.kept_out.since_ms)
+        self.retry_ms = min(self.retry_ms, now_ms + _KEPT_OUT_RETRY_MS)
 
 
 class PendingSandboxes:
@@ -192,7 +189,7 @@ class PendingSandboxes:
         heapq.heappop(queue.ready)
         queue.ready_entry = None
         entry = heapq.heappop(queue.entries)
-        queue.waits_since_ms = None
+        queue.waits_since_ms = queue.kept_out = None
         self.remove(entry[3])
         if queue.members:
             self._drop_stale(queue)

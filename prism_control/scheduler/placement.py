@@ -9,7 +9,6 @@ capacity listed.
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Callable, Sequence
 from typing import Final, TypeAlias
 
@@ -24,16 +23,6 @@ _COMPARE_ALL_MAX: Final = 8
 _SAMPLE_SIZE: Final = 3
 
 
-class Strategy(enum.Enum):
-    """Which nodes are preferred."""
-
-    #: Prefer nodes with much free capacity, so that sandboxes disturb each other less.
-    SPREAD = "spread"
-    #: Prefer nodes with little free capacity, so that whole nodes stay empty for large sandboxes or
-    #: can be switched off.
-    PACK = "pack"
-
-
 class Candidates:
     """The nodes that had enough capacity for a shape when the list was created.
 
@@ -42,32 +31,16 @@ class Candidates:
     N times the number of nodes. When any node gains capacity, create a new list.
     """
 
-    __slots__ = ("_nodes", "_strategy")
-
-    def __init__(self, nodes: Sequence[NodeView], shape: Shape, strategy: Strategy) -> None:
-        self._strategy = strategy
+    def __init__(self, nodes: Sequence[NodeView], shape: Shape) -> None:
         self._nodes = [view for view in nodes if view.fits(shape)]
-        if strategy is Strategy.PACK:
-            # The fullest node is last, where removal is cheap. The id makes the order unique.
-            self._nodes.sort(key=_emptiest_first)
 
     def choose(self, shape: Shape, uniform: Uniform) -> NodeView | None:
         """Return a node with enough capacity; None if there is none left."""
-        if self._strategy is Strategy.PACK:
-            return self._fullest(shape)
         first = self._draw(shape, uniform)
         if first is None:
             return None
         second = self._draw(shape, uniform)
         return first if second is None or first.score >= second.score else second
-
-    def _fullest(self, shape: Shape) -> NodeView | None:
-        nodes = self._nodes
-        while nodes:
-            if nodes[-1].fits(shape):
-                return nodes[-1]
-            nodes.pop()
-        return None
 
     def _draw(self, shape: Shape, uniform: Uniform) -> NodeView | None:
         nodes = self._nodes
@@ -84,7 +57,7 @@ class Candidates:
 def choose_from_sample(
     nodes: Sequence[NodeView], shape: Shape, uniform: Uniform
 ) -> tuple[NodeView | None, bool]:
-    """Return a good node for the SPREAD strategy from a small sample.
+    """Return a good node from a small sample.
 
     Args:
         nodes: The schedulable nodes that match the shape.
@@ -116,7 +89,3 @@ def choose_best(nodes: Sequence[NodeView], shape: Shape, uniform: Uniform) -> No
     if not best:
         return None
     return best[0] if len(best) == 1 else best[int(uniform() * len(best))]
-
-
-def _emptiest_first(view: NodeView) -> tuple[float, str]:
-    return -view.score, view.row.id

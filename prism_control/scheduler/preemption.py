@@ -14,13 +14,26 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from prism_control.scheduler.cluster import ClusterView
+from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.placement import Uniform
 from prism_control.scheduler.shares import ProjectShares
 from prism_control.scheduler.views import NodeView, QueueEntry, Shape
+from prism_control.state.commands import Preemption
 from prism_control.state.machine import Machine
 from prism_control.state.model import ResourceAmounts, SandboxRow, needed_resources
 from prism_control.state.transitions import Cause, next_state
 
+#: Maximum sandboxes in one pass for which others must end.
+PREEMPTIONS_MAX: Final = 200
+#: If no place is found for a shape, it looks again after this time. The time doubles with each
+#: failure, up to the second value.
+_PREEMPT_RETRY_MS: Final = 1000
+_PREEMPT_RETRY_MS_MAX: Final = 60_000
+#: Shapes in one pass for which no place is found. Each takes up to some milliseconds, because the
+#: sandboxes of many nodes are compared. If there are more, the next ones have to wait a moment.
+_PREEMPT_FAILURES_MAX: Final = 8
+_PREEMPT_PAUSE_MS: Final = 250
 #: Nodes that are compared for one sandbox, and whose sandboxes are sorted in one pass.
 _NODES_MAX: Final = 32
 #: After this time, a claim whose place is still not free is given up: its node may be stuck. The
@@ -62,11 +75,11 @@ class Claims:
     def __len__(self) -> int:
         return len(self._claims)
 
-    def add(self, sandbox_id: str, claim: Claim) -> None:
+    def add(self, entry: QueueEntry, shape: Shape, node_id: str, now_ms: int) -> None:
         """Allocate what a sandbox needs on a node that does not have it yet."""
-        self._claims[sandbox_id] = claim
-        self._by_node.setdefault(claim.node_id, {})[sandbox_id] = None
-        self._nodes[claim.node_id].allocate(claim.held, 1)
+        self._claims[entry[3]] = Claim(node_id, shape.needs, shape, entry, now_ms + CLAIM_MS_MAX)
+        self._by_node.setdefault(node_id, {})[entry[3]] = None
+        self._nodes[node_id].allocate(shape.needs, 1)
 
     def drop(self, sandbox_id: str) -> Claim | None:
         """Release a claim; return None if there is none."""
@@ -250,6 +263,85 @@ class VictimFinder:
         held = needed_resources(row.spec)
         lost = self._lost.setdefault(row.project, Counter())
         lost.update(cpu=held.cpu_millicores, memory=held.memory_bytes, slots=1)
+
+
+class Preemptor:
+    """Lets less important sandboxes end for those for which no node has room.
+
+    Args:
+        machine: The replicated state.
+        cluster: The scheduler's view of it.
+        pending: The sandboxes that wait. Those that get a place move to `claims`.
+        claims: The places that are being freed.
+        uniform: Source of random numbers.
+    """
+
+    def __init__(
+        self,
+        machine: Machine,
+        cluster: ClusterView,
+        pending: PendingSandboxes,
+        claims: Claims,
+        uniform: Uniform,
+    ) -> None:
+        self._machine = machine
+        self._cluster = cluster
+        self._pending = pending
+        self._claims = claims
+        self._uniform = uniform
+        #: When to look again for sandboxes that can give way.
+        self._next_ms = 0
+
+    def next(self, now_ms: int) -> tuple[Preemption, ...]:
+        """Return the preemptions of one pass, and claim their places."""
+        priorities = self._cluster.priorities
+        lowest = min((each for each, count in priorities.items() if count), default=None)
+        if lowest is None or now_ms < self._next_ms:
+            return ()
+        waiting = self._waiting(lowest, now_ms)
+        if not waiting:
+            return ()
+        found: list[Preemption] = []
+        failures = 0
+        finder = VictimFinder(self._machine, self._cluster.shares, self._uniform)
+        for queue in waiting:
+            if failures >= _PREEMPT_FAILURES_MAX:
+                self._next_ms = now_ms + _PREEMPT_PAUSE_MS
+                break
+            while queue.members and len(found) < PREEMPTIONS_MAX:
+                entry = self._pending.first_parked(queue)
+                row = self._machine.sandbox_by_id(entry[3])
+                if -entry[0] <= lowest or row is None or row.displaced_by:
+                    break  # who has lost a place takes none, so that there are no chains
+                nodes = self._cluster.usable(queue.shape)
+                choice = finder.choose(queue.held, -entry[0], row.project, nodes)
+                if choice is None:
+                    failures += 1
+                    delay_ms = _PREEMPT_RETRY_MS << min(queue.preempt_failures, 10)
+                    queue.preempt_ms = now_ms + min(delay_ms, _PREEMPT_RETRY_MS_MAX)
+                    queue.preempt_failures += 1
+                    break
+                queue.preempt_failures = 0
+                self._pending.pop_parked(queue)
+                node_id = choice.view.row.id
+                self._claims.add(entry, queue.shape, node_id, now_ms)
+                victims = tuple(row.id for row in choice.victims)
+                found.append(Preemption(entry[3], entry[2], node_id, victims))
+        return tuple(found)
+
+    def _waiting(self, lowest: int, now_ms: int) -> list[ShapeQueue]:
+        """Return the parked shapes that may look for places now, above the lowest priority."""
+        waiting = [
+            queue
+            for queue in self._pending.shapes()
+            if queue.parked
+            and queue.preempt_ms <= now_ms
+            and queue.shape.private is None
+            and queue.shape.group is None
+            and -self._pending.first_parked(queue)[0] > lowest
+        ]
+        # First those that have not looked yet, so that nobody can crowd them out.
+        return sorted(waiting, key=lambda queue: (queue.preempt_failures > 0, queue.entries[0]))
 
 
 def _can_give_way(row: SandboxRow) -> bool:

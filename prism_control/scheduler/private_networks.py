@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from prism_control.scheduler.placement import Candidates, Strategy, Uniform
+from prism_control.scheduler.placement import Candidates, Uniform
 from prism_control.scheduler.views import NodeView, Shape
 from prism_control.state.model import (
     NO_NODE_CAN_RUN,
@@ -18,13 +18,10 @@ from prism_control.state.model import (
     ResourceAmounts,
     plain_name,
 )
-from prism_control.state.tables import add, to_amounts
 
 
 class _Network:
     """The placed sandboxes of one private network."""
-
-    __slots__ = ("kept", "members", "node_id")
 
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id
@@ -39,13 +36,11 @@ class PrivateNetworks:
 
     Args:
         nodes: All nodes, by id.
-        strategy: Which nodes are preferred.
         uniform: Source of random numbers.
     """
 
-    def __init__(self, nodes: Mapping[str, NodeView], strategy: Strategy, uniform: Uniform) -> None:
+    def __init__(self, nodes: Mapping[str, NodeView], uniform: Uniform) -> None:
         self._nodes = nodes
-        self._strategy = strategy
         self._uniform = uniform
         self._networks: dict[str, _Network] = {}
         #: The network of each placed sandbox.
@@ -73,13 +68,6 @@ class PrivateNetworks:
         if not network.members:
             del self._networks[name]
 
-    def kept(self) -> ResourceAmounts:
-        """Return what is allocated on all nodes for sandboxes that do not exist yet."""
-        total = [0, 0, 0, 0]
-        for network in self._networks.values():
-            add(total, network.kept, 1)
-        return to_amounts(total)
-
     def _keep(self, network: _Network) -> None:
         """Keep as much capacity as the missing sandboxes of a network need."""
         view = self._nodes.get(network.node_id)
@@ -106,7 +94,7 @@ class PrivateNetworks:
         whole = whole_shape(shape)
         for views in (with_image, suitable):
             roomy = [view for view in views if view.slots_free >= _slots(shape)]
-            view = Candidates(roomy, whole, self._strategy).choose(whole, self._uniform)
+            view = Candidates(roomy, whole).choose(whole, self._uniform)
             if view is not None:
                 return view
         return None

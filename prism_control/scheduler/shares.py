@@ -13,10 +13,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from prism_control.scheduler.views import NodeView
 from prism_control.state.commands import CreateSandbox
-from prism_control.state.machine import Machine
-from prism_control.state.model import ResourceAmounts, held_resources
+from prism_control.state.model import ResourceAmounts
+from prism_control.state.placed import add, to_amounts
 from prism_control.state.projects import WEIGHT_DEFAULT
-from prism_control.state.tables import add, to_amounts
 
 
 class ProjectShares:
@@ -28,37 +27,12 @@ class ProjectShares:
 
     def __init__(self, nodes: Mapping[str, NodeView]) -> None:
         self._nodes = nodes
-        #: Whether there are several projects. Before that, `allocate` does nothing.
-        self.are_needed = False
         #: By project: CPU, memory, disk, slots. Without projects that never had a sandbox.
         self._held: dict[str, list[int]] = {}
-        #: Weights other than the default one, by project.
+        #: By project. The default project has one only if it was changed.
         self._weights: dict[str, int] = {}
         #: Capacity of all nodes together; None: it must be added up again.
         self._capacity: ResourceAmounts | None = None
-
-    def load(self, machine: Machine) -> None:
-        """Take over what the sandboxes hold in the current state."""
-        for project in machine.projects():
-            self.set_weight(project.name, project.weight)
-        if machine.has_other_projects:
-            self.are_needed = True
-            for row in machine.sandboxes():
-                self.allocate(row.project, held_resources(row), 1)
-
-    def start(self, kept: ResourceAmounts) -> None:
-        """Record that there are several projects from now on. So far, one has held everything.
-
-        Args:
-            kept: What is allocated on the nodes, but not for a sandbox that exists.
-        """
-        self.are_needed = True
-        held = self._held[""] = [0, 0, 0, 0]
-        for view in self._nodes.values():
-            add(held, view.capacity, 1)
-            free = (view.cpu_free, view.memory_free, view.disk_free, view.slots_free)
-            add(held, ResourceAmounts(*free), -1)
-        add(held, kept, -1)
 
     def set_weight(self, project: str, weight: int) -> None:
         """Set the weight of a project."""
@@ -75,8 +49,7 @@ class ProjectShares:
 
     def allocate(self, project: str, amounts: ResourceAmounts, sign: int) -> None:
         """Record that a project holds more, or less with sign −1."""
-        if self.are_needed:
-            add(self._held.setdefault(project, [0, 0, 0, 0]), amounts, sign)
+        add(self._held.setdefault(project, [0, 0, 0, 0]), amounts, sign)
 
     def has_share_without(self, project: str, lost: ResourceAmounts, other: str) -> bool:
         """Whether a project would still have its share of the cluster if it lost something.
@@ -91,7 +64,7 @@ class ProjectShares:
 
         The share is as above, with the `others` that want some, too.
         """
-        if not self.are_needed:
+        if not any(self._weights):  # there is only the default project
             return True
         return self._part_of_share(project, amounts, 1, {project, *others}) <= 1.0
 
@@ -163,24 +136,13 @@ class Turns:
         return self.next
 
 
-def in_turn(creates: Sequence[CreateSandbox], shares: ProjectShares) -> Iterable[CreateSandbox]:
-    """Return creates in the order of placement: by project in turn, then by priority."""
-    ordered = sorted(creates, key=_by_priority)
-    if not shares.are_needed:
-        return ordered
-    return _alternate(ordered, shares)
-
-
-def _alternate(ordered: Iterable[CreateSandbox], shares: ProjectShares) -> Iterator[CreateSandbox]:
+def in_turn(creates: Sequence[CreateSandbox], shares: ProjectShares) -> Iterator[CreateSandbox]:
+    """Yield creates in the order of placement: by project in turn, then by priority."""
     waiting: dict[str, deque[CreateSandbox]] = {}
-    for create in ordered:
+    for create in sorted(creates, key=lambda create: -create.spec.priority):
         waiting.setdefault(create.project, deque()).append(create)
     turns = Turns(shares, waiting)
     project = turns.next
     while project is not None:
         yield waiting[project].popleft()
         project = turns.end() if waiting[project] else turns.drop()
-
-
-def _by_priority(create: CreateSandbox) -> int:
-    return -create.spec.priority

@@ -11,8 +11,6 @@ from prism_control.state.model import SandboxRow
 class _Project:
     """The waiting starts of one project."""
 
-    __slots__ = ("rows", "time")
-
     def __init__(self, time: float) -> None:
         #: By sandbox id, in order of arrival; never empty while the queue contains the project.
         self.rows: dict[str, SandboxRow] = {}

@@ -121,23 +121,6 @@ class NodeView:
     node registers again with less capacity.
     """
 
-    __slots__ = (
-        "capacity",
-        "cpu_free",
-        "devices_free",
-        "disk_free",
-        "expected_images",
-        "is_leader",
-        "labels",
-        "load_per_core",
-        "memory_free",
-        "row",
-        "runtimes",
-        "score",
-        "shortage",
-        "slots_free",
-    )
-
     def __init__(self, row: NodeRow, held: ResourceAmounts, leader_host: str) -> None:
         #: Latest load average, divided by the number of cores.
         self.load_per_core = 0.0

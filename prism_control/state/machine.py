@@ -7,27 +7,21 @@ needs a new command version (docs/adr/0023).
 
 from __future__ import annotations
 
-import hashlib
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Iterator
+from typing import Final
 
-from prism_common.errors import AmbiguousError, NotFoundError
 from prism_common.limits import PAGE_SIZE_MAX
 from prism_common.regions import matches
 from prism_control.state import (
     commands,
     node_group_handlers,
-    node_handlers,
-    placement_handlers,
     project_handlers,
-    region_handlers,
-    sandbox_handlers,
-    secret_handlers,
     volume_handlers,
 )
-from prism_control.state.commands import Command, Proposal
+from prism_control.state.commands import Proposal
 from prism_control.state.events import Event
+from prism_control.state.execution import LISTS, execute, find_request
 from prism_control.state.model import (
     NodeRow,
     RegistryLogin,
@@ -37,129 +31,39 @@ from prism_control.state.model import (
     Spec,
 )
 from prism_control.state.node_groups import (
-    ChangeInstances,
     InstanceCounts,
     InstanceRow,
     NodeGroupRow,
-    PutNodeGroup,
-    RemoveNodeGroup,
 )
+from prism_control.state.prefixes import MATCHES_MAX, single_match
 from prism_control.state.projects import (
     NO_QUOTA,
     WEIGHT_DEFAULT,
-    CreateProject,
-    DeleteProject,
     ProjectAmounts,
     ProjectRow,
     Quota,
-    UpdateProject,
     count_devices,
 )
 from prism_control.state.regions import (
-    LeaveRegions,
-    PassOn,
-    PutRegions,
     RegionAccess,
     RegionRow,
-    SetRegionUse,
 )
 from prism_control.state.results import (
-    Created,
-    GroupOk,
     Ok,
-    RefusalKind,
     Refused,
-    RequestRow,
     Result,
 )
 from prism_control.state.search import ALL_SANDBOXES, SandboxFilter
 from prism_control.state.secrets import (
     TICKET_KEY,
-    PutSecret,
-    ReencryptSecret,
-    RemoveSecret,
     SecretRow,
 )
-from prism_control.state.snapshot import SnapshotView, decode_snapshot, encode_snapshot
+from prism_control.state.snapshot import SnapshotView, decode_snapshot
 from prism_control.state.tables import Tables
-from prism_control.state.tokens import PutToken, RemoveToken, TokenTable
-from prism_control.state.usage import RecordUsage, UsageTable
-from prism_control.state.volumes import CreateVolume, RemoveVolume, VolumeRow
+from prism_control.state.tokens import TokenTable
+from prism_control.state.usage import UsageTable
+from prism_control.state.volumes import VolumeRow
 
-_Handler = Callable[[Tables, Any], Result]
-
-#: Commands of users. A repeated request id returns the first result. Append new commands at the
-#: end, because `_KIND_BYTES` depends on the order.
-_USER_HANDLERS: Final[dict[type, Callable[[Tables, Any], Ok | Refused]]] = {
-    commands.CreateSandbox: sandbox_handlers.create,
-    commands.DeleteSandbox: sandbox_handlers.delete,
-    commands.StopSandbox: sandbox_handlers.stop,
-    commands.StartSandbox: sandbox_handlers.start,
-    commands.UpdateSandbox: sandbox_handlers.update,
-    commands.PauseSandbox: sandbox_handlers.pause,
-    commands.ResumeSandbox: sandbox_handlers.resume,
-    PassOn: region_handlers.pass_on,
-}
-#: Appended to the fingerprint of a request, so that it differs between types of commands.
-_KIND_BYTES: Final = {kind: bytes([number]) for number, kind in enumerate(_USER_HANDLERS)}
-_KIND_BYTES[PassOn] = _KIND_BYTES[commands.CreateSandbox]  # both answer the same request
-#: Refusals that are not stored for a request id.
-_TEMPORARY: Final = frozenset({RefusalKind.QUOTA_EXCEEDED, RefusalKind.NO_CAPACITY})
-#: Commands without a request id. Repeating them is harmless.
-_OTHER_HANDLERS: Final[dict[type, _Handler]] = {
-    commands.AssignSandboxes: placement_handlers.assign,
-    commands.ExpireSandboxes: sandbox_handlers.expire,
-    commands.ReportSandboxes: node_handlers.report,
-    commands.RegisterNode: node_handlers.register,
-    commands.SuspectNode: node_handlers.suspect,
-    commands.LoseNode: node_handlers.lose,
-    commands.ReviveNode: node_handlers.revive,
-    commands.CordonNode: node_handlers.cordon,
-    commands.DrainNode: node_handlers.drain,
-    commands.RemoveNode: node_handlers.forget,
-    commands.MoveSandboxes: node_handlers.move,
-    commands.RaiseVersion: node_handlers.raise_version,
-    commands.SetNodeImages: node_handlers.set_images,
-    commands.SetRegistryLogin: secret_handlers.set_login,
-    commands.RemoveRegistryLogin: secret_handlers.remove_login,
-    PutToken: project_handlers.put_token,
-    RemoveToken: lambda tables, item: tables.tokens.remove(item),
-    CreateProject: project_handlers.create_project,
-    UpdateProject: project_handlers.update_project,
-    DeleteProject: project_handlers.delete_project,
-    PutNodeGroup: node_group_handlers.put,
-    RemoveNodeGroup: node_group_handlers.remove,
-    ChangeInstances: node_group_handlers.change,
-    PutRegions: region_handlers.put,
-    RegionAccess: region_handlers.set_access,
-    SetRegionUse: region_handlers.set_use,
-    LeaveRegions: region_handlers.leave,
-    CreateVolume: volume_handlers.create,
-    RemoveVolume: volume_handlers.remove,
-    PutSecret: secret_handlers.put,
-    RemoveSecret: secret_handlers.remove,
-    ReencryptSecret: secret_handlers.reencrypt,
-    RecordUsage: lambda tables, item: tables.usage.record(item, tables.now_ms),
-}
-#: The lists of clients that these commands change.
-_LISTS: Final[dict[type, str]] = {
-    commands.RegisterNode: "images",
-    commands.LoseNode: "images",
-    commands.ReviveNode: "images",
-    commands.SetNodeImages: "images",
-    PutToken: "tokens",
-    RemoveToken: "tokens",
-    CreateProject: "projects",
-    UpdateProject: "projects",
-    DeleteProject: "projects",
-    PutRegions: "projects",
-    RegionAccess: "projects",
-    LeaveRegions: "projects",
-    CreateVolume: "volumes",
-    RemoveVolume: "volumes",
-}
-#: Stop counting the sandboxes that match a prefix at this number.
-_MATCHES_MAX: Final = 1000
 #: Number of old rows that one `apply` may remove in addition to twice the number that it adds, so
 #: that old rows are removed in small steps.
 _COMPACT_MIN: Final = 64
@@ -206,7 +110,9 @@ class Machine:
         tables.now_ms = max(tables.now_ms, proposal.at_ms)
         events: list[Event] = []
         tables.events = events
-        results = tuple([self._execute(item) for item in proposal.items])
+        results = tuple([execute(tables, item) for item in proposal.items])
+        for kind in {type(item) for item in proposal.items} & LISTS.keys():
+            self.list_changes[LISTS[kind]] = index
         tables.ring.extend(events)
         tables.compact(_COMPACT_MIN + 2 * (len(events) + len(results)))
         return results, events
@@ -216,73 +122,6 @@ class Machine:
         if index <= self.applied_index:
             raise ValueError(f"entry {index} comes after entry {self.applied_index}")
         self.applied_index = index
-
-    def _execute(self, item: Command) -> Result:
-        tables, kind = self._tables, type(item)
-        handler = _USER_HANDLERS.get(kind)
-        if isinstance(item, commands.CreateGroup):
-            return self._create_group(item)
-        if handler is None:
-            if kind in _LISTS:
-                self.list_changes[_LISTS[kind]] = self.applied_index
-            return _OTHER_HANDLERS[kind](tables, item)
-        request_id: str = item.request_id  # type: ignore[union-attr]  # all of _USERS have one
-        if not request_id:
-            return handler(tables, item)
-        key = request_id
-        project: str = item.project  # type: ignore[union-attr]  # all of _USERS have one
-        if project:
-            index = tables.project_indexes.get(project)
-            if index is None:
-                return handler(tables, item)  # refuses it
-            key = index.request_prefix + request_id
-        # A stop and a delete of the same sandbox have equal fingerprints, so the command type is
-        # appended.
-        fingerprint: bytes = item.fingerprint + _KIND_BYTES[kind]  # type: ignore[union-attr]
-        known = tables.requests.get(key)
-        if known is None:
-            result = handler(tables, item)
-            if isinstance(result, Refused) and result.kind in _TEMPORARY:
-                return result  # a repeated request may succeed when something was deleted
-            answer: Ok | Refused | Created = result
-            if kind is commands.CreateSandbox and isinstance(result, Ok):
-                answer = Created.of(result.sandbox)
-            tables.add_request(RequestRow(key, fingerprint, tables.now_ms, answer))
-            return result
-        if known.fingerprint == fingerprint:
-            return known.result
-        return Refused(
-            RefusalKind.REQUEST_ID_REUSED,
-            f"the request_id {request_id!r} was used before for another request: make a new one "
-            "for each request, and repeat one only with the same contents",
-            "request_id",
-        )
-
-    def _create_group(self, item: commands.CreateGroup) -> GroupOk | Refused:
-        creates = item.creates
-        results: Sequence[Result]
-        repeated = [each for each in creates if self.is_answered(each.request_id, item.project)]
-        if repeated or len({each.request_id for each in creates}) < len(creates):
-            results = [self._execute(each) for each in repeated]
-            if len(repeated) < len(creates):
-                text = "each sandbox of a group needs a new request_id, unless all are repeated"
-                results = [*results, Refused(RefusalKind.REQUEST_ID_REUSED, text, "request_id")]
-        else:
-            results = sandbox_handlers.create_all(self._tables, creates)
-            for create, result in zip(creates, results, strict=False):
-                if isinstance(result, Ok):
-                    self._remember(create, result)
-        refused = next((each for each in results if isinstance(each, Refused)), None)
-        return refused or GroupOk(tuple(each.sandbox for each in results if isinstance(each, Ok)))
-
-    def _remember(self, create: commands.CreateSandbox, result: Ok) -> None:
-        """Keep the answer to a create for a client that repeats it."""
-        prefix = self._tables.project_indexes[create.project].request_prefix
-        fingerprint = create.fingerprint + _KIND_BYTES[commands.CreateSandbox]
-        answer = Created.of(result.sandbox)
-        self._tables.add_request(
-            RequestRow(prefix + create.request_id, fingerprint, self._tables.now_ms, answer)
-        )
 
     # ── Reading ──────────────────────────────────────────────────────────────────────────────
 
@@ -420,8 +259,8 @@ class Machine:
         row = self._tables.sandbox(reference, project)
         if row is not None:
             return row
-        found = self._tables.with_prefix(reference, project, _MATCHES_MAX)
-        return self._tables.sandboxes[_single_match("sandbox", reference, found)]
+        found = self._tables.with_prefix(reference, project, MATCHES_MAX)
+        return self._tables.sandboxes[single_match("sandbox", reference, found)]
 
     def find_node(self, reference: str) -> NodeRow:
         """Return a node by id, name, or a unique prefix of either.
@@ -438,7 +277,7 @@ class Machine:
             for row in self._tables.nodes.values()
             if row.name.startswith(reference) or row.id.startswith(reference)
         }
-        return self._tables.nodes[_single_match("node", reference, found)]
+        return self._tables.nodes[single_match("node", reference, found)]
 
     def list_page(
         self,
@@ -473,12 +312,7 @@ class Machine:
 
     def allocated(self, node_id: str) -> ResourceAmounts:
         """Return the resources that are allocated to the sandboxes of a node."""
-        return self._tables.allocated(node_id)
-
-    def in_private_networks(self) -> list[SandboxRow]:
-        """Return the placed sandboxes that have a private network."""
-        networks = self._tables.private_networks.values()
-        return [self._tables.sandboxes[key] for members in networks for key in members]
+        return self._tables.placed.allocated(node_id)
 
     def deleted_since(self, at_ms: int, limit: int) -> list[SandboxRow]:
         """Return the sandboxes that were deleted after a time: up to `limit`, the latest first."""
@@ -503,7 +337,7 @@ class Machine:
 
         They are ordered by priority (highest first), then by arrival.
         """
-        return sorted(self.waiting(), key=_queue_order)
+        return sorted(self.waiting(), key=lambda row: (-row.spec.priority, row.create_revision))
 
     def giving_way(self) -> list[SandboxRow]:
         """Return the sandboxes that are ending because others take their places."""
@@ -540,9 +374,8 @@ class Machine:
 
     def answer_to(self, request_id: str, project: str) -> Ok | Refused | None:
         """Return the first answer to a request of a project; None if it has none."""
-        index = self._tables.project_indexes.get(project)
-        known = index and self._tables.requests.get(index.request_prefix + request_id)
-        return known.result if known else None
+        known = find_request(self._tables, request_id, project)
+        return None if known is None else known.result
 
     @property
     def tokens(self) -> TokenTable:
@@ -643,33 +476,8 @@ class Machine:
     # ── Snapshots ────────────────────────────────────────────────────────────────────────────
 
     def snapshot_view(self) -> SnapshotView:
-        """Return all rows at this moment. Rows are immutable, so this takes only milliseconds.
-
-        The rows are in tuples instead of lists. Python's garbage collector examines such a tuple
-        once, which takes about 10 ms for 100,000 rows, and then ignores it, because it cannot be
-        part of a cycle.
-        """
-        tables = self._tables
-        return SnapshotView(
-            self.applied_index,
-            tables.revision,
-            tables.now_ms,
-            tuple(tables.sandboxes.values()),
-            tuple(tables.nodes.values()),
-            tuple(tables.requests.values()),
-            tables.command_version,
-            tuple(tables.registry_logins.values()),
-            access=tables.tokens.save(),
-            projects=tuple(tables.projects.values()),
-            volumes=tuple(tables.volumes.values()),
-            secrets=tuple(tables.secrets.values()),
-            usage=tables.usage.rows(),
-            node_totals=tuple(tables.usage.totals.values()),
-            node_groups=tuple(tables.node_groups.values()),
-            instances=tuple(tables.instances.values()),
-            regions=tuple(tables.regions.values()),
-            region_access=tuple(tables.region_access.values()),
-        )
+        """Return all rows at this moment. Rows are immutable, so this takes only milliseconds."""
+        return self._tables.view(self.applied_index)
 
     @classmethod
     def from_snapshot(cls, chunks: Iterable[bytes]) -> Machine:
@@ -684,31 +492,3 @@ class Machine:
         machine._tables = Tables(view.revision, view.now_ms, view.command_version)
         machine._tables.load(view)
         return machine
-
-    def digest(self) -> str:
-        """Return a digest of the replicated state; it is equal on members at the same index."""
-        digest = hashlib.blake2b(digest_size=16)
-        for chunk in encode_snapshot(self.snapshot_view()):
-            digest.update(chunk)
-        return digest.hexdigest()
-
-
-def _queue_order(row: SandboxRow) -> tuple[int, int]:
-    return -row.spec.priority, row.create_revision
-
-
-def _single_match(noun: str, reference: str, found: set[str]) -> str:
-    """Return the only id in `found`.
-
-    Raises:
-        NotFoundError: `found` is empty.
-        AmbiguousError: `found` has several ids.
-    """
-    if not found or not reference:
-        raise NotFoundError(f"no {noun} {reference!r}", field=noun)
-    if len(found) > 1:
-        count = (
-            f"{len(found)} match" if len(found) < _MATCHES_MAX else f"{_MATCHES_MAX} or more match"
-        )
-        raise AmbiguousError(f"{reference!r} is the prefix of more than one {noun}: {count}")
-    return found.pop()

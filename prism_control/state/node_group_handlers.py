@@ -64,7 +64,7 @@ def put(tables: Tables, command: PutNodeGroup) -> Applied | Refused:
             runtimes=() if is_other else known.runtimes,
         )
     tables.put_node_group(group)
-    return Applied(1)
+    return Applied()
 
 
 def _place(group: NodeGroupRow) -> tuple[str, Pairs]:
@@ -86,7 +86,7 @@ def remove(tables: Tables, command: RemoveNodeGroup) -> Applied | Refused:
     for row in [row for row in tables.instances.values() if row.group == command.name]:
         del tables.instances[row.name]
     tables.drop_node_group(command.name)
-    return Applied(1)
+    return Applied()
 
 
 def _count_machines(tables: Tables, group: NodeGroupRow) -> int:
@@ -108,12 +108,10 @@ def change(tables: Tables, command: ChangeInstances) -> Applied:
     for each in command.changes:
         if _set_state(tables, each):
             done.setdefault(each.group, Counter())[each.state.name.lower(), each.reason] += 1
-    changed = sum(count.total() for count in done.values())
     for name in command.gone:
         row = tables.instances.pop(name, None)
         if row is None:
             continue
-        changed += 1
         if row.state is not InstanceState.STOPPING:
             done.setdefault(row.group, Counter())["gone", "the machine does not run any more"] += 1
         node = _node_of(tables, name)
@@ -140,8 +138,7 @@ def change(tables: Tables, command: ChangeInstances) -> Applied:
             new = replace(new, notes=(*group.notes, note)[-NOTES_MAX:])
         if new != group:
             tables.put_node_group(new)
-            changed += 1
-    return Applied(changed)
+    return Applied()
 
 
 def _set_state(tables: Tables, change: InstanceChange) -> bool:
@@ -153,7 +150,9 @@ def _set_state(tables: Tables, change: InstanceChange) -> bool:
     elif known.state is InstanceState.STOPPING:
         return False  # the provider may have stopped it already
     elif change.state is InstanceState.STOPPING:
-        if node is not None and node.id in tables.by_node:  # a sandbox, even if only its files
+        if (
+            node is not None and node.id in tables.placed.by_node
+        ):  # a sandbox, even if only its files
             return False
     elif known.state in (InstanceState.ENDING, change.state):
         return False

@@ -22,7 +22,7 @@ from prism_control.state.model import (
     needed_resources,
 )
 from prism_control.state.results import Assigned
-from prism_control.state.sandbox_handlers import has_devices, has_room, remove
+from prism_control.state.sandbox_handlers import can_start_again, has_room, remove
 from prism_control.state.tables import Tables
 from prism_control.state.transitions import Cause, next_state
 from prism_control.state.volume_handlers import bind, can_use
@@ -31,7 +31,6 @@ from prism_control.state.volume_handlers import bind, can_use
 PREEMPTION_NOTICE_MS: Final = 30_000
 #: Sandboxes that a message about a preemption names.
 _NAMES_MAX: Final = 5
-_NOTHING_HELD: Final = (0, 0, 0, 0)
 
 
 def assign(tables: Tables, command: AssignSandboxes) -> Assigned:
@@ -55,18 +54,11 @@ def _place(tables: Tables, placement: Placement) -> bool:
         return False
     if row.state is SandboxState.QUEUED:
         return _start_again(tables, row, node)
-    cpu, memory, disk, slots = tables.held.get(node.id, _NOTHING_HELD)
-    spec, need, capacity = row.spec, needed_resources(row.spec), node.capacity
-    if (
-        cpu + need.cpu_millicores > capacity.cpu_millicores
-        or memory + need.memory_bytes > capacity.memory_bytes
-        or disk + need.disk_bytes > capacity.disk_bytes
-        or slots >= capacity.slots
-        or not has_devices(need, tables.allocated(node.id), capacity)
-    ):
+    spec = row.spec
+    if not has_room(tables, node, needed_resources(spec)):
         return False
     if spec.private is not None:
-        others = tables.private_networks.get(spec.private.name, {})
+        others = tables.placed.private_networks.get(spec.private.name, {})
         if any(node_id != node.id for node_id in others.values()):
             return False  # all sandboxes of a private network are on one node
     if spec.volumes:
@@ -90,7 +82,7 @@ def _place(tables: Tables, placement: Placement) -> bool:
 
 def _start_again(tables: Tables, row: SandboxRow, node: NodeRow) -> bool:
     """Start a QUEUED sandbox on the node that has its files."""
-    if row.node_id != node.id or not has_room(tables, row):
+    if row.node_id != node.id or not can_start_again(tables, row):
         return False
     tables.update_sandbox(
         row,

@@ -1,114 +1,62 @@
-"""An index of names and ids by prefix, optimised for frequent changes.
+"""An index of names and ids by prefix.
 
-Keys are stored in chunks, in the order of arrival. A lookup uses binary search in sorted chunks and
-scans the others. Each lookup also sorts one more chunk, so nothing is sorted if there are no
-lookups, and no single lookup takes long. Removed keys remain for a while, so the caller must check
-which results are still valid.
+Without it, each call for a name that does not exist would block the leader for 30 ms in a project
+with 100,000 sandboxes.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Container, Iterator
+from bisect import bisect_left, insort
+from collections import defaultdict
+from collections.abc import Iterator
 from typing import Final
 
-#: Maximum keys in a chunk. Scanning or sorting one takes 1 to 2 ms.
-_CHUNK_MAX: Final = 4096
-#: After this number of removals, the invalid keys of the next chunk are removed.
-_REMOVALS_PER_SWEEP: Final = 2048
+from prism_common.errors import AmbiguousError, NotFoundError
 
-
-class _Chunk:
-    """A part of the keys."""
-
-    __slots__ = ("is_sorted", "keys")
-
-    def __init__(self) -> None:
-        self.keys: list[str] = []
-        self.is_sorted = False
-
-    def with_prefix(self, prefix: str) -> list[str]:
-        """Return the keys that start with `prefix`."""
-        keys = self.keys
-        if not self.is_sorted:
-            return [key for key in keys if key.startswith(prefix)]
-        first = last = bisect_left(keys, prefix)
-        while last < len(keys) and keys[last].startswith(prefix):
-            last += 1
-        return keys[first:last]
+#: Stop counting the sandboxes that match a prefix at this number.
+MATCHES_MAX: Final = 1000
+#: With one list, each change would move all keys behind it. A lookup searches in all lists.
+_LISTS: Final = 256
 
 
 class PrefixIndex:
-    """An index of keys by prefix. Removed keys remain for a while."""
+    """Keys in several sorted lists. A key can be there twice."""
 
     def __init__(self) -> None:
-        #: New keys are added to the last chunk, which is never sorted.
-        self._chunks = [_Chunk()]
-        self._removals = 0
-        #: The next chunk from which invalid keys are removed.
-        self._next_sweep = 0
-
-    def __len__(self) -> int:
-        """Return the number of stored keys, including removed ones."""
-        return sum(len(chunk.keys) for chunk in self._chunks)
+        self._lists: defaultdict[int, list[str]] = defaultdict(list)
 
     def add(self, *keys: str) -> None:
         """Add keys."""
-        last = self._chunks[-1]
-        if len(last.keys) + len(keys) > _CHUNK_MAX:
-            self._chunks.append(last := _Chunk())
-        last.keys += keys
+        for key in keys:
+            insort(self._lists[hash(key) % _LISTS], key)
 
-    def remove(self, count: int, valid: Container[str], also_valid: Container[str]) -> None:
-        """Record that keys have become invalid.
-
-        Args:
-            count: Number of keys that have become invalid.
-            valid: One part of the valid keys.
-            also_valid: The other part. It may still contain invalid keys for a while.
-        """
-        self._removals += count
-        if self._removals >= _REMOVALS_PER_SWEEP:
-            self._removals = 0
-            self._sweep(valid, also_valid)
+    def remove(self, *keys: str) -> None:
+        """Remove keys that were added."""
+        for key in keys:
+            others = self._lists[hash(key) % _LISTS]
+            del others[bisect_left(others, key)]
 
     def with_prefix(self, prefix: str) -> Iterator[str]:
-        """Yield the keys that start with `prefix`, unordered; some may be removed or repeated."""
-        for chunk in self._chunks[:-1]:
-            if not chunk.is_sorted:
-                chunk.keys.sort()
-                chunk.is_sorted = True
-                break  # the next lookup sorts the next chunk
-        for chunk in self._chunks:
-            yield from chunk.with_prefix(prefix)
+        """Yield the keys that start with `prefix`, in an order that differs between processes."""
+        for keys in self._lists.values():
+            position = bisect_left(keys, prefix)
+            while position < len(keys) and keys[position].startswith(prefix):
+                yield keys[position]
+                position += 1
 
-    def _sweep(self, valid: Container[str], also_valid: Container[str]) -> None:
-        """Remove the invalid keys of one chunk; merge it with the next one if both fit into one."""
-        chunks = self._chunks
-        if self._next_sweep >= len(chunks):
-            self._next_sweep = 0
-        chunk = chunks[self._next_sweep]
-        chunk.keys = [key for key in chunk.keys if key in valid or key in also_valid]
-        after = chunks[self._next_sweep + 1 : self._next_sweep + 2]
-        if not after or len(chunk.keys) + len(after[0].keys) > _CHUNK_MAX:
-            self._next_sweep += 1
-            return
-        chunk.keys += after[0].keys
-        chunk.is_sorted = chunk.is_sorted and after[0].is_sorted
-        if chunk.is_sorted:
-            chunk.keys.sort()  # fast, because it merges two sorted runs
-        del chunks[self._next_sweep + 1]
 
-    def check(self) -> None:
-        """Verify the invariants of the fields.
+def single_match(noun: str, reference: str, found: set[str]) -> str:
+    """Return the only id in `found`.
 
-        Raises:
-            AssertionError: An invariant is violated.
-        """
-        is_valid = not self._chunks[-1].is_sorted and all(
-            len(chunk.keys) <= _CHUNK_MAX
-            and (not chunk.is_sorted or chunk.keys == sorted(chunk.keys))
-            for chunk in self._chunks
+    Raises:
+        NotFoundError: `found` is empty.
+        AmbiguousError: `found` has several ids.
+    """
+    if not found or not reference:
+        raise NotFoundError(f"no {noun} {reference!r}", field=noun)
+    if len(found) > 1:
+        count = (
+            f"{len(found)} match" if len(found) < MATCHES_MAX else f"{MATCHES_MAX} or more match"
         )
-        if not is_valid:
-            raise AssertionError("the prefix index violates an invariant")
+        raise AmbiguousError(f"{reference!r} is the prefix of more than one {noun}: {count}")
+    return found.pop()

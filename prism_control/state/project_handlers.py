@@ -101,7 +101,7 @@ def delete_project(tables: Tables, command: DeleteProject) -> Applied | Refused:
     tables.drop_project(command.name)
     # A later project of the same name may belong to other people.
     tables.tokens.remove_project(command.name)
-    return Applied(1)
+    return Applied()
 
 
 def put_token(tables: Tables, command: PutToken) -> Applied | Refused:

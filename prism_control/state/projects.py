@@ -147,7 +147,7 @@ class ProjectIndex:
     def __init__(self) -> None:
         #: Ids of the sandboxes that are not DELETED, by name.
         self.names: dict[str, str] = {}
-        #: Names and ids of the sandboxes that are not DELETED, and of some that are.
+        #: Names and ids of the sandboxes that are not DELETED.
         self.prefixes = PrefixIndex()
         #: Sums of the limits of the sandboxes that are not DELETED: CPU, memory, disk, devices.
         self._counted = (0, 0, 0, 0)

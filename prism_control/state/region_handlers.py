@@ -19,28 +19,26 @@ from prism_control.state.tables import Tables
 
 def put(tables: Tables, command: PutRegions) -> Applied:
     """Merge rows of regions."""
-    changed = 0
     for row in command.regions:
         known = tables.regions.get(row.cluster_id)
         is_old = known is not None and known.change_ms >= row.change_ms
         if is_old or (known is None and len(tables.regions) >= REGIONS_MAX):
             continue
         tables.put_region(row)
-        changed += 1
         if row.is_gone:
             # Its projects can have tokens, secrets and snapshots in the regions that remain.
             for project in list(tables.projects.values()):
                 if project.region == row.cluster_id:
                     tables.put_project(replace(project, region=""))
             set_access(tables, RegionAccess(row.cluster_id))
-    return Applied(changed)
+    return Applied()
 
 
 def set_access(tables: Tables, command: RegionAccess) -> Applied:
     """Accept the tokens of a region, and create its projects here."""
     region = tables.regions.get(command.cluster_id)
     if region is None or (region.is_gone and (command.tokens or command.projects)):
-        return Applied(0)
+        return Applied()
     before = tables.region_access.get(command.cluster_id)
     used = () if before is None or region.is_gone else before.used
     tables.put_region_access(replace(command, used=used))
@@ -63,16 +61,16 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
         fresh = replace(known, **asdict(shared) | {"placement": placement, "request_id": ""})
         if fresh != tables.projects.get(shared.name):
             tables.put_project(fresh)
-    return Applied(1)
+    return Applied()
 
 
 def set_use(tables: Tables, command: SetRegionUse) -> Applied:
     """Count what projects use in another region towards their quotas."""
     access = tables.region_access.get(command.cluster_id)
     if access is None or tables.regions[command.cluster_id].is_gone:
-        return Applied(0)
+        return Applied()
     tables.put_region_access(replace(access, used=command.used))
-    return Applied(1)
+    return Applied()
 
 
 def pass_on(tables: Tables, command: PassOn) -> Refused:
@@ -110,4 +108,4 @@ def leave(tables: Tables, command: LeaveRegions) -> Applied:
     for row in list(tables.projects.values()):
         if row.region:
             tables.put_project(replace(row, region=""))
-    return Applied(1)
+    return Applied()

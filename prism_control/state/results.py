@@ -97,15 +97,7 @@ class Assigned(Struct, frozen=True, gc=False):
 
 
 class Applied(Struct, frozen=True, gc=False):
-    """Reports or other internal changes were processed.
-
-    Attributes:
-        changed: Number of changed rows.
-        ignored: Number of items that were outdated or had no transition. They are harmless.
-    """
-
-    changed: int = 0
-    ignored: int = 0
+    """The command was applied. Parts that were outdated or changed nothing were ignored."""
 
 
 class Created(Struct, frozen=True, array_like=True, gc=False, tag=3):

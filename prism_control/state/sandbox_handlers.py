@@ -25,6 +25,7 @@ from prism_control.state.model import (
     HOLDS_ALL_RESOURCES,
     PAUSE_FAILURES,
     DesiredState,
+    NodeRow,
     ResourceAmounts,
     SandboxRow,
     SandboxState,
@@ -137,7 +138,7 @@ def start(tables: Tables, command: StartSandbox) -> Ok | Refused:
         refused = check_start(tables, row)
         if refused is not None:
             return refused
-    if not has_room(tables, row):
+    if not can_start_again(tables, row):
         text = f"waits until its node {row.node_name!r} has room"
         queued = tables.update_sandbox(row, state=SandboxState.QUEUED, reason="", message=text)
         return Ok(queued)
@@ -154,26 +155,24 @@ def start(tables: Tables, command: StartSandbox) -> Ok | Refused:
     )
 
 
-def has_room(tables: Tables, row: SandboxRow) -> bool:
+def can_start_again(tables: Tables, row: SandboxRow) -> bool:
     """Return whether the node of a sandbox without processes has room for them."""
     node = tables.nodes.get(row.node_id)
-    if node is None:
-        return False
-    need, held, capacity = needed_resources(row.spec), tables.allocated(node.id), node.capacity
+    need = replace(needed_resources(row.spec), disk_bytes=0)  # it holds its disk already
+    return node is not None and has_room(tables, node, need)
+
+
+def has_room(tables: Tables, node: NodeRow, need: ResourceAmounts) -> bool:
+    """Return whether a node has room for one more sandbox."""
+    held, capacity = tables.placed.allocated(node.id), node.capacity
+    in_use, offered = dict(held.devices), dict(capacity.devices)
     return (
         held.cpu_millicores + need.cpu_millicores <= capacity.cpu_millicores
         and held.memory_bytes + need.memory_bytes <= capacity.memory_bytes
+        and (not need.disk_bytes or held.disk_bytes + need.disk_bytes <= capacity.disk_bytes)
         and held.slots < capacity.slots
-        and has_devices(need, held, capacity)
+        and all(in_use.get(kind, 0) + n <= offered.get(kind, 0) for kind, n in need.devices)
     )
-
-
-def has_devices(need: ResourceAmounts, held: ResourceAmounts, capacity: ResourceAmounts) -> bool:
-    """Return whether a node has enough devices that are free."""
-    if not need.devices:
-        return True
-    in_use, offered = dict(held.devices), dict(capacity.devices)
-    return all(in_use.get(kind, 0) + n <= offered.get(kind, 0) for kind, n in need.devices)
 
 
 def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
@@ -260,7 +259,7 @@ def _limits_refusal(tables: Tables, row: SandboxRow, spec: Spec) -> Refused | No
     may_change = HOLDS_ALL_RESOURCES[row.state] or row.state is SandboxState.STOPPED
     if not may_change or node is None:
         return _wrong_state(row, "given other limits")
-    held, capacity = tables.allocated(node.id), node.capacity
+    held, capacity = tables.placed.allocated(node.id), node.capacity
     old, new = needed_resources(row.spec), needed_resources(spec)
     for what, added, used, total in (
         (
@@ -338,7 +337,6 @@ def create_all(tables: Tables, creates: Sequence[CreateSandbox]) -> list[Ok | Re
 
 def expire(tables: Tables, command: ExpireSandboxes) -> Applied:
     """Delete sandboxes whose TTL has expired."""
-    changed = 0
     for key in command.sandbox_ids:
         row = tables.sandboxes.get(key)
         if row is None or not 0 < row.expire_ms <= tables.now_ms:
@@ -346,8 +344,7 @@ def expire(tables: Tables, command: ExpireSandboxes) -> Applied:
         if row.state in (SandboxState.DELETING, SandboxState.DELETED):
             continue
         remove(tables, row, GRACE_MS_DEFAULT, TTL_EXPIRED, "its time to live is over")
-        changed += 1
-    return Applied(changed, len(command.sandbox_ids) - changed)
+    return Applied()
 
 
 def remove(tables: Tables, row: SandboxRow, grace_ms: int, reason: str, message: str) -> SandboxRow:

@@ -32,7 +32,7 @@ def put(tables: Tables, command: PutSecret) -> Applied | Refused:
         return no_project(project)
     known = tables.secrets.get(secret.name)
     if known is not None and replace(known, update_ms=0) == secret:
-        return Applied(0)
+        return Applied()
     if known is not None and known.value and not command.replace:
         difference = "other hosts" if known.value == secret.value else "another value"
         return Refused(
@@ -59,13 +59,13 @@ def put(tables: Tables, command: PutSecret) -> Applied | Refused:
             "name",
         )
     tables.put_secret(replace(secret, update_ms=tables.now_ms))
-    return Applied(1)
+    return Applied()
 
 
 def remove(tables: Tables, command: RemoveSecret) -> Applied | Refused:
     """Remove a secret, if there is one with this name."""
     if command.name not in tables.secrets:
-        return Applied(0, 1)
+        return Applied()
     using = _first_user(tables, command.name)
     if using:
         return Refused(
@@ -75,7 +75,7 @@ def remove(tables: Tables, command: RemoveSecret) -> Applied | Refused:
             "name",
         )
     tables.drop_secret(command.name)
-    return Applied(1)
+    return Applied()
 
 
 def set_login(tables: Tables, command: SetRegistryLogin) -> Applied | Refused:
@@ -95,33 +95,29 @@ def set_login(tables: Tables, command: SetRegistryLogin) -> Applied | Refused:
             "remove some first",
             "registry",
         )
-    if known is not None and replace(known, create_ms=login.create_ms) == login:
-        return Applied(0)
-    tables.put_registry_login(replace(login, create_ms=tables.now_ms))
-    return Applied(1)
+    if known is None or replace(known, create_ms=login.create_ms) != login:
+        tables.put_registry_login(replace(login, create_ms=tables.now_ms))
+    return Applied()
 
 
 def remove_login(tables: Tables, command: RemoveRegistryLogin) -> Applied:
     """Remove the credentials for a registry, if there are any."""
-    if (command.project, command.registry) not in tables.registry_logins:
-        return Applied(0, 1)
-    tables.drop_registry_login(command.project, command.registry)
-    return Applied(1)
+    if (command.project, command.registry) in tables.registry_logins:
+        tables.drop_registry_login(command.project, command.registry)
+    return Applied()
 
 
 def reencrypt(tables: Tables, command: ReencryptSecret) -> Applied:
     """Store a secret or the password of a login with another encryption."""
     if command.registry:
         login = tables.registry_logins.get((command.name, command.registry))
-        if login is None or login.create_ms != command.update_ms:
-            return Applied(0)
-        tables.put_registry_login(replace(login, password=command.value))
-        return Applied(1)
-    secret = tables.secrets.get(command.name)
-    if secret is None or secret.update_ms != command.update_ms:
-        return Applied(0)
-    tables.put_secret(replace(secret, value=command.value))
-    return Applied(1)
+        if login is not None and login.create_ms == command.update_ms:
+            tables.put_registry_login(replace(login, password=command.value))
+    else:
+        secret = tables.secrets.get(command.name)
+        if secret is not None and secret.update_ms == command.update_ms:
+            tables.put_secret(replace(secret, value=command.value))
+    return Applied()
 
 
 def check(tables: Tables, spec: Spec) -> Refused | None:

@@ -6,14 +6,13 @@ order. So no decision may depend on the order of a set; `placed_on` sorts for th
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Iterable
+from collections import deque
 from itertools import chain
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
 
-from prism_common.limits import MIB
 from prism_control.state.events import (
     Event,
     EventRing,
@@ -30,22 +29,19 @@ from prism_control.state.events import (
 )
 from prism_control.state.model import (
     HOLDS_ALL_RESOURCES,
-    Counts,
     NodeRow,
     RegistryLogin,
-    ResourceAmounts,
     SandboxRow,
     SandboxState,
     Spec,
-    counts,
-    held_resources,
     holds_all_resources,
     is_placed,
 )
 from prism_control.state.node_groups import InstanceRow, NodeGroupRow
+from prism_control.state.placed import PlacedSandboxes
 from prism_control.state.projects import ProjectAmounts, ProjectIndex, ProjectRow
 from prism_control.state.regions import RegionAccess, RegionRow
-from prism_control.state.results import RequestRow
+from prism_control.state.requests import RequestTable
 from prism_control.state.search import CreationOrder, SandboxFilter
 from prism_control.state.secrets import SecretRow
 from prism_control.state.snapshot import SnapshotView
@@ -53,16 +49,6 @@ from prism_control.state.tokens import OPERATOR, TokenRow, TokenTable
 from prism_control.state.usage import UsageTable
 from prism_control.state.volumes import VolumeRow
 
-#: Request ids are kept for this time, unless one of the following two limits is exceeded.
-REQUEST_KEPT_MS: Final = 3600 * 1000
-#: Maximum number of request ids, at about 450 bytes each. Above it, the oldest are removed early:
-#: retries arrive after seconds, and refusing all creates would be worse.
-REQUESTS_MAX: Final = 500_000
-#: Maximum size of large specs in stored answers; equal specs count once. One spec can have an
-#: environment of 64 KiB.
-REQUESTS_BYTES_MAX: Final = 128 * MIB
-#: Smaller specs are not counted, because the number of request ids already limits them.
-_LARGE_SPEC_BYTES: Final = 1024
 #: A DELETED sandbox is kept for this time, so that users can see why it was deleted.
 TOMBSTONE_KEPT_MS: Final = 3600 * 1000
 #: Maximum number of DELETED sandboxes. Above it, the oldest are removed early.
@@ -89,8 +75,7 @@ class Tables:
         self.sandboxes: dict[str, SandboxRow] = {}
         #: By id.
         self.nodes: dict[str, NodeRow] = {}
-        #: By request id, in the order of their answers.
-        self.requests: dict[str, RequestRow] = {}
+        self.requests = RequestTable()
         #: By project and address of the registry, in the order of the first login.
         self.registry_logins: dict[tuple[str, str], RegistryLogin] = {}
         self.tokens = TokenTable()
@@ -116,25 +101,13 @@ class Tables:
         self.used_elsewhere: dict[str, ProjectAmounts] = {}
         #: Ids of the sandboxes in each state.
         self.by_state: list[set[str]] = [set() for _ in range(max(SandboxState) + 1)]
-        #: Ids of the sandboxes placed on each node (`is_placed`).
-        self.by_node: dict[str, set[str]] = {}
+        self.placed = PlacedSandboxes()
         #: Ids of the sandboxes that use each volume and are not DELETED, by the volume's name.
         self.volume_users: dict[str, set[str]] = {}
-        #: Sum of `held_resources` of each node's sandboxes: CPU, memory, disk, slots.
-        self.held: dict[str, list[int]] = {}
-        #: The same for devices, by node and kind. Most sandboxes have none.
-        self.held_devices: dict[str, Counter[str]] = {}
-        #: Ids of the placed sandboxes in each private network, with the ids of their nodes.
-        self.private_networks: dict[str, dict[str, str]] = {}
         #: Ids of the nodes, by name. Names are unique.
         self.node_names: dict[str, str] = {}
         #: Ids of the DELETED sandboxes, in the order of deletion.
         self.tombstones: deque[str] = deque()
-        #: Keys of `requests`, in order. Removing the first item of a dict repeatedly is slow.
-        self.request_order: deque[str] = deque()
-        #: Large specs in stored answers, each with the number of answers, and their total size.
-        self._large_specs: dict[Spec, int] = {}
-        self._large_bytes = 0
         self._order = CreationOrder(self.sandboxes)
         self._specs: dict[Spec, Spec] = {}
 
@@ -189,14 +162,9 @@ class Tables:
 
     def placed_on(self, node_id: str) -> list[SandboxRow]:
         """Return the sandboxes that are placed on a node, in the order of creation."""
-        rows = [self.sandboxes[key] for key in self.by_node.get(node_id, ())]
-        rows.sort(key=_create_revision)
+        rows = [self.sandboxes[key] for key in self.placed.by_node.get(node_id, ())]
+        rows.sort(key=attrgetter("create_revision"))
         return rows
-
-    def allocated(self, node_id: str) -> ResourceAmounts:
-        """Return the resources that are allocated to the sandboxes of a node."""
-        devices = counts(self.held_devices.get(node_id, {}))
-        return to_amounts(self.held.get(node_id, [0, 0, 0, 0]), devices)
 
     def page(
         self, after: int, limit: int, wanted: SandboxFilter, *, newest_first: bool
@@ -213,7 +181,7 @@ class Tables:
             rows = [row for row in rows if row.create_revision < after]
         elif after:
             rows = [row for row in rows if row.create_revision > after]
-        rows.sort(key=_create_revision, reverse=newest_first)
+        rows.sort(key=attrgetter("create_revision"), reverse=newest_first)
         return rows[:limit], rows[limit - 1].create_revision if len(rows) > limit else 0
 
     def _find_candidates(self, wanted: SandboxFilter) -> list[str] | None:
@@ -227,9 +195,11 @@ class Tables:
             unplaced = [self.by_state[SandboxState.LOST]]
             if SandboxState.DELETED in wanted.states:
                 unplaced.append(self.by_state[SandboxState.DELETED])
-            choices.append([*unplaced, set() if node is None else self.by_node.get(node.id, set())])
-        fewest = min(choices, key=_count, default=None)
-        if fewest is None or _count(fewest) > CANDIDATES_MAX:
+            choices.append(
+                [*unplaced, set() if node is None else self.placed.by_node.get(node.id, set())]
+            )
+        fewest = min(choices, key=lambda groups: sum(map(len, groups)), default=None)
+        if fewest is None or sum(map(len, fewest)) > CANDIDATES_MAX:
             return None
         return list(chain.from_iterable(fewest))
 
@@ -265,7 +235,7 @@ class Tables:
 
     def _release_volumes(self, row: SandboxRow) -> None:
         """Let other nodes use the shared volumes of a sandbox that was the last one on its node."""
-        placed = self.by_node.get(row.node_id, ())
+        placed = self.placed.by_node.get(row.node_id, ())
         for mount in row.spec.volumes:
             volume = self.volumes.get(mount.name)
             if volume is None or not volume.directory or volume.node_id != row.node_id:
@@ -387,41 +357,9 @@ class Tables:
     def _count_volume(self, row: VolumeRow, sign: int) -> None:
         self.project_indexes[row.name.rpartition("/")[0]].count_volume(row.size_bytes, sign)
 
-    def add_request(self, request: RequestRow) -> None:
-        """Store the answer to a new request id."""
-        self.requests[request.request_id] = request
-        self.request_order.append(request.request_id)
-        spec = request.spec
-        if spec is not None and spec.env:  # only the environment can make a spec large
-            self._count_large_spec(spec, 1)
-
-    def _count_large_spec(self, spec: Spec, count: int) -> None:
-        """Add `count` to the number of answers that contain a spec, if the spec is large."""
-        size = sum(len(key) + len(value) for key, value in spec.env)
-        if size < _LARGE_SPEC_BYTES:
-            return
-        before = self._large_specs.get(spec, 0)
-        after = before + count
-        if after:
-            self._large_specs[spec] = after
-        else:
-            del self._large_specs[spec]
-        self._large_bytes += size * (bool(after) - bool(before))
-
-    def _has_too_many_requests(self) -> bool:
-        return len(self.requests) > REQUESTS_MAX or self._large_bytes > REQUESTS_BYTES_MAX
-
     def compact(self, budget: int) -> None:
         """Remove request ids and tombstones that exceed their limits, up to `budget` of each."""
-        horizon = self.now_ms - REQUEST_KEPT_MS
-        for _ in range(min(budget, len(self.request_order))):
-            key = self.request_order[0]
-            if self.requests[key].at_ms > horizon and not self._has_too_many_requests():
-                break
-            self.request_order.popleft()
-            spec = self.requests.pop(key).spec
-            if spec is not None and spec.env:
-                self._count_large_spec(spec, -1)
+        self.requests.compact(self.now_ms, budget)
         horizon = self.now_ms - TOMBSTONE_KEPT_MS
         for _ in range(min(budget, len(self.tombstones))):
             key = self.tombstones[0]
@@ -431,6 +369,34 @@ class Tables:
             del self.sandboxes[key]
             self.by_state[SandboxState.DELETED].remove(key)
         self._order.compact()
+
+    def view(self, index: int) -> SnapshotView:
+        """Return all rows, as the snapshot at a log index.
+
+        The rows are in tuples instead of lists. Python's garbage collector examines such a tuple
+        once, which takes about 10 ms for 100,000 rows, and then ignores it, because it cannot be
+        part of a cycle.
+        """
+        return SnapshotView(
+            index,
+            self.revision,
+            self.now_ms,
+            tuple(self.sandboxes.values()),
+            tuple(self.nodes.values()),
+            tuple(self.requests.rows.values()),
+            self.command_version,
+            tuple(self.registry_logins.values()),
+            access=self.tokens.save(),
+            projects=tuple(self.projects.values()),
+            volumes=tuple(self.volumes.values()),
+            secrets=tuple(self.secrets.values()),
+            usage=self.usage.rows(),
+            node_totals=tuple(self.usage.totals.values()),
+            node_groups=tuple(self.node_groups.values()),
+            instances=tuple(self.instances.values()),
+            regions=tuple(self.regions.values()),
+            region_access=tuple(self.region_access.values()),
+        )
 
     def load(self, view: SnapshotView) -> None:
         """Fill empty tables from a snapshot. Its rows already share equal specs."""
@@ -443,13 +409,13 @@ class Tables:
             self.intern(row.spec)
             self._add(row, self.project_indexes[row.project])
         dead = [row for row in self.sandboxes.values() if row.state is SandboxState.DELETED]
-        dead.sort(key=_revision)
+        dead.sort(key=attrgetter("revision"))
         self.tombstones.extend(row.id for row in dead)
         for node in view.nodes:
             self.nodes[node.id] = node
             self.node_names[node.name] = node.id
         for request in view.requests:
-            self.add_request(request)
+            self.requests.add(request)
         self.registry_logins.update(
             ((login.project, login.registry), login) for login in view.registry_logins
         )
@@ -482,8 +448,8 @@ class Tables:
             index.count(row.spec, 1)
             for mount in row.spec.volumes:
                 self.volume_users.setdefault(mount.name, set()).add(key)
-        if row.node_id and is_placed(row):
-            self._add_to_node(row.node_id, row)
+        if is_placed(row):
+            self.placed.add(row)
 
     def _reindex(self, row: SandboxRow, fresh: SandboxRow) -> None:
         """Update the indexes for a changed row. Most changes affect only the state."""
@@ -508,32 +474,16 @@ class Tables:
             self._order.update(fresh)
         if state is SandboxState.DELETED and before is not state:
             self._reindex_deleted(row)
-        was_on = row.node_id if is_placed(row) else ""
-        is_on = fresh.node_id if is_placed(fresh) else ""
-        if was_on != is_on:
-            if was_on:
-                if row.spec.private is not None:
-                    self._leave_network(row.spec.private.name, row.id)
-                members = self.by_node[was_on]
-                members.remove(row.id)
-                if members:
-                    self._hold(was_on, held_resources(row), -1)
-                else:
-                    del self.by_node[was_on], self.held[was_on]
-                    self.held_devices.pop(was_on, None)
-            if is_on:
-                self._add_to_node(is_on, fresh)
-        elif is_on:
-            held, holds = held_resources(row), held_resources(fresh)
-            if held != holds:
-                self._hold(is_on, held, -1)
-                self._hold(is_on, holds, 1)
+        if is_placed(row):
+            self.placed.remove(row)
+        if is_placed(fresh):
+            self.placed.add(fresh)
 
     def _reindex_deleted(self, row: SandboxRow) -> None:
         """Update the indexes for a sandbox that has become DELETED."""
         index = self.project_indexes[row.project]
         del index.names[row.name]
-        index.prefixes.remove(2, index.names, self.sandboxes)
+        index.prefixes.remove(row.name, row.id)
         index.count(row.spec, -1)
         self.tombstones.append(row.id)
         for mount in row.spec.volumes:
@@ -544,48 +494,3 @@ class Tables:
         users.discard(sandbox_id)  # a sandbox can use a volume twice
         if not users:
             self.volume_users.pop(name, None)
-
-    def _add_to_node(self, node_id: str, row: SandboxRow) -> None:
-        self.by_node.setdefault(node_id, set()).add(row.id)
-        self.held.setdefault(node_id, [0, 0, 0, 0])
-        self._hold(node_id, held_resources(row), 1)
-        if row.spec.private is not None:
-            self.private_networks.setdefault(row.spec.private.name, {})[row.id] = node_id
-
-    def _hold(self, node_id: str, amounts: ResourceAmounts, sign: int) -> None:
-        add(self.held[node_id], amounts, sign)
-        if amounts.devices:
-            held = self.held_devices.setdefault(node_id, Counter())
-            for kind, count in amounts.devices:
-                held[kind] += sign * count
-
-    def _leave_network(self, name: str, sandbox_id: str) -> None:
-        del self.private_networks[name][sandbox_id]
-        if not self.private_networks[name]:
-            del self.private_networks[name]
-
-
-def add(total: list[int], amounts: ResourceAmounts, sign: int) -> None:
-    """Add amounts to a sum of (CPU, memory, disk, slots), or subtract them with sign −1."""
-    total[0] += sign * amounts.cpu_millicores
-    total[1] += sign * amounts.memory_bytes
-    total[2] += sign * amounts.disk_bytes
-    total[3] += sign * amounts.slots
-
-
-def to_amounts(total: list[int], devices: Counts = ()) -> ResourceAmounts:
-    """Return a sum of (CPU, memory, disk, slots), and devices, as one value."""
-    cpu, memory, disk, slots = total
-    return ResourceAmounts(cpu, memory, disk, slots, devices)
-
-
-def _count(groups: Iterable[set[str]]) -> int:
-    return sum(map(len, groups))
-
-
-def _create_revision(row: SandboxRow) -> int:
-    return row.create_revision
-
-
-def _revision(row: SandboxRow) -> int:
-    return row.revision

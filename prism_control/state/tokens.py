@@ -122,15 +122,14 @@ class TokenTable:
             del self.by_digest[known.digest]
         self._add(replace(token, create_ms=now_ms))
         self.required = True
-        return Applied(1)
+        return Applied()
 
     def remove(self, command: RemoveToken) -> Applied:
         """Remove a token, if it exists."""
         row = self.rows.pop(command.token_id, None)
-        if row is None:
-            return Applied(0, 1)
-        del self.by_digest[row.digest]
-        return Applied(1)
+        if row is not None:
+            del self.by_digest[row.digest]
+        return Applied()
 
     def set_others(self, key: str, tokens: tuple[TokenRow, ...]) -> None:
         """Replace some tokens that belong to another region."""

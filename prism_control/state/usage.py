@@ -89,7 +89,6 @@ class UsageTable:
     def record(self, command: RecordUsage, now_ms: int) -> Applied:
         """Add what is new in the totals of nodes to the current day."""
         self._begin_day(max(self._today, now_ms // _DAY_MS))
-        count = 0
         for new in command.totals:
             key = new.ledger_id, new.project
             known = self.totals.get(key)
@@ -102,8 +101,7 @@ class UsageTable:
             row = self._today, new.project
             sums = astuple(self.days.get(row, UsedAmounts()))
             self.days[row] = UsedAmounts(*map(sum, zip(sums, added, strict=True)))
-            count += 1
-        return Applied(count, len(command.totals) - count)
+        return Applied()
 
     def _has_room(self, key: tuple[str, str], project: str) -> bool:
         is_known = key in self.totals and (self._today, project) in self.days

@@ -42,7 +42,7 @@ def create(tables: Tables, command: CreateVolume) -> Applied | Refused:
                     f"{'not ' if not known.directory else ''}shared",
                     "name",
                 )
-            return Applied(0)
+            return Applied()
         return Refused(
             RefusalKind.ALREADY_EXISTS,
             f"name: there is a volume {plain_name(command.name)!r} of {known.size_bytes} bytes "
@@ -67,14 +67,14 @@ def create(tables: Tables, command: CreateVolume) -> Applied | Refused:
             directory=command.directory,
         )
     )
-    return Applied(1)
+    return Applied()
 
 
 def remove(tables: Tables, command: RemoveVolume) -> Applied | Refused:
     """Remove a volume, if there is one with this name."""
     row = tables.volumes.get(command.name)
     if row is None:
-        return Applied(0, 1)
+        return Applied()
     using = users(tables, command.name)
     if using:
         names = ", ".join(each.name for each in using[:_NAMED_MAX])
@@ -86,7 +86,7 @@ def remove(tables: Tables, command: RemoveVolume) -> Applied | Refused:
             "name",
         )
     tables.drop_volume(row)
-    return Applied(1)
+    return Applied()
 
 
 def users(tables: Tables, name: str) -> list[SandboxRow]:

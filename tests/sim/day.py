@@ -88,7 +88,7 @@ class Day:
         self.random = Random(seed)
         self._with_priorities = with_priorities
         self.machine, self._index, self.now_ms = Machine(), 0, 0
-        self.scheduler = Scheduler.from_machine(self.machine, self.random.random)
+        self.scheduler = Scheduler(self.machine, self.random.random)
         #: Heap of (time, number, function, arguments).
         self._events: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._all_teams = teams

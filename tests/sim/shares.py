@@ -1,4 +1,4 @@
-"""Simulates projects that share a full cluster: `python -m tests.sim.shares --seed 7`.
+"""Simulates projects that share a full cluster.
 
 The real state machine and scheduler place sandboxes. Each project always has more than fit, and
 each sandbox lives for a random time. `ideal_shares` computes what dominant resource fairness gives
@@ -7,7 +7,6 @@ to each project if sandboxes could be divided at will (Ghodsi et al., 2011, sect
 
 from __future__ import annotations
 
-import argparse
 import heapq
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -83,7 +82,7 @@ class SharedCluster:
         self.machine = Machine()
         self.now_ms = 1_000_000
         self._index = self._created = 0
-        self._scheduler = Scheduler.from_machine(self.machine, self._random.random)
+        self._scheduler = Scheduler(self.machine, self._random.random)
         #: Heap of (end of its life, id, project) for the running sandboxes.
         self._running: list[tuple[float, str, str]] = []
         self._counts = dict.fromkeys(self.teams, 0)
@@ -175,26 +174,3 @@ def random_teams(random: Random) -> list[Team]:
         )
         for number in range(random.randint(2, 5))
     ]
-
-
-def main() -> None:
-    """Print the shares of one random cluster beside the ideal ones."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--nodes", type=int, default=3)
-    options = parser.parse_args()
-    cluster = SharedCluster(options.seed, random_teams(Random(options.seed)), options.nodes)
-    counts = cluster.run()
-    shares = cluster.dominant_shares(counts)
-    ideal = ideal_shares(list(cluster.teams.values()), cluster.capacity)
-    print("project  weight  cores  GiB  disk  sandboxes  share  ideal")
-    for name, team in cluster.teams.items():
-        cpu, memory, disk, _ = _amounts(team.need)
-        print(
-            f"{name:7}  {team.weight:6}  {cpu / 1000:5g}  {memory >> 30:3}  {disk >> 30:4}  "
-            f"{counts[name]:9.1f}  {shares[name]:5.1%}  {ideal[name]:5.1%}"
-        )
-
-
-if __name__ == "__main__":
-    main()

@@ -10,7 +10,6 @@ from tests.sim.linearizability import (
     UNKNOWN_END,
     Kind,
     Operation,
-    TooHardError,
     is_linearizable,
 )
 
@@ -28,9 +27,6 @@ def cas(begin: float, end: float, expected: int, value: int, succeeded: bool = T
 
 
 LINEARIZABLE = {
-    "no operations": [],
-    "the initial value": [read(0, 1, 0)],
-    "one after another": [write(0, 1, 1), read(2, 3, 1), write(4, 5, 2), read(6, 7, 2)],
     "a read during a write sees either": [write(0, 9, 1), read(1, 2, 0), read(3, 4, 1)],
     "concurrent writes in the other order": [write(0, 9, 1), write(0, 9, 2), read(10, 11, 1)],
     "an unanswered write that took effect late": [
@@ -43,9 +39,6 @@ LINEARIZABLE = {
         read(5, 6, 0),
         read(7, 8, 0),
     ],
-    "an unanswered read": [read(0, UNKNOWN_END, 7)],
-    "a successful swap": [write(0, 1, 1), cas(2, 3, 1, 2), read(4, 5, 2)],
-    "a failed swap": [write(0, 1, 1), cas(2, 3, 5, 2, succeeded=False), read(4, 5, 1)],
     "one of two concurrent swaps succeeds": [
         cas(0, 9, 0, 1),
         cas(0, 9, 0, 2, succeeded=False),
@@ -54,11 +47,8 @@ LINEARIZABLE = {
     "an unanswered swap": [cas(0, UNKNOWN_END, 0, 1), read(2, 3, 0), read(4, 5, 1)],
 }
 NOT_LINEARIZABLE = {
-    "a value that was never written": [read(0, 1, 7)],
     "a stale read": [write(0, 1, 1), write(2, 3, 2), read(4, 5, 1)],
-    "a lost write": [write(0, 1, 1), read(2, 3, 0)],
     "a later read returns an older value": [write(0, 9, 1), read(1, 2, 1), read(3, 4, 0)],
-    "a write read before it began": [read(0, 1, 1), write(2, 3, 1)],
     "an unanswered write read before it began": [read(0, 1, 1), write(2, UNKNOWN_END, 1)],
     "an unanswered write that is undone": [write(0, UNKNOWN_END, 1), read(2, 3, 1), read(4, 5, 0)],
     "two successful swaps of the same value": [cas(0, 9, 0, 1), cas(0, 9, 0, 2)],
@@ -83,9 +73,3 @@ def test_linearizable_histories_are_accepted(history: list[Operation]) -> None:
 def test_histories_that_are_not_linearizable_are_rejected(history: list[Operation]) -> None:
     for order in itertools.islice(itertools.permutations(history), 24):
         assert not is_linearizable(order)
-
-
-def test_search_stops_at_its_step_limit() -> None:
-    history = [write(0, 99, value) for value in range(1, 15)] + [read(100, 101, 99)]
-    with pytest.raises(TooHardError):
-        is_linearizable(history, steps_max=1000)

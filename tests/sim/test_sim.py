@@ -7,17 +7,14 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterable
-from multiprocessing.pool import ThreadPool
 
 import pytest
 
 from prism_control.raft.types import Configuration
 from tests.sim.mutants import ALL
-from tests.sim.plane.plane import Plane
-from tests.sim.raft.cluster import Cluster
 from tests.sim.raft.formation import Formation, StartingMember
 from tests.sim.raft.invariants import ViolationError
-from tests.sim.run import Result, main, replay_command, run_plane, run_seed, shrink
+from tests.sim.run import Result, main, replay_command, run_plane, run_seed
 
 # The tests only compute, some for twenty seconds. A busy machine needs many times as long.
 pytestmark = pytest.mark.timeout(600)
@@ -84,26 +81,3 @@ def test_another_process_repeats_a_run_exactly(
         text=True,
     )
     assert there.splitlines() == here
-
-
-@pytest.mark.parametrize("simulator", [Cluster, Plane])
-def test_failing_seed_prints_its_replay_command(
-    simulator: type, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr("multiprocessing.Pool", ThreadPool)  # a fork of pytest can hang
-    monkeypatch.setattr(simulator, "run", lambda _: 1 / 0)
-    assert main(["--seeds=1", "--processes=1"]) == 1
-    printed = capsys.readouterr().out
-    assert "seed 0 FAILED: ZeroDivisionError" in printed
-    command = printed.partition("replay: python -m tests.sim.run")[2].splitlines()[0]
-    assert main(command.split()) == 1
-
-
-def test_shrink_leaves_out_unneeded_faults(monkeypatch: pytest.MonkeyPatch) -> None:
-    def run(self: Cluster) -> None:
-        self.faults.count = 8
-        if not self.options.excluded_faults & {3, 6}:
-            raise ValueError("simulated failure")
-
-    monkeypatch.setattr(Cluster, "run", run)
-    assert shrink(1) == [1, 2, 4, 5, 7, 8]

@@ -37,8 +37,6 @@ def bootstrap(configuration: Configuration) -> tuple[HardState, Entry]:
 class ConfigurationHistory:
     """The configurations in the log, each with the index from which it is in force; never empty."""
 
-    __slots__ = ("_history", "current")
-
     def __init__(self, snapshot: SnapshotMeta) -> None:
         #: (index, configuration), ascending. The first one is in force for all indexes before the
         #: second.

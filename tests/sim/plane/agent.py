@@ -103,7 +103,7 @@ class SimAgent:
         #: The latest assignments received: term, assignments, whether the list was complete.
         self.received_assignments: deque[tuple[int, list[Assignment], bool]] = deque(maxlen=50)
         self._sandboxes: _SandboxManager | None = None
-        self._task: asyncio.Task[None] | None = None
+        self.task: asyncio.Task[None] | None = None
 
     @property
     def node_id(self) -> str:
@@ -113,22 +113,22 @@ class SimAgent:
     @property
     def is_running(self) -> bool:
         """Whether the agent's process is running."""
-        return self._task is not None
+        return self.task is not None
 
     def start(self) -> None:
         """Start the agent's process."""
         self._plane.trace("start", self.name)
         token = current_agent.set(self)
-        self._task = self._plane.loop.create_task(self._run())
+        self.task = self._plane.loop.create_task(self._run())
         current_agent.reset(token)
 
     def crash(self, machine_too: bool) -> None:
         """Kill the agent's process, and with `machine_too` also all sandboxes on the machine."""
-        if self._task is None:
+        if self.task is None:
             return
         self._plane.trace("crash", self.name, machine_too)
-        self._task.cancel()
-        self._task = self._sandboxes = None
+        self.task.cancel()
+        self.task = self._sandboxes = None
         if machine_too:
             for supervisor in self.processes.values():
                 supervisor.end()
@@ -181,7 +181,7 @@ class SimAgent:
 
     async def _run(self) -> None:
         reports = ReportQueue()
-        sandboxes = self._sandboxes = _SandboxManager(self, reports)
+        sandboxes = self._sandboxes = _SandboxManager(self, self._plane, self._random, reports)
         session = Session(
             [f"{member.name}:8008" for member in self._plane.members],
             cast("Any", self.data),
@@ -211,20 +211,21 @@ class SimAgent:
 class _SandboxManager:
     """Replaces `SandboxManager`: performs the reconciler's actions on simulated processes."""
 
-    def __init__(self, agent: SimAgent, reports: ReportQueue) -> None:
+    def __init__(self, agent: SimAgent, plane: Plane, random: Random, reports: ReportQueue) -> None:
         self._agent = agent
-        self._plane = agent._plane
-        self._random = agent._random
+        self._plane = plane
+        self._random = random
         self._reports = reports
         state = agent.data.state
         self.reconciler = Reconciler(
-            _STARTS_MAX, state.term, fenced=state.lease_is_over(EPOCH_S + agent._plane.loop.now_s)
+            _STARTS_MAX, state.term, fenced=state.lease_is_over(EPOCH_S + plane.loop.now_s)
         )
         #: The real class, of which only the code for leases is used.
         self._state = AgentState(
             cast("Any", _JOURNAL), {}, {}, self.reconciler, reports, cast("Any", None),
             self.perform, HostImage(),
         )  # fmt: skip
+        self._lease_until_s: float | None = None
         self.ledger = self._state.ledger
         self.expiry = self._state.expiry
         self.started = asyncio.Event()
@@ -277,7 +278,7 @@ class _SandboxManager:
     @property
     def lease_left_s(self) -> float:
         """How long reschedulable sandboxes may still run, in seconds; 0: the lease is over."""
-        until_s = self._state._lease_until_s
+        until_s = self._lease_until_s
         return 0.0 if until_s is None else max(0.0, until_s - self._plane.loop.time())
 
     def died(self, sandbox_id: str, generation: int) -> None:
@@ -313,11 +314,14 @@ class _SandboxManager:
         self.perform(self.reconciler.lease_expired())
 
     def restore_lease(self, until_s: float) -> None:
+        if self._lease_until_s is None:
+            self._lease_until_s = until_s
         self._state.restore_lease(until_s)
 
     def renew_lease(self, until_s: float) -> None:
         for sandbox_id, handle in self._state.handles.items():
             handle.record.phase = self.reconciler.sandboxes[sandbox_id].phase
+        self._lease_until_s = until_s
         self._state.renew_lease(until_s)
 
     def reports(self) -> list[agent_pb2.SandboxReport]:

@@ -86,7 +86,7 @@ class SimMember:
         self._write_s = 0.0
         #: Changes at each start and crash. Messages of an earlier epoch are dropped.
         self.epoch = 0
-        self._task: asyncio.Task[None] | None = None
+        self.task: asyncio.Task[None] | None = None
         self.replica: Replica = _CheckedReplica(plane.check_placement, self.version)
         self.batcher: Batcher | None = None
         self.dispatcher: Dispatcher | None = None
@@ -95,7 +95,7 @@ class SimMember:
     @property
     def is_running(self) -> bool:
         """Whether the process is running."""
-        return self._task is not None
+        return self.task is not None
 
     @property
     def is_upgraded(self) -> bool:
@@ -120,7 +120,7 @@ class SimMember:
         self._hang_until_s = self._slow_until_s = 0.0
         self._plane.trace("start", self.name)
         wall_clock_offset_s.set(self.wall_clock_offset_s)
-        self._task = self._plane.loop.create_task(self._run(self.epoch))
+        self.task = self._plane.loop.create_task(self._run(self.epoch))
         wall_clock_offset_s.set(0.0)
 
     def hang_disk(self, time_s: float) -> None:
@@ -147,12 +147,12 @@ class SimMember:
 
     def crash(self) -> None:
         """Kill the process."""
-        if self._task is None:
+        if self.task is None:
             return
         self._plane.trace("crash", self.name)
         self.epoch += 1
-        self._task.cancel()
-        self._task = None
+        self.task.cancel()
+        self.task = None
         self.driver = self.batcher = self.dispatcher = None
 
     async def _run(self, epoch: int) -> None:

@@ -24,7 +24,8 @@ from prism_control.scheduler.views import NodeView, Shape
 from prism_control.state.commands import CreateSandbox, Proposal, RaiseVersion, decode
 from prism_control.state.machine import Machine
 from prism_control.state.model import NODE_DRAINED, NodeState, SandboxState
-from prism_control.state.node_handlers import _reschedule
+from prism_control.state.report_handlers import reschedule
+from prism_control.state.requests import RequestTable
 from prism_control.state.snapshot import encode_snapshot
 from prism_control.state.tables import Tables
 from tests.sim.mutant import Mutant, collect
@@ -68,8 +69,8 @@ def _creates_are_answered_before_commit(original: Any, self: Driver, batches: An
             self._proposals._by_index[index].batch = _Answered(batch.proposal)
 
 
-@known_bug("repeats are applied again", 50, Tables, "add_request")
-def _repeats_are_applied_again(original: Any, self: Tables, row: Any) -> None:
+@known_bug("repeats are applied again", 50, RequestTable, "add")
+def _repeats_are_applied_again(original: Any, self: RequestTable, row: Any) -> None:
     """Do not store the request id."""
 
 
@@ -118,7 +119,7 @@ def _drains_do_not_wait_for_the_old_copy(
 ) -> Any:
     if changes.get("reason") != NODE_DRAINED or changes["state"] is not SandboxState.STOPPING:
         return original(self, row, **changes)
-    _reschedule(self, row, SandboxState.PENDING, "its node was drained")
+    reschedule(self, row, SandboxState.PENDING, "its node was drained")
     return self.sandboxes[row.id]
 
 

@@ -284,7 +284,7 @@ class Plane:
             self.record_violation(f"two members have led for {TWO_LEADERS_MAX_S:g} s")
 
     def _check_task(self, member: SimMember | SimAgent) -> None:
-        task = member._task
+        task = member.task
         if task is not None and task.done():
             error = None if task.cancelled() else task.exception()
             self.record_violation(f"{member.name} has ended: {error!r}")

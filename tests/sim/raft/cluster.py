@@ -14,7 +14,8 @@ from random import Random
 
 from prism_control.raft.config import CoreConfig
 from prism_control.raft.core import Core
-from prism_control.raft.membership.configuration import bootstrap
+from prism_control.raft.errors import ProposalDroppedError, TransferInProgressError
+from prism_control.raft.membership.configuration import ConfigurationHistory, bootstrap
 from prism_control.raft.types import (
     Configuration,
     Entry,
@@ -203,7 +204,7 @@ class Cluster:
         ):
             return False  # Checked first: this runs after every event.
         leader = self._leader()
-        if leader is None or not leader.is_configuration_final or leader._transfer is not None:
+        if leader is None or not leader.is_configuration_final or _is_handing_over(leader):
             return False
         if not leader.configuration.is_voter(leader.config.id):
             return False
@@ -371,8 +372,24 @@ class Cluster:
             < len({*configuration.voters, *lost.intersection(configuration.learners)})
             for core in cores
             if core.config.id in ids
-            for configuration in core._configurations.since(core.commit)
+            for configuration in _possible_configurations(core)
         )
+
+
+def _is_handing_over(leader: Core) -> bool:
+    """Whether a leader transfers its leadership. An empty proposal changes nothing."""
+    try:
+        leader.propose([])
+    except ProposalDroppedError as error:
+        return isinstance(error, TransferInProgressError)
+    return False
+
+
+def _possible_configurations(core: Core) -> list[Configuration]:
+    """Return the last committed configuration of a member, and all later ones."""
+    history = ConfigurationHistory(core.snapshot)
+    history.append(core.log.slice(core.snapshot.index + 1, core.log.last_index))
+    return history.since(core.commit)
 
 
 def _report_disconnected(member: MemberId, core: Core) -> None:

@@ -33,7 +33,7 @@ from prism_control.raft.types import (
     VoteReply,
     VoteRequest,
 )
-from prism_control.state.tables import Tables
+from prism_control.state.requests import RequestTable
 from tests.sim.mutant import Mutant, collect
 from tests.sim.raft.disk import Disk, Image, Snapshot, Transaction
 from tests.sim.raft.faults import Faults
@@ -381,9 +381,9 @@ def _wiped_member_keeps_its_id(original: Any, self: Faults, node: Node) -> None:
 @known_bug(
     "request ids forgotten",
     20,
-    Tables,
-    "add_request",
+    RequestTable,
+    "add",
     replace(Options.diverging_logs(3, "crash"), with_prism=True),
 )
-def _request_ids_forgotten(original: Any, self: Tables, row: Any) -> None:
+def _request_ids_forgotten(original: Any, self: RequestTable, row: Any) -> None:
     pass

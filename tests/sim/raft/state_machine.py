@@ -129,7 +129,9 @@ class Prism:
         return FrozenPrism(self.index, tuple(encode_snapshot(self._machine.snapshot_view())))
 
     def digest(self, thorough: bool = False) -> str:
-        return self._machine.digest() if thorough or self.index % 16 == 0 else ""
+        if not thorough and self.index % 16:
+            return ""
+        return hashlib.blake2b(b"".join(encode_snapshot(self._machine.snapshot_view()))).hexdigest()
 
     def register(self, key: int) -> int:
         return 0

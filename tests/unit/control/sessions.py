@@ -172,6 +172,15 @@ class Agent:
         assert response.WhichOneof("response") == kind
         return getattr(response, kind)
 
+    async def get_after_assignments(self, kind: str) -> Any:
+        while not (response := await self._responses.get()).HasField(kind):
+            assert response.HasField("assignments")
+        return getattr(response, kind)
+
+    @property
+    def has_read_all(self) -> bool:
+        return self._responses.empty()
+
     async def failure(self) -> PrismError:
         with pytest.raises(PrismError) as caught:
             await self.task

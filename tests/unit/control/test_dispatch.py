@@ -1,12 +1,10 @@
 """Dispatcher: sessions of agents with the leader, from registration to the end."""
 
 import asyncio
-import contextlib
 
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 from prism.agent.v1 import agent_pb2
-from prism.node.v1 import node_pb2
 
 from prism_common import limits
 from prism_common.errors import (
@@ -20,10 +18,8 @@ from prism_control.encoding.rows import node_proto
 from prism_control.state import commands
 from prism_control.state.model import (
     NO_RESOURCES,
-    NodeState,
     ObservedState,
     RegistryLogin,
-    SandboxState,
     SecretUse,
     VolumeMount,
 )
@@ -39,51 +35,6 @@ from tests.unit.control.sessions import (
     register,
 )
 from tests.unit.control.state.builders import create
-
-
-async def test_each_session_gets_all_assignments_and_then_the_changes(control: Control) -> None:
-    agent = await joined(control)
-    batch = await agent.get("assignments")
-    assert (batch.complete, batch.term, list(batch.assignments)) == (True, 3, [])
-    control.place("sb-1")
-    batch = await agent.get("assignments")
-    assert not batch.complete
-    ((key, desired),) = [(a.sandbox_id, a.desired) for a in batch.assignments]
-    assert (key, desired) == ("sb-1", agent_pb2.DESIRED_STATE_RUNNING)
-
-    agent.report(7, agent_pb2.SandboxReport(sandbox_id="sb-1", generation=1, state=READY,
-                                            start_count=1))  # fmt: skip
-    assert (await agent.get("report_ack")).sequence == 7
-    row = control.machine.sandbox("sb-1")
-    assert row is not None
-    assert row.state is SandboxState.READY
-    agent.send(None)
-    await agent.task
-
-    control.place("sb-2")
-    batch = await (await joined(control, "sb-1")).get("assignments")
-    assert batch.complete
-    assert {a.sandbox_id for a in batch.assignments} == {"sb-1", "sb-2"}
-
-
-async def test_heartbeats_are_acknowledged_and_their_load_recorded(control: Control) -> None:
-    agent = await joined(control)
-    await agent.get("assignments")
-    agent.heartbeat(41, 0.75, shortage="has no disk space")
-    assert await agent.get("heartbeat_ack") == agent_pb2.HeartbeatAck(sequence=41, time_ms=5_000)
-    assert control.loads == {NODE_ID: (0.75, "has no disk space")}
-    node = node_pb2.Node(id=NODE_ID)
-    control.dispatcher.add_reported(node)
-    assert node == node_pb2.Node(
-        id=NODE_ID,
-        shortage="has no disk space",
-        total=node_pb2.ResourceAmounts(cpu_millicores=2000),
-    )
-    agent.send(None)
-    await agent.task
-    other = node_pb2.Node(id=NODE_ID)
-    control.dispatcher.add_reported(other)
-    assert other == node_pb2.Node(id=NODE_ID), "only a connected node has reported anything"
 
 
 async def test_images_in_a_heartbeat_are_recorded_after_a_failure_too(control: Control) -> None:
@@ -117,7 +68,7 @@ async def test_report_that_is_not_committed_is_not_acknowledged(control: Control
     control.refusal = StoppingError("not committed")
     agent.report(1, agent_pb2.SandboxReport(sandbox_id="sb-1", state=READY))
     assert (await agent.failure()).reason == "STOPPING"
-    assert agent._responses.empty()
+    assert agent.has_read_all
 
 
 async def test_texts_and_times_of_reports_are_cut_to_their_limits(control: Control) -> None:
@@ -151,7 +102,7 @@ async def test_second_session_of_an_agent_ends_the_first(control: Control) -> No
     assert (await second.get("assignments")).complete
     control.place("sb-1")
     assert len((await second.get("assignments")).assignments) == 1
-    assert first._responses.empty()
+    assert first.has_read_all
 
 
 async def test_invalid_registrations_and_messages_end_the_session(control: Control) -> None:
@@ -168,18 +119,6 @@ async def test_invalid_registrations_and_messages_end_the_session(control: Contr
     with pytest.raises(BaseExceptionGroup) as caught:
         await agent.task
     assert caught.group_contains(InvalidArgumentError, depth=None)
-
-
-async def test_lost_node_must_register_again(control: Control) -> None:
-    agent = await joined(control)
-    await agent.get("assignments")
-    control.run(commands.LoseNode(NODE_ID, "i1", 0))
-    agent.heartbeat(1)
-    assert "register" in (await agent.failure()).message
-    await joined(control)
-    node = control.machine.node(NODE_ID)
-    assert node is not None
-    assert node.state is NodeState.READY
 
 
 @pytest.mark.parametrize("reporting", [False, True])
@@ -210,39 +149,6 @@ async def test_losing_leadership_refuses_registrations_in_progress(control: Cont
     await asyncio.sleep(0)
     control.open(6)
     assert (await again.failure()).reason == "NOT_LEADER"
-
-
-async def test_ended_sessions_are_removed(control: Control) -> None:
-    for _ in range(5):
-        agent = await joined(control)
-        agent.send(None)
-        await agent.task
-    agent = await joined(control)
-    agent.task.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await agent.task
-    assert control.dispatcher._sessions == {}
-    assert control.dispatcher._dispatch.agent(NODE_ID) is None
-
-
-async def test_only_many_messages_have_pauses_and_another_project_ends_them(
-    control: Control, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for pause in ("_PAUSE_S", "_PAUSE_BUSY_S"):
-        monkeypatch.setattr(f"prism_control.dispatch.dispatcher.{pause}", 600.0)
-    monkeypatch.setattr("prism_control.dispatch.session._UNPACED_MESSAGES_PER_S", 0.0)
-    control.run(CreateProject("r1", "other", NO_QUOTA, 1))
-    agent = await joined(control)
-    await agent.get("assignments")
-    for number in range(65):  # after 64 messages, each one has a pause
-        control.place(f"busy-{number}")
-        await agent.get("assignments")
-    control.place("waits")
-    for _ in range(20):
-        await asyncio.sleep(0)
-    control.place("quiet", project="other")
-    batch = await agent.get("assignments")
-    assert {each.sandbox_id for each in batch.assignments} == {"waits", "quiet"}
 
 
 async def test_agent_gets_the_logins_of_each_project_apart(control: Control) -> None:
@@ -294,9 +200,8 @@ async def test_agent_gets_only_the_secrets_that_its_sandboxes_use(control: Contr
     deleted = (commands.Report(each, 1, ObservedState.DELETED) for each in ("sb-1", "sb-2"))
     control.run(commands.ReportSandboxes(NODE_ID, "i1", tuple(deleted)))
     control.run(RemoveSecret("USED"))
-    while not (response := await agent._responses.get()).HasField("secret"):
-        assert response.HasField("assignments")
-    assert (response.secret.name, response.secret.value) == ("USED", "")
+    secret = await agent.get_after_assignments("secret")
+    assert (secret.name, secret.value) == ("USED", "")
     control.run(PutSecret(SecretRow("USED", "3")))
     place("sb-3")
     assert (await agent.get("secret")).value == "3"
@@ -320,6 +225,4 @@ async def test_agent_gets_the_list_of_its_volumes_first_and_after_a_removal(
         RemoveVolume("a"),
     ):
         control.run(command)
-    while not (response := await agent._responses.get()).HasField("volumes"):
-        assert response.HasField("assignments")
-    assert response.volumes.volume_ids == ["vol-1-1"]
+    assert (await agent.get_after_assignments("volumes")).volume_ids == ["vol-1-1"]

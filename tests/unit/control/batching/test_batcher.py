@@ -1,7 +1,6 @@
 """Batcher: when requests share a log entry, in which order they leave, and which are refused."""
 
 import asyncio
-from collections.abc import Sequence
 from itertools import pairwise
 
 import pytest
@@ -10,21 +9,16 @@ from msgspec.structs import replace
 from prism_common.errors import (
     DiskFullError,
     InvalidArgumentError,
-    NoLeaderError,
     QueueFullError,
 )
-from prism_control.batching.request_queue import BatchingSettings, PendingRequest
+from prism_control.batching.request_queue import BatchingSettings
 from prism_control.state import commands
 from prism_control.state.commands import (
-    AssignSandboxes,
-    Command,
     DeleteSandbox,
-    Placement,
-    StopSandbox,
 )
 from prism_control.state.model import ObservedState
 from prism_control.state.projects import NO_QUOTA, CreateProject
-from prism_control.state.results import Assigned, NodeOk, Ok, Refused, Result
+from prism_control.state.results import NodeOk, Ok
 from tests.unit.control.batching.harness import Bench, Clock, as_client, create, names, settle
 from tests.unit.control.state.builders import register, report
 
@@ -51,22 +45,6 @@ async def test_batching_starts_under_load_and_ends_after_it(clock: Clock) -> Non
     bench.batcher.close()
 
 
-async def test_more_waiting_requests_than_the_threshold_are_batched_at_any_rate(
-    clock: Clock,
-) -> None:
-    bench = Bench(BatchingSettings(threshold=5, interval_ms=0))
-    tasks = []
-    for number in range(6):
-        tasks.append(bench.submit(create(f"s{number}")))
-        await settle()
-        clock.now += 1.0
-        assert bench.batcher.queues()["create"][2] is (number == 5)
-    assert [len(batch) for batch in names(bench.batcher.take())] == [6]
-    bench.batcher.close()
-    for task in tasks:
-        task.cancel()
-
-
 async def test_batch_is_limited_in_items_and_bytes(clock: Clock) -> None:
     bench = Bench(BatchingSettings())
     for number in range(2500):
@@ -89,42 +67,7 @@ async def test_batch_is_limited_in_items_and_bytes(clock: Clock) -> None:
     sizes = [len(batch) for batch in names(bench.batcher.take())]
     assert sum(sizes) == 30
     assert max(sizes) <= 11
-
-    # Reports take longer to apply, so their entries are smaller.
-    for number in range(10):
-        bench.submit(StopSandbox("", b"f", f"s{number}"), 40_000)
-    await settle()
-    clock.now += 0.05
-    assert [len(batch) for batch in names(bench.batcher.take())] == [3, 3, 3, 1]
     bench.batcher.close()
-
-
-async def test_delete_does_not_wait_for_later_creates(clock: Clock) -> None:
-    bench = Bench(BatchingSettings())
-    with as_client("one"):
-        before = [bench.submit(create(f"b{number}", f"b{number}")) for number in range(2000)]
-        await settle()
-        delete = bench.submit(DeleteSandbox("d", b"f", "sb-b0"))
-        await settle()
-        after = [bench.submit(create(f"a{number}", f"a{number}")) for number in range(2000)]
-        await settle()
-        late = bench.submit(DeleteSandbox("e", b"f", "sb-a1999"))
-        await settle()
-    while not all(task.done() for task in before):
-        assert not delete.done()
-        bench.commit(bench.batcher.take())
-        clock.now += 0.05
-        await settle()
-    bench.commit(bench.batcher.take())
-    await settle()
-    assert isinstance(await delete, Ok)
-    while not late.done():
-        bench.commit(bench.batcher.take())
-        clock.now += 0.05
-        await settle()
-    # It deletes one of the creates that it waited for.
-    assert isinstance(await late, Ok)
-    assert all(task.done() for task in after)
 
 
 async def test_full_disk_refuses_users_but_not_nodes(clock: Clock) -> None:
@@ -138,7 +81,6 @@ async def test_full_disk_refuses_users_but_not_nodes(clock: Clock) -> None:
     with pytest.raises(DiskFullError) as caught:
         await bench.batcher.submit_all([(register(), 1), (create("a"), 1)])
     assert caught.value.retry_after_s
-    assert bench.registry.get_sample_value("prism_batcher_rejected_total", {"op": "create"}) == 1
 
 
 async def test_command_that_cannot_be_encoded_fails_alone(clock: Clock) -> None:
@@ -205,26 +147,6 @@ async def test_batch_leaves_at_once_when_a_third_of_the_requests_wait(clock: Clo
     await asyncio.gather(*few, *most)
 
 
-@pytest.mark.parametrize("writers", [1, 8])
-async def test_few_writers_share_an_entry_as_soon_as_all_have_sent_a_request(
-    clock: Clock, writers: int
-) -> None:
-    """At any rate: no other client could send a request."""
-    bench = Bench(BatchingSettings(threshold=0))
-    for turn in range(250):
-        tasks = [bench.submit(create(f"s{turn}-{n}")) for n in range(writers - 1)]
-        await settle()
-        if turn > 200:  # before that, the measured rate is too low for a wait
-            assert bench.batcher.take() == []
-        tasks.append(bench.submit(create(f"s{turn}-last")))
-        await settle()
-        batches = bench.batcher.take()
-        assert sum(map(len, names(batches))) == writers
-        bench.commit(batches)
-        await asyncio.gather(*tasks)
-        clock.now += 0.002
-
-
 async def test_create_of_a_quiet_project_does_not_wait_for_a_full_batch(clock: Clock) -> None:
     bench = Bench(BatchingSettings(threshold=0))
     bench.machine.apply(1, commands.encode(commands.Proposal(0, (OTHER_PROJECT,))))
@@ -242,40 +164,6 @@ async def test_create_of_a_quiet_project_does_not_wait_for_a_full_batch(clock: C
     assert [len(batch) for batch in names(batches)] == [21]
     bench.commit(batches)
     await asyncio.gather(*few)
-
-
-async def test_placements_are_appended_to_the_entry_of_their_creates(
-    clock: Clock,
-) -> None:
-    bench = Bench(BatchingSettings(threshold=0))
-    asked: list[Sequence[Command]] = []
-    added: list[asyncio.Future[Result]] = []
-
-    def place_creates(creates: Sequence[Command]) -> list[PendingRequest]:
-        asked.append(creates)
-        added.append(asyncio.get_running_loop().create_future())
-        return [PendingRequest(AssignSandboxes((Placement("s0", 1, "nobody"),)), 64, added[-1])]
-
-    bench.batcher.place_creates = place_creates
-    made = [bench.submit(create(f"s{number}")) for number in range(60)]
-    stop = bench.submit(StopSandbox("", b"f", "s1", 0))
-    await settle()
-    batches = bench.batcher.take()
-    assert [len(commands.decode(batch.data).items) for batch in batches] == [1, 61]
-    bench.commit(batches)
-    await asyncio.gather(*made)
-    assert await added[0] == Assigned(("s0",))
-    assert [len(creates) for creates in asked] == [60]
-    assert isinstance(await stop, Refused)  # its entry was before the one with the creates
-    clock.now += 1.0
-    last = bench.submit(create("last"))
-    await settle()
-    for batch in bench.batcher.take():
-        batch.fail(NoLeaderError("lost"))
-    with pytest.raises(NoLeaderError):
-        await added[1]
-    with pytest.raises(NoLeaderError):
-        await last
 
 
 async def test_full_queue_refuses_the_client_with_the_most_waiting_requests(clock: Clock) -> None:

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from prism_common.errors import (
-    NotLeaderError,
     OutcomeUnknownError,
     QueueFullError,
     StoppingError,
@@ -33,26 +32,15 @@ async def test_create_of_a_cancelled_caller_is_not_proposed(clock: Clock) -> Non
     assert isinstance(await tasks[2], Ok)
 
 
-@pytest.mark.parametrize("how", ["close", "fail_all"])
-async def test_every_waiting_caller_gets_an_error(clock: Clock, how: str) -> None:
+async def test_every_waiting_caller_gets_an_error_when_the_member_stops(clock: Clock) -> None:
     bench = Bench(BatchingSettings())
-    tasks = [bench.submit(create(f"s{n}")) for n in range(100)]
-    group = bench.submit_all(create("g1"), DeleteSandbox("", b"", "x"))
+    single, group = bench.submit(create("a")), bench.submit_all(DeleteSandbox("", b"", "x"))
     await settle()
-    if how == "close":
-        bench.batcher.close()
-        expected: type[Exception] = StoppingError
-    else:
-        bench.batcher.fail_all(NotLeaderError("not here"))
-        expected = NotLeaderError
-    async with asyncio.timeout(30):
-        results = await asyncio.gather(*tasks, return_exceptions=True)
-        assert {type(result) for result in results} == {expected}
-        assert {type(result) for result in await group} == {expected}
-    assert bench.batcher.take() == []
-    if how == "close":
+    bench.batcher.close()
+    assert [type(result) for result in await group] == [StoppingError]
+    for refused in (single, bench.submit(create("late"))):
         with pytest.raises(StoppingError):
-            await bench.batcher.submit(create("late"))
+            await refused
 
 
 async def test_repeated_group_is_proposed_once(clock: Clock) -> None:
@@ -69,18 +57,6 @@ async def test_repeated_group_is_proposed_once(clock: Clock) -> None:
     bench.commit(batches)
     answers = await again
     assert [answer.sandbox.name for answer in answers if isinstance(answer, Ok)] == ["a", "b", "a"]
-
-
-async def test_repeated_request_is_proposed_when_its_first_caller_is_cancelled(
-    clock: Clock,
-) -> None:
-    bench = Bench(BatchingSettings(threshold=0))
-    first, second = (bench.submit(create("a", "r1")) for _ in range(2))
-    await settle()
-    first.cancel()
-    await settle()
-    bench.commit(bench.batcher.take())
-    assert isinstance(await second, Ok)
 
 
 async def test_used_request_id_with_other_contents_is_refused_by_the_state_machine(

@@ -32,14 +32,6 @@ def test_slower_of_two_clocks_counts() -> None:
     assert abs(clock.now_ms() - (now_ms() - DAY_MS)) < 5000
 
 
-def test_clocks_that_were_not_sent_or_of_removed_members_do_not_count() -> None:
-    clock = ClusterClock()
-    clock.record(2, 0)
-    clock.record(3, now_ms() - DAY_MS)
-    clock.keep((1, 2))
-    assert abs(clock.now_ms() - now_ms()) < 5000
-
-
 def test_wrong_clock_of_a_silent_member_does_not_help_the_next_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -41,16 +41,12 @@ def test_shares_follow_the_weights_and_count_bytes() -> None:
     assert abs(taken["h"] * 1024 - 3 * taken["l"] * 256) <= 8 * 4096
 
 
-def test_filter_holds_back_clients_and_keeps_their_turn() -> None:
+def test_clients_of_a_project_get_equal_bytes_and_not_equal_numbers_of_items() -> None:
     waiting = queue()
-    waiting.push("a", "held", [("a1", 1)])
-    waiting.push("b", "free", [("b1", 1), ("b2", 1)])
-    assert waiting.pop(1, lambda client, _: client != "held") == ["b1"]
-    assert waiting.can_pop(lambda client, _: client == "held")
-    assert waiting.first("a", "held") == "a1"
-    assert waiting.first("b", "held") is None
-    waiting.check()
-    assert drain(waiting) == ["a1", "b2"]
+    waiting.push("p", "small", [("s", 256)] * 1000)
+    waiting.push("p", "large", [("l", 8192)] * 100)
+    taken = Counter(drain(waiting)[:300])
+    assert abs(taken["s"] * 256 - taken["l"] * 8192) <= 3 * 4096
 
 
 def test_project_with_the_most_items_for_its_weight_loses_one() -> None:

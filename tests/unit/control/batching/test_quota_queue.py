@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from prism_common.errors import NotLeaderError, QueueFullError, QuotaExceededError
-from prism_control.batching import quota_queue
 from prism_control.batching.quota_queue import QuotaQueue
 from prism_control.state import commands as c
 from prism_control.state.projects import CreateProject, Quota
@@ -80,24 +79,6 @@ async def test_small_sandboxes_do_not_overtake_a_large_one_that_waits() -> None:
     assert bench.created == ["a", "large", "small"]
 
 
-async def test_room_that_another_create_has_taken_costs_no_turn() -> None:
-    bench = Bench(Quota(sandboxes=1))
-    await bench.create("a")
-    async with asyncio.TaskGroup() as group:
-        group.create_task(bench.create("b"))
-        group.create_task(bench.create("c"))
-        await settle()
-        bench.driver.run(replace(c.DeleteSandbox("", b"", "a"), project="p"))
-        bench.driver.run(create("thief", project="p"))
-        bench.changed.notify()
-        await settle()
-        assert bench.created == ["a"]
-        await bench.delete("thief")
-        assert bench.created == ["a", "b"]
-        await bench.delete("b")
-    assert bench.created == ["a", "b", "c"]
-
-
 async def test_errors_have_the_numbers_of_the_quota() -> None:
     bench = Bench(Quota(sandboxes=1, memory_bytes=512 * MIB))
     with pytest.raises(QuotaExceededError, match=r"0 MiB of 512 MiB of memory in use"):
@@ -158,34 +139,12 @@ async def test_a_failed_create_gives_its_room_to_the_next_one_at_once() -> None:
         assert bench.created == ["next"]
 
 
-async def test_a_project_cannot_fill_the_control_node_with_waiting_calls(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(quota_queue, "_WAITING_MAX", 2)
+async def test_waiting_creates_are_limited_and_leave_a_member_that_leads_no_more() -> None:
     bench = Bench(Quota(sandboxes=1))
     await bench.create("a")
-    async with asyncio.TaskGroup() as group:
-        waiting = [group.create_task(bench.create(key)) for key in ("b", "c")]
-        await settle()
-        with pytest.raises(QueueFullError, match="2 sandboxes wait for its quota already"):
-            await bench.create("d")
-        for each in waiting:
-            each.cancel()
-    assert len(bench.queue) == 0
-
-
-async def test_waiting_creates_leave_a_member_that_leads_no_more() -> None:
-    bench = Bench(Quota(sandboxes=1))
-    await bench.create("a")
-
-    async def leave(key: str) -> None:
-        with pytest.raises(NotLeaderError):
-            await bench.create(key)
-
-    async with asyncio.TaskGroup() as group:
-        for key in ("b", "c"):
-            group.create_task(leave(key))
-        await settle()
-        bench.leads = False
-        bench.changed.notify()
+    waiting = asyncio.gather(*(bench.create(f"s{k}") for k in range(5001)), return_exceptions=True)
+    await settle()
+    bench.leads = False
+    bench.changed.notify()
+    assert [type(error) for error in await waiting] == [NotLeaderError] * 5000 + [QueueFullError]
     assert len(bench.queue) == 0

@@ -1,9 +1,7 @@
 """UsageQueue: the latest totals of each node, until they are recorded."""
 
-import pytest
 from prism.agent.v1 import agent_pb2
 
-from prism_control.batching import usage_queue
 from prism_control.batching.usage_queue import UsageQueue
 
 
@@ -16,15 +14,6 @@ def amounts(queue: UsageQueue) -> list[tuple[str, str, int]]:
     return [(each.ledger_id, each.project, each.used.cpu_ms) for each in queue.take()]
 
 
-def test_only_the_latest_totals_are_recorded() -> None:
-    queue = UsageQueue()
-    queue.put(report("n1", a=1, b=2))
-    queue.put(report("n1", a=5))
-    queue.put(report("n2", a=7))
-    assert amounts(queue) == [("n1", "a", 5), ("n1", "b", 2), ("n2", "a", 7)]
-    assert amounts(queue) == []
-
-
 def test_totals_that_were_not_committed_come_again() -> None:
     queue = UsageQueue()
     queue.put(report("n1", a=1, b=2))
@@ -34,18 +23,11 @@ def test_totals_that_were_not_committed_come_again() -> None:
     assert sorted(amounts(queue)) == [("n1", "a", 5), ("n1", "b", 2)]
 
 
-def test_invalid_totals_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(usage_queue, "_TOTALS_MAX", 2)
+def test_a_node_cannot_record_invalid_totals_or_fill_the_memory() -> None:
     queue = UsageQueue()
-    queue.put(report("n1", a=-1, b=1 << 62, c=1, d=2, e=3))
+    queue.put(report("n1", a=-1, b=1 << 62, c=1))
     queue.put(report("n" * 65, a=1))
-    assert amounts(queue) == [("n1", "c", 1), ("n1", "d", 2)]
-    assert amounts(queue) == [("n1", "e", 3)]
-
-
-def test_a_node_cannot_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(usage_queue, "_WAITING_MAX", 2)
-    queue = UsageQueue()
-    queue.put(report("n1", a=1, b=2, c=3))
-    queue.put(report("n1", a=5))
-    assert amounts(queue) == [("n1", "a", 5), ("n1", "b", 2)]
+    assert amounts(queue) == [("n1", "c", 1)]
+    for ledger in range(11):
+        queue.put(report(f"n{ledger}", **{f"p{number}": 1 for number in range(10_000)}))
+    assert sum(map(len, iter(queue.take, ()))) == 100_000

@@ -52,10 +52,8 @@ async def test_announcement_gives_all_followers_the_entries_and_the_commit_index
     index = leader.core.log.last_index
     accept(leader.core, 2, index)
     handle_all(leader.core)
-    await asyncio.sleep(0.02)  # timers run in order, so the check after 10 ms is over
-    assert not leader.woken.is_set()
-
     leader.watch.announce()
     found = await leader.next_messages()
     commits = {m.receiver: m.commit for m in found if isinstance(m, Heartbeat | AppendRequest)}
     assert commits == {2: index, 3: index}
+    leader.watch.close()

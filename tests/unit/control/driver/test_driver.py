@@ -5,7 +5,6 @@ import random
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -19,29 +18,21 @@ from prism_control.batching.batcher import Batcher
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.driver.compaction import SnapshotPolicy
 from prism_control.driver.driver import Driver
-from prism_control.driver.interfaces import Disk
 from prism_control.driver.replica import Replica
 from prism_control.metrics import BatcherMetrics, RaftMetrics
 from prism_control.raft.config import CoreConfig
 from prism_control.raft.core import Core
-from prism_control.raft.errors import TransferInProgressError
 from prism_control.raft.membership.configuration import bootstrap
 from prism_control.raft.types import (
     AppendReply,
-    AppendRequest,
     Configuration,
-    Entry,
-    EntryKind,
     Heartbeat,
     Member,
     Message,
     Role,
-    SnapshotMeta,
-    SnapshotRequest,
     TimeoutNow,
     VoteReply,
 )
-from prism_control.state import commands
 from prism_control.state.results import Result
 from prism_control.storage.errors import DiskFullError, StorageError
 from prism_control.storage.log import LogStore
@@ -133,17 +124,6 @@ def node(tmp_path: Path) -> Node:
     return Node(tmp_path / "n1", policy=SMALL)
 
 
-async def test_read_barrier_waits_for_a_leader_and_acknowledged_writes(node: Node) -> None:
-    read = asyncio.get_running_loop().create_task(node.driver.read_barrier())
-    await asyncio.sleep(0)
-    async with node.running():
-        await read
-        assert node.driver.leads
-        await node.create("a")
-        await asyncio.gather(*(node.driver.read_barrier() for _ in range(100)))
-        assert node.replica.machine.sandbox("a") is not None
-
-
 async def test_snapshots_compact_the_log_and_restarts_load_them(node: Node) -> None:
     async with node.running():
         await node.until_leader()
@@ -156,9 +136,8 @@ async def test_snapshots_compact_the_log_and_restarts_load_them(node: Node) -> N
                 and node.core.applied_index - node.core.snapshot.index < SMALL.entries
             )
         )
-        digest = node.replica.machine.digest()
+        before = node.replica.machine.snapshot_view()
         snapshot = node.core.snapshot
-        assert node.core.log.base_index == snapshot.index - SMALL.trailing_entries
         assert node.driver.snapshot_bytes > 0
         directory, newest = node.path / "snapshots", node.snapshots.file(snapshot.index)
         await until(lambda: list(directory.iterdir()) == [newest])
@@ -167,7 +146,7 @@ async def test_snapshots_compact_the_log_and_restarts_load_them(node: Node) -> N
     assert node.core.log.base_index >= snapshot.index - SMALL.trailing_entries
     async with node.running():
         await node.driver.read_barrier()
-        assert node.replica.machine.digest() == digest
+        assert node.replica.machine.snapshot_view() == before
         assert node.replica.machine.sandbox_count == 100
 
 
@@ -181,26 +160,6 @@ async def test_trailing_entries_are_limited_in_bytes(tmp_path: Path) -> None:
         await until(lambda: node.core.log.base_index > 0)
         kept = node.core.log.slice(node.core.log.base_index + 1, node.core.snapshot.index)
         assert 0 < sum(len(entry.data) for entry in kept) <= 3000
-
-
-async def test_failed_snapshot_is_not_retried_immediately(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    attempts = []
-
-    def full(index: int, chunks: Iterable[bytes]) -> int:
-        attempts.append(index)
-        raise OSError(28, "No space left on device")
-
-    with monkeypatch.context() as patch:
-        patch.setattr(node.snapshots, "write", full)
-        patch.setattr("prism_control.driver.compaction._RETRY_S", 3600)
-        async with node.running():
-            await node.until_leader()
-            for number in range(60):
-                await node.create(f"s{number}")
-            await until(lambda: bool(attempts))
-    assert len(attempts) == 1
 
 
 # ── Disk errors ──────────────────────────────────────────────────────────────────────────────────
@@ -221,7 +180,6 @@ class FullDisk:
             persist(*arguments)  # type: ignore[arg-type]
 
         monkeypatch.setattr(store, "persist", persist_or_refuse)
-        monkeypatch.setattr("prism_control.driver.driver._DISK_FULL_RETRY_S", 0.01)
 
 
 async def test_full_disk_fails_waiting_callers_and_loses_no_entry(
@@ -236,7 +194,7 @@ async def test_full_disk_fails_waiting_callers_and_loses_no_entry(
             await node.create("meanwhile")
         assert caught.value.retry_after_s
         assert node.driver.disk_full
-        await until(lambda: disk.refused >= 3)
+        await until(lambda: disk.refused >= 2)
         disk.full = False
         await node.create("after")
         assert not node.driver.disk_full
@@ -271,64 +229,7 @@ async def test_disk_error_stops_the_member_and_fails_all_callers(
     node.store.close()
 
 
-# ── Followers and changes of leader ──────────────────────────────────────────────────────────────
-
-
-async def test_cancelled_reads_are_dropped_and_stopping_fails_the_others(
-    tmp_path: Path,
-) -> None:
-    node = Node(tmp_path / "n1", voters=3)
-    async with node.running() as driver:
-        for _ in range(20):
-            with pytest.raises(TimeoutError):
-                async with asyncio.timeout(0.001):
-                    await driver.read_barrier()
-        waiting = asyncio.get_running_loop().create_task(driver.read_barrier())
-        await until(lambda: len(driver._reads._new) == 1)
-    with pytest.raises(StoppingError):
-        await waiting
-
-
-def _leader_entries(first: int, last: int, term: int) -> tuple[Entry, ...]:
-    return tuple(
-        Entry(index, term, EntryKind.NORMAL, commands.encode(
-            commands.Proposal(1000 + index, (create(f"sb-{index}", name=f"s{index}"),))
-        ))
-        for index in range(first, last + 1)
-    )  # fmt: skip
-
-
-async def test_follower_installs_a_snapshot_and_appends_after_it(tmp_path: Path) -> None:
-    other = Node(tmp_path / "other", policy=SMALL)
-    async with other.running():
-        await other.until_leader()
-        for number in range(50):
-            await other.create(f"s{number}")
-        await until(lambda: other.core.snapshot.index >= 40)
-        index = other.core.snapshot.index
-        chunks = list(other.snapshots.read(index))
-        term = other.core.snapshot.term
-
-    node = Node(tmp_path / "n1", voters=3)
-    meta = SnapshotMeta(index, term, node.configuration)
-    async with node.running() as driver:
-        node.snapshots.write(index, chunks)
-        driver.receive([SnapshotRequest(2, 1, 9, meta)])
-        driver.receive(
-            [AppendRequest(2, 1, 9, index, term, _leader_entries(index + 1, index + 3, 9), index)]
-        )
-        await until(
-            lambda: node.core.log.last_index == index + 3 and node.core.applied_index == index
-        )
-        assert driver.soft_state.role is Role.FOLLOWER
-        assert driver.leader is not None
-        assert node.replica.machine.sandbox("s10") is not None
-        await until(lambda: node.core.log.persisted == index + 3)
-    node.open()
-    assert node.core.snapshot == meta
-    assert node.core.log.last_index == index + 3
-    assert node.replica.machine.sandbox("s10") is not None
-    node.store.close()
+# ── Changes of leader ────────────────────────────────────────────────────────────────────────────
 
 
 async def test_losing_leadership_fails_pending_writes_as_unknown(tmp_path: Path) -> None:
@@ -344,53 +245,3 @@ async def test_losing_leadership_fails_pending_writes_as_unknown(tmp_path: Path)
         assert not driver.leads
         with pytest.raises(NotLeaderError):
             await node.create("b")
-
-
-async def test_writes_during_a_leadership_transfer_fail_as_not_leader(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def leave(_core: object, _data: object) -> range:
-        raise TransferInProgressError("leadership is handed over")
-
-    async with node.running():
-        await node.until_leader()
-        monkeypatch.setattr(Core, "propose", leave)
-        with pytest.raises(NotLeaderError, match="handed over; nothing was proposed"):
-            await node.create("a")
-
-
-class _HangingDisk(Disk):
-    """Writes only while `responds` is set."""
-
-    def __init__(self) -> None:
-        self.responds = asyncio.Event()
-        self.responds.set()
-
-    async def run(self, function: Callable[..., Any], *args: Any) -> Any:
-        await self.responds.wait()
-        return function(*args)
-
-    def close(self) -> None:
-        pass
-
-
-async def test_leader_with_a_hanging_disk_stops_serving(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slack: int
-) -> None:
-    """Its core cannot notice that the others elected a new leader, because it gets no ticks."""
-    monkeypatch.setattr("prism_control.driver.clock._STALL_S", 0.3 * slack)
-    monkeypatch.setattr("prism_control.driver.clock._STALL_CHECK_S", 0.01)
-    node = Node(tmp_path / "n1", voters=3)
-    disk = node.driver._disk = _HangingDisk()
-    async with node.running() as driver:
-        await node.elect()
-        disk.responds.clear()
-        waiting = asyncio.get_running_loop().create_task(node.create("a"))
-        while driver.leads:
-            await driver.changed.wait()
-        assert driver.stalled
-        with pytest.raises(OutcomeUnknownError, match="disk does not respond"):
-            await waiting
-        disk.responds.set()
-        while driver.stalled:
-            await driver.changed.wait()

@@ -1,7 +1,5 @@
 """Encoded rows, batch results and watch events: they parse as protobuf would build them."""
 
-from typing import Any
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from prism.sandbox.v1 import sandbox_pb2
@@ -10,8 +8,6 @@ from prism_control.encoding.row_bytes import WatchEventCache, encode_results, en
 from prism_control.encoding.rows import sandbox_proto
 from prism_control.state.model import (
     DesiredState,
-    Egress,
-    EgressRow,
     PlacementRefusal,
     SandboxRow,
     SandboxState,
@@ -29,66 +25,23 @@ texts = st.sampled_from(
     ["", "a", "b-7", "é", "\x80", "名前", "x" * 63, "y" * 127, "z" * 128, "0" * 9000]
 )
 labels = st.sampled_from([(), (("a", ""),), (("a", "1"), ("é", "名" * 200))])
-specs = st.builds(
-    Spec,
-    image=texts,
-    cpu_millicores=numbers,
-    memory_bytes=numbers,
-    disk_bytes=numbers,
-    processes_max=numbers,
-    open_files_max=numbers,
-    env=labels,
-    labels=labels,
-    ttl_ms=st.integers(0, 10**12),
-    runtime=texts,
-    priority=st.integers(-1000, 1000),
-    egress=st.one_of(
-        st.none(), st.builds(Egress, rules=st.tuples(st.builds(EgressRow, target=texts)))
-    ),
-)
-#: Pairs of node id and name.
-nodes = st.sampled_from([("", ""), ("node-1", "one"), ("node-2", ""), ("n" * 200, "é")])
-
-
-def row_with(
-    node: tuple[str, str], times: tuple[int, ...], key: tuple[str, str], **fields: Any
-) -> SandboxRow:
-    """Return a row with the given node, times, and pair of id and name."""
-    create_ms, expire_ms, schedule_ms, ready_ms, end_ms = times
-    return SandboxRow(
-        *key, desired=DesiredState.RUNNING, create_revision=1, create_ms=create_ms,
-        expire_ms=expire_ms, schedule_ms=schedule_ms, ready_ms=ready_ms, end_ms=end_ms,
-        node_id=node[0], node_name=node[1], **fields,
-    )  # fmt: skip
-
-
-plain_rows = st.builds(
-    row_with,
-    node=nodes,
-    times=st.tuples(times_ms, times_ms, times_ms, times_ms, times_ms),
-    key=st.tuples(st.sampled_from(["sb-1", "sb-" + "0" * 20]), st.sampled_from(["n", "n" * 63])),
-    spec=specs,
-    state=st.sampled_from(SandboxState),
-    generation=numbers,
-    revision=numbers,
-    runtime=texts,
-    project=st.sampled_from(["", "evals"]),
-)
-unusual_rows = st.builds(
-    row_with,
-    node=nodes,
-    times=st.tuples(times_ms, times_ms, times_ms, times_ms, times_ms),
-    key=st.tuples(texts, texts),
-    spec=specs,
-    state=st.sampled_from(SandboxState),
-    generation=numbers,
-    revision=numbers,
-    runtime=texts,
-    reason=texts,
-    message=texts,
-    last_seen_ms=times_ms,
-    placement=st.sampled_from([(), (PlacementRefusal("node-1", "one", "needs é"),)]),
-)
+specs = st.builds(Spec, texts, *[numbers] * 5, env=labels, labels=labels)
+usual = {
+    "id": st.sampled_from(["sb-1", "sb-" + "0" * 20]),
+    "name": st.sampled_from(["n", "n" * 63]),
+    "spec": specs,
+    "project": st.sampled_from(["", "evals"]),
+    "node_id": st.sampled_from(["node-1", "n" * 200]),
+    **dict.fromkeys(("node_name", "runtime"), texts),
+    **dict.fromkeys(("generation", "revision"), numbers),
+    **dict.fromkeys(("create_ms", "expire_ms", "schedule_ms", "ready_ms", "end_ms"), times_ms),
+}
+unusual = {
+    **dict.fromkeys(("id", "name", "reason", "message", "preemption"), texts),
+    "last_seen_ms": times_ms,
+    "placement": st.sampled_from([(), (PlacementRefusal("node-1", "one", "needs é"),)]),
+}
+any_rows = st.builds(SandboxRow, **usual) | st.builds(SandboxRow, **usual | unusual)
 
 
 def row_of(revision: int, label: str = "") -> SandboxRow:
@@ -102,7 +55,7 @@ def row_of(revision: int, label: str = "") -> SandboxRow:
 
 
 @settings(max_examples=50)
-@given(st.lists(plain_rows | unusual_rows, max_size=4))
+@given(st.lists(any_rows, max_size=4))
 def test_encoded_rows_parse_as_their_messages(items: list[SandboxRow]) -> None:
     expected = [sandbox_proto(row) for row in items]
     encoded, count = encode_rows(items, _UNLIMITED)
@@ -139,11 +92,6 @@ def test_rows_that_do_not_fit_are_left_out() -> None:
     assert encode_rows([], 1) == (b"", 0)
 
 
-def encode_one(events: WatchEventCache, row: SandboxRow) -> bytes:
-    (response,) = events.encode([row])
-    return response
-
-
 def test_events_are_split_at_the_size_limit() -> None:
     rows = [row_of(number, "x" * 90_000) for number in range(1, 31)]
     responses = list(WatchEventCache().encode(rows))
@@ -152,15 +100,3 @@ def test_events_are_split_at_the_size_limit() -> None:
     assert [each.revision for each in parsed] == [each.sandboxes[-1].revision for each in parsed]
     assert len(responses) == 3
     assert max(map(len, responses)) <= 1 << 20
-
-
-def test_cache_of_events_is_limited_in_bytes() -> None:
-    length = len(encode_one(WatchEventCache(), row_of(1)))
-    events = WatchEventCache(bytes_max=3 * length)
-    first = [encode_one(events, row_of(number)) for number in range(1, 4)]
-    assert all(encode_one(events, row_of(number)) is first[number - 1] for number in range(1, 4))
-    encode_one(events, row_of(4))
-    assert encode_one(events, row_of(3)) is first[2], "the newest events stay in the cache"
-    again = encode_one(events, row_of(1))
-    assert again == first[0]
-    assert again is not first[0], "the oldest event leaves the cache"

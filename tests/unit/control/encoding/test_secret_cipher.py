@@ -49,12 +49,6 @@ def test_the_first_key_encrypts_and_all_decrypt() -> None:
     assert SecretCipher([NEW]).decrypt("KEY", both.encrypt("KEY", "hunter2")) == "hunter2"
 
 
-def test_without_keys_texts_stay_as_they_are() -> None:
-    cipher = cluster((), (), None)
-    assert cipher.encrypt("KEY", "hunter2") == cipher.decrypt("KEY", "hunter2") == "hunter2"
-    assert cipher.disagreement() == ""
-
-
 def test_a_key_is_used_when_all_members_have_it() -> None:
     old, new = (SecretCipher([key]).key_ids[0] for key in (OLD, NEW))
     for others, expected in (

@@ -35,18 +35,15 @@ def make_core(
     configuration: Configuration = THREE,
     terms: Sequence[int] = (),
     *,
-    term: int = 0,
-    vote: int = 0,
     commit: int = 0,
     limits: Limits | None = None,
-    heartbeat_ticks: int = 1,
 ) -> Core:
     """Return a core whose log on disk has one entry for each of `terms`, from index 1 on."""
     entries = [entry(index, of_term) for index, of_term in enumerate(terms, 1)]
     return Core(
-        CoreConfig(member, heartbeat_ticks=heartbeat_ticks, limits=limits or Limits()),
+        CoreConfig(member, limits=limits or Limits()),
         Random(member),
-        HardState(max([term, *terms]), vote, commit),
+        HardState(max(terms, default=0), 0, commit),
         SnapshotMeta(0, 0, configuration),
         entries,
     )
@@ -111,21 +108,15 @@ class Cluster:
         self.readies: dict[int, list[Ready]] = {member: [] for member in self.cores}
 
     @classmethod
-    def bootstrapped(
-        cls, configuration: Configuration = THREE, limits: Limits | None = None
-    ) -> Cluster:
-        """Return a new cluster with the initial state that the driver writes."""
-        hard_state, first = bootstrap(configuration)
+    def bootstrapped(cls, configuration: Configuration = THREE, *new: int) -> Cluster:
+        """Return a new cluster, and `new` members with empty disks that are not part of it yet."""
+        state, first = bootstrap(configuration)
+        disks = {member: (state, [first]) for member in configuration.ids()}
+        disks |= {member: (HardState(), []) for member in new}
         return cls(
             [
-                Core(
-                    CoreConfig(member, limits=limits or Limits()),
-                    Random(member),
-                    hard_state,
-                    SnapshotMeta(),
-                    [first],
-                )
-                for member in configuration.ids()
+                Core(CoreConfig(member), Random(member), state, SnapshotMeta(), entries)
+                for member, (state, entries) in disks.items()
             ]
         )
 
@@ -154,12 +145,6 @@ class Cluster:
     def elect(self, member: int) -> Core:
         """Make `member` the leader by advancing only its clock."""
         core = self.cores[member]
-        for other in self.cores.values():
-            if other is not core:
-                # The others have not heard from a leader, as if it had crashed.
-                for _ in range(other.config.election_ticks):
-                    if not other._election.is_past_min_timeout:
-                        other._election.elapsed += 1
         for _ in range(100):
             core.tick()
             self.deliver_all()
@@ -172,3 +157,11 @@ class Cluster:
             for core in self.cores.values():
                 core.tick()
             self.deliver_all()
+
+
+def led_by_1(configuration: Configuration = THREE, *new: int) -> tuple[Cluster, Core]:
+    """Return a cluster whose members all follow member 1, and this leader."""
+    cluster = Cluster.bootstrapped(configuration, *new)
+    leader = cluster.elect(1)
+    cluster.tick(3)
+    return cluster, leader

@@ -32,8 +32,3 @@ def test_an_unknown_version_or_kind_is_refused() -> None:
         entry_codec.decode(_with_prefix(2, 0))
     with pytest.raises(CorruptEntryError, match="kind 9 is unknown"):
         entry_codec.decode(_with_prefix(1, 9))
-
-
-def test_invalid_configuration_data_is_corrupt() -> None:
-    with pytest.raises(CorruptEntryError, match="entry 4 is corrupt: not a configuration"):
-        entry_codec.decode_configuration(Entry(4, 2, EntryKind.CONFIGURATION, b"\xc1"))

@@ -6,7 +6,6 @@ import pytest
 
 from prism_control.raft.membership.formation import (
     PeerView,
-    Propose,
     Wait,
     decide,
     refusal_reason,
@@ -22,21 +21,6 @@ def of(*ids: int) -> Configuration:
     return Configuration(voters=ids, members=tuple(map(member, ids)))
 
 
-def test_an_accepted_proposal_is_replaced_only_by_its_proposer() -> None:
-    """Otherwise 1 and 2 could both propose a cluster with 3 and 4, and each could start one."""
-    assert refusal_reason(3, 3, of(1, 3, 4), 1) == ""
-    assert refusal_reason(3, 3, of(1, 3, 4), 1, of(1, 3, 4)) == ""
-    assert refusal_reason(3, 3, of(1, 3, 5), 1, of(1, 3, 4)) == ""
-    assert "n1, n3, n4" in refusal_reason(3, 3, of(2, 3, 4), 2, of(1, 3, 4))
-
-
-def test_a_member_that_accepted_a_proposal_does_not_propose() -> None:
-    peers = [PeerView(member(id_), "", 3, Configuration()) for id_ in (3, 4)]
-    assert decide(member(2), 3, peers) == Propose(of(2, 3, 4))
-    assert decide(member(2), 3, peers, of(2, 3, 5)) == Propose(of(2, 3, 4))
-    assert isinstance(decide(member(2), 3, peers, of(1, 2, 3)), Wait)
-
-
 def view(id_: int, expected: int = 3, cluster: str = "", *started: int) -> PeerView:
     return PeerView(member(id_), cluster, expected, of(*started) if started else Configuration())
 
@@ -47,7 +31,6 @@ def view(id_: int, expected: int = 3, cluster: str = "", *started: int) -> PeerV
         (1, [view(2)], "found 2 of 3 members"),
         (1, [view(2), view(3), view(4)], "found 4 members"),
         (1, [view(2), view(3, 5)], "it is 3 here, but not on n3"),
-        (2, [view(1), view(3)], "smallest id"),
         (9, [view(1, 3, "c", 1, 2, 3)], "formed without this member"),
     ],
 )

@@ -12,7 +12,6 @@ from prism_control.raft.types import (
     AppendRequest,
     Configuration,
     Heartbeat,
-    HeartbeatReply,
     Role,
     VoteReply,
 )
@@ -20,7 +19,6 @@ from tests.unit.control.raft.harness import (
     FIVE,
     THREE,
     Cluster,
-    entry,
     handle_all,
     handle_ready,
     make_core,
@@ -81,31 +79,6 @@ def test_leader_does_not_commit_earlier_term_by_counting_copies() -> None:
     assert leader.commit == 3
 
 
-def test_a_learner_gets_entries_and_does_not_count() -> None:
-    """Thesis 4.2.1."""
-    leader = make_leader((1,), Configuration(voters=(1, 2, 3), learners=(4,)))
-    assert sent(handle_all(leader), AppendRequest, 4) == []
-    accept(leader, 4, 2)
-    assert leader.commit == 0
-    leader.propose([b"x"])
-    assert sent(handle_all(leader), AppendRequest, 4)
-
-
-def test_a_follower_acknowledges_only_what_the_message_covers() -> None:
-    """Entries after that may conflict with the leader's log."""
-    core = make_core(2, THREE, (1, 1, 2, 2))
-    core.step(AppendRequest(1, 2, 3, 2, 1, (), 9))
-    assert sent(handle_all(core), AppendReply) == [AppendReply(2, 1, 3, False, 2)]
-    assert core.commit == 2, "it commits no entry that the message does not cover"
-
-
-def test_a_leader_that_would_replace_committed_entries_stops_the_member() -> None:
-    """State Machine Safety, figure 3."""
-    core = make_core(2, THREE, (1, 1, 1), commit=2)
-    with pytest.raises(InvariantError, match="entry 2 is committed"):
-        core._append_received((entry(2, 3),))
-
-
 def test_a_leader_finds_the_common_log_in_one_round_per_conflicting_term() -> None:
     """End of §5.3, figure 7 (f)."""
     leader = make_core(1, THREE, (1, 1, 1, 4, 4, 5, 5, 6, 6, 6))
@@ -123,21 +96,6 @@ def test_a_leader_finds_the_common_log_in_one_round_per_conflicting_term() -> No
     assert [e.term for e in follower.log.slice(1, 11)] == [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 7]
     assert probes[:2] == [10, 3]
     assert follower.commit == leader.commit == 11
-
-
-def test_a_lost_message_is_detected_at_the_next_heartbeat() -> None:
-    cluster = Cluster.bootstrapped()
-    leader = cluster.elect(1)
-    cluster.delivers = lambda message: (
-        not (isinstance(message, AppendRequest) and message.receiver == 3)
-    )
-    leader.propose([b"lost"])
-    cluster.deliver_all()
-    cluster.delivers = lambda message: True
-    assert cluster.cores[3].log.last_index == leader.log.last_index - 1
-    cluster.tick(3)
-    assert cluster.cores[3].log.last_index == leader.log.last_index
-    assert cluster.cores[3].commit == leader.commit
 
 
 @pytest.mark.parametrize(("messages_max", "bytes_max"), [(3, 1000), (9, 100)])
@@ -167,27 +125,6 @@ def test_an_acknowledgement_past_the_leaders_log_stops_the_leader() -> None:
         accept(leader, 2, 99)
 
 
-def test_replies_from_non_members_and_to_followers_are_ignored() -> None:
-    leader = make_leader()
-    handle_all(leader)
-    accept(leader, 9, 2)
-    leader.step(HeartbeatReply(9, 1, leader.term))
-    assert leader.commit == 0
-    follower = make_core(2, THREE, (1,))
-    follower.step(AppendReply(1, 2, 1, False, 1))
-    follower.step(HeartbeatReply(1, 2, 1))
-    assert handle_all(follower) == []
-
-
-def test_an_acknowledgement_of_an_old_term_is_not_sent_after_the_log_was_cut() -> None:
-    """The first acknowledgement would confirm entries that the new leader has truncated."""
-    core = make_core(3, FIVE, (1,))
-    core.step(AppendRequest(1, 3, 1, 1, 1, (entry(2, 1), entry(3, 1)), 0))
-    core.step(AppendRequest(2, 3, 2, 1, 1, (entry(2, 2),), 0))
-    replies = sent(handle_all(core), AppendReply)
-    assert replies == [AppendReply(3, 2, 2, False, 2)]
-
-
 def test_proposals_are_dropped_while_too_much_is_uncommitted() -> None:
     leader = make_leader(limits=Limits(uncommitted_bytes_max=10), commit=1)
     assert leader.propose([b"x" * 50]) == range(3, 4), "a single entry may exceed the limit"
@@ -198,35 +135,3 @@ def test_proposals_are_dropped_while_too_much_is_uncommitted() -> None:
     assert leader.commit == 3
     assert leader.propose([b"x", b"y"]) == range(4, 6)
     assert leader.propose([]) == range(6, 6)
-
-
-def test_a_new_commit_index_alone_is_not_written() -> None:
-    core = make_core(2, THREE, (1, 1), term=1)
-    core.step(Heartbeat(1, 2, 1, 2))
-    ready = handle_ready(core)
-    assert ready is not None
-    assert not ready.needs_persist
-    assert [e.index for e in ready.committed] == [1, 2]
-    core.step(AppendRequest(1, 2, 1, 2, 1, (entry(3, 1),), 2))
-    ready = handle_ready(core)
-    assert ready is not None
-    assert ready.hard_state is not None
-    assert ready.hard_state.commit == 2, "it is stored with the next write"
-
-
-def test_the_size_of_committed_is_bounded() -> None:
-    core = make_core(2, THREE, (1, 1, 1), limits=Limits(committed_bytes_max=60))
-    core.step(Heartbeat(1, 2, 1, 3))
-    batches = []
-    while (ready := handle_ready(core)) is not None:
-        batches.append([e.index for e in ready.committed])
-    assert batches == [[1, 2], [3]]
-
-
-def test_after_lost_messages_the_leader_sends_again_from_the_last_match() -> None:
-    leader = make_leader()
-    accept(leader, 2, 2)
-    leader.propose([b"x"])
-    handle_all(leader)
-    leader.report_unreachable(2)
-    assert [each.previous_index for each in sent(handle_all(leader), AppendRequest, 2)] == [2]

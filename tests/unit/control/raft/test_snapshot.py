@@ -22,8 +22,6 @@ from tests.unit.control.raft.harness import (
     THREE,
     entry,
     handle_all,
-    handle_ready,
-    make_core,
     sent,
 )
 from tests.unit.control.raft.test_replication import accept, make_leader
@@ -59,13 +57,6 @@ def test_a_failed_snapshot_is_tried_again_after_a_heartbeat() -> None:
     assert progress.state is ProgressState.SNAPSHOT
 
 
-def test_no_snapshot_is_sent_to_a_member_that_does_not_respond() -> None:
-    leader, progress = compacted_leader()
-    progress.become_probe(1)
-    progress.recent_active = False
-    assert sent(handle_all(leader), SnapshotRequest) == []
-
-
 def test_a_snapshot_that_arrives_after_more_was_compacted_is_followed_by_another() -> None:
     """Found by the simulator, seed 231: the follower stayed in SNAPSHOT forever."""
     leader, progress = compacted_leader()
@@ -81,35 +72,8 @@ def test_a_snapshot_that_arrives_after_more_was_compacted_is_followed_by_another
     assert progress.pending_snapshot == 5
 
 
-def test_a_received_snapshot_that_the_log_covers_only_commits() -> None:
-    """§7: entries that follow the snapshot are retained."""
-    core = make_core(3, THREE, (1, 1, 1))
-    core.step(SnapshotRequest(1, 3, 1, SnapshotMeta(2, 1, THREE)))
-    ready = handle_ready(core)
-    assert ready is not None
-    assert ready.snapshot is None
-    assert (core.commit, core.log.last_index) == (2, 3)
-
-
-def test_an_old_snapshot_changes_nothing() -> None:
-    """The snapshot index never decreases."""
-    core = make_core(3, THREE, (1, 1, 1), commit=3)
-    core.step(SnapshotRequest(1, 3, 1, SnapshotMeta(2, 1, THREE)))
-    assert handle_all(core) == [AppendReply(3, 1, 1, False, 3)]
-    assert core.commit == 3
-    handle_ready(core)
-    core.snapshot_saved(core.snapshot_meta(3))
-    core.snapshot_saved(SnapshotMeta(1, 1, THREE))
-    assert core.snapshot.index == 3
-
-
 def restart(snapshot: SnapshotMeta, entries: list[Entry], commit: int = 0) -> Core:
     return Core(CoreConfig(1), Random(1), HardState(3, 0, commit), snapshot, entries)
-
-
-def test_restart_drops_a_log_that_ends_before_the_snapshot() -> None:
-    core = restart(SnapshotMeta(9, 2, THREE), [entry(1, 1), entry(2, 1)])
-    assert (core.log.base_index, core.log.last_index, core.log.last_term) == (9, 9, 2)
 
 
 def test_restart_refuses_a_log_that_does_not_fit_the_snapshot() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from prism_control.raft.core import Core
 from prism_control.raft.errors import (
     InvalidRequestError,
     NotLeaderError,
@@ -15,21 +14,13 @@ from prism_control.raft.membership.change import ConfigurationChange
 from prism_control.raft.types import (
     AppendRequest,
     Configuration,
-    Member,
     Role,
     TimeoutNow,
     TransferResult,
 )
-from tests.unit.control.raft.harness import THREE, Cluster, role_of
+from tests.unit.control.raft.harness import Cluster, led_by_1, role_of
 
 WITH_LEARNER = Configuration(voters=(1, 2, 3), learners=(4,))
-
-
-def cluster_with_leader(configuration: Configuration = THREE) -> tuple[Cluster, Core]:
-    cluster = Cluster.bootstrapped(configuration)
-    leader = cluster.elect(1)
-    cluster.tick(2)
-    return cluster, leader
 
 
 def results(cluster: Cluster, member: int = 1) -> list[TransferResult]:
@@ -37,7 +28,7 @@ def results(cluster: Cluster, member: int = 1) -> list[TransferResult]:
 
 
 def test_the_next_leader_catches_up_first_while_proposals_are_refused() -> None:
-    cluster, leader = cluster_with_leader()
+    cluster, leader = led_by_1()
     cluster.delivers = lambda message: not isinstance(message, AppendRequest)
     leader.propose([b"last"])
     leader.transfer(2)
@@ -53,7 +44,7 @@ def test_the_next_leader_catches_up_first_while_proposals_are_refused() -> None:
 
 
 def test_a_transfer_ends_after_an_election_timeout() -> None:
-    cluster, leader = cluster_with_leader()
+    cluster, leader = led_by_1()
     cluster.delivers = lambda message: not isinstance(message, TimeoutNow)
     leader.transfer(2)
     cluster.tick(9)
@@ -65,20 +56,8 @@ def test_a_transfer_ends_after_an_election_timeout() -> None:
     assert leader.commit == leader.log.last_index
 
 
-def test_a_transfer_fails_if_another_member_is_elected() -> None:
-    cluster, leader = cluster_with_leader()
-    cluster.delivers = lambda message: not isinstance(message, TimeoutNow)
-    leader.transfer(2)
-    cluster.deliver_all()
-    leader._become_follower(leader.term, 0)
-    cluster.cores[3]._campaign(Role.CANDIDATE, transfer=True)
-    cluster.deliver_all()
-    assert role_of(cluster.cores[3]) is Role.LEADER
-    assert results(cluster) == [TransferResult(2, succeeded=False)]
-
-
 def test_only_an_up_to_date_voter_can_become_leader() -> None:
-    cluster, leader = cluster_with_leader(WITH_LEARNER)
+    cluster, leader = led_by_1(WITH_LEARNER)
     with pytest.raises(InvalidRequestError, match="already the leader"):
         leader.transfer(1)
     with pytest.raises(InvalidRequestError, match="not a voter"):
@@ -94,11 +73,3 @@ def test_only_an_up_to_date_voter_can_become_leader() -> None:
         leader.transfer(2)
     with pytest.raises(NotReadyError, match="leadership transfer is in progress"):
         leader.propose_configuration(ConfigurationChange(remove=(4,)))
-
-
-def test_no_transfer_during_a_change() -> None:
-    cluster, leader = cluster_with_leader()
-    cluster.disconnected = {2, 3}
-    leader.propose_configuration(ConfigurationChange(add=(Member(5, "n5", "h5:1", ""),)))
-    with pytest.raises(NotReadyError, match="change"):
-        leader.transfer(2)

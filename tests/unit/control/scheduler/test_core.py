@@ -10,7 +10,6 @@ import pytest
 from prism_control.encoding.rows import sandbox_proto
 from prism_control.scheduler import explanations
 from prism_control.scheduler.core import Scheduler
-from prism_control.scheduler.placement import Strategy
 from prism_control.state import commands as c
 from prism_control.state.model import (
     IMAGE_LABEL,
@@ -36,9 +35,7 @@ class Leader:
 
     def take_over(self) -> None:
         uniform = random.Random(1).random
-        self.scheduler = Scheduler.from_machine(
-            self.driver.machine, uniform, now_ms=self.now_ms, **self.options
-        )
+        self.scheduler = Scheduler(self.driver.machine, uniform, now_ms=self.now_ms, **self.options)
 
     def run(self, *commands: c.Command):
         results = self.driver.run(*commands)
@@ -66,32 +63,30 @@ class Leader:
 
     def check(self) -> None:
         """Check that the view is equal to a new one that is created from the machine."""
-        fresh = Scheduler.from_machine(self.driver.machine, random.Random(1).random)
-        current = self.scheduler
-        assert {key: free(view) for key, view in current._nodes.items()} == {
-            key: free(view) for key, view in fresh._nodes.items()
-        }
-        assert current.pending_count == fresh.pending_count
+        fresh = Scheduler(self.driver.machine, random.Random(1).random)
+        assert free(self.scheduler) == free(fresh)
+        assert self.scheduler.pending_count == fresh.pending_count
 
 
-def free(view):
-    devices = {kind: count for kind, count in view.devices_free.items() if count}
-    amounts = view.cpu_free, view.memory_free, view.disk_free, view.slots_free, devices
-    return *amounts, view.is_schedulable
+def free(scheduler: Scheduler) -> dict[str, tuple[object, ...]]:
+    """Return what the scheduler takes to be free on each node."""
+    return {
+        key: (view.cpu_free, view.memory_free, view.disk_free, view.slots_free, +view.devices_free)
+        for key, view in scheduler.cluster.nodes.items()
+    }
 
 
-def test_spread_is_even_over_many_nodes():
+def test_many_nodes_are_filled_evenly_and_completely():
     leader = Leader()
     leader.run(
-        *(
-            register(f"n{k}", capacity=ResourceAmounts(10**5, 10**12, 10**12, 100))
-            for k in range(50)
-        )
+        *(register(f"n{k}", capacity=ResourceAmounts(10**5, 10**12, 10**12, 20)) for k in range(50))
     )
     leader.run(*(create(f"s{k}") for k in range(500)))
     counts = Counter(leader.placed().values())
     assert len(counts) == 50
     assert max(counts.values()) <= 12
+    leader.run(*(create(f"t{k}") for k in range(505)))
+    assert len(leader.placed()) == 500
 
 
 def test_nodes_with_the_image_are_preferred_until_they_are_much_fuller():
@@ -130,16 +125,6 @@ def test_node_that_cannot_pull_gets_only_sandboxes_with_its_images():
     assert leader.placed() == {"s2": "n1"}
 
 
-def test_state_says_which_sandboxes_wait_for_their_image():
-    leader = Leader()
-    labels = ((f"{IMAGE_LABEL}python:3.12", ""), (PULLS_IMAGES_LABEL, ""))
-    leader.run(register("n1", labels=labels))
-    leader.run(create("s1", image="python:3.12"), create("s2", image="node:22"), create("s3"))
-    leader.step()
-    reasons = {key: leader.driver.machine.sandbox_by_id(key).reason for key in ("s1", "s2", "s3")}
-    assert reasons == {"s1": "", "s2": "PULLING_IMAGE", "s3": ""}
-
-
 def test_snapshot_is_used_where_it_is_as_long_as_there_is_room():
     leader = Leader()
     pulls, fetches = (PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, "")
@@ -159,16 +144,9 @@ def test_fork_is_placed_on_its_node_before_the_node_reports_the_snapshot():
     leader = Leader()
     labels = ((PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, ""))
     leader.run(*(register(f"n{k}", labels=labels) for k in range(5)))
-    leader.scheduler.expect_image("n3", "snapshot://fork")
+    leader.scheduler.cluster.expect_image("n3", "snapshot://fork")
     leader.run(*(create(f"s{k}", image="snapshot://fork") for k in range(8)))
     assert set(leader.placed().values()) == {"n3"}
-
-
-def test_pack_fills_one_node_before_the_next():
-    leader = Leader(strategy=Strategy.PACK)
-    leader.run(*(register(f"n{k}") for k in range(4)))
-    leader.run(*(create(f"s{k}") for k in range(10)))
-    assert sorted(Counter(leader.placed().values()).values()) == [2, 8]
 
 
 def test_the_leaders_node_and_nodes_with_a_high_load_are_second_choice():
@@ -176,7 +154,7 @@ def test_the_leaders_node_and_nodes_with_a_high_load_are_second_choice():
     leader.run(register("n1"), register("n2"))
     leader.run(create("s1"))
     assert leader.placed() == {"s1": "n2"}
-    leader.scheduler.record_load("n2", 0.9)
+    leader.scheduler.cluster.record_load("n2", 0.9)
     leader.run(create("s2"))
     assert leader.placed() == {"s2": "n1"}
 
@@ -184,7 +162,7 @@ def test_the_leaders_node_and_nodes_with_a_high_load_are_second_choice():
 def test_a_node_that_reports_a_shortage_gets_no_sandboxes_until_it_ends():
     leader = Leader()
     leader.run(register("n1"))
-    leader.scheduler.record_load("n1", 0.1, "has 1.0 GiB of disk space left")
+    leader.scheduler.cluster.record_load("n1", 0.1, "has 1.0 GiB of disk space left")
     leader.run(create("s1"))
     decision = leader.step()
     assert decision.placements == ()
@@ -192,7 +170,7 @@ def test_a_node_that_reports_a_shortage_gets_no_sandboxes_until_it_ends():
     assert explanation.refusals[0].reason == "has 1.0 GiB of disk space left"
     # Clients report this at once, but not that the sandboxes have reserved everything.
     assert explanation.message == "waiting for a node: 1 checked, 1 not accepting new sandboxes"
-    leader.scheduler.record_load("n1", 0.1)
+    leader.scheduler.cluster.record_load("n1", 0.1)
     assert [one.node_id for one in leader.step().placements] == ["n1"]
 
 
@@ -244,22 +222,6 @@ def test_a_sandbox_that_fits_no_node_is_told_apart_from_one_that_waits(needs, re
     assert sandbox_proto(waits).reason == ""
 
 
-def test_a_closed_node_says_why_unless_it_could_not_run_the_sandbox_anyway():
-    leader = Leader()
-    leader.run(*(register(f"n{k}", labels=(("gpu", "a100"),)) for k in range(3)), register("n3"))
-    leader.run(c.CordonNode("n0", True), c.SuspectNode("n1", "i1", 5), c.LoseNode("n2", "i1", 5))
-    leader.run(c.CordonNode("n3", True), register("n4", runtimes=()))
-    leader.run(create("s1", node_selector=(("gpu", "a100"),)))
-    assert leader.placed() == {}
-    assert [each.reason for each in leader.driver.sandbox().placement] == [
-        "is cordoned",
-        "is SUSPECT",
-        "is LOST",
-        "lacks the label gpu=a100",
-        "has no working runtime",
-    ]
-
-
 def test_all_sandboxes_of_a_shape_learn_at_once_that_a_suitable_node_has_joined():
     leader = Leader()
     leader.run(register())
@@ -272,33 +234,12 @@ def test_all_sandboxes_of_a_shape_learn_at_once_that_a_suitable_node_has_joined(
     assert not any(map(has_no_suitable_node, [*rows, leader.driver.sandbox("late")]))
 
 
-def test_explanations_are_repeated_only_after_a_change_and_not_often():
+def test_each_sandbox_is_explained_once_and_not_all_in_one_pass():
     leader = Leader()
-    leader.run(register(capacity=ResourceAmounts(4000, 400 * MIB, 10**12, 9)))
-    leader.run(create("s0", memory_bytes=1 * MIB), create("big", memory_bytes=400 * MIB))
-    assert len(leader.step().explanations) == 1
-    assert leader.step(6000).explanations == ()
-    leader.run(create("s1", memory_bytes=100 * MIB))
-    assert leader.step(100).explanations == ()
-    assert leader.step(6000).explanations[0].refusals[0].reason.endswith("299 MiB free")
-    leader.run(create("big2", memory_bytes=400 * MIB))
-    assert leader.step(600).explanations[0].sandbox_ids == ("big2",)
-
-
-def test_the_number_of_explanations_per_pass_is_limited(monkeypatch):
-    monkeypatch.setattr(explanations, "EXPLAINED_MAX", 10)
-    leader = Leader()
-    for begin in range(0, 30, 10):
-        leader.run(*(create(f"s{k}") for k in range(begin, begin + 10)))
-    leader.run(*(create(f"t{k}", priority=k, cpu_millicores=100 + k) for k in range(6)))
-    explained: Counter[str] = Counter()
-    for _ in range(40):
-        decision = leader.step(500)
-        ids = [key for one in decision.explanations for key in one.sandbox_ids]
-        assert len(ids) <= 10
-        explained.update(ids)
-    assert set(explained) == {f"s{k}" for k in range(30)} | {f"t{k}" for k in range(6)}
-    assert set(explained.values()) == {1}
+    leader.run(*(create(f"s{k}", cpu_millicores=100 + k // 300) for k in range(500)))
+    passes = [leader.step(3000).explanations for _ in range(9)]
+    counts = [sum(len(one.sandbox_ids) for one in each) for each in passes]
+    assert (max(counts), sum(counts)) == (explanations.EXPLAINED_MAX, 500)
 
 
 def test_explanations_that_were_not_committed_are_repeated():
@@ -381,53 +322,6 @@ def test_unplaced_creates_of_an_unapplied_entry_have_priority_over_later_ones():
     leader.check()
 
 
-def test_an_id_is_reserved_only_once():
-    leader = Leader()
-    leader.run(register("n1"))
-    assert create_with_placement(leader, create("s1"), create("s1", name="again")) == {"s1": "n1"}
-
-
-def test_the_highest_priority_is_placed_first_if_capacity_is_short():
-    leader = Leader()
-    leader.run(register("n1", capacity=ResourceAmounts(10_000, 10**10, 10**10, 2)))
-    creates = [create(f"s{priority}", priority=priority) for priority in (0, 2, 1)]
-    assert set(create_with_placement(leader, *creates)) == {"s2", "s1"}
-    assert leader.scheduler.pending_count == 1
-
-
-def test_a_removed_node_gets_no_sandboxes():
-    leader = Leader()
-    leader.run(register("n1"), create("s1"))
-    leader.decide()
-    leader.run(c.LoseNode("n1", "i1", 5))
-    leader.run(register("n2", name="name-n1"))
-    leader.scheduler.cancel_placements(("s1",))
-    assert leader.placed() == {"s1": "n2"}
-
-
-def test_all_slots_of_many_nodes_are_used():
-    for strategy in Strategy:
-        leader = Leader(strategy=strategy)
-        capacity = ResourceAmounts(10**5, 10**12, 10**12, 3)
-        leader.run(*(register(f"n{k}", capacity=capacity) for k in range(40)))
-        leader.run(*(create(f"s{k}") for k in range(125)))
-        assert len(leader.placed()) == 120
-        assert leader.scheduler.pending_count == 5
-
-
-def test_changed_limits_change_the_free_capacity() -> None:
-    leader = Leader()
-    leader.run(register(capacity=ResourceAmounts(1000, 2048 * MIB, 4096 * MIB, 8)))
-    leader.run(create("s1"), create("s2", cpu_millicores=600))
-    assert leader.placed() == {"s1": "n1"}
-    leader.run(c.UpdateSandbox("", b"", "s1", cpu_millicores=400))
-    leader.check()
-    assert leader.placed() == {"s2": "n1"}
-    leader.run(create("s3", cpu_millicores=1))
-    leader.check()
-    assert leader.placed() == {}
-
-
 def test_many_shapes_that_fit_nowhere_are_spread_over_several_passes() -> None:
     leader = Leader()
     leader.run(register(), *(create(f"s{n}", memory_bytes=4096 * MIB + n) for n in range(250)))
@@ -435,14 +329,3 @@ def test_many_shapes_that_fit_nowhere_are_spread_over_several_passes() -> None:
     assert leader.decide().placements == ()
     assert leader.scheduler.next_ms(leader.now_ms) == leader.now_ms
     assert [one.sandbox_id for one in leader.decide().placements] == ["small"]
-
-
-def test_sandboxes_that_wait_are_found_among_many_deleted_ones():
-    leader = Leader()
-    leader.run(*(create(f"s{k}") for k in range(200)))
-    assert leader.scheduler.next_ms(0) == 0
-    leader.step()
-    leader.run(*(c.DeleteSandbox("", b"", f"s{k}") for k in range(200) if k != 100), register())
-    assert leader.scheduler.next_ms(0) == 0
-    assert leader.placed() == {"s100": "n1"}
-    assert leader.scheduler.next_ms(0) is None

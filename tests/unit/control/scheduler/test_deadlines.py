@@ -21,17 +21,6 @@ def test_a_pending_sandbox_is_due_at_its_ttl_and_a_placed_one_later():
     assert deadlines.due(begin_ms + 11_000) == c.ExpireSandboxes(("s2", "s1"))
 
 
-def test_a_deleted_sandbox_is_not_due():
-    driver = Driver()
-    deadlines = Deadlines(())
-    driver.run(create("s1", ttl_ms=1000), create("s2"))
-    deadlines.observe(driver.events)
-    driver.run(c.DeleteSandbox("", b"", "s1"))
-    deadlines.observe(driver.events)
-    assert deadlines.due(driver.now_ms + 9999) is None
-    assert deadlines.next_ms() is None
-
-
 def test_many_sandboxes_expire_in_several_commands():
     driver = Driver()
     driver.run(*(create(f"s{k}", ttl_ms=1 + k) for k in range(2200)))

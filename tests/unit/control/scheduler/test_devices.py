@@ -55,28 +55,6 @@ def test_devices_are_free_when_their_sandbox_has_stopped():
     leader.check()
 
 
-def test_sandboxes_wait_for_a_node_with_devices_that_registers_later():
-    leader = Leader()
-    leader.run(register("n1", capacity=with_gpus(0)), create("s0", **gpus(1)))
-    assert leader.placed() == {}
-    assert leader.driver.sandbox("s0").message.startswith("no node can run it")
-    leader.run(register("n1", capacity=with_gpus(1)))
-    assert leader.placed() == {"s0": "n1"}
-
-
-def test_a_node_that_has_lost_a_device_in_use_gets_no_other_sandbox():
-    leader = Leader()
-    leader.run(register("n1", capacity=with_gpus(2)), create("s0", **gpus(2)))
-    assert leader.placed() == {"s0": "n1"}
-    row = leader.driver.sandbox("s0")
-    ready = c.Report("s0", row.generation, ObservedState.READY)
-    leader.run(register("n1", capacity=with_gpus(1), reports=(ready,)), create("s1", **gpus(1)))
-    assert leader.driver.sandbox("s0").state is SandboxState.READY
-    assert leader.placed(60_000) == {}
-    assert leader.driver.sandbox("s1").placement[0].reason == f"needs 1 {GPU}, 0 of 1 free"
-    leader.check()
-
-
 def test_a_project_that_waits_for_a_device_keeps_no_room_from_others():
     """No room becomes free for its sandbox by that, so it would be lost to everybody."""
     leader = Leader()

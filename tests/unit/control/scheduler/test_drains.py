@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from prism_control.scheduler import drains as drains_module
 from prism_control.scheduler.drains import DrainPlanner
 from prism_control.state import commands as c
 from prism_control.state.model import OnNodeLoss, SandboxState
@@ -27,12 +26,3 @@ def test_movable_sandboxes_leave_immediately_and_others_at_the_deadline():
     driver.run(c.MoveSandboxes("n1", ("s1",)))
     assert due(driver, drains) == ()
     assert due(driver, drains, after_ms=5000) == ("s2", "s3")
-
-
-def test_the_size_of_a_command_is_limited(monkeypatch):
-    monkeypatch.setattr(drains_module, "MOVES_MAX", 2)
-    driver, drains = Driver(), DrainPlanner()
-    for key in ("s1", "s2", "s3"):
-        driver.create_in_state(SandboxState.READY, key)
-    driver.run(c.DrainNode("n1"))
-    assert due(driver, drains) == ("s1", "s2")

@@ -1,5 +1,6 @@
 """Sandboxes that are created together, and large ones that get their turn."""
 
+import pytest
 from msgspec.structs import replace
 
 from prism_control.scheduler.holds import PATIENCE_MS
@@ -48,14 +49,6 @@ def test_two_groups_do_not_wait_for_each_other():
     for key in ("a0", "a1"):
         leader.report(ObservedState.STOPPED, key)
     assert {key[0] for key in leader.placed()} == {"b"}
-
-
-def test_what_is_left_of_a_group_starts_without_the_others():
-    leader = Leader()
-    leader.run(register(capacity=SMALL), group("g", 3))
-    assert leader.placed() == {}
-    leader.run(c.DeleteSandbox("", b"", "g1"))
-    assert set(leader.placed(60_000)) == {"g0", "g2"}
 
 
 def test_sandboxes_that_must_be_apart_are_on_different_nodes():
@@ -116,16 +109,51 @@ def test_a_large_sandbox_gets_its_turn():
     leader.check()
 
 
-def test_room_is_not_kept_for_ever():
+def half_full_node() -> Leader:
+    """Return a cluster in which a large sandbox never fits, and one node has no room at all."""
     leader = Leader()
-    leader.run(register(capacity=SMALL), create("service"))
+    leader.run(register(capacity=SMALL), register("n2", capacity=replace(SMALL, cpu_millicores=1)))
+    leader.run(create("service"), create("large", cpu_millicores=1000))
     leader.step()
-    leader.run(create("large", cpu_millicores=1000))
-    leader.step()
+    return leader
+
+
+def seconds_until_placed(leader: Leader, key: str) -> int:
+    return next(seconds for seconds in range(1, 1000) if key in leader.placed(1000))
+
+
+def test_a_sandbox_says_that_its_room_is_kept_and_starts_soon_when_that_ends():
+    leader = half_full_node()
     leader.step(PATIENCE_MS)
     leader.run(create("small"))
-    assert leader.placed(60_000) == {}
-    assert leader.placed(120_000) == {"small": "n1"}
+    for _ in range(70):
+        assert leader.placed(1000) == {}
+    assert leader.driver.sandbox("small").message == (
+        "the free room is kept for a large sandbox or a group that waits too, for at most 2 minutes"
+    )
+    leader.run(c.DeleteSandbox("", b"", "large"))
+    assert seconds_until_placed(leader, "small") <= 2
+
+
+@pytest.mark.parametrize("others", [0, 3])
+def test_room_is_kept_for_two_minutes_however_many_large_sandboxes_wait(others):
+    leader = half_full_node()
+    for number in range(others):  # their turns overlap
+        leader.run(create(f"large{number}", cpu_millicores=900 + number))
+        leader.step(60_000)
+    leader.step(PATIENCE_MS)
+    leader.run(create("small"))
+    assert 100 < seconds_until_placed(leader, "small") <= 123
+
+
+def test_a_sandbox_says_that_its_room_is_kept_for_another_project():
+    leader = half_full_node()
+    leader.run(CreateProject("r", "poor", NO_QUOTA, 1))
+    leader.run(create("theirs", project="poor", cpu_millicores=1000))
+    leader.step()
+    leader.run(create("small"))
+    assert leader.placed(1000) == {}
+    assert "kept for a large sandbox of a project that" in leader.driver.sandbox("small").message
 
 
 def test_nobody_locks_out_other_projects_by_waiting_for_the_whole_cluster():

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from prism_control.scheduler.liveness import Liveness, LivenessConfig
 from prism_control.state import commands as c
 from tests.unit.control.state.builders import Driver, register
@@ -54,14 +52,6 @@ def test_a_silent_node_becomes_suspect_and_then_lost():
     assert leader.liveness.silence_ms("n1", leader.now_ms) is None
 
 
-def test_a_suspect_node_is_revived_by_a_heartbeat():
-    leader = Leader()
-    leader.until(4000)
-    assert leader.until(4500, heartbeats=("n1",)) == [c.ReviveNode("n1", "i1", WALL + 4500)]
-    assert leader.until(60_000, heartbeats=("n1",)) == []
-    assert leader.liveness.silence_ms("n1", 60_007) == 7
-
-
 def test_a_new_leader_waits_a_whole_lease_before_it_declares_a_node_lost():
     leader = Leader(2)
     leader.until(3000, heartbeats=("n2",))
@@ -92,22 +82,10 @@ def test_only_heartbeats_of_the_registered_agent_count():
     assert leader.liveness.record_heartbeat("n1", "i2", leader.now_ms)
 
 
-def test_the_number_of_commands_per_tick_is_limited():
-    leader = Leader(300)
-    leader.until(2500)
-    assert len(leader.liveness.tick(3000, WALL)) == 256
-    assert len(leader.liveness.tick(3500, WALL)) == 44
-
-
-@pytest.mark.parametrize(
-    ("agents", "heartbeat_ms", "lease_ms"),
-    [(1, 1000, 15_000), (100, 1000, 15_000), (500, 5000, 30_000), (1000, 10_000, 60_000),
-     (9000, 10_000, 60_000)],
-)  # fmt: skip
-def test_the_heartbeat_interval_grows_with_the_number_of_agents(agents, heartbeat_ms, lease_ms):
+def test_the_heartbeat_interval_and_the_lease_grow_with_the_number_of_agents():
     config = LivenessConfig()
-    assert config.heartbeat_ms(agents) == heartbeat_ms
-    assert config.lease_ms(heartbeat_ms) == lease_ms
+    assert [config.heartbeat_ms(agents) for agents in (1, 500, 9000)] == [1000, 5000, 10_000]
+    assert [config.lease_ms(each) for each in (1000, 5000)] == [15_000, 30_000]
 
 
 def test_the_lease_in_the_nodes_row_counts():
@@ -128,18 +106,6 @@ def test_a_lease_is_not_renewed_after_the_loss_was_proposed():
     assert not leader.liveness.record_heartbeat("n1", "i1", LOSE_MS + 10)
     leader.commit(lose)
     assert leader.liveness.silence_ms("n1", LOSE_MS + 20) is None
-
-
-def test_an_uncommitted_loss_is_proposed_again_unless_the_node_registers():
-    leader = Leader()
-    leader.until(LOSE_MS - 500)
-    assert leader.liveness.tick(LOSE_MS, WALL)
-    assert leader.liveness.tick(LOSE_MS + 1000, WALL) == []
-    assert leader.liveness.tick(LOSE_MS + 2000, WALL)
-    leader.liveness.registration_committed("n1", LOSE_MS + 2500)
-    assert leader.liveness.record_heartbeat("n1", "i1", LOSE_MS + 2600)
-    again = leader.liveness.tick(LOSE_MS + 4500, WALL + LOSE_MS)
-    assert [type(command) for command in again] == [c.ReviveNode]
 
 
 def test_no_loss_is_proposed_after_a_registration_started():

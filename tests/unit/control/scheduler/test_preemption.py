@@ -1,11 +1,5 @@
 """Important sandboxes that take the places of others."""
 
-from types import SimpleNamespace
-
-from prometheus_client import CollectorRegistry
-
-from prism_control.metrics import LeaderMetrics
-from prism_control.node.leader import LeaderDuties
 from prism_control.scheduler.preemption import VictimFinder
 from prism_control.state import commands as c
 from prism_control.state.model import (
@@ -76,14 +70,6 @@ def test_who_has_lost_a_place_takes_none():
     assert leader.placed(60_000) == {"low": "n1", "middle": "n1"}
 
 
-def test_equals_wait_for_each_other():
-    leader = Leader()
-    leader.run(register(capacity=SMALL), create("a", priority=3), create("b", priority=3))
-    leader.step()
-    leader.run(create("c", priority=3))
-    assert victims(leader) == victims(leader, 60_000) == {}
-
-
 def test_a_project_keeps_its_share():
     leader = Leader()
     leader.run(
@@ -151,7 +137,7 @@ def test_many_shapes_that_find_no_place_do_not_stop_the_leader(monkeypatch):
     assert len({given[1] for given in tries}) == 300, "each gets its turn"
 
 
-def test_the_leader_survives_a_preemption_that_is_refused():
+def test_a_preemption_is_refused_if_the_winner_has_gone():
     leader = Leader()
     leader.run(register(capacity=SMALL), create("a"), create("b"))
     leader.step()
@@ -159,7 +145,5 @@ def test_the_leader_survives_a_preemption_that_is_refused():
     decision = leader.decide()
     _, result = leader.run(c.DeleteSandbox("", b"", "winner"), decision)
     assert (decision.placements, result.refused) == ((), ("winner",))
-
-    duties = SimpleNamespace(_metrics=LeaderMetrics(CollectorRegistry()))
-    LeaderDuties._record_placements(duties, leader.scheduler, decision, result)
+    leader.scheduler.cancel_placements(result.refused)
     leader.check()

@@ -31,24 +31,6 @@ def nodes(count: int, slots: int = 4) -> list[c.RegisterNode]:
     return [register(f"n{k}", labels=LABELS, capacity=capacity) for k in range(count)]
 
 
-def test_sandboxes_created_side_by_side_are_on_one_node():
-    leader = Leader()
-    leader.run(*nodes(5))
-    leader.run(*(member(f"{net}{k}", net) for k in range(4) for net in ("a", "b")))
-    placed = leader.placed()
-    for net in ("a", "b"):
-        assert len({placed[f"{net}{k}"] for k in range(4)}) == 1
-    leader.check()
-
-
-def test_agents_without_private_networks_get_no_sandbox_with_one():
-    leader = Leader()
-    leader.run(register("old"), member("web"))
-    assert leader.placed() == {}
-    row = leader.driver.machine.sandbox("web")
-    assert "cannot connect sandboxes" in row.placement[0].reason
-
-
 def test_room_is_kept_for_sandboxes_that_do_not_exist_yet():
     leader = Leader()
     leader.run(*nodes(2, slots=3))

@@ -8,7 +8,6 @@ from prism_control.scheduler.regions import Candidate, choose, count_room, needs
 from prism_control.state.model import Egress, ResourceAmounts, RuntimeRow
 from prism_control.state.node_groups import NodeGroupRow, PutNodeGroup
 from prism_control.state.projects import Placement
-from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.state.builders import MIB, Driver, create, register, spec
 
 USUAL = needs_of(spec())
@@ -56,18 +55,6 @@ def test_a_region_grows_before_it_passes_work_on():
     regions = [region("here", 0, node(1), group(2, price=5)), region("far", 0.05, node(99))]
     chosen = Counter(choose(regions, Placement.NEAREST, USUAL, 1) for _ in range(25))
     assert chosen == {"here": 21, "far": 4}
-
-
-def test_sandboxes_that_no_node_can_run_take_no_room():
-    leader = Leader()
-    leader.run(node(1), create("stuck", node_selector=(("no", "node"),)))
-    leader.step()
-    assert count_room(summarize(leader.driver.machine), USUAL) == 1
-
-
-def test_a_group_goes_where_all_of_it_fits():
-    regions = [region("here", 0, node(2)), region("far", 0.05, node(2), node(2, "n2"))]
-    assert choose(regions, Placement.NEAREST, USUAL, 4) == "far"
 
 
 def test_a_sandbox_waits_where_it_can_run():

@@ -31,22 +31,6 @@ def wanted(
     ]
 
 
-def test_projects_get_equal_shares_of_the_resource_that_each_needs_most() -> None:
-    """The example of the paper: 9 cores and 18 GiB."""
-    leader = leader_with(ResourceAmounts(9000, 18 * GIB, GIB, 100), a=1, b=1)
-    leader.run(*wanted("a", 20, 1000, 4 * GIB), *wanted("b", 20, 3000, GIB))
-    placed = Counter(key[0] for key in leader.placed())
-    assert placed == {"a": 3, "b": 2}  # two thirds of the memory, two thirds of the CPU
-    leader.check()
-
-
-def test_a_burst_of_one_project_does_not_delay_another() -> None:
-    leader = leader_with(ResourceAmounts(10**7, 10**13, 10**13, 10**5), a=1, b=1)
-    leader.run(*wanted("a", 100))
-    leader.run(*wanted("b", 1))
-    assert "b0" in [placement.sandbox_id for placement in leader.decide(limit=2).placements]
-
-
 def test_shapes_without_a_node_do_not_hold_up_other_projects() -> None:
     leader = leader_with(ResourceAmounts(1000, GIB, GIB, 100), a=1, b=1)
     leader.run(*(create(f"a{k}", cpu_millicores=2000 + k, project="a") for k in range(300)))

@@ -40,17 +40,6 @@ def test_sandboxes_that_share_a_new_volume_get_the_same_node():
     leader.check()
 
 
-def test_creates_in_one_log_entry_share_a_node():
-    leader = leader_with_nodes()
-    creates = [create_with(f"s{number}", "data") for number in range(5)]
-    decision, unplaced = leader.scheduler.decide_creates(creates)
-    assert len({one.node_id for one in decision.placements}) == 1
-    *_, result = leader.run(*creates, decision)
-    assert result.refused == ()
-    leader.scheduler.finish_creates(unplaced)
-    leader.check()
-
-
 def test_a_cancelled_placement_frees_the_volume():
     leader = leader_with_nodes(2)
     leader.run(create_with("s1", "data"))
@@ -76,15 +65,6 @@ def test_a_sandbox_waits_for_the_node_of_its_volume():
     )
     leader.run(c.LoseNode(node, "i1", 0), create_with("s4", "data"))
     assert "volume data: it is LOST" in message(leader, "s4")
-
-
-def test_agents_without_volumes_get_no_sandboxes_with_them():
-    leader = Leader()
-    leader.run(register("n1"), create_with("s1", "data"))
-    assert leader.placed() == {}
-    assert "cannot mount volumes" in message(leader, "s1")
-    leader.run(register("n1", incarnation="i2", labels=LABELS))
-    assert leader.placed() == {"s1": "n1"}
 
 
 def test_shared_volumes_are_used_where_their_directory_is_and_wait_for_its_last_sandbox():

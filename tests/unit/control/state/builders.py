@@ -23,6 +23,7 @@ from prism_control.state.model import (
 )
 from prism_control.state.projects import ProjectAmounts
 from prism_control.state.results import Result
+from prism_control.state.snapshot import encode_snapshot
 
 MIB = 1024 * 1024
 
@@ -143,6 +144,14 @@ class Driver:
         return row
 
 
+def restored(machine: Machine) -> Machine:
+    """Return the machine of another member that has loaded a snapshot of this one."""
+    copy = Machine.from_snapshot(encode_snapshot(machine.snapshot_view()))
+    assert copy.snapshot_view() == machine.snapshot_view()
+    check(copy)
+    return copy
+
+
 def check(machine: Machine) -> None:
     """Check the invariants that must hold after each applied entry."""
     rows = list(machine.sandboxes())
@@ -154,15 +163,10 @@ def check(machine: Machine) -> None:
         assert machine.sandbox(row.id, row.project) is row
         named = machine.sandbox(row.name, row.project)
         assert named is row or (named is not None and named.id == row.name)
-    # A search takes time in proportion to its results, so only some names are looked up.
-    for row in live[:: len(live) // 32 + 1]:
-        prefixes = machine._tables.project_indexes[row.project].prefixes
-        assert row.name in set(prefixes.with_prefix(row.name[:-1]))
-    for name, index in machine._tables.project_indexes.items():
-        index.prefixes.check()
+    for name in {"", *(row.name for row in machine.projects())}:
         specs = [row.spec for row in live if row.project == name]
         volumes = [row for row in machine.volumes() if row.name.rpartition("/")[0] == name]
-        assert index.used == ProjectAmounts(
+        assert machine.used_by_project(name) == ProjectAmounts(
             len(specs),
             sum(each.cpu_millicores for each in specs),
             sum(each.memory_bytes for each in specs),
@@ -170,10 +174,7 @@ def check(machine: Machine) -> None:
             sum(count for each in specs for _, count in each.devices),
             len(volumes),
         )
-    for state in SandboxState:
-        in_state = {row.id for row in rows if row.state is state}
-        assert machine._tables.by_state[state] == in_state
-        assert machine.counts[state] == len(in_state)
+    assert +Counter(machine.counts) == Counter(row.state for row in rows)
     assert [row.create_revision for row in rows] == sorted(row.create_revision for row in rows)
     assert {row.id for row in machine.pending()} == {
         row.id for row in rows if row.state in (SandboxState.PENDING, SandboxState.QUEUED)

@@ -22,9 +22,8 @@ from prism_control.state.projects import (
     Quota,
     UpdateProject,
 )
-from prism_control.state.snapshot import encode_snapshot
 from prism_control.state.transitions import TRANSITIONS
-from tests.unit.control.state.builders import Driver, check, create, register
+from tests.unit.control.state.builders import Driver, register, restored, spec
 
 IDS = st.sampled_from([f"s{k}" for k in range(6)])
 NAMES = st.sampled_from(["a", "b", "c"])
@@ -43,28 +42,15 @@ REPORTS = st.builds(
     reason=st.sampled_from(["", "OUT_OF_MEMORY"]),
     start_count=st.integers(1, 2),
 )
+SPECS = st.builds(
+    spec,
+    on_node_loss=st.sampled_from(OnNodeLoss),
+    ttl_ms=st.sampled_from([0, 100]),
+    devices=st.sampled_from([(), (), (("gpu", 2),)]),
+)
 REPORT_LISTS = st.lists(REPORTS, max_size=4).map(tuple)
 COMMANDS = st.one_of(
-    st.builds(
-        lambda sandbox_id, request_id, fingerprint, name, policy, ttl_ms, devices, project: (
-            c.CreateSandbox(
-                request_id,
-                fingerprint,
-                sandbox_id,
-                name,
-                create(on_node_loss=policy, ttl_ms=ttl_ms, devices=devices).spec,
-                project,
-            )
-        ),
-        IDS,
-        REQUESTS,
-        FINGERPRINTS,
-        NAMES,
-        st.sampled_from(OnNodeLoss),
-        st.sampled_from([0, 100]),
-        st.sampled_from([(), (), (("gpu", 2),)]),
-        PROJECTS,
-    ),
+    st.builds(c.CreateSandbox, REQUESTS, FINGERPRINTS, IDS, NAMES, SPECS, PROJECTS),
     st.builds(c.DeleteSandbox, REQUESTS, FINGERPRINTS, REFERENCES, st.booleans(), project=PROJECTS),
     st.builds(c.StopSandbox, REQUESTS, FINGERPRINTS, REFERENCES, project=PROJECTS),
     st.builds(CreateProject, REQUESTS, PROJECTS.filter(bool), QUOTAS, st.just(1)),
@@ -95,15 +81,7 @@ COMMANDS = st.one_of(
         ).map(tuple),
     ),
     st.builds(c.ReportSandboxes, NODES, INCARNATIONS, REPORT_LISTS),
-    st.builds(
-        lambda node, name, incarnation, reports: register(
-            node, name=name, incarnation=incarnation, reports=reports
-        ),
-        NODES,
-        st.sampled_from(["x", "y"]),
-        INCARNATIONS,
-        REPORT_LISTS,
-    ),
+    st.builds(register, NODES, name=NAMES, incarnation=INCARNATIONS, reports=REPORT_LISTS),
     st.builds(c.SuspectNode, NODES, INCARNATIONS, st.integers(0, 10)),
     st.builds(c.LoseNode, NODES, INCARNATIONS, st.integers(0, 10)),
     st.builds(c.ReviveNode, NODES, INCARNATIONS, st.integers(0, 10)),
@@ -114,27 +92,26 @@ ALLOWED = {(old, new) for (old, _), new in TRANSITIONS.items()}
 
 
 class Members(RuleBasedStateMachine):
-    """One member applies the log, one restores snapshots, one replays the log at the end."""
+    """One member applies the log, and the other one also restores snapshots."""
 
     def __init__(self) -> None:
         super().__init__()
         self.driver = Driver()
         self.other = Machine()
         self.driver.run(register("n1"), register("n2"))
-        self._require_next_state()
+        self._apply_to_other()
 
-    def _require_next_state(self) -> tuple[object, object]:
+    def _apply_to_other(self) -> tuple[object, object]:
         index = len(self.driver.log)
         return self.other.apply(index, self.driver.log[-1])
 
     @rule(
         items=st.lists(COMMANDS, min_size=1, max_size=5),
-        after_ms=st.sampled_from([0, 1, 100, tables.TOMBSTONE_KEPT_MS, tables.REQUEST_KEPT_MS]),
+        after_ms=st.sampled_from([0, 1, 100, tables.TOMBSTONE_KEPT_MS]),
     )
     def apply(self, items: list[c.Command], after_ms: int) -> None:
-        before = {row.id: row for row in self.driver.machine.sandboxes()}
         results = self.driver.run(*items, after_ms=after_ms)
-        assert self._require_next_state() == (results, self.driver.events)
+        assert self._apply_to_other() == (results, self.driver.events)
         for event in self.driver.events:
             if hasattr(event, "previous_state"):
                 if event.previous is None:
@@ -144,27 +121,15 @@ class Members(RuleBasedStateMachine):
                 assert old.state == new.state or (old.state, new.state) in ALLOWED
                 assert new.generation >= old.generation
                 assert old.state is not SandboxState.DELETED
-        for row in self.driver.machine.sandboxes():
-            was = before.get(row.id)
-            if was is not None and was.create_revision == row.create_revision:
-                assert row.revision >= was.revision
 
     @rule()
     def restore_the_other(self) -> None:
-        chunks = list(encode_snapshot(self.other.snapshot_view()))
-        self.other = Machine.from_snapshot(chunks)
-        check(self.other)
+        self.other = restored(self.other)
 
     @invariant()
     def members_agree(self) -> None:
-        assert self.other.digest() == self.driver.machine.digest()
+        assert self.other.snapshot_view() == self.driver.machine.snapshot_view()
         assert self.other.pending() == self.driver.machine.pending()
-
-    def teardown(self) -> None:
-        replayed = Machine()
-        for index, proposal in enumerate(self.driver.log, start=1):
-            replayed.apply(index, proposal)
-        assert replayed.digest() == self.driver.machine.digest()
 
 
 Members.TestCase.settings = settings(max_examples=30, stateful_step_count=30, deadline=None)

@@ -3,7 +3,6 @@
 from msgspec.structs import replace
 
 from prism_control.state.commands import CreateGroup, Member
-from prism_control.state.machine import Machine
 from prism_control.state.projects import (
     NO_QUOTA,
     CreateProject,
@@ -20,11 +19,10 @@ from prism_control.state.regions import (
     SetRegionUse,
     SharedProject,
 )
+from prism_control.state.requests import REQUEST_KEPT_MS
 from prism_control.state.results import Ok, Refused
-from prism_control.state.snapshot import encode_snapshot
-from prism_control.state.tables import REQUEST_KEPT_MS
 from prism_control.state.tokens import PutToken, TokenRow
-from tests.unit.control.state.builders import Driver, create, spec
+from tests.unit.control.state.builders import Driver, create, restored, spec
 
 WEST = RegionRow("west", "cl-w", ("w1:8008",), b"west's secret", 5)
 TOKEN = TokenRow("tk-1", "ann", 2, "search", b"ann's secret")
@@ -75,7 +73,7 @@ def test_a_quota_holds_for_the_sum_of_all_regions():
     driver = Driver()
     driver.run(PutRegions((WEST,)), ACCESS, SetRegionUse("cl-w", (("search", ProjectAmounts(2)),)))
     driver.run(ACCESS, create("s1", project="search"))
-    copy = Machine.from_snapshot(encode_snapshot(driver.machine.snapshot_view()))
+    copy = restored(driver.machine)
     assert copy.tokens.by_digest == driver.machine.tokens.by_digest
     assert copy.used_elsewhere("search") == ProjectAmounts(2)
     refused = driver.run_one(create("s2", project="search"))
@@ -125,14 +123,7 @@ def test_a_region_needs_tokens_as_soon_as_another_one_does():
     driver.run(PutRegions((WEST,)), RegionAccess("cl-w"))
     assert not driver.machine.tokens.required
     driver.run(RegionAccess("cl-w", needs_tokens=True), LeaveRegions())
-    assert Machine.from_snapshot(encode_snapshot(driver.machine.snapshot_view())).tokens.required
-
-
-def test_a_placement_of_a_later_release_does_not_hinder_the_rest():
-    driver = Driver()
-    projects = (replace(ACCESS.projects[0], placement="greenest"),)
-    driver.run(PutRegions((WEST,)), replace(ACCESS, projects=projects))
-    assert driver.machine.project("search").placement == "here"
+    assert restored(driver.machine).tokens.required
 
 
 def test_a_project_follows_its_region_again_after_a_new_join():

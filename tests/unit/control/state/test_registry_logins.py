@@ -2,37 +2,16 @@
 
 from __future__ import annotations
 
-from prism_control.driver.replica import Replica
 from prism_control.state import commands as c
-from prism_control.state.events import RegistryLoginsChanged
-from prism_control.state.machine import Machine
 from prism_control.state.model import RegistryLogin
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
 from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.secret_handlers import LOGINS_MAX, PROJECT_LOGINS_MAX
-from prism_control.state.snapshot import encode_snapshot
 from tests.unit.control.state.builders import Driver
 
 
 def set_login(registry: str, password: str = "secret") -> c.SetRegistryLogin:
     return c.SetRegistryLogin(RegistryLogin(registry, "me", password))
-
-
-def test_login_is_stored_replaced_and_removed() -> None:
-    driver = Driver()
-    assert driver.run_one(set_login("b.example")) == Applied(1)
-    first_ms = driver.now_ms
-    assert driver.events == [RegistryLoginsChanged(driver.machine.revision)]
-    assert driver.run_one(set_login("b.example"), after_ms=5) == Applied(0)
-    assert driver.events == []
-    driver.run(set_login("a.example"), set_login("b.example", "other"), after_ms=5)
-    assert driver.machine.registry_logins() == [
-        RegistryLogin("a.example", "me", "secret", first_ms + 10),
-        RegistryLogin("b.example", "me", "other", first_ms + 10),
-    ]
-    assert driver.run_one(c.RemoveRegistryLogin("a.example")) == Applied(1)
-    assert driver.run_one(c.RemoveRegistryLogin("a.example")) == Applied(0, 1)
-    assert [login.registry for login in driver.machine.registry_logins()] == ["b.example"]
 
 
 def test_projects_have_logins_of_their_own() -> None:
@@ -62,28 +41,7 @@ def test_each_project_and_the_cluster_have_a_limit_of_logins() -> None:
 
     results = [add("a", number) for number in range(PROJECT_LOGINS_MAX + 1)]
     assert [isinstance(each, Refused) for each in results] == [False] * PROJECT_LOGINS_MAX + [True]
-    assert add("b", 0) == Applied(1)
-    assert {add("", number) for number in range(LOGINS_MAX)} == {Applied(1)}
+    assert add("b", 0) == Applied()
+    assert {add("", number) for number in range(LOGINS_MAX)} == {Applied()}
     assert isinstance(add("", LOGINS_MAX), Refused)
-    assert driver.run_one(set_login("r0", "new")) == Applied(1)
-
-
-def test_snapshots_have_the_passwords_but_backups_and_logs_do_not() -> None:
-    replica = Replica()
-    of_project = RegistryLogin("b.example", "me", "hunter2", project="evals")
-    items = (
-        CreateProject("r-1", "evals", NO_QUOTA, 1),
-        set_login("b.example", "hunter2"),
-        c.SetRegistryLogin(of_project),
-    )
-    assert "hunter2" not in repr(items), "commands can get into a log"
-    replica.apply(1, c.encode(c.Proposal(1, items)))
-    snapshot = b"".join(encode_snapshot(replica.machine.snapshot_view()))
-    restored = Machine.from_snapshot([snapshot])
-    for project in ("", "evals"):
-        assert restored.registry_logins(project) == replica.machine.registry_logins(project) != []
-    assert restored.digest() == replica.machine.digest()
-    backup = b"".join(replica.backup())
-    assert b"hunter2" not in backup
-    machine = Machine.from_snapshot([backup])
-    assert machine.registry_logins() == machine.registry_logins("evals") == []
+    assert driver.run_one(set_login("r0", "new")) == Applied()

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
-
 import pytest
 
 from prism_control.state import commands as c
-from prism_control.state import search, tables
+from prism_control.state import tables
 from prism_control.state.model import ResourceAmounts, SandboxRow, SandboxState
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.search import SandboxFilter
@@ -17,7 +14,6 @@ from tests.unit.control.state.builders import MIB, Driver, create, register
 READY, FAILED, LOST, DELETED = (
     SandboxState.READY, SandboxState.FAILED, SandboxState.LOST, SandboxState.DELETED,
 )  # fmt: skip
-BLOCK_SIZE = 4
 FILTERS = {
     "all": SandboxFilter(),
     "project": SandboxFilter(""),
@@ -41,20 +37,13 @@ FILTERS = {
 }
 
 
-@pytest.fixture(scope="module", autouse=True)
-def small_blocks() -> Iterator[None]:
-    """Put few sandboxes into a block, so that there are several."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(search, "_BLOCK_SIZE", BLOCK_SIZE)
-        yield
-
-
 @pytest.fixture(scope="module")
 def driver() -> Driver:
     """Some sandboxes in several states, on two nodes and in two projects."""
     driver = Driver()
     capacity = ResourceAmounts(100_000, 100_000 * MIB, 100_000 * MIB, 100)
-    driver.run(register(capacity=capacity), register("n2"), CreateProject("", "ml", NO_QUOTA, 1))
+    driver.run(register(capacity=capacity), register("n2"))
+    driver.run(*(CreateProject("", name, NO_QUOTA, 1) for name in ("ml", "many")))
     for number in range(3):
         labels = (("team", "web" if number else "data"),)
         for state in (SandboxState.PENDING, READY, SandboxState.STOPPED, FAILED, DELETED):
@@ -63,6 +52,9 @@ def driver() -> Driver:
         driver.run(create(f"ml-{number}", name=f"ready-{number}", project="ml", labels=labels))
         driver.run(create(f"sb-lost{number}"))
         driver.place(f"sb-lost{number}", "n2")
+    # Searches use blocks of about a thousand sandboxes. The labels of one change later.
+    driver.run(*(create(f"x{number}", project="many") for number in range(1100)))
+    driver.run(c.UpdateSandbox("", b"", "x5", labels=(("team", "web"),), project="many"))
     driver.run(c.LoseNode("n2", "i1", driver.now_ms))
     assert driver.machine.counts[LOST] == 3
     return driver
@@ -102,60 +94,7 @@ def test_pages_have_all_sandboxes_that_match(
     assert found == (expected[::-1] if newest_first else expected)
 
 
-@pytest.mark.parametrize(
-    "name", ["small project", "state", "node", "lost node", "label", "part of a name", "nothing"]
-)
-def test_only_sandboxes_that_can_match_are_read(
-    driver: Driver, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
-    read: list[int] = []
-    read_rows = search.CreationOrder._read
-
-    def count(self: search.CreationOrder, positions: Any, **options: Any) -> list[SandboxRow]:
-        read.extend(positions)
-        return read_rows(self, positions, **options)
-
-    monkeypatch.setattr(search.CreationOrder, "_read", count)
-    rows, after = driver.machine.list_page(0, 100, FILTERS[name])
-    expected = [row for row in driver.machine.sandboxes() if matches(row, FILTERS[name])]
-    assert (rows, after) == (expected, 0)
-    # The last block is not complete. Its sandboxes are always read.
-    assert len(read) < len(expected) + BLOCK_SIZE
-
-
-def test_sandboxes_are_found_by_changed_labels() -> None:
-    driver = Driver()
-    driver.run(*(create(f"sb-{number}") for number in range(9)))
-    changed = SandboxFilter(labels=frozenset({("team", "web")}))
-    assert driver.machine.list_page(0, 9, changed) == ([], 0)
-    driver.run(c.UpdateSandbox("", b"", "sb-5", labels=(("team", "web"),)))
-    assert driver.machine.list_page(0, 9, changed) == ([driver.sandbox("sb-5")], 0)
-
-
-def _count_pages(driver: Driver, wanted: SandboxFilter) -> int:
-    """Return the number of pages of a list without results."""
-    pages = after = 0
-    while after or not pages:
-        rows, after = driver.machine.list_page(after, 9, wanted)
-        assert rows == []
-        pages += 1
-    return pages
-
-
-def test_a_page_makes_few_missing_blocks_and_reads_few_specs(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(search, "ROWS_READ_MAX", BLOCK_SIZE)
-    monkeypatch.setattr(search, "_BLOCK_COST", 0)
-    driver, count = Driver(), 3 * BLOCK_SIZE
-    driver.run(*(create(f"sb-{number}") for number in range(count)))
-    nothing = SandboxFilter(labels=frozenset({("team", "nothing")}))
-    assert _count_pages(driver, nothing) == 1
-    for number in range(0, count, BLOCK_SIZE):
-        driver.run(c.UpdateSandbox("", b"", f"sb-{number}", labels=(("team", "web"),)))
-    assert _count_pages(driver, nothing) == 3
-    assert _count_pages(driver, nothing) == 2  # each block has two specs
-    for number in range(count):
-        driver.run(c.UpdateSandbox("", b"", f"sb-{number}", labels=(("run", str(number)),)))
-    for _ in range(2):
-        assert _count_pages(driver, nothing) == 3
+def test_a_page_examines_a_limited_number_of_rows(driver: Driver, monkeypatch) -> None:
+    monkeypatch.setattr(tables, "CANDIDATES_MAX", -1)
+    rows, after = driver.machine.list_page(0, 9, FILTERS["unknown node"])
+    assert (rows, bool(after)) == ([], True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from prism_control.driver.replica import Replica
 from prism_control.state import commands as c
-from prism_control.state.events import SecretChanged
 from prism_control.state.machine import Machine
 from prism_control.state.model import RegistryLogin, SecretUse
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
@@ -18,8 +17,7 @@ from prism_control.state.secrets import (
     RemoveSecret,
     SecretRow,
 )
-from prism_control.state.snapshot import encode_snapshot
-from tests.unit.control.state.builders import Driver, create
+from tests.unit.control.state.builders import Driver, create, restored
 
 
 def put(name: str, value: str = "hunter2", *, replace: bool = False) -> PutSecret:
@@ -31,19 +29,6 @@ def kind_of(result: object) -> RefusalKind:
     return result.kind
 
 
-def test_secret_is_stored_replaced_and_removed() -> None:
-    driver = Driver()
-    assert driver.run_one(put("KEY")) == Applied(1)
-    assert driver.events == [SecretChanged("KEY", driver.machine.revision)]
-    assert driver.run_one(put("KEY")) == Applied(0)
-    assert kind_of(driver.run_one(put("KEY", "other"))) is RefusalKind.ALREADY_EXISTS
-    assert driver.run_one(put("KEY", "other", replace=True)) == Applied(1)
-    assert [each.value for each in driver.machine.secrets()] == ["other"]
-    assert driver.run_one(RemoveSecret("KEY")) == Applied(1)
-    assert driver.run_one(RemoveSecret("KEY")) == Applied(0, 1)
-    assert driver.machine.secrets() == []
-
-
 def test_sandbox_needs_its_secrets_and_keeps_them() -> None:
     driver = Driver()
     command = create("sb-1", secrets=(SecretUse("KEY", "TOKEN"),))
@@ -53,7 +38,7 @@ def test_sandbox_needs_its_secrets_and_keeps_them() -> None:
     assert isinstance(driver.run_one(command), Ok)
     assert kind_of(driver.run_one(RemoveSecret("KEY"))) is RefusalKind.WRONG_STATE
     driver.run(c.DeleteSandbox("", b"", "sb-2"))
-    assert driver.run_one(RemoveSecret("KEY")) == Applied(1)
+    assert driver.run_one(RemoveSecret("KEY")) == Applied()
 
 
 def test_a_project_has_its_own_secrets() -> None:
@@ -67,29 +52,29 @@ def test_a_project_has_its_own_secrets() -> None:
     assert [each.name for each in driver.machine.secrets()] == ["KEY"]
 
 
-def test_snapshots_have_the_values_but_backups_and_logs_do_not() -> None:
-    replica = Replica()
-    proposal = c.Proposal(1, (put("KEY"),))
-    assert "hunter2" not in repr(proposal)
-    replica.apply(1, c.encode(proposal))
-    restored = Machine.from_snapshot(encode_snapshot(replica.machine.snapshot_view()))
-    assert restored.secrets() == replica.machine.secrets()
-    assert restored.secrets()[0].value == "hunter2"
-    assert restored.digest() == replica.machine.digest()
-    backup = b"".join(replica.backup())
-    assert b"hunter2" not in backup
-    assert [each.value for each in Machine.from_snapshot([backup]).secrets()] == [""]
+def test_a_secret_is_replaced_only_on_request() -> None:
+    driver = Driver()
+    assert driver.run(put("KEY"), put("KEY")) == (Applied(), Applied())
+    assert kind_of(driver.run_one(put("KEY", "other"))) is RefusalKind.ALREADY_EXISTS
+    driver.run(put("KEY", "other", replace=True))
+    assert [each.value for each in driver.machine.secrets()] == ["other"]
 
 
-def test_encrypted_texts_are_in_backups() -> None:
+def test_snapshots_have_all_texts_but_backups_only_encrypted_ones_and_logs_none() -> None:
     replica, encrypted = Replica(), ENCRYPTED + "xyz"
-    login = c.SetRegistryLogin(RegistryLogin("ghcr.io", "me", encrypted))
-    plain = c.SetRegistryLogin(RegistryLogin("quay.io", "me", "hunter2"))
-    items = (put("KEY", encrypted), login, plain)
+    texts = {"a": "hunter2", "b": encrypted}
+    items = (
+        *(put(name, text) for name, text in texts.items()),
+        *(c.SetRegistryLogin(RegistryLogin(name, "me", text)) for name, text in texts.items()),
+        put(TICKET_KEY),
+    )
+    assert "hunter2" not in repr(items), "commands can get into a log"
     replica.apply(1, c.encode(c.Proposal(1, items)))
-    restored = Machine.from_snapshot(replica.backup())
-    assert [each.value for each in restored.secrets()] == [encrypted]
-    assert [each.password for each in restored.registry_logins()] == [encrypted]
+    assert restored(replica.machine).ticket_key == b"hunter2"
+    assert b"hunter2" not in b"".join(replica.backup())
+    backup = Machine.from_snapshot(replica.backup())
+    assert (backup.secret("a").value, backup.secret("b").value) == ("", encrypted)
+    assert [each.password for each in backup.registry_logins()] == [encrypted]
 
 
 def test_another_encryption_does_not_undo_a_change() -> None:
@@ -98,29 +83,18 @@ def test_another_encryption_does_not_undo_a_change() -> None:
     updated_ms = driver.now_ms
     again = ReencryptSecret("KEY", "", updated_ms, "new")
     login = ReencryptSecret("", "ghcr.io", updated_ms, "new")
-    assert driver.run(again, login, after_ms=5) == (Applied(1), Applied(1))
+    driver.run(again, login, after_ms=5)
     assert driver.machine.secrets()[0] == SecretRow("KEY", "new", updated_ms)
     driver.run(
         put("KEY", "changed", replace=True),
         c.SetRegistryLogin(RegistryLogin("ghcr.io", "me", "changed")),
         after_ms=5,
     )
-    assert driver.run(again, login) == (Applied(0), Applied(0))
+    driver.run(again, login)
     assert driver.machine.secrets()[0].value == "changed"
     assert driver.machine.registry_logins()[0].password == "changed"
-    driver.run(RemoveSecret("KEY"), c.RemoveRegistryLogin("ghcr.io"))
-    assert driver.run(again, login) == (Applied(0), Applied(0))
-
-
-def test_the_key_for_tickets_is_in_no_backup_and_needs_no_room() -> None:
-    replica = Replica()
-    keys = (put(f"K{number}") for number in range(SECRETS_MAX))
-    replica.apply(1, c.encode(c.Proposal(1, tuple(keys))))
-    assert replica.machine.ticket_key == b""
-    replica.apply(2, c.encode(c.Proposal(1, (put(TICKET_KEY), put(TICKET_KEY, "other")))))
-    assert replica.machine.ticket_key == b"hunter2"
-    restored = Machine.from_snapshot(replica.backup())
-    assert restored.ticket_key == b""
+    driver.run(RemoveSecret("KEY"), c.RemoveRegistryLogin("ghcr.io"), again, login)
+    assert driver.machine.secrets() == driver.machine.registry_logins() == []
 
 
 def test_the_hosts_of_a_secret_cannot_change_while_a_sandbox_uses_it() -> None:
@@ -134,6 +108,6 @@ def test_the_hosts_of_a_secret_cannot_change_while_a_sandbox_uses_it() -> None:
     assert isinstance(driver.run_one(command), Ok)
     assert kind_of(driver.run_one(put("KEY", replace=True))) is RefusalKind.WRONG_STATE
     other = SecretRow("KEY", "other", hosts=("api.example.org",), header="X-Key: {}")
-    assert driver.run_one(PutSecret(other, replace=True)) == Applied(1)
+    assert driver.run_one(PutSecret(other, replace=True)) == Applied()
     driver.run(c.DeleteSandbox("", b"", "sb-2"))
-    assert driver.run_one(put("KEY", replace=True)) == Applied(1)
+    assert driver.run_one(put("KEY", replace=True)) == Applied()

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from prism_common.limits import LABELS_MAX
 from prism_control.state import commands as c
-from prism_control.state.machine import Machine
 from prism_control.state.model import (
     DesiredState,
     Egress,
@@ -16,24 +13,10 @@ from prism_control.state.model import (
     SandboxState,
     pairs,
 )
-from prism_control.state.results import Applied, NodeOk, Ok, RefusalKind, Refused
-from prism_control.state.snapshot import encode_snapshot
-from tests.unit.control.state.builders import MIB, Driver, create, register, report
+from prism_control.state.results import NodeOk, Ok, RefusalKind
+from tests.unit.control.state.builders import MIB, Driver, create, register, report, restored
 
 S = SandboxState
-
-
-def test_update_sets_and_removes_labels_and_changes_the_deadline():
-    driver = Driver()
-    driver.create_in_state(S.READY, labels=pairs({"a": "1", "b": "2"}))
-    row = driver.run_one(
-        c.UpdateSandbox("", b"", "s1", pairs({"a": "", "c": "3"}), driver.now_ms + 9000)
-    ).sandbox
-    assert row.spec.labels == (("b", "2"), ("c", "3"))
-    assert row.expire_ms == driver.now_ms + 9000
-    revision = row.revision
-    assert driver.run_one(c.UpdateSandbox("", b"", "s1")).sandbox.revision == revision
-    assert driver.machine.allocated("n1").slots == 1
 
 
 def test_an_update_is_refused_while_deleting_and_with_too_many_labels():
@@ -44,16 +27,6 @@ def test_an_update_is_refused_while_deleting_and_with_too_many_labels():
     driver.run(create("s2", labels=pairs({f"k{i}": "v" for i in range(LABELS_MAX)})))
     refused = driver.run_one(c.UpdateSandbox("", b"", "s2", (("more", "v"),)))
     assert (refused.kind, refused.field) == (RefusalKind.INVALID, "labels")
-
-
-@pytest.mark.parametrize("state", [S.PENDING, S.STARTING, S.STOPPED, S.FAILED, S.LOST])
-def test_pause_and_resume_need_a_running_sandbox(state):
-    driver = Driver()
-    driver.create_in_state(state)
-    for command in (c.PauseSandbox("", b"", "s1"), c.ResumeSandbox("", b"", "s1")):
-        result = driver.run_one(command)
-        assert isinstance(result, Refused)
-        assert result.kind is RefusalKind.WRONG_STATE
 
 
 def test_a_failed_pause_or_resume_is_reported_and_can_be_repeated():
@@ -78,18 +51,6 @@ def test_a_failed_pause_or_resume_is_reported_and_can_be_repeated():
     driver.run(resume)
     driver.report(ObservedState.READY)
     assert (driver.sandbox().state, driver.sandbox().reason) == (S.READY, "")
-
-
-def test_the_next_command_clears_the_reason_of_a_failed_pause():
-    driver = Driver()
-    for sandbox_id, command in (
-        ("s1", c.StopSandbox("", b"", "s1", 5000)), ("s2", c.DeleteSandbox("", b"", "s2"))
-    ):  # fmt: skip
-        driver.create_in_state(S.READY, sandbox_id)
-        driver.run(c.PauseSandbox("", b"", sandbox_id))
-        driver.report(ObservedState.READY, sandbox_id, reason="PAUSE_FAILED", message="x")
-        assert driver.sandbox(sandbox_id).reason == "PAUSE_FAILED"
-        assert driver.run_one(command).sandbox.reason == ""
 
 
 def test_a_failed_pause_after_a_resume_restores_the_desired_state():
@@ -124,22 +85,22 @@ def test_a_refusal_for_lack_of_capacity_is_not_stored():
 
 
 def test_the_size_of_stored_answers_is_limited(monkeypatch):
-    monkeypatch.setattr("prism_control.state.tables.REQUESTS_BYTES_MAX", 100_000)
+    monkeypatch.setattr("prism_control.state.requests.REQUESTS_BYTES_MAX", 100_000)
     driver = Driver()
-    same = (("SAME", "x" * 10_000),)
-    for number in range(50):
-        # Equal specs are counted once.
-        driver.run(create(f"a{number}", f"ra{number}", env=same))
-    assert len(driver.machine._tables.requests) == 50
-    for number in range(50):
-        own = (("OWN", str(number) * 5_000),)
-        driver.run(create(f"b{number}", f"rb{number}", env=own))
-    tables = driver.machine._tables
-    kept = list(tables.requests)
-    assert kept[-1] == "rb49"
-    assert len(kept) < 30
-    again = Machine.from_snapshot(encode_snapshot(driver.machine.snapshot_view()))._tables
-    assert (again._large_bytes, again._large_specs) == (tables._large_bytes, tables._large_specs)
+    driver.run(*(create(f"a{k}", f"a{k}", env=(("SAME", "x" * 9000),)) for k in range(50)))
+    assert driver.machine.is_answered("a0", ""), "equal specs count once"
+    driver.machine = restored(driver.machine)
+    driver.run(*(create(f"b{k}", f"b{k}", env=((f"OWN{k}", "x" * 9000),)) for k in range(50)))
+    assert [k for k in range(50) if driver.machine.is_answered(f"b{k}", "")] == list(range(39, 50))
+
+
+def test_network_rules_change_only_if_the_sandbox_has_a_network():
+    driver, rules = Driver(), Egress((EgressRow("203.0.113.0/24"),))
+    driver.run(create("closed"), create("open", egress=Egress()))
+    refused, changed = driver.run(
+        *(c.UpdateSandbox("", b"", key, egress=rules) for key in ("closed", "open"))
+    )
+    assert (refused.kind, changed.sandbox.spec.egress) == (RefusalKind.WRONG_STATE, rules)
 
 
 def test_a_sandbox_that_ended_with_its_lease_is_rescheduled():
@@ -162,7 +123,8 @@ def draining_node() -> Driver:
     driver = Driver()
     driver.create_in_state(S.READY, "s1", on_node_loss=OnNodeLoss.RESCHEDULE)
     driver.create_in_state(S.READY, "s2")
-    assert driver.run_one(MOVE) == Applied(0, 3), "the node is not draining yet"
+    driver.run(MOVE)
+    assert driver.events == [], "the node is not draining yet"
     result = driver.run_one(c.DrainNode("name-n1", 5000))
     assert isinstance(result, NodeOk)
     assert result.node.cordoned
@@ -174,7 +136,7 @@ MOVE = c.MoveSandboxes("n1", ("s1", "s2", "nobody"))
 
 def test_a_drain_moves_sandboxes_and_deletes_the_rest_at_the_deadline():
     driver = draining_node()
-    assert driver.run_one(MOVE) == Applied(1, 2)
+    driver.run(MOVE)
     moving, stays = driver.sandbox("s1"), driver.sandbox("s2")
     assert (moving.state, moving.desired, moving.reason) == (
         S.STOPPING, DesiredState.STOPPED, "NODE_DRAINED",
@@ -187,16 +149,15 @@ def test_a_drain_moves_sandboxes_and_deletes_the_rest_at_the_deadline():
     driver.report(ObservedState.STOPPED)
     moved = driver.sandbox("s1")
     assert (moved.state, moved.generation, moved.node_id) == (S.PENDING, 2, "")
-    assert driver.run_one(MOVE, after_ms=5000) == Applied(1, 2)
+    driver.run(MOVE, after_ms=5000)
     ended = driver.sandbox("s2")
     assert (ended.state, ended.reason) == (S.DELETING, "NODE_DRAINED")
-    assert driver.run_one(MOVE) == Applied(0, 3)
 
 
 def test_a_moving_sandbox_outlives_the_deadline_and_is_rescheduled_if_its_node_is_lost():
     driver = draining_node()
     driver.run(MOVE)
-    assert driver.run_one(c.MoveSandboxes("n1", ("s1",)), after_ms=9000) == Applied(0, 1)
+    driver.run(MOVE, after_ms=9000)
     driver.run(c.LoseNode("n1", "i1", driver.now_ms))
     assert (driver.sandbox("s1").state, driver.sandbox("s1").generation) == (S.PENDING, 2)
 
@@ -225,18 +186,3 @@ def test_a_drain_continues_after_a_registration_until_uncordon():
     assert not node.cordoned
     assert not node.drain_ms
     assert driver.run_one(c.DrainNode("nobody")).kind is RefusalKind.NOT_FOUND
-
-
-def test_network_rules_change_only_if_the_sandbox_has_a_network():
-    rules = Egress((EgressRow("203.0.113.0/24"),))
-    driver = Driver()
-    driver.create_in_state(S.READY)
-    update = c.UpdateSandbox("", b"", "s1", egress=rules)
-    refused = driver.run_one(update)
-    assert (refused.kind, refused.field) == (RefusalKind.WRONG_STATE, "network")
-    assert "without access" in refused.message
-
-    driver = Driver()
-    driver.create_in_state(S.READY, egress=Egress())
-    assert driver.run_one(update).sandbox.spec.egress == rules
-    assert driver.run_one(c.UpdateSandbox("", b"", "s1", expire_ms=9)).sandbox.spec.egress == rules

@@ -6,9 +6,8 @@ from prism_control.driver.replica import Replica
 from prism_control.state import commands as c
 from prism_control.state.machine import Machine
 from prism_control.state.results import Applied, Refused
-from prism_control.state.snapshot import encode_snapshot
 from prism_control.state.tokens import PutToken, RemoveToken, TokenRow
-from tests.unit.control.state.builders import Driver
+from tests.unit.control.state.builders import Driver, restored
 
 OPERATOR, USER = 4, 2
 
@@ -21,25 +20,24 @@ def test_first_token_must_be_an_operators() -> None:
     driver = Driver()
     assert isinstance(driver.run_one(put("a", USER)), Refused)
     assert not driver.machine.tokens.required
-    assert driver.run_one(put("a")) == Applied(1)
+    assert driver.run_one(put("a")) == Applied()
     assert driver.machine.tokens.required
-    assert driver.run_one(put("b", USER)) == Applied(1)
+    assert driver.run_one(put("b", USER)) == Applied()
 
 
 def test_tokens_stay_required_when_the_last_one_is_removed() -> None:
     driver = Driver()
     driver.run(put("a"))
-    assert driver.run_one(RemoveToken("tk-a")) == Applied(1)
-    assert driver.run_one(RemoveToken("tk-a")) == Applied(0, 1)
+    assert driver.run_one(RemoveToken("tk-a")) == Applied()
     assert driver.machine.tokens.required
     assert driver.machine.tokens.by_digest == {}
-    assert Machine.from_snapshot(encode_snapshot(driver.machine.snapshot_view())).tokens.required
+    assert restored(driver.machine).tokens.required
 
 
 def test_rotation_replaces_the_secret_and_does_not_bring_a_removed_token_back() -> None:
     driver = Driver()
     driver.run(put("a"), put("b"))
-    assert driver.run_one(put("a", secret=b"new", rotate=True)) == Applied(1)
+    assert driver.run_one(put("a", secret=b"new", rotate=True)) == Applied()
     assert set(driver.machine.tokens.by_digest) == {b"new", b"b"}
     driver.run(RemoveToken("tk-a"))
     assert isinstance(driver.run_one(put("a", secret=b"newer", rotate=True)), Refused)
@@ -58,7 +56,7 @@ def test_names_are_unique_and_the_number_of_tokens_is_limited(monkeypatch) -> No
 def test_snapshots_and_backups_have_the_tokens() -> None:
     replica = Replica()
     replica.apply(1, c.encode(c.Proposal(1, (put("a"),))))
-    restored = Machine.from_snapshot(replica.backup())
-    assert restored.tokens.rows == replica.machine.tokens.rows != {}
-    assert restored.tokens.by_digest == replica.machine.tokens.by_digest
-    assert restored.digest() == replica.machine.digest()
+    copy = Machine.from_snapshot(replica.backup())
+    assert copy.tokens.rows == replica.machine.tokens.rows != {}
+    assert copy.tokens.by_digest == replica.machine.tokens.by_digest
+    assert copy.snapshot_view() == replica.machine.snapshot_view()

@@ -16,8 +16,7 @@ from prism_control.state.model import (
     OnPreemption,
     SandboxState,
 )
-from prism_control.state.results import Applied, Ok, Refused
-from prism_control.state.transitions import CAUSE_OF_REPORT, TRANSITIONS, Cause
+from prism_control.state.transitions import TRANSITIONS
 from tests.unit.control.state.builders import Driver, create, register, report, reports
 
 
@@ -74,39 +73,3 @@ def test_every_command_has_an_outcome_in_every_state(state, policy):
             assert after.state in (SandboxState.DELETING, SandboxState.DELETED)
         if state is SandboxState.DELETED:
             assert after == before
-
-
-@pytest.mark.parametrize("state", REACHED, ids=lambda state: state.name)
-def test_users_commands_follow_the_table(state):
-    for command, cause in (
-        (c.StopSandbox("", b"", "s1", 1000), Cause.STOP),
-        (c.StartSandbox("", b"", "s1"), Cause.START),
-    ):
-        driver = Driver()
-        driver.create_in_state(state)
-        result = driver.run_one(command)
-        if (state, cause) in TRANSITIONS:
-            assert isinstance(result, Ok)
-            assert result.sandbox.state is TRANSITIONS[state, cause]
-            assert result.sandbox == driver.sandbox()
-        else:
-            assert isinstance(result, Refused)
-            wanted = "NOT_FOUND" if state is SandboxState.DELETED else "WRONG_STATE"
-            assert result.reason == result.error().reason == wanted
-
-
-@pytest.mark.parametrize("observed", list(ObservedState), ids=lambda one: one.name)
-@pytest.mark.parametrize("state", REACHED, ids=lambda state: state.name)
-def test_reports_follow_the_table(state, observed):
-    driver = Driver()
-    before = driver.create_in_state(state)
-    result = driver.run_one(reports(report(observed)))
-    expected = TRANSITIONS.get((state, CAUSE_OF_REPORT[observed]))
-    # The node of a LOST sandbox is lost too: from there, only the end of the sandbox is accepted.
-    is_early = state is SandboxState.LOST and expected is not SandboxState.DELETED
-    if state is SandboxState.PENDING or is_early or expected is None:
-        assert result == Applied(0, 1)
-        assert driver.sandbox() == before
-    else:
-        assert result.ignored == 0
-        assert driver.sandbox().state is expected

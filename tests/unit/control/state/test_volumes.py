@@ -5,13 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from prism_control.state import commands as c
-from prism_control.state.machine import Machine
 from prism_control.state.model import OnNodeLoss, SandboxState, VolumeMount
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject, Quota
 from prism_control.state.results import Applied, Assigned, RefusalKind, Refused
-from prism_control.state.snapshot import encode_snapshot
 from prism_control.state.volumes import CreateVolume, RemoveVolume, VolumeRow
-from tests.unit.control.state.builders import Driver, create, register
+from tests.unit.control.state.builders import Driver, create, register, restored
 
 SIZE = 1 << 30
 
@@ -37,8 +35,8 @@ def refusal(result: Any) -> tuple[RefusalKind, str]:
 
 def test_creating_a_volume_twice_needs_the_same_size() -> None:
     driver = Driver()
-    assert driver.run_one(create_volume("data")) == Applied(1)
-    assert driver.run_one(CreateVolume("data", "vol-2", SIZE)) == Applied(0)
+    assert driver.run_one(create_volume("data")) == Applied()
+    assert driver.run_one(CreateVolume("data", "vol-2", SIZE)) == Applied()
     assert refusal(driver.run_one(create_volume("data", 2 * SIZE)))[0] is RefusalKind.ALREADY_EXISTS
     assert driver.machine.volumes() == [VolumeRow("data", "vol-data", SIZE, driver.now_ms)]
 
@@ -80,17 +78,7 @@ def test_a_volume_is_removed_only_when_no_sandbox_uses_it() -> None:
     driver.run(c.DeleteSandbox("", b"", "s2"), c.DeleteSandbox("", b"", "s1"))
     assert "used by name-s1:" in refusal(driver.run_one(RemoveVolume("data")))[1]
     driver.run(c.LoseNode("n1", "i1", 0))
-    assert driver.run_one(RemoveVolume("data")) == Applied(1)
-    assert driver.run_one(RemoveVolume("data")) == Applied(0, 1)
-
-
-def test_snapshots_have_the_volumes_and_their_users() -> None:
-    driver = Driver()
-    driver.run(create("s1", volumes=mounts("data")))
-    chunks = list(encode_snapshot(driver.machine.snapshot_view()))
-    restored = Machine.from_snapshot(chunks)
-    assert restored.volumes() == driver.machine.volumes() != []
-    assert [row.id for row in restored.sandboxes_with("data")] == ["s1"]
+    assert driver.run_one(RemoveVolume("data")) == Applied()
 
 
 def test_projects_have_their_own_volumes_which_must_be_removed_first() -> None:
@@ -99,7 +87,7 @@ def test_projects_have_their_own_volumes_which_must_be_removed_first() -> None:
     driver.run(CreateProject("", "p", NO_QUOTA, 1), create_volume("data"), create_volume("p/data"))
     kind, message = refusal(driver.run_one(DeleteProject("p")))
     assert (kind, "has 1 volume: remove it first" in message) == (RefusalKind.WRONG_STATE, True)
-    assert driver.run(RemoveVolume("p/data"), DeleteProject("p")) == (Applied(1), Applied(1))
+    assert driver.run(RemoveVolume("p/data"), DeleteProject("p")) == (Applied(), Applied())
     assert [row.name for row in driver.machine.volumes()] == ["data"]
 
 
@@ -121,9 +109,7 @@ def test_volumes_count_towards_the_quota_of_their_project() -> None:
     )  # fmt: skip
     waiting = create("s3", project="p", volumes=mounts("p/c"), disk_bytes=SIZE)
     assert driver.machine.quota_refusal("p", waiting.spec) is not None
-    restored = Machine.from_snapshot(list(encode_snapshot(driver.machine.snapshot_view())))
-    assert restored.used_by_project("p") == driver.machine.used_by_project("p")
-    assert restored.used_by_project("p").volumes == 2
+    assert restored(driver.machine).used_by_project("p").volumes == 2
     driver.run(RemoveVolume("p/a"))
     assert isinstance(driver.run_one(create_volume("p/c")), Applied)
 

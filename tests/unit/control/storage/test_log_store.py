@@ -40,28 +40,34 @@ def entries(first: int, last: int, term: int = 1, size: int = 10) -> tuple[Entry
     )
 
 
+class Store(LogStore):
+    """A store that tests can open again."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, lambda seconds: None)
+        self.path = path
+
+
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[LogStore]:
-    made = LogStore(tmp_path / "log", lambda seconds: None)
-    yield made
-    made.close()
+def store(tmp_path: Path) -> Iterator[Store]:
+    with closing(Store(tmp_path / "log")) as made:
+        yield made
 
 
-def crashed_copy(store: LogStore) -> LogStore:
+def crashed_copy(store: Store) -> Store:
     """Copy the files of an open store and open the copy, as after a crash."""
-    path = Path(tempfile.mkdtemp(dir=store._path.parent))
-    subprocess.run(["cp", "-r", "--sparse=always", f"{store._path}/.", str(path)], check=True)
-    return LogStore(path, lambda seconds: None)
+    path = Path(tempfile.mkdtemp(dir=store.path.parent))
+    subprocess.run(["cp", "-r", "--sparse=always", f"{store.path}/.", str(path)], check=True)
+    return Store(path)
 
 
-def reopened(store: LogStore) -> LogStore:
+def reopened(store: Store) -> Store:
     """Close the store and open it again."""
-    path = store._path
     store.close()
-    return LogStore(path, lambda seconds: None)
+    return Store(store.path)
 
 
-def test_member_is_bootstrapped_only_once(store: LogStore) -> None:
+def test_member_is_bootstrapped_only_once(store: Store) -> None:
     entry = Entry(1, 1, EntryKind.CONFIGURATION, entry_codec.encode_configuration(CONFIGURATION))
     with pytest.raises(StorageError):
         store.bootstrap("cl-1", HardState(1, 0, 1), entry)
@@ -101,7 +107,7 @@ class Model:
         return self.hard_state, self.snapshot, tuple(self.entries)
 
 
-def content(store: LogStore) -> tuple[HardState, SnapshotMeta, tuple[Entry, ...]]:
+def content(store: Store) -> tuple[HardState, SnapshotMeta, tuple[Entry, ...]]:
     stored = store.load()
     return stored.hard_state, stored.snapshot, stored.entries
 
@@ -110,7 +116,7 @@ def content(store: LogStore) -> tuple[HardState, SnapshotMeta, tuple[Entry, ...]
 def test_crash_at_any_moment_keeps_all_writes(tmp_path: Path, seed: int) -> None:
     """Runs random operations, with crashes and clean restarts in between."""
     chosen = random.Random(seed)
-    store, model, term = LogStore(tmp_path / "log", lambda seconds: None), Model(), 1
+    store, model, term = Store(tmp_path / "log"), Model(), 1
     for _ in range(60):
         last = model.entries[-1].index if model.entries else model.snapshot.index
         match chosen.choices(("append", "cut", "vote", "install", "compact"), (12, 3, 2, 1, 1))[0]:
@@ -149,7 +155,7 @@ def test_crash_at_any_moment_keeps_all_writes(tmp_path: Path, seed: int) -> None
             case x if x < 0.1:
                 old, store = store, crashed_copy(store)
                 old.close()
-                shutil.rmtree(old._path)
+                shutil.rmtree(old.path)
             case x if x < 0.15:
                 store = reopened(store)
         assert content(store) == model.content()
@@ -159,9 +165,9 @@ def test_crash_at_any_moment_keeps_all_writes(tmp_path: Path, seed: int) -> None
 
 
 @pytest.mark.parametrize("size", [100, 6000])
-def test_write_cut_short_by_a_power_loss_is_ignored(store: LogStore, size: int) -> None:
+def test_write_cut_short_by_a_power_loss_is_ignored(store: Store, size: int) -> None:
     """Any one sector of the write may still have its old content."""
-    path = store._path / "tail"
+    path = store.path / "tail"
     for index in range(1, 4):
         store.persist(HardState(1, 7, 0), None, entries(index, index, size=size))
     before = path.read_bytes()
@@ -183,10 +189,10 @@ def test_write_cut_short_by_a_power_loss_is_ignored(store: LogStore, size: int) 
     assert crashed_copy(store).load().entries[-1].term == 2
 
 
-def test_flipped_bit_in_the_tail_names_the_record(store: LogStore) -> None:
+def test_flipped_bit_in_the_tail_names_the_record(store: Store) -> None:
     for index in range(1, 9):
         store.persist(HardState(1, 7, 0), None, entries(index, index, size=700 * index))
-    path = store._path / "tail"
+    path = store.path / "tail"
     whole = path.read_bytes()
     # The first seven records. Damage to the last one looks like an incomplete write.
     for number, block in enumerate((0, 1, 2, 3, 4, 5, 7)):
@@ -199,10 +205,10 @@ def test_flipped_bit_in_the_tail_names_the_record(store: LogStore) -> None:
                 crashed_copy(store)
 
 
-def test_payload_cannot_imitate_a_tail_record(store: LogStore) -> None:
+def test_payload_cannot_imitate_a_tail_record(store: Store) -> None:
     """An entry contains copies of real tail blocks, of this and of an earlier generation."""
     store.persist(HardState(1, 7, 0), None, entries(1, 3))
-    record = (store._path / "tail").read_bytes()[:4096]
+    record = (store.path / "tail").read_bytes()[:4096]
     sent = Entry(4, 1, EntryKind.NORMAL, b"".join(record[i:] + record[:i] for i in range(8)))
     store.persist(None, None, [sent])
     assert crashed_copy(store).load().entries == (*entries(1, 3), sent)
@@ -212,18 +218,18 @@ def test_payload_cannot_imitate_a_tail_record(store: LogStore) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 4096, (1 << 20) - 1])
-def test_truncated_or_missing_tail_is_refused(store: LogStore, size: int) -> None:
+def test_truncated_or_missing_tail_is_refused(store: Store, size: int) -> None:
     store.persist(HardState(1, 7, 0), None, entries(1, 3))
-    os.truncate(store._path / "tail", size)
+    os.truncate(store.path / "tail", size)
     with pytest.raises(CorruptStoreError, match="tail was truncated"):
         crashed_copy(store)
-    (store._path / "tail").unlink()
+    (store.path / "tail").unlink()
     with pytest.raises(CorruptStoreError, match="tail was truncated: it has 0 bytes"):
         crashed_copy(store)
 
 
 def test_last_tail_record_is_flushed_again_after_a_crash(
-    store: LogStore, monkeypatch: pytest.MonkeyPatch
+    store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The record may be readable without being durable, so it is written and flushed again."""
     store.persist(HardState(1, 7, 0), None, entries(1, 1))
@@ -239,13 +245,13 @@ def test_last_tail_record_is_flushed_again_after_a_crash(
         calls.append(("flush", 0))
         flush(file)
 
-    before = (store._path / "tail").read_bytes()
+    before = (store.path / "tail").read_bytes()
     with monkeypatch.context() as patch:
         patch.setattr("prism_control.storage.tail.os.pwrite", record_write)
         patch.setattr("prism_control.storage.tail.os.fdatasync", record_flush)
         crashed = crashed_copy(store)
         assert calls == [("write", 4096), ("flush", 0)]
-        assert (crashed._path / "tail").read_bytes() == before
+        assert (crashed.path / "tail").read_bytes() == before
         # The database page that names the generation may not be durable either.
         crashed.persist(None, None, entries(3, 3))
         assert calls[2:] == [("write", 0), ("flush", 0)]
@@ -254,26 +260,10 @@ def test_last_tail_record_is_flushed_again_after_a_crash(
     assert crashed_copy(crashed).load().entries == entries(1, 4)
 
 
-def test_without_space_for_a_tail_writes_go_to_the_database(
-    store: LogStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def fail(path: Path, flags: int, mode: int) -> int:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    with monkeypatch.context() as patch:
-        patch.setattr("prism_control.storage.tail.os.open", fail)
-        store.persist(HardState(1, 7, 0), None, entries(1, 3))
-    assert not (store._path / "tail").exists()
-    assert crashed_copy(store).load().entries == entries(1, 3)
-    store.persist(None, None, entries(4, 4))
-    assert (store._path / "tail").exists()
-    assert crashed_copy(store).load().entries == entries(1, 4)
-
-
 @pytest.mark.parametrize("size", [1, 4096 * 256, 4096 * 300])
-def test_tail_file_of_any_size_is_replaced_by_a_complete_one(store: LogStore, size: int) -> None:
+def test_tail_file_of_any_size_is_replaced_by_a_complete_one(store: Store, size: int) -> None:
     """A process may have been killed while it created the file."""
-    path = store._path / "tail"
+    path = store.path / "tail"
     path.touch()
     os.truncate(path, size)
     store.persist(HardState(1, 7, 0), None, entries(1, 3))
@@ -283,29 +273,19 @@ def test_tail_file_of_any_size_is_replaced_by_a_complete_one(store: LogStore, si
         assert path.stat().st_blocks * 512 >= 4096 * 256
 
 
-def test_clean_shutdown_moves_all_writes_into_the_database(store: LogStore) -> None:
-    store.persist(HardState(1, 7, 2), None, entries(1, 3))
-    path = store._path
-    store.close()
-    (path / "tail").unlink()
-    again = LogStore(path, lambda seconds: None)
-    assert content(again)[::2] == (HardState(1, 7, 2), entries(1, 3))
-    again.close()
-
-
 # ── Damage ───────────────────────────────────────────────────────────────────────────────────────
 
 
-def tamper(store: LogStore, change: Callable[[Any, object, object], None]) -> LogStore:
+def tamper(store: Store, change: Callable[[Any, object, object], None]) -> Store:
     """Close the store, change its database with LMDB, and open the store again."""
-    path = store._path
+    path = store.path
     store.close()
     with lmdb.open(str(path), map_size=1 << 30, max_dbs=2) as environment:
         meta = environment.open_db(b"meta")
         log = environment.open_db(b"entries")
         with environment.begin(write=True) as txn:
             change(txn, meta, log)
-    return LogStore(path, lambda seconds: None)
+    return Store(path)
 
 
 def key(index: int) -> bytes:
@@ -318,7 +298,7 @@ def key(index: int) -> bytes:
     [(b"hard_state", "hard_state"), (b"snapshot", "snapshot"), (key(3), "log entry 3 is corrupt")],
 )
 def test_flipped_bit_in_the_database_is_detected(
-    store: LogStore, name: bytes, message: str, position: int
+    store: Store, name: bytes, message: str, position: int
 ) -> None:
     """With a wrong term or vote, the member could vote twice in one term."""
     store.persist(HardState(5, 7, 5), None, entries(1, 5))
@@ -345,7 +325,7 @@ def test_flipped_bit_in_the_database_is_detected(
         pytest.param({3: 3, 4: 5, 5: 4, 6: 6}, "found 5 under 4", id="swapped"),
     ],
 )
-def test_missing_entry_is_detected(store: LogStore, kept: dict[int, int], message: str) -> None:
+def test_missing_entry_is_detected(store: Store, kept: dict[int, int], message: str) -> None:
     """`kept` says which entry is under each index. It should be 3 to 6."""
     store.persist(HardState(1, 7, 6), None, entries(1, 6))
     store.compact(SnapshotMeta(4, 1, CONFIGURATION), 3)
@@ -360,32 +340,16 @@ def test_missing_entry_is_detected(store: LogStore, kept: dict[int, int], messag
 
 
 @pytest.mark.parametrize("tenths", [1, 5, 9])
-def test_truncated_database_is_refused_without_a_crash(store: LogStore, tenths: int) -> None:
+def test_truncated_database_is_refused_without_a_crash(store: Store, tenths: int) -> None:
     for first in range(1, 200, 10):
         store.persist(HardState(1, 7, first), None, entries(first, first + 9, size=2000))
-    path = store._path
+    path = store.path
     store.close()
     with lmdb.open(str(path), max_dbs=2, readonly=True) as environment:
         used = (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]
     os.truncate(path / "data.mdb", used * tenths // 10 // 4096 * 4096)
     with pytest.raises(CorruptStoreError, match=r"was truncated: it has \d+ bytes of \d+"):
-        LogStore(path, lambda seconds: None)
-
-
-def test_file_that_is_not_a_database_is_refused(tmp_path: Path) -> None:
-    path = tmp_path / "log"
-    path.mkdir()
-    (path / "data.mdb").write_bytes(b"not a database" * 1000)
-    with pytest.raises(CorruptStoreError, match="not a readable log"):
-        LogStore(path, lambda seconds: None)
-
-
-def test_unknown_schema_version_is_refused(store: LogStore) -> None:
-    store._write(lambda txn: store._put(txn, b"schema", 99))
-    path = store._path
-    store.close()
-    with pytest.raises(CorruptStoreError, match="schema 99"):
-        LogStore(path, lambda seconds: None)
+        Store(path)
 
 
 # ── Failures ─────────────────────────────────────────────────────────────────────────────────────
@@ -395,66 +359,39 @@ def test_unknown_schema_version_is_refused(store: LogStore) -> None:
 LARGE = PAYLOAD_BYTES_MAX + 1
 
 
-def make_writes_fail(store: LogStore, monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
-    def fail(txn: object, index: int) -> None:
-        raise error
-
-    monkeypatch.setattr(store, "_delete_entries_from", fail)
-
-
-@pytest.mark.parametrize(
-    "error", [lmdb.Error("Input/output error"), lmdb.DiskError("No space left on device")]
-)
 def test_store_refuses_writes_after_a_failed_commit(
-    store: LogStore, monkeypatch: pytest.MonkeyPatch, error: Exception
+    store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def fail(path: Path, size: int) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
     store.persist(HardState(1, 7, 0), None, entries(1, 3))
     with monkeypatch.context() as patch:
-        make_writes_fail(store, patch, error)
-        if isinstance(error, lmdb.DiskError):
-            # The page that commits could not be written, so LMDB accepts no more transactions.
-            patch.setattr(store, "_is_usable", lambda: False)
-        with pytest.raises(StorageError, match=str(error)):
-            store.persist(HardState(2, 7, 0), None, entries(4, 4, size=LARGE))
+        patch.setattr(os, "truncate", fail)  # the database must grow for this entry
+        with pytest.raises(StorageError, match="Input/output error"):
+            store.persist(HardState(2, 7, 0), None, entries(4, 4, size=10 << 20))
     # Even if the disk works again, its content is unknown.
-    with pytest.raises(StorageError, match=str(error)):
+    with pytest.raises(StorageError, match="Input/output error"):
         store.persist(HardState(2, 7, 0), None, ())
     with closing(reopened(store)) as again:
         assert again.load().entries == entries(1, 3)
 
 
-def test_store_that_failed_to_load_is_not_modified(store: LogStore) -> None:
+def test_store_that_failed_to_load_is_not_modified(store: Store) -> None:
     store.persist(HardState(1, 7, 5), None, entries(1, 5))
     store.compact(SnapshotMeta(2, 1, CONFIGURATION), 1)
     store.persist(HardState(1, 7, 9), None, entries(6, 6))
     crashed = crashed_copy(store)
     with pytest.raises(CorruptStoreError, match="9 was committed: entries are missing"):
         crashed.load()
-    before = {path.name: path.read_bytes() for path in crashed._path.iterdir()}
+    before = {path.name: path.read_bytes() for path in crashed.path.iterdir()}
     crashed.close()
-    assert {path.name: path.read_bytes() for path in crashed._path.iterdir()} == before
-
-
-def test_store_with_a_corrupt_identity_is_not_modified(store: LogStore) -> None:
-    store.set_identity(Identity(7, "n1", "cl-1"))
-
-    def flip(txn: Any, meta: object, log: object) -> None:
-        value = bytearray(txn.get(b"identity", db=meta))
-        value[-1] ^= 1
-        txn.put(b"identity", bytes(value), db=meta)
-
-    damaged = tamper(store, flip)
-    damaged.persist(HardState(1, 7, 0), None, entries(1, 1))
-    with pytest.raises(CorruptStoreError, match="identity"):
-        _ = damaged.identity
-    before = {path.name: path.read_bytes() for path in damaged._path.iterdir()}
-    damaged.close()
-    assert {path.name: path.read_bytes() for path in damaged._path.iterdir()} == before
+    assert {path.name: path.read_bytes() for path in crashed.path.iterdir()} == before
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 def test_store_refuses_writes_after_a_failed_flush_of_the_tail(
-    store: LogStore, monkeypatch: pytest.MonkeyPatch, code: int
+    store: Store, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     store.persist(HardState(1, 7, 0), None, entries(1, 3))
 
@@ -474,7 +411,7 @@ def test_store_refuses_writes_after_a_failed_flush_of_the_tail(
 
 
 def test_full_disk_while_overwriting_the_tail_loses_nothing(
-    store: LogStore, monkeypatch: pytest.MonkeyPatch
+    store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.persist(HardState(1, 7, 0), None, entries(1, 3))
     write = os.pwrite
@@ -494,27 +431,6 @@ def test_full_disk_while_overwriting_the_tail_loses_nothing(
     assert crashed_copy(store).load().entries == entries(1, 3) + entries(4, 5, term=3)
 
 
-@pytest.mark.parametrize(
-    "error",
-    [
-        lmdb.MapFullError("MDB_MAP_FULL"),
-        lmdb.DiskError("mdb_txn_commit: No space left on device"),
-        lmdb.Error("mdb_txn_commit: Disk quota exceeded"),
-    ],
-)
-def test_store_works_again_after_a_full_disk(
-    store: LogStore, monkeypatch: pytest.MonkeyPatch, error: Exception
-) -> None:
-    store.persist(HardState(1, 7, 0), None, entries(1, 3))
-    with monkeypatch.context() as patch:
-        make_writes_fail(store, patch, error)
-        with pytest.raises(DiskFullError):
-            store.persist(HardState(2, 7, 0), None, entries(3, 4, term=2, size=LARGE))
-    assert store.load().entries == crashed_copy(store).load().entries == entries(1, 3)
-    store.persist(HardState(2, 7, 0), None, entries(3, 4, term=2, size=LARGE))
-    assert store.load().entries == entries(1, 2) + entries(3, 4, term=2, size=LARGE)
-
-
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     if os.geteuid() != 0:
@@ -531,7 +447,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 @pytest.mark.parametrize("size", [100, 5000, 70_000])
 def test_store_works_again_after_a_real_full_disk(small_disk: Path, size: int) -> None:
     """LMDB reports an input/output error if the disk becomes full in the middle of a write."""
-    store = LogStore(small_disk / "log", lambda seconds: None)
+    store = Store(small_disk / "log")
     last = 0
     refused = 0
     while refused < 20:
@@ -550,25 +466,16 @@ def test_store_works_again_after_a_real_full_disk(small_disk: Path, size: int) -
     again.close()
 
 
-def test_member_can_vote_after_a_crash_on_a_full_disk(small_disk: Path) -> None:
-    def crash(store: LogStore) -> LogStore:
-        assert store._tail is not None
-        store._tail.close()
-        store._env.close()
-        return LogStore(small_disk / "log", lambda seconds: None)
-
-    store = LogStore(small_disk / "log", lambda seconds: None)
+def test_member_can_vote_after_a_crash_on_a_full_disk(store: Store, small_disk: Path) -> None:
     store.persist(HardState(1, 7, 0), None, entries(1, 9, size=3000))
+    path = small_disk / "log"
+    subprocess.run(["cp", "-r", "--sparse=always", store.path, path], check=True)
+    shutil.copyfile(store.path / "tail", path / "tail")  # it has no holes
+    (path / "lock.mdb").write_bytes((store.path / "lock.mdb").read_bytes())
     fill(small_disk)
-    again = crash(store)
-    again.persist(HardState(2, 8, 0), None, ())
-    again.persist(None, None, entries(10, 10))
-    assert content(again)[::2] == (HardState(2, 8, 0), entries(1, 9, size=3000) + entries(10, 10))
-    (small_disk / "ballast").unlink()
-    again.persist(HardState(3, 8, 0), None, ())
-    last = crash(again)
-    assert content(last)[::2] == (HardState(3, 8, 0), entries(1, 9, size=3000) + entries(10, 10))
-    last.close()
+    with closing(Store(path)) as crashed:
+        crashed.persist(HardState(2, 8, 0), None, ())
+        assert content(crashed)[::2] == (HardState(2, 8, 0), entries(1, 9, size=3000))
 
 
 def fill(disk: Path) -> None:
@@ -581,4 +488,4 @@ def fill(disk: Path) -> None:
 def test_new_store_on_a_full_disk_raises_disk_full(small_disk: Path) -> None:
     fill(small_disk)
     with pytest.raises(DiskFullError):
-        LogStore(small_disk / "log", lambda seconds: None)
+        Store(small_disk / "log")

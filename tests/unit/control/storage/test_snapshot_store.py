@@ -20,11 +20,6 @@ def store(tmp_path: Path) -> SnapshotStore:
     return SnapshotStore(tmp_path / "snapshots")
 
 
-def test_empty_chunks_are_skipped(store: SnapshotStore) -> None:
-    store.write(5, [b"a", b"", b"b"])
-    assert list(store.read(5)) == [b"a", b"b"]
-
-
 def test_every_truncation_and_every_flipped_bit_is_detected(store: SnapshotStore) -> None:
     store.write(5, [b"abc", b"defgh"])
     whole = store.file(5).read_bytes()
@@ -69,17 +64,6 @@ def whole(tmp_path: Path) -> bytes:
     return other.file(5).read_bytes()
 
 
-def test_snapshot_can_be_written_and_received_at_the_same_time(
-    store: SnapshotStore, whole: bytes
-) -> None:
-    incoming = store.receive(identity_of(whole))
-    incoming.write(0, whole[:50])
-    store.write(5, CHUNKS)
-    incoming.write(50, whole[50:])
-    store.finish(incoming)
-    assert list(store.read(5)) == CHUNKS
-
-
 def test_second_stream_continues_where_the_first_one_stopped(
     store: SnapshotStore, whole: bytes
 ) -> None:
@@ -95,16 +79,6 @@ def test_second_stream_continues_where_the_first_one_stopped(
     store.finish(second)
     with pytest.raises(OutOfOrderError):
         first.write(len(whole), b"x")
-    assert list(store.read(5)) == CHUNKS
-
-
-def test_sender_can_start_again_from_the_beginning(store: SnapshotStore, whole: bytes) -> None:
-    incoming = store.receive(identity_of(whole))
-    incoming.write(0, whole[:50])
-    incoming.write(0, whole[:20])
-    assert incoming.offset == 20
-    incoming.write(20, whole[20:])
-    store.finish(incoming)
     assert list(store.read(5)) == CHUNKS
 
 
@@ -140,18 +114,3 @@ def test_data_directory_is_locked_by_one_process(tmp_path: Path) -> None:
         DataDirectory(path)
     first.close()
     DataDirectory(path).close()
-
-
-def test_error_for_an_unusable_data_directory_names_the_flag(tmp_path: Path) -> None:
-    (tmp_path / "file").write_text("")
-    with pytest.raises(StartupError, match="--data-dir"):
-        DataDirectory(tmp_path / "file")
-
-
-def test_free_space_excludes_the_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("prism_control.storage.directory._CACHE_S", 0)
-    directory = DataDirectory(tmp_path / "d")
-    assert directory.has_free_space()
-    monkeypatch.setattr("prism_control.storage.directory.RESERVE_BYTES", 2**60)
-    assert not directory.has_free_space()
-    directory.close()

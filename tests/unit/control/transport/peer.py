@@ -25,8 +25,6 @@ class Peer:
     def __init__(self, path: Path) -> None:
         self.snapshots = SnapshotStore(path)
         self.received: list[Message] = []
-        self.contacts: list[int] = []
-        self.clocks: list[int] = []
         # Nobody else takes this port while the server restarts.
         self.address = Address("127.0.0.1", free_port())
         self.server: RpcServer | None = None
@@ -50,8 +48,8 @@ class Peer:
                 peer_connected=lambda _: None,
                 peer_disconnected=lambda _: None,
                 join=join,
-                record_contact=self.contacts.append,
-                record_clock=lambda _, time_ms: self.clocks.append(time_ms),
+                record_contact=lambda _: None,
+                record_clock=lambda *_: None,
                 snapshots=self.snapshots,
             )
         )

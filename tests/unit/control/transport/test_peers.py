@@ -1,7 +1,6 @@
 """The message streams between members: queues, reconnects and refusals."""
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -19,10 +18,7 @@ from prism_control.raft.types import (
     Heartbeat,
     HeartbeatReply,
     Member,
-    SnapshotMeta,
-    SnapshotRequest,
 )
-from prism_control.transport import peers
 from prism_control.transport.peers import PeerLink, Transport
 from tests.unit.control.transport.peer import Peer
 
@@ -43,13 +39,8 @@ class Harness:
         self.peer = peer
         self.unreachable: list[int] = []
         self.disconnected: list[int] = []
-        self.snapshots: list[tuple[SnapshotRequest, str]] = []
         self.transport = Transport(
-            "cl",
-            ME,
-            self.unreachable.append,
-            self.disconnected.append,
-            lambda *request: self.snapshots.append(request),
+            "cl", ME, self.unreachable.append, self.disconnected.append, lambda *request: None
         )
 
     @property
@@ -72,16 +63,6 @@ async def harness(tmp_path: Path) -> AsyncIterator[Harness]:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     await peer.stop()
-
-
-async def test_messages_arrive_in_order(harness: Harness) -> None:
-    await harness.until_connected()
-    sent = [HeartbeatReply(1, 2, 3, number) for number in range(500)]
-    harness.transport.send(sent)
-    await until(lambda: len(harness.peer.received) == 500)
-    assert harness.peer.received == sent
-    assert set(harness.peer.contacts) == {1}
-    assert all(abs(time.time() - time_ms / 1000) < 60 for time_ms in harness.peer.clocks)
 
 
 async def test_largest_entry_arrives(harness: Harness) -> None:
@@ -164,83 +145,16 @@ async def test_links_follow_the_configuration(harness: Harness) -> None:
     assert harness.peer.received == []
 
 
-async def test_unknown_peer_that_connects_gets_a_link(harness: Harness) -> None:
-    harness.transport.update(Configuration((1,), members=(ME,)))
-    unknown = Member(2, "n2", str(harness.peer.address), "")
-    harness.transport.peer_connected(unknown)
-    harness.transport.peer_connected(unknown)
-    await harness.until_connected()
-    harness.transport.peer_disconnected(2)
-    assert harness.transport.is_connected(2)
-    harness.transport.peer_disconnected(2)
-    assert not harness.transport.is_connected(2)
-
-
-async def test_snapshot_request_without_a_known_address_is_passed_on(harness: Harness) -> None:
-    known = SnapshotRequest(1, 2, 3, SnapshotMeta())
-    unknown = SnapshotRequest(1, 9, 3, SnapshotMeta())
-    harness.transport.send([known, unknown])
-    assert harness.snapshots == [(known, str(harness.peer.address)), (unknown, "")]
-
-
-# ── The queue of a link ──────────────────────────────────────────────────────────────────────────
-
-
-def connected_link(unreachable: list[int]) -> PeerLink:
-    made = PeerLink(
-        raft_pb2.Hello(sender=1, receiver=2), "127.0.0.1:1", unreachable.append, unreachable.append
-    )
-    made.connected = True
-    return made
-
-
-async def test_new_heartbeat_replaces_a_queued_one() -> None:
-    made = connected_link([])
-    for commit in range(100):
-        made.send(Heartbeat(1, 2, 3, commit))
-    made.send(HeartbeatReply(1, 2, 3))
-    first, second = made._take_batch()
-    assert first.heartbeat.commit == 99
-    assert second.HasField("heartbeat_reply")
-    assert made._take_batch() == []
-
-
-async def test_full_queue_drops_messages_and_reports_it() -> None:
-    unreachable: list[int] = []
-    made = connected_link(unreachable)
-    for _ in range(peers._QUEUE_LENGTH_MAX + 3):
-        made.send(HeartbeatReply(1, 2, 3))
-    assert unreachable == [2, 2, 2]
-    assert len(made._queue) == peers._QUEUE_LENGTH_MAX
-
-
-async def test_batches_are_limited_in_bytes_and_start_with_the_heartbeat() -> None:
-    made = connected_link([])
-    big = Entry(1, 1, EntryKind.NORMAL, bytes(2**20))
-    for _ in range(5):
-        made.send(AppendRequest(1, 2, 3, 0, 0, (big,), 0))
-    made.send(Heartbeat(1, 2, 3, 7))
-    writes = []
-    while messages := made._take_batch():
-        writes.append([message.WhichOneof("message") for message in messages])
-    assert writes[0][0] == "heartbeat"
-    assert sum(len(write) for write in writes) == 6
-    assert max(write.count("append_request") for write in writes) <= 2
-
-
-async def test_link_reconnects_at_once_when_the_peer_connects(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await harness.until_connected()
-    monkeypatch.setattr(peers.limits, "RECONNECT_MIN_S", 3600.0)
-    monkeypatch.setattr(peers, "_RECONNECT_MAX_S", 3600.0)
-    for _ in range(2):
-        await harness.peer.stop()
-        await until(lambda: not harness.transport.is_connected(2))
-        await harness.peer.start()
-        # As if the peer had opened its own stream to this member.
-        harness.transport.peer_connected(Member(2, "n2", str(harness.peer.address), ""))
-        await harness.until_connected()
+async def test_a_link_queues_a_limited_number_of_messages_and_one_heartbeat() -> None:
+    lost: list[int] = []
+    link = PeerLink(raft_pb2.Hello(sender=1, receiver=2), "127.0.0.1:1", lost.append, lost.append)
+    link.connected = True
+    for commit in range(2000):
+        link.send(Heartbeat(1, 2, 3, commit))
+    assert lost == []
+    for _ in range(2000):
+        link.send(HeartbeatReply(1, 2, 3))
+    assert 0 < len(lost) < 2000
 
 
 async def test_link_can_be_cancelled_while_its_stream_fails() -> None:

@@ -1,0 +1,242 @@
+"""The cluster as the scheduler sees it: what is allocated where, and which node fits a sandbox."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final, TypeAlias
+
+from prism_common.image_names import SNAPSHOT
+from prism_control.scheduler.groups import GroupNodes
+from prism_control.scheduler.pending import ShapeQueue
+from prism_control.scheduler.placement import Candidates, Uniform, choose_best, choose_from_sample
+from prism_control.scheduler.private_networks import PrivateNetworks
+from prism_control.scheduler.shares import ProjectShares
+from prism_control.scheduler.views import NodeView, Reservation, Shape, shape_of
+from prism_control.scheduler.volumes import VolumeNodes
+from prism_control.state.machine import Machine
+from prism_control.state.model import (
+    NO_RESOURCES,
+    NodeRow,
+    Pairs,
+    SandboxRow,
+    held_resources,
+    is_placed,
+)
+
+#: A node that has the image of a sandbox is chosen if its score is at most this much lower than
+#: that of the best other node. So a popular image spreads over the cluster as its nodes fill up.
+_IMAGE_SCORE_BONUS: Final = 30.0
+#: Lists of suitable nodes to keep. Each may contain all nodes.
+_ELIGIBLE_MAX: Final = 1000
+
+#: Runtime, node selector and image of a shape: what does not depend on free capacity.
+_Requirements: TypeAlias = tuple[str, Pairs, str]
+
+
+class ClusterView:
+    """The nodes with their committed sandboxes, and with the placements that are not committed.
+
+    Args:
+        machine: The replicated state, which is read only once.
+        uniform: Source of random numbers.
+        leader_host: Host of the leading control node. A node on this host gets a lower score.
+    """
+
+    def __init__(self, machine: Machine, uniform: Uniform, leader_host: str) -> None:
+        self._uniform = uniform
+        self._leader_host = leader_host
+        #: All nodes, by id.
+        self.nodes = {
+            row.id: NodeView(row, machine.allocated(row.id), leader_host) for row in machine.nodes()
+        }
+        self.shares = ProjectShares(self.nodes)
+        self.private_networks = PrivateNetworks(self.nodes, uniform)
+        self.groups = GroupNodes()
+        self.volumes = VolumeNodes()
+        #: Number of placed sandboxes with each priority.
+        self.priorities: Counter[int] = Counter()
+        #: Nodes that have gained free capacity since the scheduler last looked at them.
+        self.freed_nodes: dict[str, NodeView] = {}
+        #: Schedulable nodes that match the requirements, and those of them that have the image;
+        #: cleared when a node changes.
+        self._eligible: dict[_Requirements, tuple[list[NodeView], list[NodeView]]] = {}
+        #: Nodes that had enough room for a shape of any project; cleared when one gains capacity.
+        self._candidates: dict[Shape, Candidates] = {}
+        for project in machine.projects():
+            self.shares.set_weight(project.name, project.weight)
+        for volume in machine.volumes():
+            self.volumes.update(volume)
+        for row in filter(is_placed, machine.sandboxes()):
+            self.priorities[row.spec.priority] += 1
+            self.shares.allocate(row.project, held_resources(row), 1)
+            if row.spec.private is not None or row.spec.group is not None:
+                self._bind(row.id, shape_of(row.spec, row.project), row.node_id)
+
+    # ── Nodes ────────────────────────────────────────────────────────────────────────────────
+
+    def update_node(self, row: NodeRow) -> None:
+        """Add a node, or apply its new row."""
+        view = self.nodes.get(row.id)
+        if view is None:
+            view = self.nodes[row.id] = NodeView(row, NO_RESOURCES, self._leader_host)
+        else:
+            view.update_row(row, self._leader_host)
+        self._eligible.clear()
+        self.shares.nodes_changed()
+        self.capacity_freed(view)
+
+    def remove_node(self, node_id: str) -> None:
+        """Forget a node."""
+        self.nodes.pop(node_id, None)
+        self.freed_nodes.pop(node_id, None)
+        self._eligible.clear()
+        self.shares.nodes_changed()
+        self.forget_candidates()
+
+    def expect_image(self, node_id: str, reference: str) -> None:
+        """Treat a node as if it had reported an image, which it will do soon."""
+        view = self.nodes.get(node_id)
+        if view is not None:
+            view.expected_images.append(reference)
+            self._eligible.clear()
+
+    def record_load(self, node_id: str, load_per_core: float, shortage: str = "") -> None:
+        """Record what a node reported in a heartbeat.
+
+        Args:
+            node_id: The node.
+            load_per_core: Its load average, divided by the number of cores.
+            shortage: Why it takes no new sandboxes now; empty: it takes them.
+        """
+        view = self.nodes.get(node_id)
+        if view is not None:
+            view.load_per_core = load_per_core
+            view.rescore()
+            ended = bool(view.shortage) and not shortage
+            view.shortage = shortage
+            if ended:
+                self.capacity_freed(view)
+
+    def capacity_freed(self, view: NodeView) -> None:
+        """Record that a node may have room for sandboxes that wait."""
+        self.freed_nodes[view.row.id] = view
+        self.forget_candidates()
+
+    def forget_candidates(self) -> None:
+        """Let `choose` look again at the nodes that it has found full."""
+        self._candidates.clear()
+
+    # ── Sandboxes ────────────────────────────────────────────────────────────────────────────
+
+    def account(self, row: SandboxRow, sign: int) -> None:
+        """Allocate what a sandbox holds on its node, or release it with sign −1."""
+        view = self.nodes.get(row.node_id)
+        if view is not None and is_placed(row):
+            held = held_resources(row)
+            view.allocate(held, sign)
+            self.priorities[row.spec.priority] += sign
+            self.shares.allocate(row.project, held, sign)
+            if row.spec.private is not None or row.spec.group is not None:
+                if sign > 0:
+                    self._bind(row.id, shape_of(row.spec, row.project), row.node_id)
+                else:
+                    self._unbind(row.id)
+            if sign < 0:
+                self.capacity_freed(view)
+
+    def reserve(self, sandbox_id: str, reservation: Reservation) -> None:
+        """Allocate what a placement needs, until it is confirmed or released."""
+        node_id, held, shape, _ = reservation
+        self.nodes[node_id].allocate(held, 1)
+        self.shares.allocate(shape.project, held, 1)
+        self._bind(sandbox_id, shape, node_id)
+        self.volumes.reserve(shape, node_id)
+
+    def confirm(self, row: SandboxRow, reservation: Reservation) -> None:
+        """Record that a placement is committed. Its capacity stays allocated."""
+        self.priorities[row.spec.priority] += 1
+        self.volumes.release(reservation.shape)
+
+    def release(self, sandbox_id: str, reservation: Reservation) -> None:
+        """Undo `reserve`."""
+        node_id, held, shape, _ = reservation
+        self.shares.allocate(shape.project, held, -1)
+        self._unbind(sandbox_id)
+        self.volumes.release(shape)
+        view = self.nodes.get(node_id)
+        if view is not None:
+            view.allocate(held, -1)
+            self.capacity_freed(view)
+
+    def _bind(self, sandbox_id: str, shape: Shape, node_id: str) -> None:
+        """Record the node of a sandbox, if the places of others depend on it."""
+        self.private_networks.add(sandbox_id, shape, node_id)
+        self.groups.add(sandbox_id, shape, node_id)
+
+    def _unbind(self, sandbox_id: str) -> None:
+        self.private_networks.remove(sandbox_id)
+        self.groups.remove(sandbox_id)
+
+    # ── Choosing ─────────────────────────────────────────────────────────────────────────────
+
+    def choose(self, shape: Shape) -> NodeView | None:
+        """Return the node for a sandbox; None if no node has room for it."""
+        suitable, with_image = self._eligible_nodes(shape)
+        if shape.volumes and (required := self.volumes.nodes_of(shape)):
+            suitable, with_image = [one for one in suitable if required == {one.row.id}], []
+            if shape.private is None:
+                return suitable[0] if suitable and suitable[0].fits(shape) else None
+        if shape.private is not None:
+            return self.private_networks.choose(shape, suitable, with_image)
+        if shape.group is not None and shape.group.apart:
+            return choose_best(self.groups.others(shape, suitable), shape, self._uniform)
+        view = self._choose_from(suitable, shape)
+        if view is None or not with_image:
+            return view
+        near, _ = choose_from_sample(with_image, shape, self._uniform)
+        if near is not None and shape.image.startswith(SNAPSHOT):
+            return near  # other nodes would have to copy a whole disk first
+        return view if near is None or near.score < view.score - _IMAGE_SCORE_BONUS else near
+
+    def has_room(self, queue: ShapeQueue) -> bool:
+        """Whether the next sandbox of a shape can be placed, or a whole group."""
+        if queue.is_group:
+            room = self.groups.room_for(queue.shape, self.usable(queue.shape))
+            return room >= queue.members
+        return self.choose(queue.shape) is not None
+
+    def usable(self, shape: Shape) -> Sequence[NodeView]:
+        """Return the suitable nodes, and of these only the one that has the volumes, if any."""
+        suitable = self._eligible_nodes(shape)[0]
+        required = self.volumes.nodes_of(shape) if shape.volumes else set()
+        return [one for one in suitable if required == {one.row.id}] if required else suitable
+
+    def _choose_from(self, suitable: list[NodeView], shape: Shape) -> NodeView | None:
+        view, certain = choose_from_sample(suitable, shape, self._uniform)
+        if view is not None or certain:
+            return view
+        anybodys = shape._replace(project="")
+        candidates = self._candidates.get(anybodys)
+        if candidates is None:
+            candidates = self._candidates[anybodys] = Candidates(suitable, shape)
+        return candidates.choose(shape, self._uniform)
+
+    def _eligible_nodes(self, shape: Shape) -> tuple[list[NodeView], list[NodeView]]:
+        """Return the nodes that match a shape, and those of them that have its image.
+
+        The second list is empty if every node has the image.
+        """
+        key = (shape.runtime, shape.node_selector, shape.image)
+        found = self._eligible.get(key)
+        if found is None:
+            suitable = [
+                view for view in self.nodes.values() if view.is_schedulable and view.matches(shape)
+            ]
+            image = shape.image
+            with_image = [view for view in suitable if view.has_image(image)] if image else []
+            found = suitable, [] if len(with_image) == len(suitable) else with_image
+            if len(self._eligible) >= _ELIGIBLE_MAX:
+                self._eligible.clear()
+            self._eligible[key] = found
+        return found

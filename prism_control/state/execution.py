@@ -1,0 +1,198 @@
+"""Passes each command to its handler, and answers a repeated request as the first time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from prism_control.state import (
+    commands,
+    node_group_handlers,
+    node_handlers,
+    placement_handlers,
+    project_handlers,
+    region_handlers,
+    report_handlers,
+    sandbox_handlers,
+    secret_handlers,
+    volume_handlers,
+)
+from prism_control.state.commands import Command
+from prism_control.state.node_groups import (
+    ChangeInstances,
+    PutNodeGroup,
+    RemoveNodeGroup,
+)
+from prism_control.state.projects import (
+    CreateProject,
+    DeleteProject,
+    UpdateProject,
+)
+from prism_control.state.regions import (
+    LeaveRegions,
+    PassOn,
+    PutRegions,
+    RegionAccess,
+    SetRegionUse,
+)
+from prism_control.state.results import (
+    Created,
+    GroupOk,
+    Ok,
+    RefusalKind,
+    Refused,
+    RequestRow,
+    Result,
+)
+from prism_control.state.secrets import (
+    PutSecret,
+    ReencryptSecret,
+    RemoveSecret,
+)
+from prism_control.state.tables import Tables
+from prism_control.state.tokens import PutToken, RemoveToken
+from prism_control.state.usage import RecordUsage
+from prism_control.state.volumes import CreateVolume, RemoveVolume
+
+_Handler = Callable[[Tables, Any], Result]
+
+#: Commands of users. A repeated request id returns the first result. Append new commands at the
+#: end, because `_KIND_BYTES` depends on the order.
+_USER_HANDLERS: Final[dict[type, Callable[[Tables, Any], Ok | Refused]]] = {
+    commands.CreateSandbox: sandbox_handlers.create,
+    commands.DeleteSandbox: sandbox_handlers.delete,
+    commands.StopSandbox: sandbox_handlers.stop,
+    commands.StartSandbox: sandbox_handlers.start,
+    commands.UpdateSandbox: sandbox_handlers.update,
+    commands.PauseSandbox: sandbox_handlers.pause,
+    commands.ResumeSandbox: sandbox_handlers.resume,
+    PassOn: region_handlers.pass_on,
+}
+#: Appended to the fingerprint of a request, so that it differs between types of commands.
+_KIND_BYTES: Final = {kind: bytes([number]) for number, kind in enumerate(_USER_HANDLERS)}
+_KIND_BYTES[PassOn] = _KIND_BYTES[commands.CreateSandbox]  # both answer the same request
+#: Refusals that are not stored for a request id.
+_TEMPORARY: Final = frozenset({RefusalKind.QUOTA_EXCEEDED, RefusalKind.NO_CAPACITY})
+#: Commands without a request id. Repeating them is harmless.
+_OTHER_HANDLERS: Final[dict[type, _Handler]] = {
+    commands.AssignSandboxes: placement_handlers.assign,
+    commands.ExpireSandboxes: sandbox_handlers.expire,
+    commands.ReportSandboxes: report_handlers.report,
+    commands.RegisterNode: node_handlers.register,
+    commands.SuspectNode: node_handlers.suspect,
+    commands.LoseNode: node_handlers.lose,
+    commands.ReviveNode: node_handlers.revive,
+    commands.CordonNode: node_handlers.cordon,
+    commands.DrainNode: node_handlers.drain,
+    commands.RemoveNode: node_handlers.forget,
+    commands.MoveSandboxes: node_handlers.move,
+    commands.RaiseVersion: node_handlers.raise_version,
+    commands.SetNodeImages: node_handlers.set_images,
+    commands.SetRegistryLogin: secret_handlers.set_login,
+    commands.RemoveRegistryLogin: secret_handlers.remove_login,
+    PutToken: project_handlers.put_token,
+    RemoveToken: lambda tables, item: tables.tokens.remove(item),
+    CreateProject: project_handlers.create_project,
+    UpdateProject: project_handlers.update_project,
+    DeleteProject: project_handlers.delete_project,
+    PutNodeGroup: node_group_handlers.put,
+    RemoveNodeGroup: node_group_handlers.remove,
+    ChangeInstances: node_group_handlers.change,
+    PutRegions: region_handlers.put,
+    RegionAccess: region_handlers.set_access,
+    SetRegionUse: region_handlers.set_use,
+    LeaveRegions: region_handlers.leave,
+    CreateVolume: volume_handlers.create,
+    RemoveVolume: volume_handlers.remove,
+    PutSecret: secret_handlers.put,
+    RemoveSecret: secret_handlers.remove,
+    ReencryptSecret: secret_handlers.reencrypt,
+    RecordUsage: lambda tables, item: tables.usage.record(item, tables.now_ms),
+}
+#: The lists of clients that these commands change.
+LISTS: Final[dict[type, str]] = {
+    commands.RegisterNode: "images",
+    commands.LoseNode: "images",
+    commands.ReviveNode: "images",
+    commands.SetNodeImages: "images",
+    PutToken: "tokens",
+    RemoveToken: "tokens",
+    CreateProject: "projects",
+    UpdateProject: "projects",
+    DeleteProject: "projects",
+    PutRegions: "projects",
+    RegionAccess: "projects",
+    LeaveRegions: "projects",
+    CreateVolume: "volumes",
+    RemoveVolume: "volumes",
+}
+
+
+def execute(tables: Tables, item: Command) -> Result:
+    """Apply one command, and return its result."""
+    if isinstance(item, commands.CreateGroup):
+        return _create_group(tables, item)
+    if type(item) in _USER_HANDLERS:
+        return _execute_once(tables, item)
+    return _OTHER_HANDLERS[type(item)](tables, item)
+
+
+def find_request(tables: Tables, request_id: str, project: str) -> RequestRow | None:
+    """Return a request of a project with its first answer; None if it has none."""
+    index = tables.project_indexes.get(project)
+    return None if index is None else tables.requests.rows.get(index.request_prefix + request_id)
+
+
+def _execute_once(tables: Tables, item: Any) -> Ok | Refused:
+    """Apply a command of `_USER_HANDLERS`, unless its request id has an answer."""
+    known = find_request(tables, item.request_id, item.project) if item.request_id else None
+    if known is None:
+        result = _USER_HANDLERS[type(item)](tables, item)
+        _remember(tables, item, result)
+        return result
+    if known.fingerprint == _fingerprint(item):
+        return known.result
+    return Refused(
+        RefusalKind.REQUEST_ID_REUSED,
+        f"the request_id {item.request_id!r} was used before for another request: make a new one "
+        "for each request, and repeat one only with the same contents",
+        "request_id",
+    )
+
+
+def _create_group(tables: Tables, item: commands.CreateGroup) -> GroupOk | Refused:
+    creates = item.creates
+    repeated = [each for each in creates if find_request(tables, each.request_id, item.project)]
+    if repeated or len({each.request_id for each in creates}) < len(creates):
+        results = [_execute_once(tables, each) for each in repeated]
+        if len(repeated) < len(creates):
+            text = "each sandbox of a group needs a new request_id, unless all are repeated"
+            results.append(Refused(RefusalKind.REQUEST_ID_REUSED, text, "request_id"))
+    else:
+        results = sandbox_handlers.create_all(tables, creates)
+        for create, result in zip(creates, results, strict=False):
+            if isinstance(result, Ok):
+                _remember(tables, create, result)
+    refused = next((each for each in results if isinstance(each, Refused)), None)
+    return refused or GroupOk(tuple(each.sandbox for each in results if isinstance(each, Ok)))
+
+
+def _remember(tables: Tables, item: Any, result: Ok | Refused) -> None:
+    """Keep the answer to a command of `_USER_HANDLERS` for a client that repeats it."""
+    index = tables.project_indexes.get(item.project)
+    if index is None or not item.request_id:
+        return
+    answer: Ok | Refused | Created = result
+    if isinstance(result, Refused):
+        if result.kind in _TEMPORARY:
+            return  # a repeated request may succeed when something was deleted
+    elif isinstance(item, commands.CreateSandbox):
+        answer = Created.of(result.sandbox)
+    key = index.request_prefix + item.request_id
+    tables.requests.add(RequestRow(key, _fingerprint(item), tables.now_ms, answer))
+
+
+def _fingerprint(item: Any) -> bytes:
+    # A stop and a delete of the same sandbox have equal fingerprints, so the type is appended.
+    fingerprint: bytes = item.fingerprint
+    return fingerprint + _KIND_BYTES[type(item)]

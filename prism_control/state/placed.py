@@ -1,0 +1,66 @@
+"""The index of the sandboxes that are placed on each node, and of what they hold there."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from prism_control.state.model import Counts, ResourceAmounts, SandboxRow, counts, held_resources
+
+
+class PlacedSandboxes:
+    """The sandboxes for which `is_placed` is true, by node. It is derived from their rows."""
+
+    def __init__(self) -> None:
+        #: Ids of the sandboxes, by the id of their node. Nodes without any are missing.
+        self.by_node: dict[str, set[str]] = {}
+        #: Ids of the sandboxes in each private network, with the ids of their nodes.
+        self.private_networks: dict[str, dict[str, str]] = {}
+        #: Sum of `held_resources` of each node's sandboxes: CPU, memory, disk, slots.
+        self._held: dict[str, list[int]] = {}
+        #: The same for devices, by node and kind. Most sandboxes have none.
+        self._held_devices: dict[str, Counter[str]] = {}
+
+    def allocated(self, node_id: str) -> ResourceAmounts:
+        """Return the resources that are allocated to the sandboxes of a node."""
+        devices = self._held_devices.get(node_id)
+        return to_amounts(self._held.get(node_id, [0, 0, 0, 0]), counts(devices) if devices else ())
+
+    def add(self, row: SandboxRow) -> None:
+        """Add a sandbox."""
+        self.by_node.setdefault(row.node_id, set()).add(row.id)
+        self._hold(row, 1)
+        if row.spec.private is not None:
+            self.private_networks.setdefault(row.spec.private.name, {})[row.id] = row.node_id
+
+    def remove(self, row: SandboxRow) -> None:
+        """Remove a sandbox. The row must hold the same as when it was added."""
+        node_id, private = row.node_id, row.spec.private
+        self.by_node[node_id].remove(row.id)
+        self._hold(row, -1)
+        if not self.by_node[node_id]:
+            del self.by_node[node_id], self._held[node_id]
+            self._held_devices.pop(node_id, None)
+        if private is not None:
+            del self.private_networks[private.name][row.id]
+            if not self.private_networks[private.name]:
+                del self.private_networks[private.name]
+
+    def _hold(self, row: SandboxRow, sign: int) -> None:
+        amounts = held_resources(row)
+        add(self._held.setdefault(row.node_id, [0, 0, 0, 0]), amounts, sign)
+        for kind, count in amounts.devices:
+            self._held_devices.setdefault(row.node_id, Counter())[kind] += sign * count
+
+
+def add(total: list[int], amounts: ResourceAmounts, sign: int) -> None:
+    """Add amounts to a sum of (CPU, memory, disk, slots), or subtract them with sign −1."""
+    total[0] += sign * amounts.cpu_millicores
+    total[1] += sign * amounts.memory_bytes
+    total[2] += sign * amounts.disk_bytes
+    total[3] += sign * amounts.slots
+
+
+def to_amounts(total: list[int], devices: Counts = ()) -> ResourceAmounts:
+    """Return a sum of (CPU, memory, disk, slots), and devices, as one value."""
+    cpu, memory, disk, slots = total
+    return ResourceAmounts(cpu, memory, disk, slots, devices)

@@ -1,0 +1,47 @@
+"""How many sandboxes a project can create per second, and how much its watches can do."""
+
+import pytest
+
+from prism_common.errors import QuotaExceededError
+from prism_control.batching.rates import CreateRates, WatchRates
+from prism_control.state.projects import CreateProject, DeleteProject, Quota
+from tests.unit.control.state.builders import Driver, create
+
+
+class Clock:
+    """A clock that sleeping moves forward."""
+
+    def __init__(self) -> None:
+        self.now_s = 1000.0
+
+    async def sleep(self, seconds: float) -> None:
+        self.now_s += seconds
+
+
+async def test_burst_is_sent_at_once_and_more_at_a_limited_rate() -> None:
+    clock = Clock()
+    rates = WatchRates(lambda: clock.now_s, clock.sleep)
+    for _ in range(40):
+        await rates.spend("b", 100)
+    assert clock.now_s == 1000.0
+    for _ in range(400):
+        await rates.spend("b", 100)
+    assert 1015 < clock.now_s < 1025, "2,000 messages per second"
+    before_s = clock.now_s
+    await rates.spend("a", 100)
+    for project in ("", None):
+        await rates.spend(project, 10**6)
+    assert clock.now_s == before_s
+
+
+def test_a_deleted_project_leaves_nothing() -> None:
+    driver, now_s = Driver(), [0.0]
+    rates = CreateRates(lambda: driver.machine, lambda: now_s[0])
+    for number in range(5):
+        name = f"p{number}"
+        driver.run(CreateProject("", name, Quota(creates_per_second=1), 1))
+        rates.check(create(project=name))
+        with pytest.raises(QuotaExceededError, match="at most 1 sandboxes can be created"):
+            rates.check(create(project=name))
+        assert len(rates) == 1
+        driver.run(DeleteProject(name))
