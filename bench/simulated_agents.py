@@ -37,7 +37,7 @@ from prism_agent.runtime.fake import MESSAGE, FakeRuntime
 from prism_agent.runtime.rootfs.volumes import Volumes
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
-from prism_agent.session import NodeIdentity, Session
+from prism_agent.session import Session
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
 from prism_common.limits import RECONNECT_MAX_S
@@ -83,7 +83,7 @@ class SimulatedAgent:
             control, self._data, self._sandboxes, reports, self._load, metrics, Credentials(None),
             Volumes(directory),
         )  # fmt: skip
-        self._identity = NodeIdentity(
+        self._identity = agent_pb2.Register(
             name=name,
             address=UNUSED_ADDRESS,
             capacity=CAPACITY,

@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, TypeAlias
 
+from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 from prometheus_client import CollectorRegistry
 
@@ -43,7 +44,7 @@ from prism_agent.runtime.rootfs.shared_volumes import SharedVolumes, open_direct
 from prism_agent.runtime.rootfs.volumes import Volumes, keep_releasing, release_last
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
-from prism_agent.session import NodeIdentity, Session
+from prism_agent.session import Session
 from prism_agent.settings import Settings
 from prism_agent.snapshots.fetch import SnapshotFetcher
 from prism_agent.snapshots.registry import SnapshotRegistry
@@ -163,11 +164,11 @@ class Agent:
         sandboxes = self._create_sandboxes(data, machine, images, reports, metrics)
 
         # What the leader and its clients see of it.
-        offered = capacity(settings.capacity, settings.data_dir)
-        _offer_devices(offered, machine.devices.counts())
+        node = self._describe_node(data, machine, store)
+        _offer_devices(node.capacity, machine.devices.counts())
         statuses = machine.runtimes.statuses
         resources = Resources(
-            node_id, settings.name, settings.data_dir, offered, statuses, sandboxes,
+            node_id, settings.name, settings.data_dir, node.capacity, statuses, sandboxes,
             machine.journal.disk, machine.cgroups,
         )  # fmt: skip
         volumes = Volumes(data.path, SharedVolumes.of(data))
@@ -195,12 +196,11 @@ class Agent:
         await sandboxes.adopt()
         if not sandboxes.has_processes():
             await asyncio.to_thread(remove_old_copies, machine.image, data.path / "image")
-        identity = self._identity(data, offered, machine, store, snapshots)
         background = [
-            *self._background(machine, sandboxes, snapshots, identity, volumes.shared),
+            *self._background(machine, sandboxes, snapshots, store, node, volumes.shared),
             direct.run,
         ]
-        await self._serve(server, metrics_server, sandboxes, identity, machine.networks, background)
+        await self._serve(server, metrics_server, sandboxes, node, machine.networks, background)
         await machine.close()
         if volumes.shared is not None and settings.on_exit == "delete":
             await release_last(volumes.shared)
@@ -264,16 +264,19 @@ class Agent:
         machine: Machine,
         sandboxes: SandboxManager,
         snapshots: SnapshotStore,
-        identity: NodeIdentity,
+        store: ImageStore,
+        node: agent_pb2.Register,
         shared: SharedVolumes | None,
     ) -> Iterator[Background]:
         """Yield the work that goes on beside the sandboxes until the agent stops."""
         yield machine.networks.watch
-        yield partial(machine.devices.watch, partial(_offer_devices, identity.capacity))
+        yield partial(machine.devices.watch, partial(_offer_devices, node.capacity))
         yield machine.secret_proxy.run
         yield partial(snapshots.remove_expired, lambda it: sandboxes.waits_for_image(it.reference))
         if self.session is not None:
-            yield partial(self.session.run, identity)
+            yield partial(
+                self.session.run, node, partial(names_to_report, store, snapshots.references)
+            )
             if self._settings.tls_files is not None:
                 yield partial(keep_certificate, self._settings.tls_files, self._leader_address)
         if self._registry is not None:
@@ -313,25 +316,19 @@ class Agent:
 
         return images, refresh
 
-    def _identity(
-        self,
-        data: DataDirectory,
-        offered: node_pb2.ResourceAmounts,
-        machine: Machine,
-        store: ImageStore,
-        snapshots: SnapshotStore,
-    ) -> NodeIdentity:
+    def _describe_node(
+        self, data: DataDirectory, machine: Machine, store: ImageStore
+    ) -> agent_pb2.Register:
         """Return what the control nodes learn about this node when a session begins."""
         settings, networks = self._settings, machine.networks
-        return NodeIdentity(
+        return agent_pb2.Register(
             name=settings.name,
             address=settings.advertise or str(self.listening),
-            capacity=offered,
+            capacity=capacity(settings.capacity, settings.data_dir),
             total=measure_total(settings.data_dir),
             runtimes=machine.runtimes.statuses,
             labels=settings.labels,
             egress=networks.status,
-            images=partial(names_to_report, store, snapshots.references),
             pulls_images=not store.problem,
             fetches_snapshots=user_namespace.has_root(),
             has_private_networks=not networks.private_networks.problem,
@@ -345,7 +342,7 @@ class Agent:
         server: RpcServer,
         metrics_server: MetricsServer,
         sandboxes: SandboxManager,
-        identity: NodeIdentity,
+        node: agent_pb2.Register,
         networks: NetworkManager,
         background: Iterable[Background],
     ) -> None:
@@ -361,7 +358,7 @@ class Agent:
                 "node": settings.name,
                 "listen": str(self.listening),
                 "metrics": str(metrics_server.address),
-                "runtimes": ",".join(each.name for each in identity.runtimes if each.ready),
+                "runtimes": ",".join(each.name for each in node.runtimes if each.ready),
             },
         )
         async with asyncio.TaskGroup() as group:

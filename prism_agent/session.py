@@ -11,7 +11,6 @@ import random
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from dataclasses import dataclass, field
 from typing import Any, Final
 
 import grpc
@@ -55,34 +54,6 @@ class SessionRefusedError(PrismError):
     reason = "SESSION_REFUSED"
 
 
-@dataclass(frozen=True, slots=True)
-class NodeIdentity:
-    """The properties of this node that a registration contains."""
-
-    name: str = ""
-    address: str = ""
-    capacity: node_pb2.ResourceAmounts = field(default_factory=node_pb2.ResourceAmounts)
-    #: What the machine has.
-    total: node_pb2.ResourceAmounts | None = None
-    runtimes: list[node_pb2.RuntimeStatus] = field(default_factory=list)
-    labels: dict[str, str] = field(default_factory=dict)
-    egress: node_pb2.EgressStatus = field(default_factory=node_pb2.EgressStatus)
-    #: Returns the short references of the images on this node.
-    images: Callable[[], list[str]] = list
-    #: Whether the node can pull images.
-    pulls_images: bool = False
-    #: Whether the node can get snapshots from other nodes.
-    fetches_snapshots: bool = False
-    #: Whether its sandboxes can share private networks.
-    has_private_networks: bool = False
-    #: Whether the node can mount volumes.
-    mounts_volumes: bool = False
-    #: Whether the node copies snapshots to a registry.
-    has_registry: bool = False
-    #: Id of the directory with shared volumes; empty: the node has none.
-    shared_volumes: str = ""
-
-
 class Session:
     """Keeps one session with the leader, and reconnects for as long as the agent runs.
 
@@ -110,8 +81,8 @@ class Session:
         volumes: Volumes,
     ) -> None:
         self._configured = list(control)
-        self._identity = NodeIdentity()
-        self._images = ReportedImages(self._identity.images)
+        self._node = agent_pb2.Register()
+        self._images = ReportedImages(list)
         self._usage = ReportedUsage(sandboxes.ledger)
         self._data = data
         self._sandboxes = sandboxes
@@ -142,10 +113,15 @@ class Session:
 
     # ── finding the leader ──
 
-    async def run(self, identity: NodeIdentity) -> None:
-        """Keep a session until cancelled, registered as `identity`."""
-        self._identity = identity
-        self._images = ReportedImages(identity.images)
+    async def run(self, node: agent_pb2.Register, images: Callable[[], list[str]] = list) -> None:
+        """Keep a session until cancelled.
+
+        Args:
+            node: The properties of this node. If its devices change, the agent registers again.
+            images: Returns the short references of the images on this node.
+        """
+        self._node = node
+        self._images = ReportedImages(images)
         await self._sandboxes.started.wait()
         self._restore_lease()
         async with asyncio.TaskGroup() as group:
@@ -215,7 +191,7 @@ class Session:
         try:
             sent_s = time.monotonic()
             async with asyncio.timeout(_WELCOME_TIMEOUT_S):
-                devices = dict(self._identity.capacity.devices)
+                devices = dict(self._node.capacity.devices)
                 for message in registration_messages(self._registration()):
                     await call.write(message)
                 first = await _read(call)
@@ -231,29 +207,17 @@ class Session:
             call.cancel()
 
     def _registration(self) -> agent_pb2.Register:
-        identity = self._identity
-        return agent_pb2.Register(
+        register = agent_pb2.Register(
             node_id=self._data.state.node_id,
-            name=identity.name,
             incarnation=self._incarnation,
-            address=identity.address,
-            capacity=identity.capacity,
-            total=identity.total,
-            runtimes=identity.runtimes,
-            labels=identity.labels,
             version=__version__,
-            egress=identity.egress,
             images=self._images.current(),
-            pulls_images=identity.pulls_images,
-            fetches_snapshots=identity.fetches_snapshots,
-            has_private_networks=identity.has_private_networks,
-            mounts_volumes=identity.mounts_volumes,
-            has_registry=identity.has_registry,
-            shared_volumes=identity.shared_volumes,
             cluster_id=self._data.state.cluster_id,
             term=self._sandboxes.reconciler.term,
             sandboxes=self._sandboxes.reports(),
         )
+        register.MergeFrom(self._node)
+        return register
 
     def _handle_welcome(
         self, first: agent_pb2.SessionResponse, address: str, sent_s: float
@@ -352,24 +316,20 @@ class Session:
                     secret = response.secret
                     self._sandboxes.secrets.put(secret.name, secret.value, secret.header)
                 case "volumes":
-                    # Look for them now. A later assignment can create others, which must stay.
-                    removed = self._volumes.find_unlisted(set(response.volumes.volume_ids))
-                    if removed:
-                        # Large files take long. Nothing else needs the result.
-                        loop = asyncio.get_running_loop()
-                        loop.run_in_executor(None, self._volumes.remove, removed)
-                    if self._volumes.shared is not None:
-                        # A file server that hangs must not end the session.
-                        asyncio.get_running_loop().run_in_executor(
-                            None,
-                            self._volumes.shared.remove_unlisted,
-                            set(response.volumes.shared_ids),
-                            tuple(response.volumes.removed_shared_ids),
-                            time.monotonic(),
-                        )
-                case _:
-                    # Ignore messages that only newer releases know.
-                    pass
+                    self._remove_unlisted(response.volumes)
+
+    def _remove_unlisted(self, listed: agent_pb2.VolumeList) -> None:
+        """Remove the volumes that the leader does not list, in threads that nothing waits for.
+
+        Large files take long, and a file server that hangs must not end the session.
+        """
+        loop, volumes = asyncio.get_running_loop(), self._volumes
+        # Look for them now. A later assignment can create others, which must stay.
+        if removed := volumes.find_unlisted(set(listed.volume_ids)):
+            loop.run_in_executor(None, volumes.remove, removed)
+        if volumes.shared is not None:
+            ids = set(listed.shared_ids), tuple(listed.removed_shared_ids)
+            loop.run_in_executor(None, volumes.shared.remove_unlisted, *ids, time.monotonic())
 
     def _apply_assignments(self, batch: agent_pb2.AssignmentBatch) -> None:
         """Pass assignments on. The first ones of a session are collected until they are complete.
@@ -392,7 +352,7 @@ class Session:
         """Send heartbeats until the node has other devices than it has registered."""
         sequence = 0
         while True:
-            if self._identity.capacity.devices != devices:
+            if self._node.capacity.devices != devices:
                 raise SessionRefusedError("the devices of this node have changed")
             sequence += 1
             used, load_per_core, shortage = self._load()

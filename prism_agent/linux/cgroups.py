@@ -129,7 +129,7 @@ class Cgroups(Protocol):
     def cpu_ns(self, name: str) -> int | None:
         """Return the CPU time that a cgroup has used; None if the kernel does not count it."""
 
-    def visible(self, name: str) -> Mapping[str, Path]:
+    def visible(self, name: str) -> Mapping[str, str]:
         """Return the directories in which programs in a sandbox expect to find its limits.
 
         Returns:
@@ -137,7 +137,7 @@ class Cgroups(Protocol):
             /sys/fs/cgroup itself.
         """
 
-    def procs_files(self, name: str) -> Sequence[Path]:
+    def procs_files(self, name: str) -> Sequence[str]:
         """Return the files to which a process writes 0 to enter the cgroup."""
 
     def usage(self, name: str) -> CgroupUsage:
@@ -183,12 +183,12 @@ class Cgroups(Protocol):
         """
 
 
-def write_text(path: Path, text: str) -> None:
-    """Write a short text.
+# The life of a sandbox uses some fifty files of cgroups. With `pathlib` for their names and
+# contents, that costs the agent 3 ms more.
 
-    Each start of a sandbox calls this several times, and `Path.write_text` would take twice as
-    long.
-    """
+
+def write_text(path: Path | str, text: str) -> None:
+    """Write a short text."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
     try:
         os.write(descriptor, text.encode("ascii"))
@@ -196,41 +196,29 @@ def write_text(path: Path, text: str) -> None:
         os.close(descriptor)
 
 
+def read_text(path: Path | str) -> str:
+    """Return the content of a file; empty if it cannot be read."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return file.readall().decode("ascii")
+    except OSError:
+        return ""
+
+
 def quota_us(cpu_millicores: int) -> int:
     """Return the CPU time that a cgroup gets in each period."""
     return max(cpu_millicores * CPU_PERIOD_US // 1000, 1000)
 
 
-def read_number(path: Path) -> int:
+def read_number(path: Path | str) -> int:
     """Return the number in a file; 0 if there is none."""
-    try:
-        text = path.read_text(encoding="ascii").strip()
-    except OSError:
-        return 0
+    text = read_text(path).strip()
     return int(text) if text.isdigit() else 0
 
 
-def read_cpu_ns(path: Path, field: str = "", unit_ns: int = 1) -> int | None:
-    """Return the CPU time in a file or in a field of it; None if the file does not exist."""
-    if not path.exists():
-        return None
-    return (read_field(path, field) if field else read_number(path)) * unit_ns
-
-
 def read_field(path: Path | str, field: str) -> int:
-    """Return the number after a name in a file; 0 if there is none.
-
-    Each exec calls this, and `read_text` would take twice as long.
-    """
-    try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            text = os.read(descriptor, 4096).decode("ascii")
-        finally:
-            os.close(descriptor)
-    except OSError:
-        return 0
-    for line in text.splitlines():
+    """Return the number after a name in a file; 0 if there is none."""
+    for line in read_text(path).splitlines():
         name, _, value = line.partition(" ")
         if name == field and value.isdigit():
             return int(value)
@@ -245,11 +233,7 @@ def read_needed_memory(usage: Path, prefix: str = "") -> int:
         prefix: What the names of the counters for the cgroup and those below it begin with.
     """
     caches = {f"{prefix}active_file", f"{prefix}inactive_file"}
-    try:
-        lines = usage.with_name("memory.stat").read_text(encoding="ascii").splitlines()
-    except OSError:
-        lines = []
-    counters = (line.split() for line in lines)
+    counters = (line.split() for line in read_text(usage.with_name("memory.stat")).splitlines())
     return max(0, read_number(usage) - sum(int(size) for name, size in counters if name in caches))
 
 
@@ -274,8 +258,8 @@ class CgroupsBase:
         """Return the number of processes in a cgroup that the kernel killed for lack of memory."""
         raise NotImplementedError
 
-    def _paths(self, name: str) -> list[Path]:
-        return [root / name for root in self._roots]
+    def _paths(self, name: str) -> list[str]:
+        return [f"{root}/{name}" for root in self._roots]
 
     def _create_directories(self, name: str) -> bool:
         """Create a cgroup. Return False if it existed, so it may be frozen and have limits."""
@@ -286,21 +270,18 @@ class CgroupsBase:
             except FileExistsError:
                 is_new = False
             except FileNotFoundError:  # the agent's own cgroup does not exist yet
-                path.mkdir(parents=True, exist_ok=True)
+                os.makedirs(path, exist_ok=True)
         return is_new
 
-    def procs_files(self, name: str) -> Sequence[Path]:
+    def procs_files(self, name: str) -> Sequence[str]:
         """Return the files to which a process writes 0 to enter the cgroup."""
-        return [path / self._entry for path in self._paths(name)]
+        return [f"{path}/{self._entry}" for path in self._paths(name)]
 
     def pids(self, name: str) -> set[int]:
         """Return the pids of the processes in a cgroup."""
-        found: set[int] = set()
-        for file in (path / "cgroup.procs" for path in self._paths(name)):
-            with contextlib.suppress(OSError):
-                found.update(int(line) for line in file.read_text(encoding="ascii").split())
+        lines = "\n".join(read_text(f"{path}/cgroup.procs") for path in self._paths(name))
         # 0 stands for a process that is not visible in the agent's PID namespace.
-        return found - {0}
+        return set(map(int, lines.split())) - {0}
 
     def kill(self, name: str) -> None:
         """Kill until the cgroup is empty; the next round finds processes that forked meanwhile."""
@@ -408,12 +389,12 @@ def remove_if_empty(root: Path) -> None:
             path.rmdir()
 
 
-def _remove_directory(path: Path) -> None:
+def _remove_directory(path: str) -> None:
     """Remove a cgroup. It stays busy for a moment after its last process has ended."""
     deadline_s = time.monotonic() + _KILL_TIMEOUT_S
     while True:
         try:
-            path.rmdir()
+            os.rmdir(path)
         except FileNotFoundError:
             return
         except OSError as error:

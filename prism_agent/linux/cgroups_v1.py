@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import logging
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -13,10 +14,10 @@ from prism_agent.linux.cgroups import (
     CgroupsBase,
     CgroupUsage,
     quota_us,
-    read_cpu_ns,
     read_field,
     read_needed_memory,
     read_number,
+    read_text,
     remove_if_empty,
     write_text,
 )
@@ -49,6 +50,10 @@ class CgroupsV1(CgroupsBase):
         self._cpuset = mounts[CPUSET] / "prism" / node_id if CPUSET in mounts else None
         super().__init__(list(dict.fromkeys(self._controllers.values())))
         self.description = f"cgroup v1: {', '.join(mounts)}"
+
+    def _file(self, name: str, file: str) -> str:
+        """Return the path of a file of a cgroup. Its name begins with its controller."""
+        return f"{self._controllers[file.partition('.')[0]]}/{name}/{file}"
 
     def create_cpuset(self) -> None:
         """Create the cpuset cgroup, with all CPUs of the machine."""
@@ -87,23 +92,23 @@ class CgroupsV1(CgroupsBase):
 
     def swap_out(self, name: str) -> None:
         """Move the memory of a cgroup to swap, as far as possible."""
-        write_text(self._controllers["memory"] / name / "memory.force_empty", "0")
+        write_text(self._file(name, "memory.force_empty"), "0")
 
-    def visible(self, name: str) -> Mapping[str, Path]:
+    def visible(self, name: str) -> Mapping[str, str]:
         """Return the directories with the limits of a sandbox."""
         found = {
-            root.parents[1].name: root / name
+            root.parts[-3]: f"{root}/{name}"
             for controller, root in self._controllers.items()
             if controller != FREEZER
         }
         if self._cpuset is not None:
-            found[CPUSET] = self._cpuset
+            found[CPUSET] = str(self._cpuset)
         return found
 
-    def procs_files(self, name: str) -> Sequence[Path]:
+    def procs_files(self, name: str) -> Sequence[str]:
         """Return the files to which a process writes 0 to enter the cgroup."""
         files = list(super().procs_files(name))
-        return files if self._cpuset is None else [*files, self._cpuset / self._entry]
+        return files if self._cpuset is None else [*files, f"{self._cpuset}/{self._entry}"]
 
     def close(self) -> bool:
         """Remove the agent's own cgroups if they are empty."""
@@ -117,7 +122,7 @@ class CgroupsV1(CgroupsBase):
         if not self._create_directories(name):
             self.thaw(name)
             if "cpu" in self._controllers:
-                write_text(self._controllers["cpu"] / name / "cpu.cfs_quota_us", "-1")
+                write_text(self._file(name, "cpu.cfs_quota_us"), "-1")
                 self.reserve_cpu(name, 0)
         self._limit_memory_and_pids(name, limits)
 
@@ -130,28 +135,28 @@ class CgroupsV1(CgroupsBase):
         """Set the CPU limit of a cgroup."""
         if "cpu" in self._controllers:
             quota = str(quota_us(cpu_millicores))
-            write_text(self._controllers["cpu"] / name / "cpu.cfs_quota_us", quota)
+            write_text(self._file(name, "cpu.cfs_quota_us"), quota)
 
     def reserve_cpu(self, name: str, share: float) -> None:
         """Give a cgroup a part of the node's CPU time."""
         if "cpu" in self._controllers:
             weight = max(_CPU_SHARES_DEFAULT, int(share * _CPU_SHARES_MAX))
-            write_text(self._controllers["cpu"] / name / "cpu.shares", str(weight))
+            write_text(self._file(name, "cpu.shares"), str(weight))
 
     def _limit_memory_and_pids(self, name: str, limits: CgroupLimits) -> None:
-        self._limit_memory(self._controllers["memory"] / name, limits.memory_bytes)
+        self._limit_memory(name, limits.memory_bytes)
         if "pids" in self._controllers:
-            write_text(self._controllers["pids"] / name / "pids.max", str(limits.pids_max))
+            write_text(self._file(name, "pids.max"), str(limits.pids_max))
 
-    def _limit_memory(self, memory: Path, size_bytes: int) -> None:
+    def _limit_memory(self, name: str, size_bytes: int) -> None:
         """Set the memory limit, and the limit of memory plus swap if the kernel counts swap.
 
         The kernel requires that the limit with swap is never the lower one, so the order of the two
         writes depends on whether the limits grow.
         """
-        with_swap = memory / "memory.memsw.limit_in_bytes"
-        files = [memory / "memory.limit_in_bytes"]
-        if with_swap.exists():
+        with_swap = self._file(name, "memory.memsw.limit_in_bytes")
+        files = [self._file(name, "memory.limit_in_bytes")]
+        if os.path.exists(with_swap):
             files.insert(1 if size_bytes <= read_number(with_swap) else 0, with_swap)
         before = read_number(files[0])
         try:
@@ -176,25 +181,25 @@ class CgroupsV1(CgroupsBase):
 
     def usage(self, name: str) -> CgroupUsage:
         """Return the current usage of a cgroup."""
-        memory = self._controllers["memory"] / name
         return CgroupUsage(
-            memory_bytes=read_number(memory / "memory.usage_in_bytes"),
-            processes=read_number(self._controllers["pids"] / name / "pids.current")
+            memory_bytes=read_number(self._file(name, "memory.usage_in_bytes")),
+            processes=read_number(self._file(name, "pids.current"))
             if "pids" in self._controllers
             else len(self.pids(name)),
             oom_kills=self.oom_kills(name),
             cpu_ns=self.cpu_ns(name),
-            memory_limit_bytes=read_number(memory / "memory.limit_in_bytes"),
+            memory_limit_bytes=read_number(self._file(name, "memory.limit_in_bytes")),
         )
 
     def oom_kills(self, name: str) -> int:
         """Return the number of processes in a cgroup that the kernel killed for lack of memory."""
-        return read_field(f"{self._controllers['memory']}/{name}/memory.oom_control", "oom_kill")
+        return read_field(self._file(name, "memory.oom_control"), "oom_kill")
 
     def cpu_ns(self, name: str) -> int | None:
         """Return the CPU time that a cgroup has used; None without the controller `cpuacct`."""
         root = self._controllers.get(ACCOUNTING)
-        return None if root is None else read_cpu_ns(root / name / "cpuacct.usage")
+        text = "" if root is None else read_text(f"{root}/{name}/cpuacct.usage")
+        return int(text) if text else None
 
     def total_usage(self) -> CgroupUsage:
         """Return the usage of all sandboxes.
@@ -210,4 +215,4 @@ class CgroupsV1(CgroupsBase):
     def _prevent_forks(self, name: str) -> None:
         if "pids" in self._controllers:
             with contextlib.suppress(FileNotFoundError):
-                write_text(self._controllers["pids"] / name / "pids.max", "0")
+                write_text(self._file(name, "pids.max"), "0")

@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import os
 import time
 from collections import Counter
 from collections.abc import Mapping
@@ -14,7 +15,6 @@ from prism_agent.linux.cgroups import (
     CgroupsBase,
     CgroupUsage,
     quota_us,
-    read_cpu_ns,
     read_field,
     read_needed_memory,
     read_number,
@@ -84,9 +84,9 @@ class CgroupsV2(CgroupsBase):
         finally:
             write_text(group / "memory.swap.max", "0")
 
-    def visible(self, name: str) -> Mapping[str, Path]:
+    def visible(self, name: str) -> Mapping[str, str]:
         """Return the directory with the limits of a sandbox."""
-        return {"": self._root / name}
+        return {"": f"{self._root}/{name}"}
 
     def create(self, name: str, limits: CgroupLimits) -> None:
         """Create or thaw a cgroup, and set its limits except for the CPU limit."""
@@ -155,18 +155,19 @@ class CgroupsV2(CgroupsBase):
 
     def usage(self, name: str) -> CgroupUsage:
         """Return the current usage of a cgroup."""
-        path = self._root / name
+        path = f"{self._root}/{name}"
         return CgroupUsage(
-            memory_bytes=read_number(path / "memory.current"),
-            processes=read_number(path / "pids.current"),
+            memory_bytes=read_number(f"{path}/memory.current"),
+            processes=read_number(f"{path}/pids.current"),
             oom_kills=self.oom_kills(name),
             cpu_ns=self.cpu_ns(name),
-            memory_limit_bytes=read_number(path / "memory.max"),
+            memory_limit_bytes=read_number(f"{path}/memory.max"),
         )
 
     def cpu_ns(self, name: str) -> int | None:
         """Return the CPU time that a cgroup has used."""
-        return read_cpu_ns(self._root / name / "cpu.stat", "usage_usec", 1000)
+        file = f"{self._root}/{name}/cpu.stat"
+        return 1000 * read_field(file, "usage_usec") if os.path.exists(file) else None
 
     def oom_kills(self, name: str) -> int:
         """Return the number of processes in a cgroup that were killed for lack of memory."""

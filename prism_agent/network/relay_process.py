@@ -62,7 +62,7 @@ def is_running(directory: Path) -> bool:
     return _find(directory) != 0
 
 
-def enter(directory: Path, procs_files: Sequence[Path]) -> None:
+def enter(directory: Path, procs_files: Sequence[str]) -> None:
     """Move the relay of a sandbox into cgroups, given by their files for process ids.
 
     Raises:
@@ -70,7 +70,7 @@ def enter(directory: Path, procs_files: Sequence[Path]) -> None:
     """
     pid = _find(directory)
     for path in procs_files if pid else ():
-        path.write_text(str(pid), encoding="ascii")
+        Path(path).write_text(str(pid), encoding="ascii")
 
 
 def end(directory: Path) -> None:

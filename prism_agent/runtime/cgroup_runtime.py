@@ -215,16 +215,19 @@ class CgroupRuntime(Runtime):
 
     async def kill(self, record: Record) -> None:
         """Kill all processes of a sandbox, and wait until they have ended."""
-        await asyncio.to_thread(self._kill, record)
+        await asyncio.to_thread(self._kill, record, remove=False)
         self._reap()
 
-    def _kill(self, record: Record) -> None:
-        if self._cgroups is not None and record.cgroup:
-            self._cgroups.kill(record.cgroup)
-        else:
+    def _kill(self, record: Record, *, remove: bool) -> None:
+        """Kill all processes of a sandbox; with `remove`, also remove its cgroup."""
+        if self._cgroups is None or not record.cgroup:
             self._kill_without_cgroup(record)
+        elif remove:
+            self._cgroups.remove(record.cgroup)
+        else:
+            self._cgroups.kill(record.cgroup)
         self._ids.release(record.uid)
-        record.uid = 0
+        record.uid = record.pid = 0
 
     @abstractmethod
     def _kill_without_cgroup(self, record: Record) -> None:
@@ -245,9 +248,7 @@ class CgroupRuntime(Runtime):
         self._reap()
 
     def _delete(self, record: Record) -> None:
-        self._kill(record)
-        if self._cgroups is not None and record.cgroup:
-            self._cgroups.remove(record.cgroup)
+        self._kill(record, remove=True)
         self._release_disk(record)
         self._remove_files(record)
         record.cgroup = ""

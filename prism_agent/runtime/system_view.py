@@ -69,7 +69,7 @@ class SystemView:
                 path.write_bytes(content)
                 path.chmod(0o644)
 
-    def mounts(self, cgroup: str) -> Mapping[str, Path]:
+    def mounts(self, cgroup: str) -> Mapping[str, str]:
         """Return what to mount below /sys for one sandbox, read-only.
 
         The sandbox needs a cgroup namespace that begins at its cgroup.

@@ -70,10 +70,8 @@ class StopHandler:
                 await self._terminate(handle)
                 if runtime is not None:
                     usage.count_end(state, handle)
-                    await runtime.kill(handle.record)
+                    await (runtime.delete if delete else runtime.kill)(handle.record)
                     handle.record.pid = 0
-                    if delete:
-                        await runtime.delete(handle.record)
                 break
             except OSError as error:
                 log_warning("cannot end a sandbox yet", handle.record, error)

@@ -34,7 +34,7 @@ from prism_agent.reconciler.model import UP, Assignment, Phase, Sandbox
 from prism_agent.sandboxes.handle import SandboxHandle, build_report
 from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.sandboxes.state import AgentState
-from prism_agent.session import NodeIdentity, Session
+from prism_agent.session import Session
 from prism_agent.storage.directory import NodeState
 from prism_agent.storage.record import Record
 from tests.sim.plane.loop import EPOCH_S
@@ -192,7 +192,7 @@ class SimAgent:
             Credentials(None),
             cast("Any", _Volumes()),
         )
-        identity = NodeIdentity(
+        identity = agent_pb2.Register(
             name=self.name,
             address=f"{self.name}:7117",
             capacity=CAPACITY,

@@ -135,7 +135,9 @@ async def test_a_new_reservation_changes_the_cpu_weight_of_the_sandbox(
     groups, _ = cgroup_discovery.find_on_this_machine(agent.node_id)
     assert groups is not None
     files = groups.procs_files(agent.records()[sandbox].cgroup)
-    weights = [file.with_name(name) for file in files for name in ("cpu.shares", "cpu.weight")]
+    weights = [
+        Path(file).with_name(name) for file in files for name in ("cpu.shares", "cpu.weight")
+    ]
     weight = next((each for each in weights if each.exists()), None)
     if weight is None:
         pytest.skip("the cgroups here have no CPU controller")

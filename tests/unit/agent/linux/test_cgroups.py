@@ -202,7 +202,7 @@ def test_v2_reads_usage(tmp_path: Path) -> None:
     assert groups.total_usage() == cgroups.CgroupUsage(5000, 0, 6, 30_000)
     assert groups.usage("none") == cgroups.CgroupUsage()
     assert groups.names() == {"sb"}
-    assert list(groups.procs_files("sb")) == [group / "cgroup.procs"]
+    assert list(groups.procs_files("sb")) == [f"{group}/cgroup.procs"]
 
 
 def test_v2_reports_other_processes_in_the_agents_cgroup(

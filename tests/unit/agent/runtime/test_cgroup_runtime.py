@@ -62,7 +62,7 @@ async def test_smoke_test_fails_if_the_cpu_limit_cannot_be_set(tmp_path: Path) -
 def test_sandboxes_see_one_directory_of_cgroup_v2(tmp_path: Path) -> None:
     view = SystemView(tmp_path / "sys", CgroupsV2(tmp_path / "prism/node"))
     view.prepare()
-    assert view.mounts("sb") == {"/sys/fs/cgroup": tmp_path / "prism/node/sb"}
+    assert view.mounts("sb") == {"/sys/fs/cgroup": f"{tmp_path}/prism/node/sb"}
     assert view.mounts("") == {}
 
 

@@ -125,11 +125,7 @@ async def test_the_journal_is_written_before_each_action(tmp_path: Path) -> None
         await node.wait_for_reports(1, STOPPED)
         node.assign(["sb-1"], Desired.DELETED)
         await node.wait_for_reports(1, DELETED)
-    assert runtime.seen[1:] == [
-        ("kill", Phase.STOPPING),
-        ("kill", Phase.DELETING),
-        ("delete", Phase.DELETING),
-    ]
+    assert runtime.seen[1:] == [("kill", Phase.STOPPING), ("delete", Phase.DELETING)]
 
 
 async def test_ready_is_reported_after_the_journal_is_synced(
