@@ -73,8 +73,8 @@ def test_every_cgroup_has_a_mount_point(tmp_path: Path) -> None:
     view.prepare()
     view.prepare()  # by the next agent process
     assert view.mounts("sb") == {
-        "/sys/fs/cgroup/memory": tmp_path / "memory/prism/node/sb",
-        "/sys/fs/cgroup/cpu,cpuacct": tmp_path / "cpu,cpuacct/prism/node/sb",
+        "/sys/fs/cgroup/memory": f"{tmp_path}/memory/prism/node/sb",
+        "/sys/fs/cgroup/cpu,cpuacct": f"{tmp_path}/cpu,cpuacct/prism/node/sb",
     }
     groups = tmp_path / "sys/fs/cgroup"
     assert all((groups / name).is_dir() for name in ("memory", "cpu", "cpuacct"))
