@@ -62,7 +62,7 @@ async def test_smoke_test_fails_if_the_cpu_limit_cannot_be_set(tmp_path: Path) -
 def test_sandboxes_see_one_directory_of_cgroup_v2(tmp_path: Path) -> None:
     view = SystemView(tmp_path / "sys", CgroupsV2(tmp_path / "prism/node"))
     view.prepare()
-    assert view.mounts("sb") == {"/sys/fs/cgroup": tmp_path / "prism/node/sb"}
+    assert view.mounts("sb") == {"/sys/fs/cgroup": f"{tmp_path}/prism/node/sb"}
     assert view.mounts("") == {}
 
 
@@ -73,8 +73,8 @@ def test_every_cgroup_has_a_mount_point(tmp_path: Path) -> None:
     view.prepare()
     view.prepare()  # by the next agent process
     assert view.mounts("sb") == {
-        "/sys/fs/cgroup/memory": tmp_path / "memory/prism/node/sb",
-        "/sys/fs/cgroup/cpu,cpuacct": tmp_path / "cpu,cpuacct/prism/node/sb",
+        "/sys/fs/cgroup/memory": f"{tmp_path}/memory/prism/node/sb",
+        "/sys/fs/cgroup/cpu,cpuacct": f"{tmp_path}/cpu,cpuacct/prism/node/sb",
     }
     groups = tmp_path / "sys/fs/cgroup"
     assert all((groups / name).is_dir() for name in ("memory", "cpu", "cpuacct"))
