@@ -121,6 +121,14 @@ async def test_invalid_registrations_and_messages_end_the_session(control: Contr
     assert caught.group_contains(InvalidArgumentError, depth=None)
 
 
+async def test_lost_node_must_register_again(control: Control) -> None:
+    agent = await joined(control)
+    await agent.get("assignments")
+    control.run(commands.LoseNode(NODE_ID, "i1", 0))
+    agent.heartbeat(1)
+    assert "register" in (await agent.failure()).message
+
+
 @pytest.mark.parametrize("reporting", [False, True])
 async def test_losing_leadership_ends_all_sessions(control: Control, reporting: bool) -> None:
     """Also a session with a report that waits for a commit that never happens."""

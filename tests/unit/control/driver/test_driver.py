@@ -5,6 +5,7 @@ import random
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -18,6 +19,7 @@ from prism_control.batching.batcher import Batcher
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.driver.compaction import SnapshotPolicy
 from prism_control.driver.driver import Driver
+from prism_control.driver.interfaces import Disk
 from prism_control.driver.replica import Replica
 from prism_control.metrics import BatcherMetrics, RaftMetrics
 from prism_control.raft.config import CoreConfig
@@ -39,19 +41,27 @@ from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
 from prism_control.storage.snapshots import SnapshotStore
 from tests.unit.control.state.builders import create
+from tests.unit.control.waiting import until
 
 SMALL = SnapshotPolicy(entries=20, trailing_entries=5)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll until `condition` is true."""
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.001)
 
 
 class NoPeers:
     def send(self, messages: Iterable[Message]) -> None:
         """Drop the messages."""
+
+
+class HangingDisk(Disk):
+    """Writes only while `responds` is set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.responds = asyncio.Event()
+        self.responds.set()
+
+    async def run(self, function: Callable[..., Any], *args: Any) -> Any:
+        await self.responds.wait()
+        return await super().run(function, *args)
 
 
 class Node:
@@ -86,9 +96,10 @@ class Node:
             lambda: self.driver.wake(), lambda: True, lambda _: None,
             lambda: self.replica.machine,
         )  # fmt: skip
+        self.disk = HangingDisk()
         self.driver = Driver(
             self.core, self.store, self.snapshots, self.replica, self.batcher,
-            RaftMetrics(registry), self.policy,
+            RaftMetrics(registry), self.policy, self.disk,
         )  # fmt: skip
 
     @asynccontextmanager
@@ -206,6 +217,15 @@ async def test_full_disk_fails_waiting_callers_and_loses_no_entry(
         assert node.replica.machine.sandbox_count == 3
 
 
+async def test_member_goes_on_after_a_failed_snapshot(node: Node) -> None:
+    (node.path / "snapshots").rmdir()
+    async with node.running():
+        await node.until_leader()
+        for number in range(3 * SMALL.entries):
+            await node.create(f"s{number}")
+        assert node.core.snapshot.index == 0
+
+
 async def test_disk_error_stops_the_member_and_fails_all_callers(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -245,3 +265,16 @@ async def test_losing_leadership_fails_pending_writes_as_unknown(tmp_path: Path)
         assert not driver.leads
         with pytest.raises(NotLeaderError):
             await node.create("b")
+
+
+async def test_leader_with_a_hanging_disk_stops_serving(tmp_path: Path) -> None:
+    """Its core cannot notice that the others elected a new leader, because it gets no ticks."""
+    node = Node(tmp_path / "n1", voters=3)
+    async with node.running() as driver:
+        await node.elect()
+        node.disk.responds.clear()
+        with pytest.raises(OutcomeUnknownError, match="disk does not respond"):
+            await node.create("a")
+        assert not driver.leads
+        node.disk.responds.set()
+        await until(lambda: not driver.stalled)

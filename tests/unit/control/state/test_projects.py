@@ -100,6 +100,11 @@ def test_tokens_end_with_their_project() -> None:
     assert list(driver.machine.tokens.rows) == ["t1", "t3"]
 
 
+def test_only_a_repeated_request_can_create_a_project_again() -> None:
+    again, other = driver_with("a").run(*(CreateProject(r, "a", NO_QUOTA, 1) for r in ("r-a", "r")))
+    assert (again.project.name, other.kind) == ("a", RefusalKind.ALREADY_EXISTS)
+
+
 def test_an_update_changes_only_what_it_names() -> None:
     driver = driver_with("a", quota=Quota(sandboxes=3, cpu_millicores=500))
     quota = replace(KEEP, sandboxes=0, memory_bytes=5)

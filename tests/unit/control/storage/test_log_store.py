@@ -260,6 +260,22 @@ def test_last_tail_record_is_flushed_again_after_a_crash(
     assert crashed_copy(crashed).load().entries == entries(1, 4)
 
 
+def test_without_space_for_a_tail_writes_go_to_the_database(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(path: Path, flags: int, mode: int) -> int:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with monkeypatch.context() as patch:
+        patch.setattr("prism_control.storage.tail.os.open", fail)
+        store.persist(HardState(1, 7, 0), None, entries(1, 3))
+    assert not (store.path / "tail").exists()
+    assert crashed_copy(store).load().entries == entries(1, 3)
+    store.persist(None, None, entries(4, 4))
+    assert (store.path / "tail").exists()
+    assert crashed_copy(store).load().entries == entries(1, 4)
+
+
 @pytest.mark.parametrize("size", [1, 4096 * 256, 4096 * 300])
 def test_tail_file_of_any_size_is_replaced_by_a_complete_one(store: Store, size: int) -> None:
     """A process may have been killed while it created the file."""
@@ -350,6 +366,12 @@ def test_truncated_database_is_refused_without_a_crash(store: Store, tenths: int
     os.truncate(path / "data.mdb", used * tenths // 10 // 4096 * 4096)
     with pytest.raises(CorruptStoreError, match=r"was truncated: it has \d+ bytes of \d+"):
         Store(path)
+
+
+def test_unknown_schema_version_is_refused(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("prism_control.storage.log.SCHEMA_VERSION", 99)
+    with pytest.raises(CorruptStoreError, match="has schema 1; this version reads 99"):
+        reopened(store)
 
 
 # ── Failures ─────────────────────────────────────────────────────────────────────────────────────

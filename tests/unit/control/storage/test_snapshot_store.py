@@ -92,6 +92,8 @@ def test_new_snapshot_replaces_an_incomplete_one(
     with pytest.raises(OutOfOrderError):
         first.write(50, whole[50:])
     assert len(list((tmp_path / "snapshots").iterdir())) == 1
+    SnapshotStore(tmp_path / "snapshots")  # a restart deletes the other one
+    assert list((tmp_path / "snapshots").iterdir()) == []
 
 
 def test_data_that_differs_from_the_announcement_is_refused(

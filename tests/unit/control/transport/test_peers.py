@@ -1,7 +1,7 @@
 """The message streams between members: queues, reconnects and refusals."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import grpc
@@ -21,15 +21,9 @@ from prism_control.raft.types import (
 )
 from prism_control.transport.peers import PeerLink, Transport
 from tests.unit.control.transport.peer import Peer
+from tests.unit.control.waiting import until
 
 ME = Member(1, "n1", "127.0.0.1:1", "")
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll until `condition` is true."""
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.002)
 
 
 class Harness:
