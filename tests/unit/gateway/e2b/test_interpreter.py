@@ -1,12 +1,17 @@
 """The programs of the code interpreter, without a sandbox around them."""
 
+import ast
 import http.client
 import http.server
+import importlib
 import json
+import queue
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -83,6 +88,22 @@ def test_bash_keeps_its_state_after_an_error_and_an_interruption(bash: Cells) ->
 def test_a_language_without_a_kernel_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="brainfuck needs its Jupyter kernel"):
         server.Context("brainfuck", str(tmp_path))
+
+
+def test_a_kernel_gets_any_characters_and_is_ended_if_it_does_not_answer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for name in ("jupyter_client", "jupyter_client.connect", "jupyter_client.kernelspec"):
+        monkeypatch.setitem(sys.modules, name, MagicMock())
+    kernel = importlib.import_module("prism_gateway.e2b.interpreter.programs.kernel")
+    text = "\N{GRINNING FACE} \"'\\\n\x01{}"
+    assert ast.literal_eval(kernel.to_literal(text)) == text
+    spec = {"argv": ["sleep", "60"], "language": "slow"}
+    kernel.KernelSpecManager().get_all_specs.return_value = {"slow": {"spec": spec}}
+    kernel.BlockingKernelClient().get_iopub_msg.side_effect = queue.Empty
+    monkeypatch.setattr(kernel, "START_S", 0)
+    with pytest.raises(SystemExit, match="does not answer"):
+        kernel.KernelRunner("slow", print)
 
 
 def test_an_answer_begins_before_python_has_started(monkeypatch: pytest.MonkeyPatch) -> None:
