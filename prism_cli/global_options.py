@@ -74,3 +74,13 @@ def merge_settings(before: object, options: dict[str, Any]) -> Settings:
         timeout=settings.timeout if timeout is None else timeout,
         verbose=settings.verbose or options["global_verbose"],
     )
+
+
+def nothing_to_change() -> click.UsageError:
+    """Return the error of a command that changes an object, and was given no option."""
+    options = (
+        each.opts[0]
+        for each in click.get_current_context().command.params
+        if isinstance(each, click.Option) and each not in GLOBAL_OPTIONS
+    )
+    return click.UsageError(f"Nothing to change; give one of {', '.join(options)}.")

@@ -7,10 +7,10 @@ from prism.node.v1 import node_group_pb2 as pb
 
 from prism_cli.calls import call
 from prism_cli.command import command
+from prism_cli.global_options import nothing_to_change
 from prism_cli.option_kinds import time_option
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
-from prism_cli.terminal.errors import nothing_to_change
 from prism_cli.terminal.output import Column, format_age, write_facts, write_list, write_removed
 from prism_client.enums import enum_name
 

@@ -9,11 +9,12 @@ from prism.project.v1 import project_pb2
 from prism_cli.calls import call, check_project
 from prism_cli.command import command, takes_options
 from prism_cli.completion import complete_project
+from prism_cli.global_options import nothing_to_change
 from prism_cli.project.quota import make_quota
 from prism_cli.project.usage import DAY, USAGE_COLUMNS, add_up, fetch, thirty_days_ago, write_csv
 from prism_cli.project.views import COLUMNS, facts
 from prism_cli.settings import Format, Settings
-from prism_cli.terminal.errors import nothing_to_change, print_message
+from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import write_change, write_facts, write_list, write_removed
 from prism_client.sync.client import Client
 

@@ -7,12 +7,12 @@ import typer
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_cli.command import command
+from prism_cli.global_options import nothing_to_change
 from prism_cli.option_kinds import cpu_option, size_option, time_option
 from prism_cli.sandbox.lifecycle import change_each
 from prism_cli.sandbox.options import Allow, AllowDns, Names, make_network
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
-from prism_cli.terminal.errors import nothing_to_change
 
 _Cpu = Annotated[int | None, cpu_option("--cpu", "CPU limit in cores, such as 2 or 500m.")]
 _Memory = Annotated[int | None, size_option("--memory", "Memory limit, such as 1Gi.")]

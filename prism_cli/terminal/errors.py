@@ -15,7 +15,6 @@ from typing import ClassVar, Final
 import click
 import typer
 
-from prism_cli.global_options import GLOBAL_OPTIONS
 from prism_cli.settings import Settings
 from prism_cli.terminal.hints import find_hint, flag_of, with_flag
 from prism_common.errors import InvalidArgumentError, PrismError
@@ -99,16 +98,6 @@ def fail_if_any(settings: Settings, failures: Sequence[tuple[str, PrismError]]) 
         sys.stdout.flush()
         print_failures(settings, failures)
         raise typer.Exit(exit_status(error for _, error in failures))
-
-
-def nothing_to_change() -> click.UsageError:
-    """Return the error of a command that changes an object, and was given no option."""
-    options = (
-        each.opts[0]
-        for each in click.get_current_context().command.params
-        if isinstance(each, click.Option) and each not in GLOBAL_OPTIONS
-    )
-    return click.UsageError(f"Nothing to change; give one of {', '.join(options)}.")
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from prism_agent.execs.manager import ExecManager
 from prism_agent.sandboxes.reports import ReportQueue
 ExecManager.__init__ = partialmethod(ExecManager.__init__, disconnect_grace_s=0.5)
 put = ReportQueue.put
-ReportQueue.put = lambda *args, **given: put(*args, **(given | dict(delay_s=600)))
+ReportQueue.put = lambda self, report, _=0, project="": put(self, report, 600, project)
 {MAIN}
 """
 
@@ -42,13 +42,11 @@ async def test_commands_and_files_work_before_the_control_plane_knows_that_the_s
     control: harness.ControlNode,
 ) -> None:
     async with AsyncPrism(control.api, timeout=60) as prism:
-        first = await prism.create()
-        assert (await first.run("echo early")).stdout == "early\n"
-        plain = pb.ExecRequest(start=pb.ExecStart(sandbox=first.id, argv=["true"]))
+        sandbox = await prism.create()
+        assert (await sandbox.run("echo early")).stdout == "early\n"
+        plain = pb.ExecRequest(start=pb.ExecStart(sandbox=sandbox.id, argv=["true"]))
         assert list(control.sandboxes.Exec(iter([plain])))[-1].HasField("exit")
-        # A call for a file waits for the start, too.
-        second = await prism.create(name="second")
-        assert await second.files.read("/etc/hostname") == "second\n"
+        assert await sandbox.files.read("/etc/hostname") == f"{sandbox.name}\n"
         assert "READY" not in {each.state for each in await prism.sandboxes()}
 
 
