@@ -233,6 +233,7 @@ async def create_copies(
     connection: Connection,
     request: pb.CreateSandboxRequest,
     count: int,
+    timeout_s: float,
     *,
     all_or_nothing: bool = False,
     spread: str = "",
@@ -243,6 +244,7 @@ async def create_copies(
         connection: The connection to the cluster.
         request: The request for each. Its name gets the numbers from 1 on.
         count: How many.
+        timeout_s: The wait ends when none of them has changed for this time.
         all_or_nothing: As for `create_sandboxes`.
         spread: The same.
     """
@@ -263,7 +265,7 @@ async def create_copies(
         created = {batch.succeeded[position].id: position for position in range(count)}
         new = list(batch.succeeded.values())
         waiting = wait_for_all(
-            connection, new, READY, tell_refusals(), request.wait_for_node, starts_now
+            connection, new, READY, tell_refusals(), request.wait_for_node, starts_now, timeout_s
         )
         async for sandbox, error in waiting:
             if error is not None:

@@ -14,7 +14,7 @@ from prism_client.aio.options import (
     SandboxOptions,
     check_text,
     name_option,
-    to_seconds,
+    start_timeout_s,
 )
 from prism_client.aio.watching import (
     READY,
@@ -38,7 +38,7 @@ async def create_sandbox(
     Returns:
         The arguments of `AsyncSandbox`.
     """
-    timeout_s = to_seconds("start_timeout", options.get("start_timeout", START_TIMEOUT_S))
+    timeout_s = start_timeout_s(options)
     request = await new_request(connection, image, options)
     return await start_sandbox(connection, request, timeout_s)
 

@@ -373,3 +373,8 @@ def to_bytes(name: str, size: int | str | None) -> int:
     if not isinstance(size, Integral | None):
         raise TypeError(f'{name}: {size!r} must be a number of bytes, or text such as "512Mi"')
     return size or 0
+
+
+def start_timeout_s(options: SandboxOptions) -> float:
+    """Return how long to wait for the start of a sandbox with these options."""
+    return to_seconds("start_timeout", options.get("start_timeout", START_TIMEOUT_S))

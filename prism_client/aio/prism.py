@@ -18,7 +18,13 @@ from prism_client.aio.images import new_request
 from prism_client.aio.lifecycle import create_sandbox, find_sandbox
 from prism_client.aio.models import RegionInfo, SandboxInfo
 from prism_client.aio.opening import opening
-from prism_client.aio.options import SandboxOptions, StageOptions, check_texts, to_seconds
+from prism_client.aio.options import (
+    SandboxOptions,
+    StageOptions,
+    check_texts,
+    start_timeout_s,
+    to_seconds,
+)
 from prism_client.aio.regions import describe_silence, list_everywhere, list_regions
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.secrets import AsyncSecrets
@@ -111,7 +117,12 @@ class AsyncPrism:
         """
         request = await new_request(self._connection, image, options)
         created = await create_copies(
-            self._connection, request, count, all_or_nothing=all_or_nothing, spread=spread
+            self._connection,
+            request,
+            count,
+            start_timeout_s(options),
+            all_or_nothing=all_or_nothing,
+            spread=spread,
         )
         return [AsyncSandbox(self._connection, sandbox) for sandbox in created]
 

@@ -37,6 +37,7 @@ from prism_client.aio.options import (
     name_option,
     new_request_id,
     positive_duration,
+    start_timeout_s,
     to_argv,
     to_bytes,
     to_seconds,
@@ -474,16 +475,20 @@ class AsyncSandbox:
             PrismError: One of them cannot be created. No new sandbox remains.
         """
         connection, request = self._connection, make_request("host", options)
+        timeout_s = start_timeout_s(options)
         saved = await create_snapshot(connection, self.id, new_request_id(), uses=max(count, 1))
         is_removed = False
         try:
             apply_snapshot(saved, request.spec)
-            created = await create_copies(connection, request, count)
+            created = await create_copies(connection, request, count, timeout_s)
             # Its node removes it after these uses, unless another node has taken a sandbox.
             node_id = saved.copies[0].node_id if saved.uses == count else ""
             is_removed = {each.node_id for each in created} == {node_id}
             if not is_removed:  # then it must stay until all have their disks
-                created = [await wait_until(connection, each, READY) for each in created]
+                created = [
+                    await wait_until(connection, each, READY, timeout_s=timeout_s)
+                    for each in created
+                ]
         finally:
             if not is_removed:
                 with suppress(PrismError):  # then it expires

@@ -153,17 +153,19 @@ async def wait_for_all(
     on_change: Callable[[pb.Sandbox], None] = lambda _: None,
     waits_for_node: bool = False,
     is_enough: Callable[[pb.Sandbox], bool] = lambda _: False,
+    timeout_s: float | None = None,
 ) -> AsyncIterator[tuple[pb.Sandbox, PrismError | None]]:
     """Yield each sandbox when it is in the wanted state, or with an error when it cannot be.
 
-    The remaining sandboxes fail if none of them changes for as long as the connection's timeout,
-    except those whose image is being pulled. `on_change` is called with each that has not failed.
-    For `waits_for_node` and `is_enough` see `wait_until`.
+    The remaining sandboxes fail if none of them changes for `timeout_s`, except those whose image
+    is being pulled. `on_change` is called with each that has not failed. For the other arguments
+    see `wait_until`.
     """
+    limit_s = connection.timeout_s if timeout_s is None else timeout_s
     for region in sorted({sandbox.region for sandbox in sandboxes}):
         part = [sandbox for sandbox in sandboxes if sandbox.region == region]
         async for sandbox, error in _wait_in_region(
-            connection.to(part[0]), part, wanted, on_change, waits_for_node, is_enough
+            connection.to(part[0]), part, wanted, on_change, waits_for_node, is_enough, limit_s
         ):
             sandbox.region = region
             yield sandbox, error
@@ -176,9 +178,10 @@ async def _wait_in_region(
     on_change: Callable[[pb.Sandbox], None],
     waits_for_node: bool,
     is_enough: Callable[[pb.Sandbox], bool],
+    limit_s: float,
 ) -> AsyncIterator[tuple[pb.Sandbox, PrismError | None]]:
     waiting = {sandbox.id: sandbox for sandbox in sandboxes}
-    deadline = Deadline(connection.timeout_s)
+    deadline = Deadline(limit_s)
     # The changes since the last response say all that a list would say, and sooner.
     found, revision = list(sandboxes), min((each.revision for each in sandboxes), default=0)
     while waiting:
@@ -194,10 +197,10 @@ async def _wait_in_region(
             if error is None:
                 on_change(seen)
             if is_late and not is_final and seen.reason != PULLING_IMAGE:
-                is_final, error = True, wait_timeout(connection.timeout_s, seen, wanted)
+                is_final, error = True, wait_timeout(limit_s, seen, wanted)
             if is_final:
                 del waiting[sandbox.id]
-                deadline = Deadline(connection.timeout_s)
+                deadline = Deadline(limit_s)
                 yield seen, error
         if not waiting:
             return
@@ -206,7 +209,7 @@ async def _wait_in_region(
             async for sandbox in watch(connection, request, deadline):
                 if sandbox.id not in waiting:
                     continue
-                deadline = Deadline(connection.timeout_s)
+                deadline = Deadline(limit_s)
                 is_final, error = _check_state(sandbox, wanted, waits_for_node)
                 is_final = is_final or is_enough(sandbox)
                 if error is None:

@@ -79,6 +79,15 @@ async def until(check: Callable[[], Awaitable[object]]) -> None:
             await asyncio.sleep(0.05)
 
 
+async def until_result(get: Callable[[], Awaitable[T]], check: Callable[[T], object]) -> None:
+    """Call a function until its result passes a check."""
+
+    async def passes() -> object:
+        return check(await get())
+
+    await until(passes)
+
+
 def environment(code: Path = ROOT) -> dict[str, str]:
     """Return the environment for a daemon of a checkout, without PRISM_… variables."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith("PRISM_")}

@@ -199,10 +199,10 @@ async def test_caches_keep_their_files_for_later_builds(
     # With `locked`, one command waits for the other, so each finds no trace of the other.
     alone = "cd /root/.cache/x && mkdir busy && sleep 0.3 && rmdir busy"
     await asyncio.gather(run("locked", alone), run("locked", alone))
-    async with asyncio.timeout(60):
-        # The sandboxes of the builds are still being deleted.
-        while [each for each in await prism.volumes.list() if each.sandboxes]:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+    # The sandboxes of the builds are still being deleted.
+    await harness.until_result(
+        prism.volumes.list, lambda found: not any(each.sandboxes for each in found)
+    )
     caches = await prism.volumes.list()  # also of earlier tests
     assert caches
     assert all(each.used_bytes for each in caches)
@@ -245,9 +245,7 @@ async def test_build_survives_a_restart_of_the_agent_and_a_lost_one_leaves_nothi
     with pytest.raises(BuildError, match="line 2: RUN: "):
         await building
     await node.start()
-    async with asyncio.timeout(60):
-        while await prism.sandboxes():  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+    await harness.until_result(prism.sandboxes, lambda found: not found)
 
 
 async def test_slow_instructions_are_skipped_until_something_changes(

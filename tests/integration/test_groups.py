@@ -27,11 +27,15 @@ async def prism(
 
 async def test_a_group_waits_until_there_is_room_for_all(prism: AsyncPrism) -> None:
     other = await prism.create()
+    with pytest.raises(PrismError, match=r"after 0\.2 s"):
+        await prism.create_many(4, all_or_nothing=True, start_timeout=0.2)
+    await harness.until_result(prism.sandboxes, lambda found: len(found) == 1)
     async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
         creating = tasks.create_task(prism.create_many(4, name="rank", all_or_nothing=True))
         waiting = "waiting for room for its group of 4: there is room for 3"
-        while {each.message for each in await prism.sandboxes()} != {"", waiting}:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+        await harness.until_result(
+            prism.sandboxes, lambda found: {each.message for each in found} == {"", waiting}
+        )
         await other.delete()
     group = creating.result()
     assert [(await each.run("hostname")).stdout for each in group] == [

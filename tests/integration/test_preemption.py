@@ -25,9 +25,7 @@ async def full(
 
 
 async def _until(sandbox: AsyncSandbox, state: str) -> None:
-    async with asyncio.timeout(60):
-        while (await sandbox.info()).state != state:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+    await harness.until_result(sandbox.info, lambda info: info.state == state)
 
 
 async def test_interactive_sandbox_takes_the_place_of_the_newest_batch_job(

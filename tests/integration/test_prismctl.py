@@ -44,6 +44,7 @@ def _empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("create --env A=1 --env A=2", "--env"),
         ("create --public-port 70000", "must be 65,535 or less, not 70,000"),
         ("create --device a/b=all", "--device"),
+        ("create --profile debug", "--profile"),
         ("create --compose missing", "missing: No such file"),
         ("create -f missing", "missing: No such file"),
         ("logs web --since 2025-99", "--since"),

@@ -50,9 +50,7 @@ async def test_forks_run_beside_the_original_and_leave_no_snapshot(prism: AsyncP
             assert result.stdout == "1 2 original\n"
         assert await web.files.read("/opt/file") == "original"
         # It is removed a moment after the first command, which it would delay.
-        async with asyncio.timeout(harness.WAIT_S):
-            while await prism.snapshots.list():  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+        await harness.until_result(prism.snapshots.list, lambda found: not found)
         await prism.delete_many(forks)
 
 

@@ -1,7 +1,5 @@
 """Volumes in a real cluster with two nodes, through prismctl and the SDK."""
 
-import asyncio
-
 import pytest
 
 from prism_client import AsyncPrism, NotFoundError, PrismError, WrongStateError
@@ -22,9 +20,7 @@ def files_of(agent: AgentProcess) -> list[str]:
 
 
 async def wait_until_unused(prism: AsyncPrism, name: str) -> None:
-    async with asyncio.timeout(60):
-        while (await prism.volumes.get(name)).sandboxes:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+    await harness.until_result(lambda: prism.volumes.get(name), lambda volume: not volume.sandboxes)
 
 
 async def test_prismctl_creates_shares_and_removes_volumes(

@@ -74,6 +74,8 @@ def create(
     """
     if name and name_option and name != name_option:
         raise typer.BadParameter(f"the argument NAME is {name!r} already", param_hint="'--name'")
+    if profile and compose is None:
+        raise typer.BadParameter("needs --compose", param_hint="'--profile'")
     given |= {"name": name or name_option or "", "args": argv}
     group = {"all_or_nothing": all_or_nothing, "spread": spread or ""}
     others = {"count": count, "from": from_snapshot, **group}

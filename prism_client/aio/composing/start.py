@@ -22,11 +22,10 @@ from prism_client.aio.composing.health import (
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.options import (
-    START_TIMEOUT_S,
     SandboxOptions,
     make_request,
     new_request_id,
-    to_seconds,
+    start_timeout_s,
 )
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.execs import ExecStream
@@ -216,7 +215,7 @@ class _Start:
         if private is not None:
             request.spec.network.private.CopyFrom(private)
             request.spec.network.private.hostnames.extend(service.hostnames)
-        timeout_s = to_seconds("start_timeout", options.get("start_timeout", START_TIMEOUT_S))
+        timeout_s = start_timeout_s(options)
         created = await start_sandbox(self._connection, request, timeout_s)
         sandbox = self.sandboxes[service.name] = AsyncSandbox(*created)
         self._on_create(sandbox)
