@@ -13,7 +13,7 @@ import click
 
 from prism_agent.main import command as agent_command
 from prism_cli.app import app
-from prism_control.main import _command as control_command
+from prism_control.main import command as control_command
 from prism_daemon.settings import ENV_PREFIX
 from prism_gateway.main import command as gateway_command
 

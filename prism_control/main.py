@@ -14,20 +14,16 @@ from prism_common.errors import StartupError
 from prism_common.names import validate_name
 from prism_common.rpc import tls
 from prism_common.rpc.tls import PeerRole
-from prism_control.batching.request_queue import BatchingSettings
-from prism_control.driver.compaction import SNAPSHOT_ENTRIES, TRAILING_ENTRIES, SnapshotPolicy
+from prism_control.driver.compaction import SNAPSHOT_ENTRIES
 from prism_control.node import restore as restoring
 from prism_control.node.server import ControlNode
 from prism_control.node.settings import (
     API_PORT,
-    INTERVAL_MS_MAX,
-    QUEUE_SIZE_MAX,
     RAFT_PORT,
-    SNAPSHOT_ENTRIES_MAX,
     NodeSettings,
-    check_range,
     make_settings,
 )
+from prism_control.raft.membership.configuration import VOTERS_MAX
 from prism_daemon import listening, log, settings, tracing
 from prism_daemon.process import raise_priority
 
@@ -98,7 +94,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 @click.option("--bootstrap", is_flag=True, help="Create a cluster with only this control node.")
 @click.option(
     "--bootstrap-expect",
-    type=int,
+    type=click.IntRange(1, VOTERS_MAX),
     default=None,
     metavar="N",
     help="Create a cluster of the N control nodes in --join. Start them in any order.",
@@ -123,7 +119,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 )
 @click.option(
     "--create-queue-size",
-    type=int,
+    type=click.IntRange(1, 1_000_000),
     default=12_000,
     show_default=True,
     help="Maximum number of waiting create requests. Further ones fail with QUEUE_FULL and the "
@@ -131,21 +127,21 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 )
 @click.option(
     "--delete-queue-size",
-    type=int,
+    type=click.IntRange(1, 1_000_000),
     default=22_000,
     show_default=True,
     help="The same limit for delete requests.",
 )
 @click.option(
     "--batch-threshold",
-    type=int,
+    type=click.IntRange(0, 1_000_000),
     default=50,
     show_default=True,
     help="Batch requests when more than this many are waiting.",
 )
 @click.option(
     "--batch-interval-ms",
-    type=int,
+    type=click.IntRange(0, 60_000),
     default=250,
     show_default=True,
     help="Also batch requests that arrive within this time of each other. 0: never.",
@@ -195,9 +191,11 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 )
 @settings.audit_options
 @settings.trace_options
-@click.option("--snapshot-entries", type=int, default=SNAPSHOT_ENTRIES, hidden=True)
+@click.option(
+    "--snapshot-entries", type=click.IntRange(1, 1_000_000), default=SNAPSHOT_ENTRIES, hidden=True
+)
 @settings.common_options
-def _command(
+def command(
     log_level: str,
     log_format: log.Format,
     log_file: str | None,
@@ -212,36 +210,11 @@ def _command(
     if click.get_current_context().invoked_subcommand is not None:
         log.configure(log_level, log_format, log_file)
         return 0
-    batching = BatchingSettings(
-        enabled=flags.pop("batching_enabled"),
-        create_queue_size=check_range(
-            "--create-queue-size", flags.pop("create_queue_size"), 1, QUEUE_SIZE_MAX
-        ),
-        delete_queue_size=check_range(
-            "--delete-queue-size", flags.pop("delete_queue_size"), 1, QUEUE_SIZE_MAX
-        ),
-        threshold=check_range("--batch-threshold", flags.pop("batch_threshold"), 0, QUEUE_SIZE_MAX),
-        interval_ms=check_range(
-            "--batch-interval-ms", flags.pop("batch_interval_ms"), 0, INTERVAL_MS_MAX
-        ),
-    )
     settings.configure_tls(flags, PeerRole.CONTROL)
-    insecure: bool = flags.pop("insecure") and not tls.is_enabled()
-    entries = check_range(
-        "--snapshot-entries", flags.pop("snapshot_entries"), 1, SNAPSHOT_ENTRIES_MAX
-    )
-    snapshots = SnapshotPolicy(entries, trailing_entries=min(entries // 5, TRAILING_ENTRIES))
-    audit, traces = settings.open_audit_log(flags), flags.pop("traces")
-    node_settings = make_settings(
-        exposed=insecure or tls.is_enabled(),
-        batching=batching,
-        snapshots=snapshots,
-        audit=audit,
-        **flags,
-    )
+    node_settings = make_settings(flags, settings.open_audit_log(flags))
     log.configure(log_level, log_format, log_file)
-    tracing.configure(traces, "prismd")
-    _warn(node_settings, insecure)
+    tracing.configure(flags["traces"], "prismd")
+    _warn(node_settings, flags["insecure"] and not tls.is_enabled())
     listening.warn_if_expiring()
     raise_priority()
     gc.set_threshold(*_GC_THRESHOLDS)
@@ -250,7 +223,7 @@ def _command(
     return uvloop.run(ControlNode(node_settings).run())
 
 
-@_command.command(
+@command.command(
     epilog="""\b
 Example:
   prismctl backup prism.backup
@@ -302,7 +275,7 @@ def restore(backup: str, name: str, data_dir: str, raft: str, api: str) -> int:
     return 0
 
 
-@_command.command(
+@command.command(
     epilog="""\b
 Example:
   prismd recover --member=node1 --data-dir=./prism-data --yes
@@ -361,7 +334,7 @@ def _warn(node_settings: NodeSettings, insecure: bool) -> None:
 
 def main() -> None:
     """Run the command and exit with its status."""
-    sys.exit(settings.run(_command))
+    sys.exit(settings.run(command))
 
 
 if __name__ == "__main__":

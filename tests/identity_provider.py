@@ -43,7 +43,6 @@ class IdentityProvider(ThreadingHTTPServer):
         self.approved = False
         self.hangs = threading.Event()
         self.ended = threading.Event()
-        self.fetched: list[str] = []
         #: The codes that were given out, with the nonce and the code challenge.
         self.codes: dict[str, tuple[str, str]] = {}
         self.key_id = 0
@@ -143,7 +142,6 @@ class _Handler(BaseHTTPRequestHandler):
     def _answer(self, form: dict[str, str]) -> None:
         provider = self.server
         path = urlsplit(self.path).path
-        provider.fetched.append(path)
         if provider.hangs.is_set():
             provider.ended.wait()
             return

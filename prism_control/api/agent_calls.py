@@ -7,6 +7,7 @@ from typing import Any, Final, TypeVar
 
 import grpc.aio
 from google.protobuf import descriptor_pool
+from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 from prism.image.v1 import image_pb2
 
@@ -70,10 +71,18 @@ def open_call(
     return call(requests, **call_options(timeout_s))
 
 
+def find_method(method: str) -> MethodDescriptor:
+    """Return the description of "/package.Service/Method"."""
+    found: MethodDescriptor = descriptor_pool.Default().FindMethodByName(
+        method[1:].replace("/", ".")
+    )
+    return found
+
+
 @functools.cache
 def method_kind(method: str) -> str:
     """Return the name that gRPC gives to a method's kind, such as unary_stream."""
-    found = descriptor_pool.Default().FindMethodByName(method[1:].replace("/", "."))
+    found = find_method(method)
     sides = found.client_streaming, found.server_streaming
     return "_".join("stream" if side else "unary" for side in sides)
 

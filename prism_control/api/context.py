@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from typing import Final
 
 import grpc.aio
-from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.errors import NoLeaderError, NotFoundError, PrismError
 from prism_common.names import shorten
@@ -66,12 +65,6 @@ class ApiContext:
     def channel_to(self, node: NodeRow) -> grpc.aio.Channel:
         """Return the channel to a node's agent."""
         return self.agents.get(node.address, node.name if node.is_certified else "")
-
-    async def read_machine(self, consistency: sandbox_pb2.Consistency.ValueType) -> Machine:
-        """Return the state with the given consistency. Only STALE reads need no leader."""
-        if consistency != sandbox_pb2.CONSISTENCY_STALE:
-            await self.read_barrier()
-        return self.machine()
 
 
 async def latest_machine(api: ApiContext, context: Context) -> Machine:

@@ -88,10 +88,13 @@ def parse_page_token(token: str) -> str:
         padded = token + "=" * (-len(token) % 4)
         return base64.b64decode(padded, altchars=b"-_", validate=True).decode()
     except (binascii.Error, ValueError):
-        raise InvalidArgumentError(
-            f"page_token: {names.shorten(token)} is not a token from a previous response",
-            field="page_token",
-        ) from None
+        raise invalid_page_token(token) from None
+
+
+def invalid_page_token(token: str) -> InvalidArgumentError:
+    """Return the error for a page token that no response has given."""
+    text = f"page_token: {names.shorten(token)} is not a token from a previous response"
+    return InvalidArgumentError(text, field="page_token")
 
 
 def cut_page(

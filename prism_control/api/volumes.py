@@ -76,21 +76,14 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
         after = validation.parse_page_token(request.page_token)
         machine = await latest_machine(self._api, context)
         check_project(machine, current_project())
-        prefix = full_name("")
-        rows = [
-            row
+        volumes = (
+            _proto(machine, row)
             for row in machine.volumes()
-            if row.name == prefix + plain_name(row.name) and plain_name(row.name) > after
-        ]
-        page = rows[:size]
-        volumes = [_proto(machine, row) for row in page]
-        await self._add_usage(machine, volumes)
-        return pb.ListVolumesResponse(
-            volumes=volumes,
-            next_page_token=validation.page_token_after(plain_name(page[-1].name))
-            if len(rows) > size
-            else "",
+            if row.name == full_name(plain_name(row.name)) and plain_name(row.name) > after
         )
+        page, token = validation.cut_page(volumes, size, lambda volume: volume.name)
+        await self._add_usage(machine, page)
+        return pb.ListVolumesResponse(volumes=page, next_page_token=token)
 
     async def _add_usage(self, machine: Machine, volumes: Sequence[pb.Volume]) -> None:
         """Add the disk space that volumes take, as far as their nodes answer in time."""

@@ -142,16 +142,6 @@ class SandboxWaiter:
 
         return await self._wait_until(row.id, is_removed, deadline_s) or row
 
-    def get_if_ready(self, sandbox_id: str) -> SandboxRow | None:
-        """Return a sandbox if `wait_ready` would return at once, else None."""
-        row = self._api.machine().sandbox_by_id(sandbox_id)
-        return row if row is not None and row.state in _READY else None
-
-    def get_if_deleted(self, row: SandboxRow) -> SandboxRow | None:
-        """Return a sandbox if `wait_deleted` would return at once, else None."""
-        latest = self._api.machine().sandbox_by_id(row.id) or row
-        return None if is_placed(latest) else latest
-
     async def _wait_until(
         self, sandbox_id: str, done: Callable[[SandboxRow | None], bool], deadline_s: float
     ) -> SandboxRow | None:

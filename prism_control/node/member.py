@@ -107,14 +107,7 @@ class ClusterMember:
         driver.on_configuration = self._update_members
         self.membership = Membership(driver, peers, replica, identity.cluster_id)
         self.status = NodeStatus(
-            me,
-            identity.cluster_id,
-            driver,
-            self._transport,
-            replica,
-            batcher,
-            has_free_space,
-            cipher,
+            me, identity.cluster_id, driver, self._transport, replica, has_free_space, cipher
         )
         self.leader_duties = LeaderDuties(
             identity.cluster_id,

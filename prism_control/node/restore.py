@@ -1,6 +1,8 @@
 """`prismd restore` and `prismd recover`: both work on the data directory of a stopped node."""
 
 import secrets
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,6 +33,25 @@ class RestoreResult:
     nodes: int
 
 
+@contextmanager
+def open_data(
+    path: Path, record_fsync: Callable[[float], None] = lambda _: None
+) -> Iterator[tuple[DataDirectory, LogStore]]:
+    """Lock a data directory and open its log for the block.
+
+    Raises:
+        StartupError: The directory is in use, damaged or full.
+    """
+    try:
+        with (
+            closing(DataDirectory(path)) as directory,
+            closing(LogStore(directory.path / "log", record_fsync)) as store,
+        ):
+            yield directory, store
+    except (DiskFullError, StorageError) as error:
+        raise StartupError(f"--data-dir: {error}") from None
+
+
 def restore(
     backup: Path, data_dir: Path, name: str, raft_address: str, api_address: str
 ) -> RestoreResult:
@@ -49,36 +70,31 @@ def restore(
     Raises:
         StartupError: The backup is damaged, or the data directory is in use.
     """
-    directory = DataDirectory(data_dir)
-    try:
-        store = LogStore(directory.path / "log", lambda _: None)
+    with open_data(data_dir) as (directory, store):
+        # A start that failed may have left an identity, but it belongs to no cluster.
+        if store.identity is not None and store.identity.cluster_id:
+            raise StartupError(
+                f"--data-dir: {data_dir} belongs to a cluster; use an empty directory"
+            )
         try:
-            # A start that failed may have left an identity, but it belongs to no cluster.
-            if store.identity is not None and store.identity.cluster_id:
-                raise StartupError(
-                    f"--data-dir: {data_dir} belongs to a cluster; use an empty directory"
-                )
             with backup.open("rb") as file:
                 chunks = list(read_records(file, backup.name))
-            machine = Machine.from_snapshot(chunks)
-            index = max(machine.applied_index, 1)
+        except OSError as error:
+            raise StartupError(f"--from: {backup}: {error.strerror}") from None
+        machine = Machine.from_snapshot(chunks)
+        index = max(machine.applied_index, 1)
+        try:
             SnapshotStore(directory.path / "snapshots").write(index, chunks)
-            me = Member(secrets.randbits(63) or 1, name, raft_address, api_address)
-            configuration = Configuration(voters=(me.id,), members=(me,))
-            cluster_id = new_cluster_id()
-            store.restore(
-                Identity(me.id, name, cluster_id),
-                HardState(term=_TERM, commit=index),
-                SnapshotMeta(index, _TERM, configuration),
-            )
-        finally:
-            store.close()
-    except OSError as error:
-        raise StartupError(f"--from: {backup}: {error.strerror}") from None
-    except (DiskFullError, StorageError) as error:
-        raise StartupError(f"--data-dir: {error}") from None
-    finally:
-        directory.close()
+        except OSError as error:
+            raise StartupError(f"--data-dir: {data_dir}: {error.strerror}") from None
+        me = Member(secrets.randbits(63) or 1, name, raft_address, api_address)
+        configuration = Configuration(voters=(me.id,), members=(me,))
+        cluster_id = new_cluster_id()
+        store.restore(
+            Identity(me.id, name, cluster_id),
+            HardState(term=_TERM, commit=index),
+            SnapshotMeta(index, _TERM, configuration),
+        )
     return RestoreResult(cluster_id, machine.sandbox_count, len(machine.nodes()))
 
 
@@ -94,37 +110,28 @@ def recover(data_dir: Path, member: str) -> recovery.Recovery:
     Raises:
         StartupError: The directory belongs to another node or to no cluster, or is in use.
     """
-    directory = DataDirectory(data_dir)
-    try:
-        store = LogStore(directory.path / "log", lambda _: None)
+    with open_data(data_dir) as (_, store):
+        identity = store.identity
+        if identity is None or not identity.cluster_id:
+            raise StartupError(f"--data-dir: {data_dir} belongs to no cluster")
+        if member != identity.name:
+            raise StartupError(
+                f"--member: {data_dir} belongs to {identity.name!r}, not to {member!r}"
+            )
+        stored = store.load()
         try:
-            identity = store.identity
-            if identity is None or not identity.cluster_id:
-                raise StartupError(f"--data-dir: {data_dir} belongs to no cluster")
-            if member != identity.name:
-                raise StartupError(
-                    f"--member: {data_dir} belongs to {identity.name!r}, not to {member!r}"
-                )
-            stored = store.load()
-            try:
-                found = recovery.recover(
-                    stored.hard_state, stored.snapshot, stored.entries, identity.member_id
-                )
-            except (InvalidRequestError, CorruptEntryError) as error:
-                raise StartupError(f"--data-dir: {data_dir}: {error}") from None
-            lost = {each.id for each in found.before.members} - {identity.member_id}
-            # Save this before the new log: from then on, messages of a lost member must be refused.
-            given_up = tuple(sorted(lost.union(identity.given_up)))
-            store.set_identity(replace(identity, given_up=given_up))
-            try:
-                store.persist(found.hard_state, None, found.entries)
-            except DiskFullError:
-                store.set_identity(identity)
-                raise
-            return found
-        finally:
-            store.close()
-    except (DiskFullError, StorageError) as error:
-        raise StartupError(f"--data-dir: {error}") from None
-    finally:
-        directory.close()
+            found = recovery.recover(
+                stored.hard_state, stored.snapshot, stored.entries, identity.member_id
+            )
+        except (InvalidRequestError, CorruptEntryError) as error:
+            raise StartupError(f"--data-dir: {data_dir}: {error}") from None
+        lost = {each.id for each in found.before.members} - {identity.member_id}
+        # Save this before the new log: from then on, messages of a lost member must be refused.
+        given_up = tuple(sorted(lost.union(identity.given_up)))
+        store.set_identity(replace(identity, given_up=given_up))
+        try:
+            store.persist(found.hard_state, None, found.entries)
+        except DiskFullError:
+            store.set_identity(identity)
+            raise
+        return found

@@ -32,9 +32,11 @@ from prism_control.batching.rates import CreateRates
 from prism_control.dispatch.dispatcher import Dispatcher
 from prism_control.driver.replica import Replica
 from prism_control.encoding.secret_cipher import SecretCipher
-from prism_control.metrics import ControlMetrics, StatusCollector
+from prism_control.metrics import ControlMetrics
 from prism_control.node.formation import ClusterFormation, new_cluster_id
+from prism_control.node.gauges import Gauges
 from prism_control.node.member import ClusterMember, load_core
+from prism_control.node.restore import open_data
 from prism_control.node.services import add_services
 from prism_control.node.settings import NodeSettings
 from prism_control.raft.errors import CorruptEntryError, InvariantError
@@ -44,7 +46,7 @@ from prism_control.regions.directory import OwnRegion
 from prism_control.regions.exchange import RegionExchange
 from prism_control.scaling.provider import Providers
 from prism_control.storage.directory import DataDirectory
-from prism_control.storage.errors import DiskFullError, StorageError
+from prism_control.storage.errors import StorageError
 from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
 from prism_control.storage.snapshots import SnapshotStore, encode_records
@@ -117,17 +119,9 @@ class ControlNode:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
-        directory = DataDirectory(self._settings.data_dir)
-        try:
-            store = LogStore(directory.path / "log", self._metrics.raft.fsync_seconds.observe)
-            try:
-                return await self._serve(directory, store)
-            finally:
-                store.close()
-        except (StorageError, DiskFullError) as error:
-            raise StartupError(f"--data-dir: {error}") from None
-        finally:
-            directory.close()
+        record_fsync = self._metrics.raft.fsync_seconds.observe
+        with open_data(self._settings.data_dir, record_fsync) as (directory, store):
+            return await self._serve(directory, store)
 
     async def _serve(self, directory: DataDirectory, store: LogStore) -> int:
         settings = self._settings
@@ -225,7 +219,9 @@ class ControlNode:
         )
         self.changed.notify()
         formation.cluster_started(identity.cluster_id, lambda: member.driver.configuration)
-        self._metrics.registry.register(StatusCollector(member.status.raft, member.status.state))
+        self._metrics.registry.register(
+            Gauges(member.driver, member.status, self._replica, batcher)
+        )
         return member
 
     async def _run_member(

@@ -93,6 +93,17 @@ def add_services(
     ):
         # Control nodes too, because they forward calls of their clients.
         server.add(register, servicer, PeerRole.CLIENT, PeerRole.CONTROL, PeerRole.GUEST)
+    _add_services_for_daemons(server, context, copies, gateway, regions)
+
+
+def _add_services_for_daemons(
+    server: RpcServer,
+    context: ApiContext,
+    copies: CopyTable,
+    gateway: GatewayServicer,
+    regions: RegionServicer,
+) -> None:
+    """Add the services that only agents and other regions may call."""
     server.add(
         region_pb2_grpc.add_RegionExchangeServiceServicer_to_server,
         regions,

@@ -1,24 +1,22 @@
 """The command-line settings of `prismd`, parsed and validated."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from prism_common.addresses import Address, parse_address
 from prism_common.errors import InvalidArgumentError
 from prism_common.names import validate_name
+from prism_common.rpc import tls
 from prism_control.api.login.config import LoginConfigFile
 from prism_control.batching.request_queue import BatchingSettings
-from prism_control.driver.compaction import SnapshotPolicy
+from prism_control.driver.compaction import TRAILING_ENTRIES, SnapshotPolicy
 from prism_control.encoding.secret_cipher import read_keys
-from prism_control.raft.membership.configuration import VOTERS_MAX
 from prism_control.scaling.authority import NodeAuthority
 from prism_daemon.audit import AuditLog
 from prism_daemon.listening import require_loopback
 
-QUEUE_SIZE_MAX: Final = 1_000_000
-INTERVAL_MS_MAX: Final = 60_000
-SNAPSHOT_ENTRIES_MAX: Final = 1_000_000
 RAFT_PORT: Final = 4200
 API_PORT: Final = 8008
 METRICS_PORT: Final = 9420
@@ -62,113 +60,82 @@ class NodeSettings:
     strict_join: bool
     batching: BatchingSettings
     snapshots: SnapshotPolicy
-    audit: AuditLog | None = None
-    login: LoginConfigFile | None = None
-    secrets_keys: tuple[bytes, ...] = field(default=(), repr=False)
-    providers: Path = Path("/etc/prism/providers")
-    cost_max: int = 0
-    region_api: tuple[str, ...] = ()
-    node_authority: NodeAuthority | None = None
+    audit: AuditLog | None
+    login: LoginConfigFile | None
+    secrets_keys: tuple[bytes, ...] = field(repr=False)
+    providers: Path
+    cost_max: int
+    region_api: tuple[str, ...]
+    node_authority: NodeAuthority | None
 
 
-def check_range(flag: str, value: int, minimum: int, maximum: int) -> int:
-    """Return `value`.
-
-    Raises:
-        InvalidArgumentError: `value` is less than `minimum` or greater than `maximum`.
-    """
-    if not minimum <= value <= maximum:
-        raise InvalidArgumentError(
-            f"{flag}: {value} is out of range; use {minimum} to {maximum}", field=flag
-        )
-    return value
-
-
-def make_settings(
-    *,
-    name: str,
-    data_dir: str,
-    raft: str,
-    api: str,
-    metrics: str,
-    advertise: str,
-    bootstrap: bool,
-    bootstrap_expect: int | None,
-    join: str,
-    strict_join: bool,
-    exposed: bool,
-    batching: BatchingSettings,
-    snapshots: SnapshotPolicy,
-    audit: AuditLog | None = None,
-    login_config: str = "",
-    secrets_key: str = "",
-    providers: str = "/etc/prism/providers",
-    cost_max: int = 0,
-    region_api: str = "",
-    tls_ca_key: str = "",
-) -> NodeSettings:
-    """Validate the flags and return the settings.
-
-    The arguments are the flags of the same names, except `exposed`: whether listen addresses that
-    other machines can reach are allowed, because TLS or --insecure is used.
+def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSettings:
+    """Validate the flags of `prismd`, and return the settings. TLS must be configured already.
 
     Raises:
         InvalidArgumentError: A flag is invalid, or cannot be combined with another one.
-        StartupError: Other machines can reach a listen address, and `exposed` is false.
+        StartupError: Other machines can reach a listen address, without TLS or --insecure.
     """
-    if name:
-        validate_name(name, "--name")
-    addresses = {
-        "--raft": parse_address(raft, "--raft", RAFT_PORT),
-        "--api": parse_address(api, "--api", API_PORT),
-        "--metrics": parse_address(metrics, "--metrics", METRICS_PORT),
-    }
-    for flag, address in addresses.items():
-        require_loopback(address, flag, exposed)
-        if address.is_wildcard and not advertise and flag != "--metrics":
-            raise InvalidArgumentError(
-                f"--advertise: required, because other nodes cannot connect to {flag}={address}",
-                field="--advertise",
-            )
-    if advertise:
-        parsed = parse_address(advertise, "--advertise", 0)
-        if parsed.port or parsed.is_wildcard:
-            raise InvalidArgumentError(
-                "--advertise: use a host name or IP address of this node, without a port",
-                field="--advertise",
-            )
-        advertise = parsed.host
-    parts = _split(join)
-    # dict.fromkeys removes duplicates and keeps the order.
-    peers = tuple(dict.fromkeys(str(parse_address(part, "--join", RAFT_PORT)) for part in parts))
-    _check_bootstrap(bootstrap, bootstrap_expect, peers)
+    if flags["name"]:
+        validate_name(flags["name"], "--name")
+    join, expect = _addresses(flags["join"], "--join", RAFT_PORT), flags["bootstrap_expect"]
+    _check_bootstrap(flags["bootstrap"], expect, join)
+    entries = flags["snapshot_entries"]
     return NodeSettings(
-        name=name,
-        data_dir=Path(data_dir),
-        raft=addresses["--raft"],
-        api=addresses["--api"],
-        metrics=addresses["--metrics"],
-        advertise=advertise,
-        bootstrap=bootstrap or bootstrap_expect == 1,
-        bootstrap_expect=bootstrap_expect or 0,
-        join=peers,
-        strict_join=strict_join,
-        batching=batching,
-        snapshots=snapshots,
-        audit=audit,
-        login=LoginConfigFile(Path(login_config)) if login_config else None,
-        secrets_keys=read_keys(Path(secrets_key)) if secrets_key else (),
-        providers=Path(providers),
-        cost_max=cost_max,
-        region_api=tuple(
-            str(parse_address(part, "--region-api", API_PORT)) for part in _split(region_api)
+        name=flags["name"],
+        data_dir=Path(flags["data_dir"]),
+        raft=_listen_address(flags, "raft", RAFT_PORT),
+        api=_listen_address(flags, "api", API_PORT),
+        metrics=_listen_address(flags, "metrics", METRICS_PORT),
+        advertise=_advertised_host(flags["advertise"]) if flags["advertise"] else "",
+        bootstrap=flags["bootstrap"] or expect == 1,
+        bootstrap_expect=expect or 0,
+        join=join,
+        strict_join=flags["strict_join"],
+        batching=BatchingSettings(
+            enabled=flags["batching_enabled"],
+            create_queue_size=flags["create_queue_size"],
+            delete_queue_size=flags["delete_queue_size"],
+            threshold=flags["batch_threshold"],
+            interval_ms=flags["batch_interval_ms"],
         ),
-        node_authority=NodeAuthority(Path(tls_ca_key)) if tls_ca_key else None,
+        snapshots=SnapshotPolicy(entries, trailing_entries=min(entries // 5, TRAILING_ENTRIES)),
+        audit=audit,
+        login=LoginConfigFile(Path(flags["login_config"])) if flags["login_config"] else None,
+        secrets_keys=read_keys(Path(flags["secrets_key"])) if flags["secrets_key"] else (),
+        providers=Path(flags["providers"]),
+        cost_max=flags["cost_max"],
+        region_api=_addresses(flags["region_api"], "--region-api", API_PORT),
+        node_authority=NodeAuthority(Path(flags["tls_ca_key"])) if flags["tls_ca_key"] else None,
     )
 
 
-def _split(text: str) -> list[str]:
-    return [part.strip() for part in text.split(",") if part.strip()]
+def _listen_address(flags: Mapping[str, Any], name: str, port: int) -> Address:
+    flag = f"--{name}"
+    address = parse_address(flags[name], flag, port)
+    require_loopback(address, flag, flags["insecure"] or tls.is_enabled())
+    if address.is_wildcard and not flags["advertise"] and name != "metrics":
+        raise InvalidArgumentError(
+            f"--advertise: required, because other nodes cannot connect to {flag}={address}",
+            field="--advertise",
+        )
+    return address
+
+
+def _advertised_host(text: str) -> str:
+    parsed = parse_address(text, "--advertise", 0)
+    if parsed.port or parsed.is_wildcard:
+        raise InvalidArgumentError(
+            "--advertise: use a host name or IP address of this node, without a port",
+            field="--advertise",
+        )
+    return parsed.host
+
+
+def _addresses(text: str, flag: str, port: int) -> tuple[str, ...]:
+    """Return the addresses in a list with commas, each one once."""
+    parts = filter(None, map(str.strip, text.split(",")))
+    return tuple(dict.fromkeys(str(parse_address(part, flag, port)) for part in parts))
 
 
 def _check_bootstrap(bootstrap: bool, expect: int | None, join: tuple[str, ...]) -> None:
@@ -179,10 +146,7 @@ def _check_bootstrap(bootstrap: bool, expect: int | None, join: tuple[str, ...])
             "cluster, use --bootstrap-expect=N --join=A,B,C",
             field="--bootstrap",
         )
-    if expect is None:
-        return
-    check_range("--bootstrap-expect", expect, 1, VOTERS_MAX)
-    if expect > 1 and len(join) not in (expect, expect - 1):
+    if expect is not None and expect > 1 and len(join) not in (expect, expect - 1):
         raise InvalidArgumentError(
             f"--join: has {len(join)} addresses, but --bootstrap-expect={expect} needs the Raft "
             f"addresses of all {expect} members (this node's own is optional)",

@@ -1,6 +1,7 @@
-"""The status of a control node: metrics, readiness, warnings, and the state of the cluster."""
+"""The status of a control node: readiness, warnings, and the state of the cluster."""
 
 import time
+from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -8,20 +9,15 @@ from google.protobuf import timestamp_pb2
 from prism.cluster.v1 import cluster_pb2
 
 from prism_common import __version__
-from prism_control.batching.batcher import Batcher
 from prism_control.driver.driver import Driver
 from prism_control.driver.replica import Replica
 from prism_control.encoding.secret_cipher import SecretCipher
-from prism_control.metrics import NodeGroupGauges, ProjectGauges, RaftGauges, StateGauges
 from prism_control.raft.types import NO_MEMBER, Member, MemberId, Role
-from prism_control.state.model import NodeState, SandboxState
-from prism_control.state.projects import ProjectAmounts, Quota
+from prism_control.state.model import SandboxState
 from prism_control.transport.peers import Transport
 
 #: A peer without contact for the longest election timeout counts as unreachable.
 _UNREACHABLE_S: Final = 2.0
-#: Projects with metrics of their own. Each has up to eight series.
-_PROJECTS_MAX: Final = 500
 _ROLES: Final = {
     Role.FOLLOWER: cluster_pb2.PEER_ROLE_FOLLOWER,
     Role.PRE_CANDIDATE: cluster_pb2.PEER_ROLE_CANDIDATE,
@@ -39,7 +35,6 @@ class NodeStatus:
         driver: The Raft driver.
         transport: The connections to the other members.
         replica: The replicated state.
-        batcher: The queue of proposals.
         has_free_space: Whether the disk has space for more commands.
         cipher: Knows which members can decrypt secrets.
     """
@@ -51,7 +46,6 @@ class NodeStatus:
         driver: Driver,
         transport: Transport,
         replica: Replica,
-        batcher: Batcher,
         has_free_space: Callable[[], bool],
         cipher: SecretCipher,
     ) -> None:
@@ -61,61 +55,11 @@ class NodeStatus:
         self._driver = driver
         self._transport = transport
         self._replica = replica
-        self._batcher = batcher
         self._has_free_space = has_free_space
         self._started = time.monotonic()
 
-    # ── Metrics ──────────────────────────────────────────────────────────────────────────────
-
-    def raft(self) -> RaftGauges:
-        """Return the gauges of the Raft member."""
-        core = self._driver.core
-        members = self._driver.configuration.members
-        names = {member.id: member.name for member in members}
-        return RaftGauges(
-            term=core.term,
-            is_leader=core.role is Role.LEADER,
-            last_index=core.log.last_index,
-            commit_index=core.commit,
-            applied_index=core.applied_index,
-            leader_changes=self._driver.leader_changes,
-            snapshot_bytes=self._driver.snapshot_bytes,
-            match_index={names[i]: m for i, m in self._matches().items() if i in names},
-            last_contact={
-                member.name: self._last_contact(member.id)
-                for member in members
-                if member.id != self._me.id
-            },
-        )
-
-    def state(self) -> StateGauges:
-        """Return the gauges of the replicated state and the request queues."""
-        machine = self._replica.machine
-        nodes = dict.fromkeys((state.name for state in NodeState), 0)
-        for row in machine.nodes():
-            nodes[row.state.name] += 1
-        counts, node_counts = machine.counts, machine.instance_counts()
-        return StateGauges(
-            sandboxes={state.name: counts[state] for state in SandboxState},
-            projects={
-                name or "default": _project_gauges(used, quota)
-                for name, used, quota in machine.project_amounts(_PROJECTS_MAX)
-            },
-            nodes=nodes,
-            pending=counts[SandboxState.PENDING],
-            queues=self._batcher.queues(),
-            node_groups={
-                group.name: NodeGroupGauges(
-                    *node_counts[group.name],
-                    group.nodes_max,
-                    bool(group.problem),
-                    bool(group.limit),
-                )
-                for group in machine.node_groups()
-            },
-        )
-
-    def _matches(self) -> dict[MemberId, int]:
+    def matches(self) -> dict[MemberId, int]:
+        """Return the highest index known to be on the disk of each member; only on the leader."""
         replication = self._driver.core.replication
         if replication is None:
             return {}
@@ -198,7 +142,7 @@ class NodeStatus:
         names = ", ".join(member.name for member in unreachable)
         # The list starts with the latest contact. The majority was lost when the contact at this
         # index ended: since then, too few voters are left.
-        contacts = sorted((self._last_contact(member.id) for member in unreachable), reverse=True)
+        contacts = sorted((self.last_contact(member.id) for member in unreachable), reverse=True)
         reachable = voters - len(unreachable)
         silent_s = time.monotonic() - contacts[voters // 2 - reachable]
         since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time.time() - silent_s))
@@ -220,9 +164,9 @@ class NodeStatus:
         # Followers send each other no messages, so between them a connection is enough.
         if not self._driver.leads and self._transport.is_connected(member_id):
             return True
-        return time.monotonic() - self._last_contact(member_id) < _UNREACHABLE_S
+        return time.monotonic() - self.last_contact(member_id) < _UNREACHABLE_S
 
-    def _last_contact(self, member_id: MemberId) -> float:
+    def last_contact(self, member_id: MemberId) -> float:
         """Return the monotonic time of the last contact, or of the start if there was none."""
         return self._transport.last_contact.get(member_id, self._started)
 
@@ -231,7 +175,7 @@ class NodeStatus:
     def peers(self) -> list[cluster_pb2.Peer]:
         """Return all members, sorted by name."""
         soft = self._driver.soft_state
-        matches = self._matches()
+        matches = self.matches()
         members = sorted(self._driver.configuration.members, key=lambda member: member.name)
         return [
             cluster_pb2.Peer(
@@ -272,7 +216,7 @@ class NodeStatus:
 
     def cluster(self) -> cluster_pb2.Cluster:
         """Return the state of the cluster as this member sees it."""
-        raft, state = self.raft(), self.state()
+        core, machine = self._driver.core, self._replica.machine
         leader = self._driver.leader
         return cluster_pb2.Cluster(
             id=self._cluster_id,
@@ -280,23 +224,23 @@ class NodeStatus:
             member_name=self._me.name,
             leader_id=f"{leader.id:016x}" if leader else "",
             leader_api_address=leader.api_address if leader else "",
-            term=raft.term,
-            last_index=raft.last_index,
-            commit_index=raft.commit_index,
-            applied_index=raft.applied_index,
+            term=core.term,
+            last_index=core.log.last_index,
+            commit_index=core.commit,
+            applied_index=core.applied_index,
             peers=self.peers(),
-            revision=self._replica.machine.revision,
+            revision=machine.revision,
             sandboxes={
-                name: count
-                for name, count in state.sandboxes.items()
-                if count and name != SandboxState.DELETED.name
+                state.name: count
+                for state, count in machine.counts.items()
+                if count and state is not SandboxState.DELETED
             },
-            nodes={name: count for name, count in state.nodes.items() if count},
+            nodes=Counter(row.state.name for row in machine.nodes()),
             version=__version__,
             warnings=self.warnings(),
-            command_version=self._replica.machine.command_version,
+            command_version=machine.command_version,
             leader_time=_to_time(self._driver.leader_change_s) if leader else None,
-            list_changes=self._replica.machine.list_changes,
+            list_changes=machine.list_changes,
         )
 
 
@@ -307,20 +251,3 @@ def _to_time(monotonic_s: float | None) -> timestamp_pb2.Timestamp | None:
     proto = timestamp_pb2.Timestamp()
     proto.FromNanoseconds(int((time.time() - (time.monotonic() - monotonic_s)) * 1e9))
     return proto
-
-
-def _project_gauges(held: ProjectAmounts, quota: Quota) -> ProjectGauges:
-    amounts = (
-        ("sandboxes", held.sandboxes, quota.sandboxes),
-        ("cpu", held.cpu_millicores, quota.cpu_millicores),
-        ("memory", held.memory_bytes, quota.memory_bytes),
-        ("disk", held.disk_bytes, quota.disk_bytes),
-        ("devices", held.devices, quota.devices),
-    )
-    return ProjectGauges(
-        sandboxes=held.sandboxes,
-        cpu_cores=held.cpu_millicores / 1000,
-        memory_bytes=held.memory_bytes,
-        disk_bytes=held.disk_bytes,
-        quota_used={name: used / limit for name, used, limit in amounts if limit},
-    )

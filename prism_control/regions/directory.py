@@ -86,16 +86,11 @@ class OwnRegion:
         #: With the monotonic time and the state at which it was made.
         self._summary: tuple[float, object, Summary, Part] | None = None
 
-    @property
-    def directory_stamp(self) -> object:
-        """Changes whenever the directory may have changed. This costs almost nothing."""
-        machine = self._machine()
-        return machine, machine.list_changes.get("tokens"), machine.list_changes.get("projects")
-
     def directory(self) -> Part:
         """Return the encoded `Directory`."""
-        if self._directory is None or self._directory[0] != self.directory_stamp:
-            machine = self._machine()
+        machine = self._machine()
+        stamp = machine, machine.list_changes.get("tokens"), machine.list_changes.get("projects")
+        if self._directory is None or self._directory[0] != stamp:
             projects = tuple(
                 SharedProject(
                     row.name,
@@ -111,7 +106,7 @@ class OwnRegion:
             )
             rows = tuple(machine.tokens.rows.values())
             directory = Directory(self._cluster_id(), rows, projects, machine.tokens.required)
-            self._directory = self.directory_stamp, _part(directory)
+            self._directory = stamp, _part(directory)
         return self._directory[1]
 
     def summary(self) -> tuple[Summary, Part]:

@@ -22,7 +22,7 @@ class Kubelet:
         directory: Where the pods have their volumes.
     """
 
-    def __init__(self, api: type[SimulatedApi], directory: Path) -> None:
+    def __init__(self, api: SimulatedApi, directory: Path) -> None:
         self._api, self._directory = api, directory
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._ends = Event()

@@ -1,6 +1,5 @@
 """API servers of Kubernetes: a real one, and one that simulates what the provider needs."""
 
-import json
 import re
 import shutil
 import subprocess
@@ -9,15 +8,13 @@ from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from threading import Thread
 from typing import Any
-from urllib.parse import parse_qs, urlsplit
 
 import kubernetes_validate
 
 from prism_cli.access.authority import create_authority, issue
+from tests.clouds.service import Answer, Request, Service
 from tests.kubernetes.node import search_path
 from tests.ports import free_port
 
@@ -32,56 +29,37 @@ class RefusedError(Exception):
     """An answer with an error: its HTTP status, and the message of Kubernetes."""
 
 
-class SimulatedApi(BaseHTTPRequestHandler):
+class SimulatedApi(Service):
     """Objects in memory. Each must fit the published schema."""
 
-    protocol_version = "HTTP/1.1"
-    #: By type and name.
-    objects: dict[tuple[str, str], dict[str, Any]]
-    #: What a token may do: the rules of its Role. Other tokens are those of administrators.
-    roles: dict[str, list[dict[str, Any]]]
-    #: By verb and type: the answer to the next calls.
-    refusals: dict[str, RefusedError]
+    def __init__(self) -> None:
+        #: By type and name.
+        self.objects: dict[tuple[str, str], dict[str, Any]] = {}
+        #: What a token may do: the rules of its Role. Other tokens are those of administrators.
+        self.roles: dict[str, list[dict[str, Any]]] = {}
+        #: By verb and type: the answer to the next calls.
+        self.refusals: dict[str, RefusedError] = {}
 
-    def _answer(self) -> None:
-        body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
+    def answer(self, request: Request) -> Answer:
         try:
-            status, answer = 200, self._call(json.loads(body) if body else {})
+            status, content = 200, self._call(request)
         except RefusedError as error:
             status, message = error.args
-            answer = {"kind": "Status", "status": "Failure", "message": message, "code": status}
-        text = json.dumps(answer).encode()
-        self.send_response(status)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(text)))
-        self.end_headers()
-        self.wfile.write(text)
+            content = {"kind": "Status", "status": "Failure", "message": message, "code": status}
+        return Answer(status, content, {"Content-Type": "application/json"})
 
-    def do_GET(self) -> None:
-        self._answer()
-
-    def do_POST(self) -> None:
-        self._answer()
-
-    def do_PATCH(self) -> None:
-        self._answer()
-
-    def do_DELETE(self) -> None:
-        self._answer()
-
-    def _call(self, body: dict[str, Any]) -> dict[str, Any]:
-        url = urlsplit(self.path)
-        found = re.fullmatch(r"/api/v1/namespaces/prism/(\w+)(?:/([^/]+))?(/status)?", url.path)
-        assert found, self.path
+    def _call(self, request: Request) -> dict[str, Any]:
+        body = request.content
+        found = re.fullmatch(r"/api/v1/namespaces/prism/(\w+)(?:/([^/]+))?(/status)?", request.path)
+        assert found, request.path
         kind, name = found[1], found[2] or ""
-        verb = VERBS[self.command] if name or self.command != "GET" else "list"
-        self._authorize(verb, kind, name)
+        verb = VERBS[request.method] if name or request.method != "GET" else "list"
+        self._authorize(request, verb, kind, name)
         if refusal := self.refusals.get(f"{verb} {kind}"):
             raise refusal
         if verb == "list":
-            selector = dict(
-                each.split("=") for each in parse_qs(url.query)["labelSelector"][0].split(",")
-            )
+            terms = request.parameters["labelSelector"].split(",")
+            selector = dict(each.split("=") for each in terms)
             items = [
                 each
                 for (known, _), each in self.objects.items()
@@ -99,8 +77,8 @@ class SimulatedApi(BaseHTTPRequestHandler):
             self._delete(kind, known)
         return known
 
-    def _authorize(self, verb: str, kind: str, name: str) -> None:
-        token = self.headers.get("Authorization", "").removeprefix("Bearer ")
+    def _authorize(self, request: Request, verb: str, kind: str, name: str) -> None:
+        token = request.headers.get("Authorization", "").removeprefix("Bearer ")
         if not token:
             raise RefusedError(401, "Unauthorized")
         rules = self.roles.get(token)
@@ -141,31 +119,13 @@ class SimulatedApi(BaseHTTPRequestHandler):
         else:
             self.remove(known)
 
-    @classmethod
-    def remove(cls, known: dict[str, Any]) -> None:
+    def remove(self, known: dict[str, Any]) -> None:
         """Remove an object with those that it owns."""
         uid = known["metadata"]["uid"]
-        for key, each in list(cls.objects.items()):
+        for key, each in list(self.objects.items()):
             owners = [owner["uid"] for owner in each["metadata"].get("ownerReferences", ())]
             if each is known or uid in owners:
-                del cls.objects[key]
-
-    def log_message(self, *_: Any) -> None:
-        pass
-
-
-@contextmanager
-def simulated_api() -> Iterator[tuple[str, type[SimulatedApi]]]:
-    """Run a server, and yield its address and the class with its objects."""
-    attributes: dict[str, Any] = {"objects": {}, "roles": {}, "refusals": {}}
-    api = type("Api", (SimulatedApi,), attributes)
-    with ThreadingHTTPServer(("127.0.0.1", 0), api) as server:
-        server.daemon_threads = True
-        thread = Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
-        thread.start()
-        yield f"http://127.0.0.1:{server.server_port}", api
-        server.shutdown()
-        thread.join()
+                del self.objects[key]
 
 
 @contextmanager

@@ -3,12 +3,13 @@
 import json
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import yaml
 
 TLS = {"ca": "the authority\n", "cert": "a certificate\n", "key": "a key\n"}
+_OTHERS = ({"cluster": "cl-2"}, {"group": "other"})
 
 
 class Provider:
@@ -39,6 +40,22 @@ class Provider:
         assert (result.returncode, result.stdout) == (1, "")
         assert result.stderr.count("\n") == 1, result.stderr
         return result.stderr.strip()
+
+    def check_life_of_machines(self, others: Sequence[Mapping[str, str]] = _OTHERS) -> None:
+        """Check that machines start once, and exist until they are stopped. `cpu-3` remains.
+
+        Args:
+            others: Groups and clusters that must neither see nor stop these machines.
+        """
+        self.succeed("start", "cpu-1", "cpu-2")
+        self.succeed("start", "cpu-2", "cpu-3")
+        for other in others:
+            self.succeed("stop", "cpu-1", **other)
+            assert self.succeed("list", **other) == []
+        assert self.succeed("list") == ["cpu-1", "cpu-2", "cpu-3"]
+        self.succeed("stop", "cpu-1", "cpu-2", "cpu-9")
+        self.succeed("stop", "cpu-1")
+        assert self.succeed("list") == ["cpu-3"]
 
 
 def check_user_data(text: str, name: str) -> None:

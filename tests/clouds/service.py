@@ -5,11 +5,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Lock, Thread
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 from urllib.parse import parse_qsl, urlsplit
-
-#: The fields that a request may have: a name, and the fields in it; None: any value.
-Fields = Mapping[str, Any]
 
 
 class Request(NamedTuple):
@@ -41,7 +38,7 @@ class Service:
         raise NotImplementedError
 
     @contextmanager
-    def run(self) -> Iterator[None]:
+    def run(self) -> Iterator[Self]:
         """Run the service."""
         service, lock = self, Lock()
 
@@ -53,7 +50,7 @@ class Service:
                 body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 request = Request(
                     self.command, url.path, dict(parse_qsl(url.query)), self.headers,
-                    json.loads(body) if body else None,
+                    json.loads(body) if body.startswith(b"{") else body,
                 )  # fmt: skip
                 with lock:
                     answer = service.answer(request)
@@ -67,7 +64,7 @@ class Service:
                 self.end_headers()
                 self.wfile.write(data)
 
-            do_GET = do_POST = do_PUT = do_DELETE = handle_request  # noqa: N815
+            do_GET = do_POST = do_PUT = do_PATCH = do_DELETE = handle_request  # noqa: N815
 
             def log_message(self, *_: Any) -> None:
                 pass
@@ -77,19 +74,6 @@ class Service:
             self.address = f"http://127.0.0.1:{server.server_port}"
             thread = Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
             thread.start()
-            yield
+            yield self
             server.shutdown()
             thread.join()
-
-
-def unknown_field(content: Any, known: Fields | None) -> str:
-    """Return a field of a request that the cloud does not know; "" if it knows all."""
-    if known is None:
-        return ""
-    for each in content if isinstance(content, list) else [content]:
-        for key, value in each.items():
-            if key not in known:
-                return str(key)
-            if found := unknown_field(value, known[key]):
-                return found
-    return ""

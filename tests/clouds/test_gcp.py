@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.clouds.provider import TLS, Provider, check_user_data
-from tests.clouds.service import Answer, Request, Service, unknown_field
+from tests.clouds.service import Answer, Request, Service
 
 OPTIONS = {
     "project": "sandboxes-1", "zone": "europe-west4-a", "type": "n2-standard-16", "image": "node",
@@ -18,17 +18,6 @@ provider = Provider("gcp", OPTIONS)
 succeed, fail = provider.succeed, provider.fail
 
 ZONE = "projects/sandboxes-1/zones/europe-west4-a"
-NAME = re.compile(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?")
-LABEL = re.compile(r"[a-z0-9_-]{0,63}")
-FIELDS = {
-    "name": None,
-    "labels": None,
-    "machineType": None,
-    "metadata": {"items": {"key": None, "value": None}},
-    "disks": {"boot": None, "autoDelete": None, "initializeParams": {"sourceImage": None}},
-    "networkInterfaces": {"network": None, "subnetwork": None},
-    "scheduling": {"provisioningModel": None, "instanceTerminationAction": None},
-}
 
 
 def error(status: int, reason: str, message: str) -> Answer:
@@ -41,7 +30,6 @@ class ComputeEngine(Service):
 
     def __init__(self) -> None:
         self.machines: dict[str, dict[str, Any]] = {}
-        self.disks: set[str] = set()
         self.templates = {
             "gpus": {"machineType": "zones/europe-west4-a/machineTypes/g2-standard-8"}
         }
@@ -86,7 +74,7 @@ class ComputeEngine(Service):
         return Answer(200, answers[path], {"Metadata-Flavor": "Google", "Content-Type": kind})
 
     def _list(self, parameters: dict[str, str]) -> Answer:
-        """List two machines at a time. What ends or is removed does so after it was listed."""
+        """List two machines at a time. What is removed vanishes after it was listed."""
         terms = re.findall(r'\(labels\.([\w-]+) = "([^"]*)"\)', parameters["filter"])
         understood = " ".join(f'(labels.{key} = "{value}")' for key, value in terms)
         assert understood == parameters["filter"]
@@ -100,31 +88,21 @@ class ComputeEngine(Service):
             return Answer(200, {"items": items, "nextPageToken": str(begin + 2)})
         for name, each in list(machines.items()):
             if each["status"] == "STOPPING":
-                self._end(name)
+                del machines[name]
         return Answer(200, {"items": items} if items else {})
 
     def _insert(self, request: Request) -> Answer:
         content = request.content
-        if field := unknown_field(content, FIELDS):
-            text = f'Invalid JSON payload received. Unknown name "{field}": Cannot find field.'
-            return error(400, "badRequest", text)
         if template := request.parameters.get("sourceInstanceTemplate"):
             name = template.removeprefix("global/instanceTemplates/")
             content = {**self.templates[name], **content}
         name = content["name"]
-        if not NAME.fullmatch(name) or not all(map(LABEL.fullmatch, content["labels"].values())):
-            return error(400, "invalid", "Invalid value for field 'resource'.")
-        if not re.fullmatch(
-            r"zones/europe-west4-a/machineTypes/[a-z0-9-]+", content["machineType"]
-        ):
-            return error(400, "invalid", "Invalid value for field 'resource.machineType'.")
         if self.refusal:
             return self.refusal
         if name in self.machines:
             text = f"The resource '{ZONE}/instances/{name}' already exists"
             return error(409, "alreadyExists", text)
         self.machines[name] = {**content, "status": "PROVISIONING"}
-        self.disks.add(name)
         return self._operation(name)
 
     def _operation(self, name: str) -> Answer:
@@ -137,7 +115,6 @@ class ComputeEngine(Service):
         answer = {"kind": "compute#operation", "name": operation, "status": "DONE"}
         if self.late_error:
             del self.machines[name]
-            self.disks.remove(name)
             return Answer(200, {**answer, "error": {"errors": [self.late_error]}})
         self.machines[name]["status"] = "RUNNING"
         return Answer(200, answer)
@@ -145,24 +122,8 @@ class ComputeEngine(Service):
     def _delete(self, name: str) -> Answer:
         if name not in self.machines:
             return error(404, "notFound", f"The resource '{ZONE}/instances/{name}' was not found")
-        self.machines[name] |= {"status": "STOPPING", "is_removed": True}
+        self.machines[name]["status"] = "STOPPING"
         return self._operation(name)
-
-    def take_away(self, name: str) -> None:
-        """Take a spot machine away."""
-        scheduling = self.machines[name]["scheduling"]
-        assert scheduling["provisioningModel"] == "SPOT"
-        is_removed = scheduling["instanceTerminationAction"] == "DELETE"
-        self.machines[name] |= {"status": "STOPPING", "is_removed": is_removed}
-
-    def _end(self, name: str) -> None:
-        machine = self.machines[name]
-        if not machine.get("is_removed"):
-            machine["status"] = "TERMINATED"
-            return
-        del self.machines[name]
-        if machine["disks"][0]["autoDelete"]:
-            self.disks.remove(name)
 
 
 @pytest.fixture(autouse=True)
@@ -180,52 +141,14 @@ def cloud(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[ComputeEn
 
 
 def test_machines_start_once_and_are_listed_until_they_are_stopped(cloud: ComputeEngine) -> None:
-    assert succeed("list") == []
-    succeed("start", "cpu-1", "cpu-2")
-    first = cloud.machines["cpu-2"]
-    succeed("start", "cpu-2", "cpu-3")
-    assert cloud.machines["cpu-2"] is first
-    assert succeed("list") == ["cpu-1", "cpu-2", "cpu-3"]
-    succeed("stop", "cpu-1", "cpu-2", "cpu-9")
-    succeed("stop", "cpu-1")
-    assert succeed("list") == ["cpu-3"]
-    assert cloud.disks == {"cpu-3"}
-
-
-def test_a_name_that_is_taken_is_not_an_error(cloud: ComputeEngine) -> None:
-    succeed("start", "cpu-1", cluster="cl-2")
-    succeed("start", "cpu-1")
-    assert cloud.machines["cpu-1"]["labels"]["prism-cluster"] == "cl-2"
-
-
-def test_groups_and_clusters_do_not_see_the_machines_of_others() -> None:
-    succeed("start", "gpu-1", group="gpu")
-    succeed("stop", "gpu-1", group="gpu", cluster="cl-2")
-    succeed("stop", "gpu-1", group="other")
-    assert succeed("list", group="gpu", cluster="cl-2") == []
-    assert succeed("list", group="gpu") == ["gpu-1"]
-
-
-def test_spot_machines_that_were_taken_away_do_not_exist(cloud: ComputeEngine) -> None:
-    succeed("start", "cpu-1", "cpu-2", options={**OPTIONS, "spot": "true"})
-    cloud.take_away("cpu-1")
-    assert succeed("list") == ["cpu-2"]
-    assert cloud.disks == {"cpu-2"}
-    succeed("start", "cpu-1")
-    assert succeed("list") == ["cpu-1", "cpu-2"]
-
-
-def test_a_machine_that_has_stopped_is_listed_so_that_it_is_removed(cloud: ComputeEngine) -> None:
-    succeed("start", "cpu-1")
-    cloud.machines["cpu-1"]["status"] = "TERMINATED"
-    assert succeed("list") == ["cpu-1"]
-    succeed("stop", "cpu-1")
-    assert succeed("list") == []
-    assert not cloud.disks
+    provider.check_life_of_machines()
+    succeed("start", "cpu-3", cluster="cl-2")  # a name that is taken is no error
+    cloud.machines["cpu-3"]["status"] = "TERMINATED"
+    assert succeed("list") == ["cpu-3"], "its disk costs money, so the cluster must remove it"
 
 
 def test_a_machine_gets_the_settings_of_its_agent(cloud: ComputeEngine) -> None:
-    options = {**OPTIONS, "subnet": "nodes"}
+    options = {**OPTIONS, "subnet": "nodes", "spot": "true"}
     succeed("start", "tls-1", group="tls", options=options, tls={"tls-1": TLS})
     machine = cloud.machines["tls-1"]
     assert machine["machineType"] == "zones/europe-west4-a/machineTypes/n2-standard-16"
@@ -233,6 +156,9 @@ def test_a_machine_gets_the_settings_of_its_agent(cloud: ComputeEngine) -> None:
     assert machine["networkInterfaces"] == [
         {"subnetwork": "regions/europe-west4/subnetworks/nodes"}
     ]
+    # Nothing that costs money remains of a machine.
+    assert machine["disks"][0]["autoDelete"]
+    assert machine["scheduling"]["instanceTerminationAction"] == "DELETE"
     [item] = machine["metadata"]["items"]
     assert item["key"] == "user-data"
     check_user_data(item["value"], "tls-1")
@@ -245,64 +171,18 @@ def test_a_template_can_have_the_type_and_the_image(cloud: ComputeEngine) -> Non
     assert "disks" not in cloud.machines["gpu-1"]
 
 
-@pytest.mark.parametrize(
-    ("code", "message", "reason"),
-    [
-        (
-            "ZONE_RESOURCE_POOL_EXHAUSTED_WITH_DETAILS",
-            f"The zone '{ZONE}' does not have enough resources available to fulfill the request.",
-            "Google has no free machine of this type in this zone now",
-        ),
-        (
-            "QUOTA_EXCEEDED",
-            "Quota 'N2_CPUS' exceeded.  Limit: 24.0 in region europe-west4.",
-            "this project has reached its quota N2_CPUS: ask Google for a higher one",
-        ),
-    ],
-)
-def test_starts_that_fail_later_end_with_one_sentence(
-    code: str, message: str, reason: str, cloud: ComputeEngine
-) -> None:
-    cloud.late_error = {"code": code, "message": message}
-    assert fail("start", "cpu-1", "cpu-2") == reason
-
-
-@pytest.mark.parametrize(
-    ("refusal", "reason"),
-    [
-        (
-            error(
-                403, "forbidden",
-                f"Required 'compute.instances.create' permission for '{ZONE}/instances/cpu-1'",
-            ),
-            "the credentials of this control node do not allow compute.instances.create",
-        ),
-        (
-            error(403, "quotaExceeded", "Quota 'CPUS' exceeded. Limit: 8.0 in region us-east1."),
-            "this project has reached its quota CPUS: ask Google for a higher one",
-        ),
-        (
-            error(
-                400, "invalid",
-                "Invalid value for field 'resource.machineType': 'n2'. It does not exist.",
-            ),
-            "Google refused a call: Invalid value for field 'resource.machineType': 'n2'. "
-            "It does not exist",
-        ),
-        (Answer(502, "<html>"), "Google refused a call: HTTP status 502"),
-    ],
-)  # fmt: skip
-def test_refused_starts_end_with_one_sentence(
-    refusal: Answer, reason: str, cloud: ComputeEngine
-) -> None:
-    cloud.refusal = refusal
-    assert fail("start", "cpu-1", "cpu-2") == reason
+def test_refused_starts_end_with_one_sentence(cloud: ComputeEngine) -> None:
+    cloud.late_error = {"code": "QUOTA_EXCEEDED", "message": "Quota 'CPUS' exceeded.  Limit: 24.0"}
+    assert "has reached its quota CPUS: " in fail("start", "cpu-1", "cpu-2")
+    cloud.refusal = error(403, "forbidden", "Required 'compute.instances.create' permission")
+    assert fail("start", "cpu-1").endswith("do not allow compute.instances.create")
+    cloud.refusal = Answer(502, "<html>")
+    assert fail("start", "cpu-1") == "Google refused a call: HTTP status 502"
 
 
 def test_wrong_settings_are_explained(
-    cloud: ComputeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cloud: ComputeEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert fail("list", options={}) == "the option `project` is missing"
     assert "there is no option `subnt`" in fail("list", options={**OPTIONS, "subnt": "a"})
     for wrong in ("../other", "..", "a/b", "a?b", "a#b", "a%2Fb"):
         assert "`zone` must be a name" in fail("list", options={**OPTIONS, "zone": wrong})
@@ -311,12 +191,3 @@ def test_wrong_settings_are_explained(
     assert "does not accept the credentials" in fail("list")
     monkeypatch.setenv("NO_GCE_CHECK", "true")
     assert "there are no Google credentials" in fail("list")
-    (tmp_path / "google").mkdir()
-    (tmp_path / "google/__init__.py").write_text("")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    assert "google-auth is missing: install it with `pip --python" in fail("list")
-
-
-def test_a_cloud_that_cannot_be_reached_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("GOOGLE_COMPUTE_CUSTOM_ENDPOINT", "http://127.0.0.1:1")
-    assert "Google does not answer: " in fail("list")

@@ -8,9 +8,8 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,15 +25,13 @@ from tests.clouds.kubernetes_api import (
     RefusedError,
     SimulatedApi,
     real_api,
-    simulated_api,
 )
-from tests.clouds.provider import Provider
+from tests.clouds.provider import TLS, Provider
 from tests.integration import harness
 from tests.kubernetes.node import search_path
 
-KUBERNETES = Provider("kubernetes", {"template": "prism-cpu"})
-succeed, fail = KUBERNETES.succeed, KUBERNETES.fail
-TLS = {"ca": "the authority\n", "cert": "a certificate\n", "key": "a key\n"}
+provider = Provider("kubernetes", {"template": "prism-cpu"})
+succeed, fail = provider.succeed, provider.fail
 CHART = Path(__file__).parents[2] / "deploy" / "helm" / "prism"
 
 
@@ -76,10 +73,10 @@ def create_template(core: Any) -> None:
 
 
 @pytest.fixture
-def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[type[SimulatedApi]]:
+def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SimulatedApi]:
     """A simulated server, which the provider uses."""
-    with simulated_api() as (address, server):
-        create_template(connect(tmp_path, address, monkeypatch))
+    with SimulatedApi().run() as server:
+        create_template(connect(tmp_path, server.address, monkeypatch))
         yield server
 
 
@@ -89,10 +86,7 @@ def core(
 ) -> Iterator[Any]:
     """A client of the server that the provider uses."""
     if request.param == "simulated":
-        with simulated_api() as (address, _):
-            core = connect(tmp_path, address, monkeypatch)
-            create_template(core)
-            yield core
+        yield connect(tmp_path, request.getfixturevalue("api").address, monkeypatch)
         return
     for each in ("etcd", "kube-apiserver", "openssl"):
         if shutil.which(each, path=search_path()) is None:
@@ -117,21 +111,7 @@ def set_status(core: Any, name: str, **status: Any) -> None:
 
 
 def test_pods_start_once_and_are_listed_until_they_are_stopped(core: Any) -> None:
-    assert succeed("list") == []
-    succeed("start", "cpu-1", "cpu-2")
-    succeed("start", "cpu-2", "cpu-3")
-    assert succeed("list") == ["cpu-1", "cpu-2", "cpu-3"]
-    succeed("stop", "cpu-1", "cpu-2", "cpu-9")
-    succeed("stop", "cpu-1")
-    assert succeed("list") == ["cpu-3"]
-
-
-def test_groups_and_clusters_do_not_see_the_pods_of_others(core: Any) -> None:
-    succeed("start", "cpu-1")
-    succeed("stop", "cpu-1", cluster="c2")
-    succeed("stop", "cpu-1", group="other")
-    assert succeed("list", cluster="c2") == succeed("list", group="other") == []
-    assert succeed("list") == ["cpu-1"]
+    provider.check_life_of_machines()
 
 
 def test_an_evicted_pod_is_replaced_by_one_with_the_same_name(core: Any) -> None:
@@ -166,11 +146,11 @@ def test_a_pod_has_the_settings_of_its_template_and_its_own_certificate(core: An
     assert files == {"ca.crt": TLS["ca"], "tls.crt": TLS["cert"], "tls.key": TLS["key"]}
 
 
-def names(api: type[SimulatedApi], kind: str) -> list[str]:
+def names(api: SimulatedApi, kind: str) -> list[str]:
     return [name for known, name in api.objects if known == kind]
 
 
-def test_an_agent_that_ends_does_not_count_any_more(api: type[SimulatedApi]) -> None:
+def test_an_agent_that_ends_does_not_count_any_more(api: SimulatedApi) -> None:
     succeed("start", "cpu-1")
     api.objects["pods", "cpu-1"]["status"]["phase"] = "Running"
     assert succeed("list") == ["cpu-1"]
@@ -180,7 +160,7 @@ def test_an_agent_that_ends_does_not_count_any_more(api: type[SimulatedApi]) -> 
     succeed("start", "cpu-1")  # as soon as the name is free
 
 
-def test_a_secret_ends_with_its_pod_and_never_exists_alone(api: type[SimulatedApi]) -> None:
+def test_a_secret_ends_with_its_pod_and_never_exists_alone(api: SimulatedApi) -> None:
     succeed("start", "cpu-1", tls={"cpu-1": TLS})
     assert len(names(api, "secrets")) == 1
     succeed("stop", "cpu-1")
@@ -206,70 +186,41 @@ def waiting(reason: str) -> dict[str, Any]:
     }]}  # fmt: skip
 
 
-@pytest.mark.parametrize(
-    ("status", "problem"),
-    [
-        (partial(unschedulable, timedelta(minutes=1)), ""),
-        (partial(unschedulable, timedelta(minutes=4)),
-         "Kubernetes has no machine for the pod cpu-1: 0/3 nodes are available: 3 Insufficient "
-         "cpu"),
-        (partial(waiting, "ContainerCreating"), ""),
-        (partial(waiting, "ImagePullBackOff"),
-         "cannot start the image example.org/prism:1 (ImagePullBackOff): see "
-         "`kubectl -n prism describe pod cpu-1`"),
-        (partial(waiting, "CrashLoopBackOff"),
-         "the agent cpu-1 ends again and again: see `kubectl -n prism logs cpu-1`"),
-    ],
-)  # fmt: skip
-def test_a_pod_that_cannot_start_says_why(
-    status: Callable[[], dict[str, Any]], problem: str, core: Any
-) -> None:
-    succeed("start", "cpu-1", "cpu-2")
-    set_status(core, "cpu-1", **status())
-    assert succeed("list") == [*([f"! {problem}"] if problem else []), "cpu-1", "cpu-2"]
+def test_a_pod_that_cannot_start_says_why(core: Any) -> None:
+    succeed("start", "cpu-1")
+    set_status(core, "cpu-1", **unschedulable(timedelta(0)), **waiting("ContainerCreating"))
+    assert succeed("list") == ["cpu-1"]
+    for status, problem in (
+        (waiting("CrashLoopBackOff"), "! the agent cpu-1 ends again and again"),
+        (unschedulable(timedelta(minutes=4)), "no machine for the pod cpu-1: 0/3 nodes"),
+    ):
+        set_status(core, "cpu-1", **status)
+        assert problem in succeed("list")[0]
 
 
-@pytest.mark.parametrize(
-    ("message", "reason"),
-    [
-        ('pods "cpu-1" is forbidden: exceeded quota: small, requested: pods=1, used: pods=2, '
-         "limited: pods=2",
-         "the namespace prism has reached its quota small, requested: pods=1, used: pods=2, "
-         "limited: pods=2"),
-        ('pods "cpu-1" is forbidden: violates PodSecurity "baseline:latest": privileged (container '
-         '"prism-agent" must not set securityContext.privileged=true)',
-         "the namespace prism does not allow privileged pods: run `kubectl label namespace prism "
-         "pod-security.kubernetes.io/enforce=privileged --overwrite`"),
-        ("the server is shutting down", "Kubernetes refused a call: the server is shutting down"),
-    ],
-)  # fmt: skip
-def test_refused_starts_end_with_one_sentence(
-    message: str, reason: str, api: type[SimulatedApi]
-) -> None:
-    api.refusals["create pods"] = RefusedError(403, message)
-    assert fail("start", "cpu-1", "cpu-2") == reason
+def test_refused_starts_end_with_one_sentence(api: SimulatedApi) -> None:
+    api.refusals["create pods"] = RefusedError(403, 'violates PodSecurity "baseline:latest"')
+    assert "does not allow privileged pods: run `kubectl label" in fail("start", "cpu-1", "cpu-2")
 
 
 def test_the_role_of_the_chart_allows_what_the_provider_does_and_no_more(
-    api: type[SimulatedApi], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    api: SimulatedApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (role,) = (each for each in chart() if each["kind"] == "Role")
     api.roles["control"] = role["rules"]
-    settings = yaml.safe_load(Path(os.environ["KUBECONFIG"]).read_text())
-    address = settings["clusters"][0]["cluster"]["server"]
-    monkeypatch.setenv("KUBECONFIG", write_settings(tmp_path, address, "control"))
+    monkeypatch.setenv("KUBECONFIG", write_settings(tmp_path, api.address, "control"))
     succeed("start", "cpu-1", tls={"cpu-1": TLS})
     assert succeed("list") == ["cpu-1"]
     succeed("stop", "cpu-1")
     # Clients choose the name.
     refused = fail("start", "cpu-1", options={"template": "other"})
     assert refused == "this control node may not get podtemplates in the namespace prism"
-    monkeypatch.setenv("KUBECONFIG", write_settings(tmp_path, address, ""))
+    monkeypatch.setenv("KUBECONFIG", write_settings(tmp_path, api.address, ""))
     assert fail("list") == "Kubernetes does not accept the credentials of this control node"
 
 
 def test_wrong_settings_are_explained(
-    api: type[SimulatedApi], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    api: SimulatedApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for options in ({}, {"template": ".."}):
         reason = "the option `template` must be the name of a PodTemplate"
@@ -280,12 +231,9 @@ def test_wrong_settings_are_explained(
     assert fail("list") == "Kubernetes does not answer at http://127.0.0.1:1"
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "none"))
     assert "no access to Kubernetes: set KUBECONFIG" in fail("list")
-    (tmp_path / "kubernetes.py").write_text("raise ImportError")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    assert "the Kubernetes client is missing: install it with `pip --python" in fail("list")
 
 
-def test_a_cluster_runs_its_agents_as_pods(api: type[SimulatedApi], tmp_path: Path) -> None:
+def test_a_cluster_runs_its_agents_as_pods(api: SimulatedApi, tmp_path: Path) -> None:
     """Everything but Kubernetes is real: the control node, the pod's command, and its agent."""
     made, programs = tmp_path / "certificates", tmp_path / "providers"
     certificates.make(made)
@@ -300,18 +248,16 @@ def test_a_cluster_runs_its_agents_as_pods(api: type[SimulatedApi], tmp_path: Pa
         *certificates.flags(made, "control"), f"--tls-ca-key={made / 'ca-key.pem'}",
         f"--providers={programs}",
     )  # fmt: skip
-    client_files = certificates.files(made, "client")
+    given = certificates.files(made, "client")
     with harness.cluster(tmp_path / "control", 1, *flags) as cluster:
 
         def prismctl(*arguments: str) -> str:
-            environment = harness.environment() | {
-                "PRISM_API": cluster.nodes[0].api, "PRISM_TLS_CERT": client_files.certificate,
-                "PRISM_TLS_KEY": client_files.key, "PRISM_TLS_CA": client_files.authorities,
-            }  # fmt: skip
-            return subprocess.run(
-                [sys.executable, "-m", "prism_cli", *arguments],
-                env=environment, check=True, stdout=subprocess.PIPE, text=True,
-            ).stdout  # fmt: skip
+            done = harness.run_prismctl(
+                *arguments, PRISM_API=cluster.nodes[0].api, PRISM_TLS_CERT=given.certificate,
+                PRISM_TLS_KEY=given.key, PRISM_TLS_CA=given.authorities,
+            )  # fmt: skip
+            assert done.returncode == 0, done.stderr
+            return done.stdout
 
         create_group = (
             "group", "create", "cpu", "--provider=kubernetes", "--option=template=prism-cpu",

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from prism_agent.main import command as agent
-from prism_control.main import _command as control
+from prism_control.main import command as control
 from prism_gateway.main import command as gateway
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"

@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -13,13 +14,8 @@ from prism_agent.linux.cgroups import CgroupUsage
 from prism_agent.metrics import AgentMetrics, UsageMetrics
 from prism_common.addresses import Address
 from prism_common.rpc import tls
-from prism_control.metrics import (
-    ControlMetrics,
-    ProjectGauges,
-    RaftGauges,
-    StateGauges,
-    StatusCollector,
-)
+from prism_control.metrics import ControlMetrics
+from prism_control.node.gauges import Gauges
 from prism_daemon.metrics_server import MetricsServer
 from prism_gateway.metrics import GatewayMetrics
 from prism_rpc.call_guard import CallMetrics
@@ -40,10 +36,7 @@ def queries_of_dashboard() -> list[str]:
 def series(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """The names of all series that the daemons have."""
     control = ControlMetrics()
-    project = ProjectGauges(1, 1.0, 1, 1, {"cpu": 0.5})
-    raft = RaftGauges(1, True, 1, 1, 1, 1, 1, {"n2": 1}, {"n2": 1.0})
-    state = StateGauges({"READY": 1}, {"a": project}, {"READY": 1}, 0, {"create": (0, 1, False)})
-    control.registry.register(StatusCollector(lambda: raft, lambda: state))
+    control.registry.register(Gauges(MagicMock(), MagicMock(), MagicMock(), MagicMock()))
     agent = CollectorRegistry()
     AgentMetrics(agent)
     CallMetrics(agent)

@@ -11,39 +11,13 @@ from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message_factory import GetMessageClass
-from prism.access.v1 import access_pb2
-from prism.cluster.v1 import cluster_pb2
 from prism.image.v1 import image_pb2
-from prism.node.v1 import node_group_pb2, node_pb2
-from prism.project.v1 import project_pb2
-from prism.region.v1 import region_pb2, transfer_pb2
 from prism.sandbox.v1 import sandbox_pb2
-from prism.secret.v1 import secret_pb2
-from prism.snapshot.v1 import snapshot_pb2
-from prism.volume.v1 import volume_pb2
+
+from prism_control.api.agent_calls import find_method
 
 #: What a caller sees instead of each value.
 HIDDEN: Final = "***"
-#: The types of the answers, by "/package.Service/Method".
-_ANSWERS: Final[dict[str, Descriptor]] = {
-    f"/{service.full_name}/{method.name}": method.output_type
-    for file in (
-        access_pb2,
-        cluster_pb2,
-        image_pb2,
-        node_group_pb2,
-        node_pb2,
-        project_pb2,
-        region_pb2,
-        sandbox_pb2,
-        secret_pb2,
-        snapshot_pb2,
-        transfer_pb2,
-        volume_pb2,
-    )
-    for service in file.DESCRIPTOR.services_by_name.values()
-    for method in service.methods
-}
 #: What remains of the configuration of an image. The rest repeats variables and build arguments:
 #: the steps of the build, those for the next build, and the settings of the build's container.
 _KEPT: Final = frozenset({"architecture", "variant", "os", "created", "config", "rootfs"})
@@ -72,7 +46,7 @@ def value_remover(method: str) -> Callable[[bytes], bytes] | None:
     Returns:
         The function; None if the answers of this method have no environment variables.
     """
-    kind = _ANSWERS[method]
+    kind = find_method(method).output_type
     if not _has_values(kind):
         return None
     parse = GetMessageClass(kind).FromString

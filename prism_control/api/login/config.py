@@ -2,41 +2,38 @@
 
 import logging
 import tomllib
-from collections.abc import Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Annotated, Any, Final, TypeAlias
 from urllib.parse import urlsplit
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from prism_common.addresses import Address
 from prism_common.errors import InvalidArgumentError, StartupError
 from prism_common.names import validate_name
 from prism_control.api.context import DEFAULT_PROJECT
-from prism_daemon.caller import Role
 
 logger = logging.getLogger(__name__)
 
-#: The groups with each role, by the keys of the file.
-Groups: TypeAlias = Mapping[Role, frozenset[str]]
 
 _BYTES_MAX: Final = 1024 * 1024
-#: A working day: a terminal in a sandbox is disconnected when the token expires.
-_SESSION_MINUTES_DEFAULT: Final = 480
-#: Who leaves the company keeps access for up to this time.
-_SESSION_MINUTES_MAX: Final = 1440
-_KEYS_OF_ROLES: Final = {"viewers": Role.VIEWER, "users": Role.USER, "admins": Role.ADMIN}
-_TEXTS: Final = frozenset(
-    {
-        "name", "issuer", "client-id", "client-secret-file", "audience", "ca-file", "roles-claim",
-        "name-claim", "loopback-uri", "prompt",
-    }
-)  # fmt: skip
-_KEYS: Final = _TEXTS | {"scopes", "session-minutes", "operators", "projects"}
 
 
-@dataclass(frozen=True, slots=True)
-class LoginConfig:
-    """The identity provider, and who gets which role.
+_Text: TypeAlias = Annotated[str, Meta(min_length=1)]
+
+
+class Groups(Struct, frozen=True, forbid_unknown_fields=True):
+    """The values of `roles_claim` whose people have each role in a project."""
+
+    viewers: frozenset[_Text] = frozenset()
+    users: frozenset[_Text] = frozenset()
+    admins: frozenset[_Text] = frozenset()
+
+
+class LoginConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename="kebab"):
+    """The identity provider, and who gets which role. The fields are the keys of the file.
 
     Attributes:
         name: Name of the provider, for people.
@@ -51,25 +48,27 @@ class LoginConfig:
         roles_claim: The claim that decides about roles, such as `groups`.
         name_claim: The claim that names a person in the audit log.
         loopback_uri: Where `prismctl` receives the browser.
-        session_s: How long a token is valid.
+        session_minutes: How long a token is valid. The default is a working day: a terminal in a
+            sandbox is disconnected when the token expires. Who leaves the company keeps access for
+            up to this time, so it has a limit.
         operators: The values of `roles_claim` whose people are operators.
-        projects: The values of `roles_claim` for each role, by the names of the projects.
+        projects: By the names of the projects; that of the default project is empty.
     """
 
-    name: str
+    name: str = ""
     issuer: str
-    client_id: str
-    client_secret_file: Path | None = None
-    audience: str = ""
-    ca_file: Path | None = None
-    scopes: tuple[str, ...] = ("openid", "email", "profile")
+    client_id: _Text
+    client_secret_file: _Text | None = None
+    audience: _Text = ""
+    ca_file: _Text | None = None
+    scopes: tuple[_Text, ...] = ("openid", "email", "profile")
     prompt: str = ""
-    roles_claim: str = "groups"
-    name_claim: str = "email"
+    roles_claim: _Text = "groups"
+    name_claim: _Text = "email"
     loopback_uri: str = "http://127.0.0.1/callback"
-    session_s: int = _SESSION_MINUTES_DEFAULT * 60
-    operators: frozenset[str] = frozenset()
-    projects: Mapping[str, Groups] = field(default_factory=dict)
+    session_minutes: Annotated[int, Meta(ge=1, le=1440)] = 480
+    operators: frozenset[_Text] = frozenset()
+    projects: dict[str, Groups] = {}
 
 
 class LoginConfigFile:
@@ -133,40 +132,23 @@ def parse_config(table: dict[str, Any], directory: Path) -> LoginConfig:
     Raises:
         InvalidArgumentError: A key is unknown, missing, or has an invalid value.
     """
-    if unknown := table.keys() - _KEYS:
-        raise InvalidArgumentError(f"{min(unknown)}: there is no such key")
-    texts = {name: _text(table, name) for name in _TEXTS if name in table}
-    for name in ("issuer", "client-id"):
-        if name not in texts:
-            raise InvalidArgumentError(f"{name}: is missing")
-    issuer = texts["issuer"]
-    check_url(issuer, "issuer")
-    if "loopback-uri" in texts:
-        _check_loopback_uri(texts["loopback-uri"])
-    minutes = table.get("session-minutes", _SESSION_MINUTES_DEFAULT)
-    if type(minutes) is not int or not 1 <= minutes <= _SESSION_MINUTES_MAX:
-        raise InvalidArgumentError(f"session-minutes: must be from 1 to {_SESSION_MINUTES_MAX}")
-    projects = table.get("projects", {})
-    if not isinstance(projects, dict):
-        raise InvalidArgumentError("projects: write [projects.NAME]")
-    given: dict[str, Any] = {
-        name.replace("-", "_"): texts[name]
-        for name in ("prompt", "roles-claim", "name-claim", "loopback-uri")
-        if name in texts
-    }
-    if "scopes" in table:
-        given["scopes"] = ("openid", *sorted(_texts(table, "scopes") - {"openid"}))
-    return LoginConfig(
-        name=texts.get("name") or urlsplit(issuer).hostname or issuer,
-        issuer=issuer,
-        client_id=texts["client-id"],
-        client_secret_file=_path(texts, "client-secret-file", directory),
-        audience=texts.get("audience", texts["client-id"]),
-        ca_file=_path(texts, "ca-file", directory),
-        session_s=minutes * 60,
-        operators=_texts(table, "operators"),
-        projects={_project(name): _groups(name, groups) for name, groups in projects.items()},
-        **given,
+    try:
+        config = msgspec.convert(table, LoginConfig)
+    except msgspec.ValidationError as error:
+        raise InvalidArgumentError(str(error).replace("`$.", "`")) from None
+    check_url(config.issuer, "issuer")
+    _check_loopback_uri(config.loopback_uri)
+    return replace(
+        config,
+        name=config.name or urlsplit(config.issuer).hostname,
+        client_secret_file=config.client_secret_file and str(directory / config.client_secret_file),
+        audience=config.audience or config.client_id,
+        ca_file=config.ca_file and str(directory / config.ca_file),
+        scopes=tuple(dict.fromkeys(("openid", *config.scopes))),
+        projects={
+            "" if name == DEFAULT_PROJECT else validate_name(name, "projects"): groups
+            for name, groups in config.projects.items()
+        },
     )
 
 
@@ -199,37 +181,6 @@ def _check_loopback_uri(url: str) -> None:
             "loopback-uri: must be an address of the person's own machine, such as "
             "http://localhost:18000/callback"
         )
-
-
-def _project(name: str) -> str:
-    """Return the name of a project in the replicated state."""
-    return "" if name == DEFAULT_PROJECT else validate_name(name, "projects")
-
-
-def _groups(project: str, table: Any) -> Groups:
-    if not isinstance(table, dict) or (table.keys() - _KEYS_OF_ROLES):
-        raise InvalidArgumentError(
-            f"projects.{project}: can have the keys {', '.join(_KEYS_OF_ROLES)}"
-        )
-    return {role: _texts(table, key) for key, role in _KEYS_OF_ROLES.items() if key in table}
-
-
-def _text(table: dict[str, Any], name: str) -> str:
-    value = table[name]
-    if not isinstance(value, str) or not value:
-        raise InvalidArgumentError(f"{name}: must be a text")
-    return value
-
-
-def _texts(table: dict[str, Any], name: str) -> frozenset[str]:
-    values = table.get(name, [])
-    if not isinstance(values, list) or not all(isinstance(each, str) and each for each in values):
-        raise InvalidArgumentError(f"{name}: must be a list of texts")
-    return frozenset(values)
-
-
-def _path(texts: dict[str, str], name: str, directory: Path) -> Path | None:
-    return directory / texts[name] if name in texts else None
 
 
 def _describe(path: Path, error: OSError | InvalidArgumentError) -> str:

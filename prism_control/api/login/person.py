@@ -64,9 +64,12 @@ def identify(config: LoginConfig, claims: Claims) -> Person:
     values = _values(config.roles_claim, claims)
     roles: dict[str, Role] = {}
     for project, groups in config.projects.items():
-        found = [role for role, names in groups.items() if names & values]
-        if found:
-            roles[project] = max(found)
+        if groups.admins & values:
+            roles[project] = Role.ADMIN
+        elif groups.users & values:
+            roles[project] = Role.USER
+        elif groups.viewers & values:
+            roles[project] = Role.VIEWER
     return Person(_name(config, claims), bool(config.operators & values), roles)
 
 

@@ -202,7 +202,7 @@ class Provider:
         if path is None:
             return ""
         try:
-            with path.open(encoding="utf-8") as file:
+            with open(path, encoding="utf-8") as file:
                 return file.read(_SECRET_LENGTH_MAX).strip()
         except (OSError, ValueError):
             raise self._broken(f"{path}, the client's secret, cannot be read") from None

@@ -110,7 +110,8 @@ class LoginServicer(login_pb2_grpc.LoginServiceServicer):
         person = identify(provider.config, claims)
         roles = {name: role for name, role in person.roles.items() if machine.has_project(name)}
         person = replace(person, roles=roles)
-        response = await self._create_token(person, request.project, provider.config.session_s)
+        session_s = 60 * provider.config.session_minutes
+        response = await self._create_token(person, request.project, session_s)
         response.refresh_token = refresh_token
         # The name can change and be given to another person. The subject never does.
         logger.info("%s has logged in (subject %s)", response.token.name, claims["sub"])

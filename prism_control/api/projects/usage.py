@@ -68,7 +68,7 @@ def _parse_token(token: str) -> tuple[int, str]:
     if not token:
         return -1, ""
     if not day.isdecimal() or len(day) > 10:
-        raise InvalidArgumentError("page_token: is not valid", field="page_token")
+        raise validation.invalid_page_token(token)
     return int(day), project
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import functools
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeAlias, TypeVar
 
 from msgspec.structs import replace
@@ -48,7 +48,6 @@ U = TypeVar("U")
 _Outcome: TypeAlias = SandboxRow | PrismError
 #: A command and its approximate encoded size in bytes.
 _SizedCommand: TypeAlias = tuple[Command, int]
-_Wait: TypeAlias = Callable[[SandboxRow, float], Awaitable[SandboxRow]]
 
 
 class _ChunkProcessor:
@@ -112,13 +111,16 @@ class BatchHandler:
                 # Usually the same log entry has placed the sandbox too, so its row has changed.
                 outcome = outcomes[position] = machine.sandbox_by_id(outcome.id) or outcome
             if item.wait_until == sandbox_pb2.WAIT_UNTIL_READY and isinstance(outcome, SandboxRow):
-                # When the first sandbox is READY, most of the others are too.
-                wait = functools.partial(
-                    wait_created, self._api, self._waiter, waits_for_node=item.wait_for_node
-                )
-                outcomes[position] = self._waiter.get_if_ready(outcome.id) or await _wait_for(
-                    outcome, wait, deadline_s
-                )
+                try:
+                    outcomes[position] = await wait_created(
+                        self._api,
+                        self._waiter,
+                        outcome,
+                        deadline_s,
+                        waits_for_node=item.wait_for_node,
+                    )
+                except PrismError as error:
+                    outcomes[position] = error
         return b"".join(await self._chunks.map(_encode_outcomes, outcomes))
 
     async def delete(
@@ -131,9 +133,10 @@ class BatchHandler:
         for position, item in enumerate(requests):
             outcome = outcomes[position]
             if item.wait and isinstance(outcome, SandboxRow):
-                outcomes[position] = self._waiter.get_if_deleted(outcome) or await _wait_for(
-                    outcome, self._waiter.wait_deleted, deadline_s
-                )
+                try:
+                    outcomes[position] = await self._waiter.wait_deleted(outcome, deadline_s)
+                except PrismError as error:
+                    outcomes[position] = error
         response = b"".join(await self._chunks.map(_encode_outcomes, outcomes))
         if len(response) > _RESPONSE_BYTES_MAX:
             # The request has only names, but each sandbox may have 64 KiB of environment variables.
@@ -267,14 +270,6 @@ def check_batch(
     for one in request.requests:
         if not one.request_id:
             one.request_id = validation.check_request_id("")
-
-
-async def _wait_for(row: SandboxRow, wait: _Wait, deadline_s: float) -> _Outcome:
-    """Return the result or the error of a wait. All items of a batch have the same deadline."""
-    try:
-        return await wait(row, deadline_s)
-    except PrismError as error:
-        return error
 
 
 def _encode_outcomes(outcomes: Iterable[_Outcome]) -> tuple[bytes]:

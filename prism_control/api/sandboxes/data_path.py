@@ -34,7 +34,12 @@ from prism_control.api.agent_calls import (
     pass_on,
     read_first,
 )
-from prism_control.api.context import ApiContext, current_project, find_exact_sandbox
+from prism_control.api.context import (
+    ApiContext,
+    current_project,
+    find_exact_sandbox,
+    latest_machine,
+)
 from prism_control.api.forward import Context, time_left_s
 from prism_control.api.waiter import SandboxWaiter, gone_error
 from prism_control.state.machine import Machine
@@ -48,8 +53,6 @@ _WAITING_BYTES_PER_CLIENT_MAX: Final = 8 * MIB
 _WAITING_BYTES_MAX: Final = 32 * MIB
 #: How long an exec without a deadline waits until its sandbox runs.
 _EXEC_WAIT_MAX_S: Final = 86_400.0
-#: How long a read waits for the leader's confirmation. An election is over by then.
-_BARRIER_TIMEOUT_S: Final = 6.0
 #: How long GetSandbox waits for the resource usage from the agent.
 _USAGE_TIMEOUT_S: Final = 2.0
 #: States in which the agent has data of the sandbox, such as logs.
@@ -242,16 +245,16 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
     async def _read_machine(
         self, consistency: sandbox_pb2.Consistency.ValueType, context: Context
     ) -> Machine:
-        timeout_s = min(time_left_s(context), _BARRIER_TIMEOUT_S)
+        """Return the state with the given consistency. Only STALE reads need no leader."""
+        if consistency == sandbox_pb2.CONSISTENCY_STALE:
+            return self._api.machine()
         try:
-            async with asyncio.timeout(timeout_s):
-                return await self._api.read_machine(consistency)
-        except TimeoutError:
+            return await latest_machine(self._api, context)
+        except NoLeaderError as error:
             raise NoLeaderError(
-                "no leader confirmed the read in time: reads need a majority of the control nodes; "
-                "use consistency STALE (prismctl … --stale) to read this node's own copy; to run "
-                "commands, use the id of the sandbox instead of its name",
-                retry_after_s=1.0,
+                f"{error.message}; use consistency STALE (prismctl … --stale) to read this node's "
+                "own copy; to run commands, use the id of the sandbox instead of its name",
+                retry_after_s=error.retry_after_s,
             ) from None
 
     async def _locate(

@@ -4,9 +4,7 @@ See docs/adr/0024 for the encoding.
 """
 
 import asyncio
-import base64
-import binascii
-import struct
+import re
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -25,7 +23,7 @@ from prism_control.state.search import SandboxFilter
 from prism_daemon import caller
 
 #: Page token: create revision of the last row shown, and revision of the state that was shown.
-_PAGE_TOKEN: Final = struct.Struct(">QQ")
+_PAGE_TOKEN: Final = re.compile(r"([0-9]{1,18}) ([0-9]{1,18})")
 #: Size limit of a page. 50 sandboxes with large environments would not fit into a message. What
 #: hides the values of short variables can be longer than them.
 _PAGE_BYTES_MAX: Final = limits.MESSAGE_BYTES_MAX // 2
@@ -99,7 +97,7 @@ class Listing:
         Raises:
             InvalidArgumentError: A field of the request is invalid.
         """
-        after, seen = decode_token(request.page_token)
+        after, seen = _parse_token(request.page_token)
         query = _query_of(request, after)
         machine = self._machine()
         if not seen or machine.revision < seen:
@@ -171,7 +169,8 @@ def _encode_page(found: _Rows, revision: int) -> _Page:
     if count < len(rows):
         last = rows[count - 1].create_revision
     rest = sandbox_pb2.ListSandboxesResponse(
-        next_page_token=encode_token(last, revision) if last else "", revision=revision
+        next_page_token=validation.page_token_after(f"{last} {revision}") if last else "",
+        revision=revision,
     )
     return _Page(revision, fields + rest.SerializeToString(), last)
 
@@ -189,27 +188,9 @@ def visible_project(*, all_projects: bool) -> str | None:
     return None
 
 
-def encode_token(after: int, revision: int) -> str:
-    """Return the page token for the rows after a create revision; see `_PAGE_TOKEN`."""
-    return base64.urlsafe_b64encode(_PAGE_TOKEN.pack(after, revision)).decode().rstrip("=")
-
-
-def decode_token(token: str) -> tuple[int, int]:
-    """Return the two revisions of a page token; see `_PAGE_TOKEN`.
-
-    Both are 0 for an empty token.
-
-    Raises:
-        InvalidArgumentError: The token is invalid.
-    """
-    if not token:
-        return 0, 0
-    try:
-        decoded = base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True)
-        after, revision = _PAGE_TOKEN.unpack(decoded)
-    except (binascii.Error, struct.error, ValueError):
-        raise InvalidArgumentError(
-            f"page_token: {names.shorten(token)} is not a token from a previous response",
-            field="page_token",
-        ) from None
-    return int(after), int(revision)
+def _parse_token(token: str) -> tuple[int, int]:
+    """Return the two revisions of a page token; see `_PAGE_TOKEN`. Both are 0 if it is empty."""
+    found = _PAGE_TOKEN.fullmatch(validation.parse_page_token(token) if token else "0 0")
+    if found is None:
+        raise validation.invalid_page_token(token)
+    return int(found[1]), int(found[2])

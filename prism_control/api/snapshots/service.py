@@ -101,7 +101,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         )
 
     async def _create(self, given: pb.CreateSnapshotRequest, context: Context) -> pb.Snapshot:
-        machine = await self._machine_for(given, context)
+        machine = await latest_machine(self._api, context)
         owner = image_owner(machine)
         request, name = pb.CreateSnapshotRequest(), given.name
         request.CopyFrom(given)
@@ -127,20 +127,6 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             calls.pop()
             if not calls:
                 del self._new[key]
-
-    async def _machine_for(self, request: pb.CreateSnapshotRequest, context: Context) -> Machine:
-        """Return the state for a request. A fork of a sandbox by its id needs no read barrier.
-
-        This member has applied all that it has acknowledged as the leader. If it does not lead any
-        more, the node still checks the sandbox, and the create of the fork goes to the new leader.
-        """
-        if request.uses:
-            machine = self._api.machine()
-            found = machine.sandbox(request.sandbox, current_project())
-            # A name may belong to another sandbox by now.
-            if found is not None and found.id == request.sandbox:
-                return machine
-        return await latest_machine(self._api, context)
 
     async def _save(
         self, request: pb.CreateSnapshotRequest, room: Room, machine: Machine, context: Context

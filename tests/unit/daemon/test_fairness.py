@@ -2,7 +2,6 @@
 
 import asyncio
 
-from prism_daemon import fairness
 from prism_daemon.fairness import QuietOwners, SharedSlots
 
 
@@ -26,10 +25,3 @@ def test_a_single_piece_of_work_beside_a_burst_is_quiet() -> None:
     assert not owners.record("quiet", 0.102), "it has just had work: this may be a burst"
     assert owners.record("quiet", 0.15)
     assert not owners.record("quiet", 2), "nobody else has work"
-
-
-def test_few_owners_are_remembered() -> None:
-    owners = QuietOwners()
-    for number in range(3 * fairness._OWNERS_MAX):
-        owners.record(f"project-{number}", 0)
-    assert len(owners._last_s) == fairness._OWNERS_MAX

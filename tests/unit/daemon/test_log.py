@@ -25,29 +25,17 @@ def test_json_format_writes_one_object_per_line(tmp_path: Path) -> None:
     log.configure("info", "json", str(path))
     logger = logging.getLogger("demo")
     logger.debug("below the level")
+    token = caller.request_id.set("req-7")
     logger.info("two\nlines é", extra={"sandbox": "sb-1"})
+    caller.request_id.reset(token)
     try:
         raise ValueError("boom")
     except ValueError:
         logger.exception("failed")
     first, second = (json.loads(line) for line in path.read_text("utf-8").splitlines())
     assert (first["message"], first["sandbox"], first["level"]) == ("two\nlines é", "sb-1", "info")
+    assert (first["request_id"], second.get("request_id")) == ("req-7", None)
     assert "ValueError: boom" in second["exception"]
-
-
-@pytest.mark.parametrize("log_format", ["console", "json"])
-def test_lines_about_a_request_have_its_id(
-    log_format: log.Format, capsys: pytest.CaptureFixture[str]
-) -> None:
-    log.configure("info", log_format, None)
-    token = caller.request_id.set("req-7")
-    logging.getLogger("demo").info("during the request", extra={"took_s": 3})
-    caller.request_id.reset(token)
-    logging.getLogger("demo").info("afterwards")
-    first, second = capsys.readouterr().err.splitlines()
-    assert "req-7" in first
-    assert "took_s" in first
-    assert "request_id" not in second
 
 
 def test_grpc_errors_about_cancelled_calls_are_not_logged(

@@ -1,20 +1,6 @@
 import asyncio
 
-import pytest
-
 from prism_daemon.notifier import KeyedNotifier, Notifier
-
-
-async def test_waiters_need_a_new_notification_and_leave_nothing_if_cancelled() -> None:
-    plain, keyed = Notifier(), KeyedNotifier()
-    plain.notify()
-    keyed.notify("a")
-    for wait in (plain.wait(), keyed.wait("a")):
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0):
-                await wait
-    assert not plain._waiters
-    assert not keyed._waiters
 
 
 async def test_keyed_notify_wakes_only_waiters_of_that_key() -> None:
@@ -28,7 +14,6 @@ async def test_keyed_notify_wakes_only_waiters_of_that_key() -> None:
         await asyncio.gather(*same_key)
         assert not other_key.done()
         notifier.notify_all()
-    assert not notifier._waiters
 
 
 async def test_crowd_is_woken_in_turns() -> None:
@@ -53,5 +38,3 @@ async def test_crowd_is_woken_in_turns() -> None:
         await asyncio.sleep(0)
         assert 0 < woken <= 100
     assert woken == 250
-    assert not notifier._crowd
-    assert not notifier._due

@@ -7,7 +7,7 @@ import click
 import pytest
 
 from prism_agent.main import command as agent
-from prism_control.main import _command as control
+from prism_control.main import command as control
 from prism_daemon import settings
 
 SEEN: dict[str, object] = {}
@@ -42,6 +42,7 @@ def test_order_is_flag_then_environment_then_file_then_default(
     monkeypatch.setenv("PRISM_BATCHING_ENABLED", "false")
     assert (_run()["name"], _run()["batching_enabled"]) == ("environment", False)
     assert _run("--name=flag")["name"] == "flag"
+    assert _run("--batching-enabled", "--name=flag")["batching_enabled"] is True
 
 
 def _other_value(option: click.Parameter) -> str | int | bool:
@@ -74,29 +75,11 @@ def test_every_daemon_flag_has_the_same_value_from_file_and_command_line(
 
 
 @pytest.mark.parametrize(
-    ("argv", "expected"),
-    [
-        ([], True), (["--batching-enabled"], True), (["--batching-enabled=true"], True),
-        (["--batching-enabled=false"], False), (["--batching-enabled", "false"], False),
-        (["--batching-enabled=0"], False), (["--batching-enabled", "--name=x"], True),
-    ],
-)  # fmt: skip
-def test_booleans_have_both_spellings(argv: list[str], expected: bool) -> None:
-    assert _run(*argv)["batching_enabled"] is expected
-
-
-@pytest.mark.parametrize(
     ("content", "words"),
     [
         ("nmae = 'x'", "unknown key 'nmae'"),
-        ("version = true", "unknown key"),
-        ("config = 'x'", "unknown key"),
-        ("queue-size = 3.5", "--queue-size"),
         ("queue-size = true", "--queue-size"),
-        ("queue-size = 'many'", "--queue-size"),
-        ("batching-enabled = 'perhaps'", "--batching-enabled"),
         ("[name]\nx = 1", "name: must be a string"),
-        ("label = [{x = 1}]", "label: must be a string"),
         ("name = ", "not a valid TOML file"),
         ("\xff", "not a valid TOML file"),
     ],

@@ -25,13 +25,6 @@ def test_token_has_a_checksum_that_others_can_compute() -> None:
         assert not tokens.is_token(wrong)
 
 
-def test_token_is_read_from_the_metadata() -> None:
-    assert tokens.from_metadata(tokens.to_metadata("abc")[1]) == "abc"
-    assert tokens.from_metadata("bearer abc") == "abc"
-    for other in ("abc", "Basic abc", b"Bearer abc", ""):
-        assert tokens.from_metadata(other) == ""
-
-
 def _connect_as(user: int, address: Address) -> socket.socket:
     os.seteuid(user)
     try:

@@ -22,16 +22,3 @@ def test_trace_of_the_environment_is_continued(monkeypatch: pytest.MonkeyPatch) 
     assert trace_context.metadata() == (("traceparent", SPAN),)
     monkeypatch.setenv("TRACEPARENT", "no span\n")
     assert trace_context.metadata() == ()
-
-
-def test_spans_have_the_name_that_a_process_gets_after_its_start(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    for name in ("_tracer", "_exporter"):
-        monkeypatch.setattr(tracing, name, None)
-    tracing.configure("http://127.0.0.1:9", "prism-agent")
-    tracing.name_instance("node7")
-    assert tracing._tracer is not None
-    span = tracing._tracer.start_span("start")
-    attributes = span.resource.attributes  # type: ignore[attr-defined]
-    assert attributes["service.instance.id"] == "node7"

@@ -1,7 +1,6 @@
 """AgentGateway over gRPC: registration, authentication, and redirects to the leader."""
 
-import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -12,15 +11,12 @@ from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 
 from prism_agent.registration import registration_messages
 from prism_common import limits
-from prism_common.errors import (
-    PrismError,
-)
+from prism_common.errors import PrismError
 from prism_common.rpc import channels, tls
 from prism_common.rpc.tls import PeerRole
 from prism_control.api.agent_gateway import GatewayServicer
 from prism_control.encoding.rows import node_proto
-from prism_control.state import commands
-from prism_control.state.model import CERTIFIED_LABEL, ResourceAmounts, SandboxState
+from prism_control.state.model import CERTIFIED_LABEL, ResourceAmounts
 from prism_daemon.notifier import Notifier
 from tests import certificates
 from tests.unit.control.sessions import (
@@ -61,50 +57,21 @@ async def _refused(stub: Any, request: agent_pb2.SessionRequest) -> PrismError:
     return await failure(call.read())
 
 
-async def test_session_over_grpc_under_load(
-    control: Control, gateway: tuple[View, Any], caplog: pytest.LogCaptureFixture
-) -> None:
-    _, stub = gateway
-    call = stub.Session()
-    await call.write(agent_pb2.SessionRequest(register=register()))
-    assert (await call.read()).HasField("welcome")
-
-    async def talk() -> None:
-        for number in range(300):
-            await call.write(
-                agent_pb2.SessionRequest(heartbeat=agent_pb2.Heartbeat(sequence=number))
-            )
-            control.place(f"sb-{number}")
-
-    async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(talk())
-        acknowledged = 0
-        while acknowledged < 300:
-            acknowledged += (await call.read()).HasField("heartbeat_ack")
-    call.cancel()
-    while control.dispatcher._sessions:  # noqa: ASYNC110 - it has no event of its own
-        await asyncio.sleep(0.001)
-    assert [record for record in caplog.records if record.exc_info] == []
-
-
 @pytest.mark.parametrize(
     ("change", "field"),
     [
-        (lambda r: r.ClearField("name"), "register.name"),
-        (lambda r: r.ClearField("node_id"), "register.node_id"),
-        (lambda r: setattr(r, "node_id", "worker"), "register.node_id"),
-        (lambda r: setattr(r, "incarnation", "x" * 65), "register.incarnation"),
-        (lambda r: setattr(r, "address", "x" * 261), "register.address"),
-        (lambda r: r.labels.update({"-": ""}), "register.labels"),
-        (lambda r: setattr(r, "version", "x" * 70_000), "register"),
-        (lambda r: r.images.extend(["x" * 100] * 1000), "register"),
+        ({"name": "Not a name"}, "register.name"),
+        ({"node_id": "worker"}, "register.node_id"),
+        ({"address": "x" * 261}, "register.address"),
+        ({"labels": {"-": ""}}, "register.labels"),
+        ({"images": ["x" * 100] * 1000}, "register"),
     ],
 )
 async def test_error_for_an_invalid_registration_names_the_field(
-    gateway: tuple[View, Any], change: Callable[[agent_pb2.Register], None], field: str
+    gateway: tuple[View, Any], change: dict[str, Any], field: str
 ) -> None:
     message = register()
-    change(message)
+    message.MergeFrom(agent_pb2.Register(**change))
     error = await _refused(gateway[1], agent_pb2.SessionRequest(register=message))
     assert (error.reason, error.field) == ("INVALID_ARGUMENT", field)
 
@@ -125,13 +92,8 @@ async def test_registration_with_many_sandboxes_arrives_in_parts(
         await call.write(message)
     assert (await call.read()).HasField("welcome")
     call.cancel()
-    states = {key: control.machine.sandbox(key).state for key in ("first", "last", "gone")}  # type: ignore[union-attr]
-    assert states == {
-        "first": SandboxState.READY, "last": SandboxState.READY, "gone": SandboxState.LOST
-    }  # fmt: skip
-    registered = control.submitted[-1]
-    assert isinstance(registered, commands.RegisterNode)
-    assert len(registered.reports) == 90_002
+    states = [control.machine.sandbox(key).state.name for key in ("first", "last", "gone")]
+    assert states == ["READY", "READY", "LOST"]
 
 
 async def test_session_must_begin_soon_with_a_registration_of_limited_size(

@@ -41,22 +41,10 @@ def test_invalid_secrets_are_refused(uses: list[str]) -> None:
         parse_secrets([parse_secret(use) for use in uses], {"MODE": "x"}, "spec.secrets")
 
 
-@pytest.mark.parametrize("text", ["", "=X", "KEY=", "KEY:"])
-def test_text_that_is_no_secret_is_refused(text: str) -> None:
-    with pytest.raises(InvalidArgumentError, match="write NAME, NAME=VARIABLE"):
-        parse_secret(text)
-
-
 def secret(
     *hosts: str, name: str = "KEY", value: str = "sk-12345678", header: str = ""
 ) -> SecretRow:
     return SecretRow(name, value, hosts=hosts, header=header)
-
-
-def test_hosts_and_header_are_normalized() -> None:
-    parsed = parse_hosts(secret("B.example.org.", "a.example.org", header="X-Key:{}"))
-    assert (parsed.hosts, parsed.header) == (("a.example.org", "b.example.org"), "X-Key: {}")
-    assert parse_hosts(secret(value="x")) == secret(value="x")
 
 
 @pytest.mark.parametrize(

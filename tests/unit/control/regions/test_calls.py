@@ -1,74 +1,81 @@
-"""Which control node of another region gets a call, and when clients should give up."""
+"""Which control node of another region gets a call."""
 
 import asyncio
-from types import SimpleNamespace
+import socket
+from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import AsyncMock
 
-import grpc.aio
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.sandbox.v1 import sandbox_pb2_grpc
 
-from prism_common.errors import NoLeaderError, PrismError
-from prism_common.rpc.status import to_status
-from prism_control.api.regions import calls as module
+from prism_common.errors import NoLeaderError, TooManyCallsError
+from prism_common.rpc.channels import ChannelPool
 from prism_control.api.regions.calls import RegionCalls
-from prism_control.state.regions import RegionRow
+from prism_control.api.regions.router import RegionRouter
+from prism_control.state.regions import PutRegions, RegionRow
+from tests.unit.control.api.leader import CALL
+from tests.unit.control.state.builders import Driver
+from tests.unit.rpc.servers import serving
 
-WEST = RegionRow("west", "cl-w", ("w1", "w2", "w3"), b"west", 5)
-LIST = "/prism.sandbox.v1.SandboxService/ListSandboxes"
-
-
-class Channels:
-    """Channels to control nodes, each of which is "ready", "dead" or "leaderless"."""
-
-    def __init__(self, *states: str) -> None:
-        self._states = dict(zip(WEST.api, states, strict=True))
-
-    def get(self, address: str) -> Any:
-        state = self._states[address]
-
-        async def answer() -> bytes:
-            await asyncio.sleep(0)
-            if state == "ready":
-                return address.encode()
-            details = grpc.aio.Metadata()
-            if state == "leaderless":
-                status = to_status(NoLeaderError("no leader", retry_after_s=1.0))
-                details.add("grpc-status-details-bin", status.SerializeToString())
-            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, details, details, "no leader")
-
-        def call(*_: object, **__: object) -> asyncio.Task[bytes]:
-            return asyncio.get_running_loop().create_task(answer())
-
-        kinds = grpc.ChannelConnectivity
-        return SimpleNamespace(
-            unary_unary=lambda *_, **__: call,
-            get_state=lambda **_: kinds.TRANSIENT_FAILURE if state == "dead" else kinds.READY,
-        )
+GET, REQUEST = "/prism.sandbox.v1.SandboxService/GetSandbox", pb.GetSandboxRequest()
+NOWHERE = "127.0.0.1:1"
 
 
-@pytest.fixture(autouse=True)
-def no_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_PATIENCE_S", 0.0)
-    unknown = SimpleNamespace(error=lambda: asyncio.sleep(0))
-    monkeypatch.setattr(module, "CallEnd", lambda _: unknown)
+class Leaderless(sandbox_pb2_grpc.SandboxServiceServicer):
+    async def GetSandbox(self, *_: object) -> pb.Sandbox:
+        raise NoLeaderError("no leader", retry_after_s=1.0)
 
 
-async def test_calls_that_fail_together_go_on_to_a_control_node_that_works():
-    calls = RegionCalls(Channels("dead", "leaderless", "ready"))
-
-    async def call_three_times() -> list[Any]:
-        together = (calls.answer(WEST, LIST, pb.ListSandboxesRequest(), 1) for _ in range(3))
-        return await asyncio.gather(*together, return_exceptions=True)
-
-    for reason in ("REGION_UNREACHABLE", "NO_LEADER"):
-        errors = await call_three_times()
-        assert {(each.reason, bool(each.retry_after_s)) for each in errors} == {(reason, True)}
-    assert await call_three_times() == [b"w3"] * 3
+class Ready(sandbox_pb2_grpc.SandboxServiceServicer):
+    async def GetSandbox(self, *_: object) -> pb.Sandbox:
+        return pb.Sandbox()
 
 
-async def test_clients_give_up_if_no_control_node_answers():
-    calls = RegionCalls(Channels("dead", "dead", "dead"))
-    with pytest.raises(PrismError, match="the region west does not answer") as raised:
-        await calls.answer(WEST, LIST, pb.ListSandboxesRequest(), 1)
-    assert raised.value.retry_after_s is None
+def west(*addresses: str) -> RegionRow:
+    return RegionRow("west", "cl-w", addresses, b"west", 5)
+
+
+@pytest.fixture
+async def calls() -> AsyncIterator[RegionCalls]:
+    peers = ChannelPool()
+    yield RegionCalls(peers)
+    await peers.close()
+
+
+async def test_calls_that_fail_together_go_on_to_a_control_node_that_works(calls: RegionCalls):
+    add = sandbox_pb2_grpc.add_SandboxServiceServicer_to_server
+    async with serving(add, Leaderless()) as leaderless, serving(add, Ready()) as ready:
+        row = west(NOWHERE, str(leaderless.address), str(ready.address))
+
+        async def call_three_times() -> list[Any]:
+            together = (calls.answer(row, GET, REQUEST, 60) for _ in range(3))
+            return await asyncio.gather(*together, return_exceptions=True)
+
+        for reason in ("REGION_UNREACHABLE", "NO_LEADER"):
+            errors = await call_three_times()
+            assert {(each.reason, bool(each.retry_after_s)) for each in errors} == {(reason, True)}
+        assert await call_three_times() == [pb.Sandbox(region="west").SerializeToString()] * 3
+
+
+async def test_calls_to_one_region_have_a_limit(calls: RegionCalls, monkeypatch):
+    monkeypatch.setattr("prism_control.api.regions.calls._CALLS_MAX", 1)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        row = west(f"127.0.0.1:{silent.getsockname()[1]}")
+        for _ in range(2):  # a cancelled call gives its room back
+            async with asyncio.TaskGroup() as tasks:
+                first = tasks.create_task(calls.answer(row, GET, REQUEST, None))
+                await asyncio.sleep(0)
+                with pytest.raises(TooManyCallsError):
+                    await calls.answer(row, GET, REQUEST, None)
+                assert first.cancel()
+
+
+async def test_a_region_that_has_joined_a_moment_ago_is_found(calls: RegionCalls):
+    driver = Driver()
+    read_barrier = AsyncMock(side_effect=lambda: driver.run(PutRegions((west(NOWHERE),))))
+    router = RegionRouter(lambda: driver.machine, read_barrier, lambda: "east", calls)
+    request, serve = await router.route(GET, pb.GetSandboxRequest(sandbox="west/web"), CALL, None)
+    assert request.sandbox == "web"
+    assert serve is not None

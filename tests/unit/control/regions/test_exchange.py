@@ -1,12 +1,14 @@
 """How a region asks the others."""
 
 import asyncio
+from collections.abc import Callable
+from unittest.mock import AsyncMock
 
-import grpc.aio
 import msgspec
 import pytest
 from msgspec.structs import replace
 from prism.region.v1 import region_pb2 as pb
+from prism.region.v1 import region_pb2_grpc
 
 from prism_common.errors import InvalidArgumentError
 from prism_common.rpc.channels import ChannelPool
@@ -23,63 +25,48 @@ from prism_control.regions.exchange import LEASE_MS, RegionExchange
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
 from prism_control.state.tokens import TokenRow
-from tests.ports import free_port
+from tests.integration.harness import until
+from tests.unit.control.api.leader import Leader
 from tests.unit.control.state.builders import Driver, create, spec
+from tests.unit.rpc.servers import serving
 
 TOKEN = TokenRow("tk-1", "ann", 2, "", b"ann's secret")
 
 
-def make(driver: Driver) -> RegionExchange:
-    async def submit(command, size):
-        return driver.run_one(command)
+EAST = RegionRow("east", "cl-e", ("127.0.0.1:2",), b"east", 5)
+WEST = RegionRow("west", "cl-w", ("127.0.0.1:1",), b"west", 5)
 
-    return RegionExchange(
-        "cl-e", lambda: driver.machine, submit, lambda: driver.machine.now_ms, SecretCipher(),
-        ChannelPool(), lambda: ["e1:8008"],
+
+async def run_until(leader: Leader, is_done: Callable[[RegionExchange], bool]) -> None:
+    """Let east ask the other regions, until a condition is true."""
+    exchange = RegionExchange(
+        "cl-e", leader.api.machine, leader.api.submit, lambda: leader.machine.now_ms,
+        SecretCipher(), ChannelPool(), lambda: EAST.api,
     )  # fmt: skip
-
-
-async def run_until(exchange: RegionExchange, driver: Driver, digests: list[bytes]) -> None:
-    async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
+    async with asyncio.TaskGroup() as tasks:
         task = tasks.create_task(exchange.run())
-        while list(driver.machine.tokens.by_digest) != digests:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+        await until(AsyncMock(side_effect=lambda: is_done(exchange)))
         task.cancel()
 
 
 async def test_a_cluster_from_a_backup_accepts_no_tokens_of_regions():
-    driver = Driver()
-    west = RegionRow("west", "cl-w", ("w1:8008",), b"west", 5)
-    driver.run(PutRegions((west,)), RegionAccess("cl-w", (TOKEN,)))
-    await run_until(make(driver), driver, [])
-    assert driver.machine.all_regions() == ()
+    leader = Leader()
+    leader.run(PutRegions((WEST,)), RegionAccess("cl-w", (TOKEN,)))
+    await run_until(leader, lambda _: not leader.machine.tokens.by_digest)
 
 
 async def test_tokens_of_a_silent_region_are_refused_after_an_hour():
-    driver = Driver()
-    nowhere = f"127.0.0.1:{free_port()}"
-    rows = (
-        RegionRow("east", "cl-e", ("e1:8008",), b"east", 5),
-        RegionRow("west", "cl-w", (nowhere,), b"west", 5),
-    )
-    access = RegionAccess("cl-w", (TOKEN,), confirm_ms=driver.machine.now_ms)
-    driver.run(PutRegions(rows), access)
-    driver.run(after_ms=LEASE_MS + 1)
-    await run_until(make(driver), driver, [b"east", b"west"])
+    leader = Leader()
+    access = RegionAccess("cl-w", (TOKEN,), confirm_ms=leader.machine.now_ms)
+    leader.run(PutRegions((EAST, WEST)), access)
+    leader.run(after_ms=LEASE_MS + 1)
+    await run_until(leader, lambda _: list(leader.machine.tokens.by_digest) == [b"east", b"west"])
 
 
-@pytest.mark.parametrize(
-    ("change", "problem"),
-    [
-        ({"api": ()}, "region west has no address"),
-        ({"api": ("w1",)}, "w1"),
-        ({"name": "a/b"}, "a/b"),
-    ],
-)
-def test_wrong_rows_of_another_region_are_refused(change, problem):
-    row = replace(RegionRow("west", "cl-w", ("w1:8008",), b"west", 5), **change)
-    with pytest.raises(InvalidArgumentError, match=problem):
-        read_regions(encode_regions([row]))
+@pytest.mark.parametrize("change", [{"api": ()}, {"api": ("w1",)}, {"name": "a/b"}])
+def test_wrong_rows_of_another_region_are_refused(change):
+    with pytest.raises(InvalidArgumentError):
+        read_regions(encode_regions([replace(WEST, **change)]))
 
 
 def with_token(**change) -> bytes:
@@ -100,31 +87,16 @@ def with_token(**change) -> bytes:
     ids=["no message", "no text", "role", "time"],
 )
 async def test_a_damaged_answer_is_only_a_problem_of_its_region(answer):
-    async def serve(request, context):
-        return answer
+    class West(region_pb2_grpc.RegionExchangeServiceServicer):
+        async def ExchangeRegion(self, *_):
+            return answer
 
-    server, address = grpc.aio.server(), f"127.0.0.1:{free_port()}"
-    server.add_insecure_port(address)
-    methods = {"ExchangeRegion": grpc.unary_unary_rpc_method_handler(serve)}
-    service = "prism.region.v1.RegionExchangeService"
-    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service, methods)])
-    await server.start()
-    driver = Driver()
-    rows = (
-        RegionRow("east", "cl-e", ("e1:8008",), b"east", 5),
-        RegionRow("west", "cl-w", (address,), b"west", 5),
-    )
-    driver.run(PutRegions(rows), new_secret(SecretCipher())[0])
-    exchange = make(driver)
-    try:
-        async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
-            task = tasks.create_task(exchange.run())
-            while not any(each.problem for each in exchange.contacts.values()):  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-            task.cancel()
-    finally:
-        await server.stop(None)
-    assert driver.machine.region_access("cl-w") is None
+    leader, add = Leader(), region_pb2_grpc.add_RegionExchangeServiceServicer_to_server
+    async with serving(add, West()) as server:
+        west = replace(WEST, api=(str(server.address),))
+        leader.run(PutRegions((EAST, west)), new_secret(SecretCipher())[0])
+        await run_until(leader, lambda it: any(each.problem for each in it.contacts.values()))
+    assert leader.machine.region_access("cl-w") is None
 
 
 def test_no_project_can_make_the_summary_invalid():

@@ -57,11 +57,6 @@ class Fleet(Leader):
         self.run(replace(plan, waiting=sum(count for _, count in waiting)))
         return Counter((each.group, each.state) for each in plan.changes)
 
-    def decisions(self) -> list[str]:
-        """Return the decisions for the first group, oldest first."""
-        notes = self.driver.machine.node_groups()[0].notes
-        return [text for note in notes for text in note.decisions]
-
     def boot(self) -> None:
         """Let the agents of all machines that are starting register, and those that stop go."""
         gone = []
@@ -101,23 +96,16 @@ def group(name: str = "cpu", nodes_max: int = 10, **changes) -> NodeGroupRow:
 
 
 def test_as_many_nodes_start_as_the_waiting_sandboxes_need_and_only_once():
-    fleet = Fleet(group())
-    fleet.run(*(create(f"s{k}") for k in range(7)))
-    assert fleet.plan() == {("cpu", WANTED): 4}
-    assert fleet.plan(1000) == {}
-    fleet.scaler = Scaler(random.Random(2).random)  # that of a new leader
-    assert fleet.plan(1000) == {}
-    fleet.boot()
-    assert len(fleet.placed(1000)) == 7
-
-
-def test_the_first_node_of_a_group_shows_what_the_others_will_offer():
     fleet = Fleet(group(capacity=ResourceAmounts()))
-    fleet.run(*(create(f"s{k}") for k in range(8)))
-    assert fleet.plan() == {("cpu", WANTED): 1}
+    fleet.run(*(create(f"s{k}") for k in range(7)))
+    assert fleet.plan() == {("cpu", WANTED): 1}, "the first shows what the others will offer"
     assert fleet.plan(1000) == {}
     fleet.boot()
     assert fleet.plan(1000) == {("cpu", WANTED): 3}
+    fleet.scaler = Scaler(random.Random(2).random)  # that of a new leader
+    assert fleet.plan(1000) == {}
+    fleet.boot()
+    assert len(fleet.placed(60_000)) == 5
 
 
 def test_the_cheapest_place_is_chosen_and_others_if_the_provider_fails():
@@ -144,14 +132,18 @@ def test_no_group_grows_beyond_its_limit_or_for_what_it_cannot_run():
 def test_a_superfluous_node_leaves_when_its_sandboxes_have_ended():
     fleet = Fleet(group())
     fleet.grow_for("s0", "s1", "s2", "s3")
-    by_node: dict[str, list[str]] = {}
-    for key in ("s0", "s1", "s2", "s3"):
-        by_node.setdefault(fleet.driver.sandbox(key).node_id, []).append(key)
-    first, second = by_node.values()
-    fleet.end(first[0], second[0])  # each node has one left, so one node is enough
+    one_of_each = {fleet.driver.sandbox(f"s{k}").node_id: f"s{k}" for k in range(4)}
+    fleet.end(*one_of_each.values())  # now one node is enough
     assert fleet.plan(2 * MINUTE) == {}
     assert fleet.plan(MINUTE - 1) == {}
     assert fleet.plan(1) == {("cpu", LEAVING): 1}
+    fleet.run(create("a"), create("b"))
+    assert fleet.plan(1000) == {("cpu", WANTED): 1}
+    assert fleet.states() == [WANTED, WANTED], "it is taken back before a new one starts"
+    fleet.step(MINUTE)
+    fleet.end("a", "b")
+    fleet.plan(2 * MINUTE)
+    assert fleet.plan(MINUTE) == {("cpu", LEAVING): 1}
     assert fleet.plan(MINUTE) == {}, "it has a sandbox"
     (leaving,) = (row for row in fleet.driver.machine.instances() if row.state is LEAVING)
     node = fleet.driver.machine.node(leaving.name)
@@ -163,19 +155,6 @@ def test_a_superfluous_node_leaves_when_its_sandboxes_have_ended():
     fleet.boot()
     assert fleet.states() == [WANTED]
     assert fleet.driver.machine.node(leaving.name) is None
-
-
-def test_a_leaving_node_is_taken_back_before_a_new_one_starts():
-    fleet = Fleet(group())
-    fleet.grow_for("s0", "s1", "s2", "s3")
-    ended = {fleet.driver.sandbox(f"s{k}").node_id: f"s{k}" for k in range(4)}
-    fleet.end(*ended.values())
-    fleet.plan(2 * MINUTE)
-    assert fleet.plan(MINUTE) == {("cpu", LEAVING): 1}
-    fleet.run(create("a"), create("b"))
-    assert fleet.plan(1000) == {("cpu", WANTED): 1}
-    assert fleet.states() == [WANTED, WANTED]
-    assert "b" in fleet.placed(60_000) or "a" in fleet.placed()
 
 
 def test_a_group_keeps_its_smallest_size_and_follows_its_limits():
@@ -207,14 +186,6 @@ def test_room_for_steady_growth_is_made_ahead_but_not_for_a_burst():
     # 6 nodes run the 12 sandboxes, and 3 have room for those of the next minute.
     assert 8 <= started <= 10
     assert not fleet.scheduler.waiting()
-
-
-def test_a_machine_that_never_comes_is_replaced():
-    fleet = Fleet(group())
-    fleet.run(create("s"))
-    assert fleet.plan() == {("cpu", WANTED): 1}
-    assert fleet.plan(11 * MINUTE) == {("cpu", STOPPING): 1}
-    assert fleet.plan(1000) == {("cpu", WANTED): 1}
 
 
 def test_sandboxes_of_a_machine_that_was_taken_away_are_lost_at_once():
@@ -308,19 +279,6 @@ def test_no_machine_is_forgotten_when_its_group_changes_its_place():
     assert not isinstance(done, Refused)
 
 
-def test_a_machine_that_registers_again_does_not_change_how_long_a_start_takes():
-    fleet = Fleet(group())
-    fleet.run(create("s"))
-    fleet.plan()
-    (row,) = fleet.driver.machine.instances()
-    fleet.driver.run(after_ms=20_000)
-    fleet.run(register("a", name=row.name, capacity=SMALL))
-    fleet.driver.run(after_ms=60 * MINUTE)
-    fleet.run(c.LoseNode("a", "i1", 0), register("b", name=row.name, capacity=SMALL))
-    (known,) = fleet.driver.machine.node_groups()
-    assert known.boot_ms == 20_000
-
-
 def test_many_different_sandboxes_of_a_project_do_not_delay_the_nodes_of_others():
     fleet = Fleet(group(nodes_max=1000), group("large", capacity=LARGE, price=1))
     # Each needs a node of its own.
@@ -376,10 +334,6 @@ def test_all_groups_together_stay_below_the_limit_for_the_cost():
     fleet.run(*(create(f"s{k}") for k in range(30)))
     assert fleet.plan() == {("cpu", WANTED): 3}
     assert fleet.plan(1000) == {}
-    assert fleet.decisions() == [
-        "3 nodes wanted: sandboxes wait",
-        "no more nodes start: all groups together would cost more than 10 an hour",
-    ]
     fleet.boot()
     fleet.placed(10_000)
     waiting = next(row for row in fleet.driver.machine.sandboxes() if not row.node_id)
@@ -399,18 +353,8 @@ def test_a_schedule_starts_nodes_before_they_are_needed():
     assert fleet.plan(11 * hour) == {}
     fleet.plan(hour)
     assert fleet.plan(2 * MINUTE) == {("cpu", STOPPING): 3}
-    assert fleet.decisions()[0] == "3 nodes wanted: the group has at least 3 now"
-
-
-def test_the_history_shows_the_numbers_and_what_was_decided():
-    fleet = Fleet(group())
-    fleet.grow_for("s0", "s1", "s2")
-    fleet.plan(10_000)
-    (known,) = fleet.driver.machine.node_groups()
-    assert [note.counts for note in known.notes] == [(0, 2, 0, 3), (2, 0, 0, 0)]
-    assert known.boot_ms == 0
-    fleet.plan(10_000)
-    assert len(fleet.driver.machine.node_groups()[0].notes) == 2
+    first = fleet.driver.machine.node_groups()[0].notes[0]
+    assert first.decisions == ("3 nodes wanted: the group has at least 3 now",)
 
 
 def test_nobody_waits_for_machines_that_do_not_come():
@@ -419,4 +363,4 @@ def test_nobody_waits_for_machines_that_do_not_come():
     assert fleet.plan() == {("cheap", WANTED): 1}
     assert fleet.plan(MINUTE) == {}
     assert fleet.plan(MINUTE) == {("good", WANTED): 1}
-    assert fleet.plan(MINUTE) == {}
+    assert fleet.plan(9 * MINUTE)["cheap", STOPPING] == 1

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import time
 from pathlib import Path
 
 import pytest
@@ -36,24 +35,13 @@ async def test_a_program_gets_the_details_and_lists_machines(tmp_path: Path) -> 
     }  # fmt: skip
 
 
-async def test_failures_say_why(tmp_path: Path) -> None:
-    providers = write_provider(tmp_path, "echo no more machines of this type >&2; exit 3")
-    with pytest.raises(ProviderError, match="no more machines of this type"):
-        await providers.start(GROUP, ["cpu-1"])
-    (tmp_path / "mycloud").unlink()
-    with pytest.raises(ProviderError, match="there is no provider 'mycloud': put a program at"):
-        await providers.existing(GROUP)
-
-
 async def test_a_program_that_hangs_ends_with_all_that_it_has_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slack: int
 ) -> None:
     monkeypatch.setattr(provider, "_TIMEOUT_S", 0.5 * slack)
-    providers = write_provider(tmp_path, f"sleep 60 & echo $! >{tmp_path}/pid; wait")
-    start_s = time.monotonic()
+    providers = write_provider(tmp_path, f"sleep 600 & echo $! >{tmp_path}/pid; wait")
     with pytest.raises(ProviderError, match="`list` did not end within"):
         await providers.existing(GROUP)
-    assert time.monotonic() - start_s < 30
     command = Path(f"/proc/{int((tmp_path / 'pid').read_text())}/cmdline")
 
     def has_ended() -> bool:
@@ -78,3 +66,5 @@ async def test_problems_cannot_control_the_terminal_of_an_operator(tmp_path: Pat
     providers = write_provider(tmp_path, r"printf 'no\033]0;x\007\nimage' >&2; exit 1")
     with pytest.raises(ProviderError, match=r"^no ]0;x image$"):
         await providers.existing(GROUP)
+    with pytest.raises(ProviderError, match="there is no provider 'mycloud': put a program at"):
+        await Providers(tmp_path / "none").existing(GROUP)

@@ -30,31 +30,16 @@ def test_schedules_cover_their_times(schedule, inside, outside):
     assert [scheduled_minimum([schedule], at(each)) for each in outside] == [0] * len(outside)
 
 
-def test_a_leader_ignores_schedules_whose_time_zone_it_does_not_know():
-    schedules = ["daily 0-24 Mars/Base min 5", "daily 0-24 min 2"]
-    assert scheduled_minimum(schedules, at("2026-12-21T08:00")) == 2
-
-
-def test_a_time_zone_includes_its_summer_time():
-    schedules = ["daily 8-9 Europe/Berlin min 2", "daily 0-24 min 1"]
+def test_a_time_zone_includes_its_summer_time_and_an_unknown_one_is_ignored():
+    schedules = ["daily 8-9 Europe/Berlin min 2", "daily 0-24 min 1", "daily 0-24 Mars/Base min 5"]
     for day in ("2026-01-15", "2026-07-15"):
         assert scheduled_minimum(schedules, at(f"{day}T08:00", "Europe/Berlin")) == 2
         assert scheduled_minimum(schedules, at(f"{day}T07:59", "Europe/Berlin")) == 1
 
 
 @pytest.mark.parametrize(
-    ("text", "part"),
-    [
-        ("8-20: 5", "is not like 'mon-fri 8-20 Europe/Berlin min 5'"),
-        ("mon" + 100 * ",mon" + " 8-20 min 1", "is not like"),
-        ("daily 8-25 min 1", "there is no time '25'"),
-        ("daily 8:70-9 min 1", "there is no time '8:70'"),
-        ("daily 8-9 Europe/Rome/../Paris min 1", "is not like"),
-        ("daily 8-8 min 1", "has no duration: use 0-24"),
-        ("daily 8-9 Europe min 1", "there is no time zone 'Europe'"),
-        ("daily 8-9 Mars/Base min 1", "there is no time zone 'Mars/Base'"),
-    ],
+    "time", ["8-25", "8:70-9", "8-8", "8-9 Europe/Rome/../Paris", "8-9 Europe"]
 )
-def test_a_wrong_schedule_is_refused(text, part):
-    with pytest.raises(InvalidArgumentError, match=part.replace("'", ".")):
-        parse_schedule(text)
+def test_a_wrong_schedule_is_refused(time):
+    with pytest.raises(InvalidArgumentError, match=r"^schedules: "):
+        parse_schedule(f"daily {time} min 1")

@@ -9,8 +9,7 @@ from typing import Final
 
 import pytest
 
-from prism_control.scaling.provider import ProviderError, Providers
-from prism_control.state.node_groups import NodeGroupRow
+from tests.clouds.provider import Provider
 
 #: The queue is a directory with a file for each job: its state, time left, name and comment.
 SBATCH: Final = """
@@ -43,6 +42,7 @@ trap 'touch $ROOT/left; exit' TERM
 echo ready
 while :; do sleep 0.01; done
 """
+provider = Provider("slurm", {"partition": "long", "cpus_per_task": "4", "exclusive": ""})
 
 
 @pytest.fixture
@@ -56,48 +56,15 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def group(**options: str) -> NodeGroupRow:
-    return NodeGroupRow("hpc", "slurm", 5, options=tuple(options.items()))
-
-
-class Authority:
-    """Gives each node a key that a shell could misunderstand."""
-
-    def new_certificate(self, node: str, start_ms: int) -> dict[str, str]:
-        return {"ca": "ca", "cert": "cert", "key": f"-----'$(id)'\n{node} %s\\n"}
-
-
-def providers(root: Path) -> Providers:
-    made = Providers(root / "none", Authority())  # type: ignore[arg-type]
-    made.control = lambda: ["c1:8008", "c2:8008"]
-    return made
-
-
-async def test_each_node_is_a_job_that_exists_from_when_it_waits(root: Path) -> None:
-    slurm = providers(root)
-    (root / "jobs" / "7").write_text("RUNNING UNLIMITED hpc-big-1 prism:hpc-big")
-    (root / "jobs" / "8").write_text("RUNNING 1:00:00 hpc-1 my own job")
-    assert (await slurm.existing(group())).names == set()
-    await slurm.start(group(partition="long", cpus_per_task="4", exclusive=""), ["hpc-1", "hpc-2"])
-    await slurm.start(group(), ["hpc-2"])  # exists already
-    assert (await slurm.existing(group())).names == {"hpc-1", "hpc-2"}
-    flags = (root / "flags").read_text().split()
-    assert {"--partition=long", "--cpus-per-task=4", "--exclusive", "--export=NONE"} <= set(flags)
-    assert [each for each in flags if "job-name" in each] == [
-        "--job-name=hpc-1",
-        "--job-name=hpc-2",
-    ]
-    (root / "jobs" / "9").write_text("COMPLETING INVALID hpc-1 prism:hpc")
-    await slurm.stop(group(), ["hpc-1", "hpc-3"])
-    left = sorted(each.read_text().split()[2] for each in (root / "jobs").iterdir())
-    assert left == ["hpc-1", "hpc-1", "hpc-2", "hpc-big-1"]  # one is not ours, one ends already
-
-
-async def test_a_job_near_its_time_limit_is_ending(root: Path) -> None:
-    times = ("1-00:00:00", "1:00:00", "10:00", "9:59", "0:00", "UNLIMITED", "NOT_SET")
-    for number, left in enumerate(times):
-        (root / "jobs" / str(number)).write_text(f"RUNNING {left} hpc-{number} prism:hpc")
-    assert (await providers(root).existing(group())).ending == {"hpc-3", "hpc-4"}
+def test_each_node_is_a_job_that_is_ending_near_its_time_limit(root: Path) -> None:
+    (root / "jobs" / "mine").write_text("RUNNING 1:00:00 cpu-1 my own job")
+    provider.check_life_of_machines(others=[{"group": "other"}])
+    flags = set((root / "flags").read_text().split())
+    assert {"--partition=long", "--cpus-per-task=4", "--exclusive", "--export=NONE"} <= flags
+    for number, left in enumerate(("1-00:00:00", "1:00:00", "10:00", "9:59", "UNLIMITED")):
+        (root / "jobs" / f"hpc{number}").write_text(f"RUNNING {left} hpc-{number} prism:hpc")
+    listed = provider.succeed("list", group="hpc")
+    assert listed == ["hpc-0", "hpc-1", "hpc-2", "hpc-3 ending", "hpc-4"]
 
 
 def run_until_sigterm(script: Path, directory: Path) -> Path:
@@ -117,44 +84,27 @@ def run_until_sigterm(script: Path, directory: Path) -> Path:
     return data
 
 
-async def test_a_job_runs_an_agent_and_removes_its_data_after_sigterm(root: Path) -> None:
+def test_a_job_runs_an_agent_and_removes_its_data_after_sigterm(root: Path) -> None:
     directory = root / "da ta'$(touch bad)"
     directory.mkdir()
     label = f"a=b c';touch {root}/bad;$(touch {root}/bad)\n#SBATCH --uid=0"
-    await providers(root).start(group(directory=str(directory), label=label), ["hpc-1"])
+    key = "-----'$(id)'\nkey %s\\n"
+    options = {"directory": str(directory), "label": label}
+    provider.succeed("start", "hpc-1", options=options, tls={"hpc-1": {"key": key}})
     data = run_until_sigterm(root / "hpc-1.sh", directory)
     assert (root / "left").exists()
     assert list(directory.iterdir()) == []
     arguments = (root / "arguments").read_text()
     assert f"--label={label}\n" in arguments
-    assert "--name=hpc-1\n--control=c1:8008,c2:8008\n--on-exit=delete\n" in arguments
+    assert "--name=hpc-1\n--control=node1:8008,node2:8008\n--on-exit=delete\n" in arguments
     assert f"--data-dir={data}\n" in arguments
     assert (root / "mode").read_text() == "600\n"
-    assert (root / "key").read_text() == Authority().new_certificate("hpc-1", 0)["key"]
+    assert (root / "key").read_text() == key
     assert not (root / "bad").exists()
 
 
-@pytest.mark.parametrize(
-    ("options", "problem"),
-    [
-        ({"partition": "full"}, "invalid partition specified: full"),
-        ({"wrap": "id"}, "there is no option `wrap`: use "),
-        ({"nodelist": "/etc/shadow"}, "there is no option `nodelist`: use "),
-        ({"shared_volumes": "/"}, "there is no option `shared-volumes`: use "),
-        ({"agent": "/var/tmp/jobs/sandbox/prism-agent"}, "there is no option `agent`: use "),
-    ],
-)
-async def test_what_cannot_be_started_says_why(
-    root: Path, options: dict[str, str], problem: str
-) -> None:
-    with pytest.raises(ProviderError, match=problem):
-        await providers(root).start(group(**options), ["hpc-1"])
+def test_what_cannot_be_started_says_why(root: Path) -> None:
+    assert "invalid partition" in provider.fail("start", "cpu-1", options={"partition": "full"})
+    for option in ("wrap", "nodelist", "shared_volumes", "agent"):
+        assert "there is no option" in provider.fail("start", "cpu-1", options={option: "/etc"})
     assert list((root / "jobs").iterdir()) == []
-
-
-async def test_without_slurm_the_missing_program_is_named(
-    root: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("PATH", str(root / "none"))
-    with pytest.raises(ProviderError, match="squeue is missing: install Slurm's commands"):
-        await providers(root).existing(group())

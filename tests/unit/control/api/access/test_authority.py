@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -29,27 +28,25 @@ from prism_daemon.caller import Caller, Role
 LIST = "/prism.sandbox.v1.SandboxService/ListSandboxes"
 WATCH = "/prism.sandbox.v1.SandboxService/WatchSandboxes"
 
+CALL = Mock(peer=lambda: "ipv4:10.0.0.1:5")
+
 
 class Bench:
     """An authority with a table of tokens."""
 
     def __init__(self, directory: Path) -> None:
         self.table = TokenTable()
-        self.registry = CollectorRegistry()
-        self.waits_s: list[float] = []
+        self.confirm, self.sleep = AsyncMock(side_effect=self._catch_up), AsyncMock()
         #: Tokens that other control nodes have created, and this one does not know yet.
         self.missing: list[TokenRow] = []
-        wrong_tokens = WrongTokens(AccessMetrics(self.registry), lambda: 0.0, self._wait)
+        wrong_tokens = WrongTokens(AccessMetrics(CollectorRegistry()), lambda: 0.0, self.sleep)
         self.authority = Authority(
-            lambda: self.table, self._confirm, directory, lambda: b"key", wrong_tokens
+            lambda: self.table, self.confirm, directory, lambda: b"key", wrong_tokens
         )
 
-    async def _confirm(self) -> None:
+    def _catch_up(self) -> None:
         while self.missing:
             self.table.put(PutToken(self.missing.pop()), 0)
-
-    async def _wait(self, seconds: float) -> None:
-        self.waits_s.append(seconds)
 
     def add(self, name: str, role: Role = Role.OPERATOR) -> str:
         secret = tokens.create_token()
@@ -57,18 +54,9 @@ class Bench:
         self.table.put(PutToken(row), int(time.time() * 1000))
         return secret
 
-    async def identify(
-        self,
-        *metadata: tuple[str, str],
-        peer: str = "ipv4:10.0.0.1:5",
-        method: str = LIST,
-        call: Any = None,
-    ) -> Caller:
-        reset = caller.metadata.set(metadata)
-        try:
-            return await self.authority.identify(method, call or SimpleNamespace(peer=lambda: peer))
-        finally:
-            caller.metadata.reset(reset)
+    async def identify(self, secret: str, method: str = LIST, call: Any = CALL) -> Caller:
+        caller.metadata.set([tokens.to_metadata(secret)])
+        return await self.authority.identify(method, call)
 
 
 async def test_token_that_another_control_node_has_just_created_is_valid(
@@ -77,14 +65,14 @@ async def test_token_that_another_control_node_has_just_created_is_valid(
     monkeypatch.setattr(authority, "TRUST_S", 3600)
     bench = Bench(tmp_path)
     root = bench.add("root")
-    assert (await bench.identify(tokens.to_metadata(root))).name == "root"
+    assert (await bench.identify(root)).name == "root"
     secret = tokens.create_token()
     bench.missing.append(TokenRow("id-ci", "ci", Role.USER, "", tokens.digest(secret), 0, 0))
-    assert (await bench.identify(tokens.to_metadata(secret))).name == "ci"
+    assert (await bench.identify(secret)).name == "ci"
     # A misspelled token costs no message between control nodes.
     bench.missing.append(TokenRow("id-x", "x", Role.USER, "", tokens.digest("prism_x"), 0, 0))
     with pytest.raises(UnauthenticatedError, match="checksum"):
-        await bench.identify(tokens.to_metadata("prism_x"))
+        await bench.identify("prism_x")
     assert bench.missing
 
 
@@ -93,40 +81,31 @@ async def test_address_with_many_wrong_tokens_is_answered_late_but_valid_ones_ar
 ) -> None:
     bench = Bench(tmp_path)
     secret = bench.add("root")
-    for number in range(150):
+    for _ in range(101):
         with pytest.raises(UnauthenticatedError, match="unknown or was revoked") as caught:
-            await bench.identify(
-                tokens.to_metadata(tokens.create_token()), peer=f"ipv4:10.0.0.1:{number + 1}"
-            )
+            await bench.identify(tokens.create_token())
     assert caught.value.reason == "TOO_MANY_WRONG_TOKENS"
-    late = len(bench.waits_s)
-    assert bench.registry.get_sample_value("prism_wrong_tokens_total", {"answer": "late"}) == late
-    # Somebody else has the same address, and another one sends the first wrong token.
-    assert (await bench.identify(tokens.to_metadata(secret))).name == "root"
-    with pytest.raises(UnauthenticatedError) as caught:
-        await bench.identify(tokens.to_metadata("prism_x"), peer="ipv4:10.0.0.2:1")
-    assert type(caught.value) is UnauthenticatedError
-    assert len(bench.waits_s) == late
+    assert (await bench.identify(secret)).name == "root"
+    bench.sleep.assert_awaited_once()
 
 
 async def test_long_calls_end_with_their_token_also_if_no_leader_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(authority, "_CONFIRM_INTERVAL_S", 0.01)
     monkeypatch.setattr(authority, "_CONFIRM_TIMEOUT_S", 3600)
     bench = Bench(tmp_path)
     secret = bench.add("root")
     bench.add("other")
     ended = asyncio.Event()
     call = Mock(peer=lambda: "ipv4:10.0.0.1:5", fail=lambda *_: ended.set())
-    await bench.identify(tokens.to_metadata(secret), method=WATCH, call=call)
+    await bench.identify(secret, method=WATCH, call=call)
     waits = asyncio.Event()
 
     async def wait_for_leader() -> None:
         waits.set()
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(bench.authority, "_confirm", wait_for_leader)
+    bench.confirm.side_effect = wait_for_leader
     async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
         running = tasks.create_task(bench.authority.run())
         await waits.wait()
@@ -137,8 +116,8 @@ async def test_long_calls_end_with_their_token_also_if_no_leader_answers(
 
 async def test_last_uses_outlast_a_restart_and_a_damaged_file_does_no_harm(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    await bench.identify(tokens.to_metadata(bench.add("root")))
-    await bench.identify(tokens.to_metadata(bench.add("removed", Role.USER)))
+    await bench.identify(bench.add("root"))
+    await bench.identify(bench.add("removed", Role.USER))
     bench.table.remove(RemoveToken("id-removed"))
     uses = bench.authority.last_uses
     uses.forget_removed(bench.table)
@@ -159,9 +138,9 @@ async def test_tickets_need_more_than_the_digest_of_a_token(tmp_path: Path) -> N
     bench.table.put(PutToken(TokenRow("tk-1", "ci", Role.USER, "", digest, 0, 0)), 0)
     ticket = tickets.Ticket(f"sb-{'0' * 20}", 80, int(time.time()) + 60, "tk-1")
     with pytest.raises(PermissionDeniedError, match="a ticket only opens a port"):
-        await bench.identify(tokens.to_metadata(ticket.sign(digest, b"key")))
+        await bench.identify(ticket.sign(digest, b"key"))
     with pytest.raises(UnauthenticatedError):
-        await bench.identify(tokens.to_metadata(ticket.sign(digest, b"")))
+        await bench.identify(ticket.sign(digest, b""))
 
 
 async def test_stopping_member_is_not_asked_without_a_pause(
@@ -170,14 +149,7 @@ async def test_stopping_member_is_not_asked_without_a_pause(
     monkeypatch.setattr(authority, "_CONFIRM_TIMEOUT_S", 0.5)
     bench = Bench(tmp_path)
     secret = bench.add("root")
-    refusals = 0
-
-    async def refuse() -> None:
-        nonlocal refusals
-        refusals += 1
-        raise StoppingError("this member is stopping")
-
-    monkeypatch.setattr(bench.authority, "_confirm", refuse)
+    bench.confirm.side_effect = StoppingError("this member is stopping")
     with pytest.raises(NoLeaderError):
-        await bench.identify(tokens.to_metadata(secret))
-    assert refusals <= 2
+        await bench.identify(secret)
+    assert bench.confirm.await_count <= 2

@@ -30,9 +30,7 @@ def test_the_highest_role_of_all_groups_counts() -> None:
     assert choose({"groups": ["ml", "ml-leads", "staff"]}, "ml") == (Role.ADMIN, "ml")
     assert choose({"groups": ["staff", "ml"]}, "ml") == (Role.USER, "ml")
     assert choose({"groups": ["platform"]}, "ml") == (Role.OPERATOR, "")
-
-
-def test_without_a_wish_the_default_project_comes_first() -> None:
+    # Without a wish, the default project comes first.
     assert choose({"groups": ["staff", "ml"]}) == (Role.VIEWER, "")
     assert choose({"groups": ["ml"]}) == (Role.USER, "ml")
 
@@ -90,9 +88,9 @@ def test_a_person_has_an_unmistakable_name(claims: dict[str, Any], name: str) ->
     [
         ({"issuer": "http://login.example.org"}, "https://"),
         ({"client-id": ""}, "client-id"),
-        ({"operator": ["platform"]}, "no such key"),
-        ({"operators": "platform"}, "list of texts"),
-        ({"projects": {"ml": {"operators": ["ml"]}}}, "viewers, users, admins"),
+        ({"operator": ["platform"]}, "unknown field `operator`"),
+        ({"operators": "platform"}, "at `operators`"),
+        ({"projects": {"ml": {"operators": ["ml"]}}}, "unknown field `operators`"),
         ({"projects": {"../x": {}}}, "not a valid name"),
         ({"session-minutes": 100_000}, "session-minutes"),
         ({"loopback-uri": "http://example.org/"}, "own machine"),

@@ -1,19 +1,38 @@
 """Provider: what it accepts from an identity provider, and what happens if that fails."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import jwt
 import pytest
+from prism.access.v1 import login_pb2
 
-from prism_common.errors import IdentityProviderError, TooManyCallsError, UnauthenticatedError
+from prism_common.errors import (
+    IdentityProviderError,
+    InvalidArgumentError,
+    TooManyCallsError,
+    UnauthenticatedError,
+)
 from prism_control.api.login import keys, provider, turns
-from prism_control.api.login.config import parse_config
+from prism_control.api.login.config import LoginConfigFile, parse_config
 from prism_control.api.login.keys import KeySet, verify
 from prism_control.api.login.provider import PendingError, Provider
-from tests.identity_provider import CLIENT, SECRET, IdentityProvider, identity_provider
+from prism_control.api.login.service import LoginServicer
+from prism_control.state.tokens import PutToken, TokenRow
+from prism_daemon.caller import Role
+from tests.identity_provider import (
+    CLIENT,
+    SECRET,
+    IdentityProvider,
+    identity_provider,
+    write_login_config,
+)
+from tests.unit.control.api.leader import CALL, Leader
+
+Check = Callable[[object], Awaitable[dict[str, Any]]]
 
 
 @pytest.fixture
@@ -29,14 +48,18 @@ def client(idp: IdentityProvider, tmp_path: Path) -> Provider:
     return Provider(parse_config(table, tmp_path))
 
 
-async def check(idp: IdentityProvider, client: Provider, token: object) -> dict[str, Any]:
-    return await verify(token, client._keys, client.config, "n")
+@pytest.fixture
+def check(idp: IdentityProvider, client: Provider) -> Check:
+    """Verifies an ID token whose nonce must be `n`."""
+
+    async def fetch() -> dict[str, Any]:
+        return idp.answer("/realm/keys", {}, {})[1]
+
+    return partial(verify, keys=KeySet(fetch), config=client.config, nonce="n")
 
 
-async def test_a_token_with_a_wrong_claim_is_refused(
-    idp: IdentityProvider, client: Provider
-) -> None:
-    assert (await check(idp, client, idp.sign("n")))["email"] == "alice@example.org"
+async def test_a_token_with_a_wrong_claim_is_refused(idp: IdentityProvider, check: Check) -> None:
+    assert (await check(idp.sign("n")))["email"] == "alice@example.org"
     for changes in (
         {"nonce": "other"},
         {"nonce": None},
@@ -50,11 +73,11 @@ async def test_a_token_with_a_wrong_claim_is_refused(
         {"sub": None},
     ):
         with pytest.raises(UnauthenticatedError):
-            await check(idp, client, idp.sign(**{"nonce": "n", **changes}))
+            await check(idp.sign(**{"nonce": "n", **changes}))
 
 
 async def test_a_token_with_another_signature_is_refused(
-    idp: IdentityProvider, client: Provider
+    idp: IdentityProvider, check: Check
 ) -> None:
     good = idp.sign("n")
     claims = jwt.decode(good, options={"verify_signature": False})
@@ -68,23 +91,19 @@ async def test_a_token_with_another_signature_is_refused(
     damaged = f"{body}.{signature[:10]}{'A' if signature[10] != 'A' else 'B'}{signature[11:]}"
     for token in (unsigned, by_secret, by_other, damaged, "x", "", None, "a" * 100_000):
         with pytest.raises(UnauthenticatedError):
-            await check(idp, client, token)
+            await check(token)
 
 
 async def test_a_new_key_is_fetched_but_not_for_each_unknown_one(
-    idp: IdentityProvider, client: Provider, monkeypatch: pytest.MonkeyPatch
+    idp: IdentityProvider, check: Check, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keys, "_REFRESH_INTERVAL_S", 3600)
-    await check(idp, client, idp.sign("n"))
+    await check(idp.sign("n"))
     idp.rotate()
-    before = idp.fetched.count("/realm/keys")
-    for _ in range(3):
-        with pytest.raises(UnauthenticatedError, match="key"):
-            await check(idp, client, idp.sign("n"))
-    assert idp.fetched.count("/realm/keys") == before
+    with pytest.raises(UnauthenticatedError, match="key"):
+        await check(idp.sign("n"))
     monkeypatch.setattr(keys, "_REFRESH_INTERVAL_S", 0)
-    await check(idp, client, idp.sign("n"))
-    assert idp.fetched.count("/realm/keys") == before + 1
+    await check(idp.sign("n"))
 
 
 async def test_keys_that_cannot_sign_tokens_are_ignored() -> None:
@@ -112,12 +131,8 @@ async def test_a_device_waits_for_the_person_whose_groups_can_be_in_the_user_inf
     idp.approved = True
     idp.claims = {"email": "alice@example.org"}
     idp.user_info = {"groups": ["ml"], "email": "other@example.org"}
-    claims, refresh_token = await client.redeem_device_code("device")
-    assert (claims["groups"], claims["email"], refresh_token) == (
-        ["ml"],
-        "alice@example.org",
-        "refresh",
-    )
+    claims, _ = await client.redeem_device_code("device")
+    assert (claims["groups"], claims["email"]) == (["ml"], "alice@example.org")
     idp.user_info["sub"] = "2"
     with pytest.raises(IdentityProviderError):
         await client.redeem_device_code("device")
@@ -133,11 +148,28 @@ async def test_a_provider_that_hangs_costs_a_bounded_time_and_few_calls(
     outcomes = await asyncio.gather(
         *(client.refresh("refresh") for _ in range(3)), return_exceptions=True
     )
-    assert [type(each) for each in outcomes] == [
-        IdentityProviderError,
-        IdentityProviderError,
-        TooManyCallsError,
-    ]
+    assert list(map(type, outcomes)) == [*[IdentityProviderError] * 2, TooManyCallsError]
     idp.hangs.clear()
     monkeypatch.setattr(provider, "_TIMEOUT_S", 20)
     assert (await client.refresh("refresh"))[0]["sub"] == "1"
+
+
+async def test_a_person_has_few_logins_and_expired_ones_are_removed(
+    idp: IdentityProvider, tmp_path: Path
+) -> None:
+    leader = Leader()
+    leader.run(
+        PutToken(TokenRow("tk-0", "root", Role.OPERATOR, "", b"0")),
+        PutToken(TokenRow("tk-1", "bob@example.org#1", Role.USER, "", b"1", 0, 1)),
+    )
+    idp.claims["groups"] = ["platform"]
+    servicer = LoginServicer(leader.api, LoginConfigFile(write_login_config(idp, tmp_path)))
+
+    async def log_in(**proof: Any) -> str:
+        return (await servicer.FinishLogin(login_pb2.FinishLoginRequest(**proof), CALL)).token.id
+
+    made = [await log_in(refresh_token="refresh") for _ in range(11)]
+    assert list(leader.machine.tokens.rows) == ["tk-0", *made[1:]]
+    for proof in ({}, {"device_code": "a\nb"}, {"authorization": {"code": "c"}}):
+        with pytest.raises(InvalidArgumentError):
+            await log_in(**proof)

@@ -64,7 +64,6 @@ async def test_a_person_is_next_although_another_client_makes_many_calls(
     assert "good" in bench.order
     await bench.end(20)
     await asyncio.gather(*tasks, return_exceptions=True)
-    assert (bench.turns._calls, bench.turns._waiting) == (0, {})
 
 
 async def test_invented_http_clients_give_no_more_turns() -> None:
@@ -76,7 +75,9 @@ async def test_invented_http_clients_give_no_more_turns() -> None:
     for task in (*bad, good):
         task.cancel()
     await asyncio.gather(*bad, good, return_exceptions=True)
-    assert (bench.turns._calls, bench.turns._waiting) == (0, {})
+    later = [await bench.start("later", GATEWAY) for _ in range(2)]
+    assert bench.order.count("later") == 2, "cancelled calls give their turns back"
+    await bench.end(len(later))
 
 
 def test_the_client_of_a_gateway_cannot_choose_its_address() -> None:

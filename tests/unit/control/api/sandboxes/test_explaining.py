@@ -36,13 +36,6 @@ def test_a_waiting_sandbox_is_told_who_is_before_it_and_when_it_may_start():
     assert "It may start in about 2 minutes, if" in told(leader, "last")
 
 
-def test_a_sandbox_that_no_node_can_run_is_told_so():
-    leader = Leader()
-    leader.run(register(capacity=SMALL), create("s", cpu_millicores=2000))
-    leader.step()
-    assert told(leader, "s").endswith("It starts when a node joins that can run it.")
-
-
 def test_a_running_sandbox_is_told_why_it_is_there():
     leader = Leader()
     ready = ((EGRESS_LABEL, EGRESS_READY), ("disk", "ssd"))

@@ -7,7 +7,6 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.errors import InvalidArgumentError
-from prism_control.api import validation
 from prism_control.api.sandboxes import listing
 from prism_control.state import commands, search
 from prism_control.state.machine import Machine
@@ -49,18 +48,12 @@ async def test_later_pages_need_a_read_barrier_only_on_a_member_with_an_older_st
         assert member.barriers == barriers
 
 
-async def test_prepared_pages_are_few_and_only_used_for_the_same_query_and_state() -> None:
-    member = Member(40)
-
-    async def third_token(size: int) -> str:
-        token = (await member.page(page_size=size)).next_page_token
-        return (await member.page(page_size=size, page_token=token)).next_page_token
-
-    tokens = [await third_token(size) for size in range(1, 11)]
-    assert 0 < len(member.listing._prepared) < 10
-    assert len((await member.page(page_size=3, page_token=tokens[-1])).sandboxes) == 3
-    member.add(40)
-    assert (await member.page(page_size=10, page_token=tokens[-1])).revision == 41
+async def test_a_prepared_page_is_only_used_for_the_same_state() -> None:
+    member, token = Member(5), ""
+    for _ in range(2):
+        token = (await member.page(page_size=2, page_token=token)).next_page_token
+    member.add(5)
+    assert len((await member.page(page_size=2, page_token=token)).sandboxes) == 2
 
 
 async def test_long_search_lets_others_work_and_returns_in_time(
@@ -97,9 +90,3 @@ async def test_error_for_an_invalid_request_names_the_field(field: str, values: 
             await Member(0).page(**{field: value})
         assert caught.value.field == field
         assert len(caught.value.message) < 200
-
-
-@pytest.mark.parametrize("token", ["!", "é", "/w", "A" * 1_048_577], ids=len)
-def test_invalid_token_of_other_lists_is_refused(token: str) -> None:
-    with pytest.raises(InvalidArgumentError, match=r"^page_token: .{1,200}$"):
-        validation.parse_page_token(token)

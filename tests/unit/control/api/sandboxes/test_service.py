@@ -1,0 +1,115 @@
+"""Creates and deletes: names, batches, and the wait until a sandbox runs."""
+
+import asyncio
+from typing import Any
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_common.errors import (
+    DeadlineError,
+    NodeUnreachableError,
+    OutcomeUnknownError,
+    QueueFullError,
+    SandboxGoneError,
+    WrongStateError,
+)
+from prism_common.limits import MESSAGE_BYTES_MAX
+from prism_control.api.sandboxes.name_holders import free_names
+from prism_control.api.waiter import SandboxWaiter
+from prism_control.state import commands as c
+from prism_control.state.model import ObservedState, OnNodeLoss, SandboxState
+from tests.unit.control.api.leader import CALL, Leader
+from tests.unit.control.state.builders import create, report, reports
+
+
+@pytest.mark.parametrize(
+    ("state", "then", "request_id", "holder"),
+    [
+        (SandboxState.FAILED, None, "", "s2"),
+        (SandboxState.DELETING, None, "", "s2"),
+        (SandboxState.FAILED, None, "rq-1", "s1"),  # a repeated request gets the one that failed
+        (SandboxState.READY, ObservedState.FAILED, "", "s1"),  # it has files
+        (SandboxState.LOST, None, "", "s1"),
+    ],
+)
+async def test_a_sandbox_that_never_started_or_is_being_deleted_gives_up_its_name(
+    state: SandboxState, then: ObservedState | None, request_id: str, holder: str
+) -> None:
+    leader, command = Leader(), create("s2", request_id, name="name-s1")
+    leader.create_in_state(state, request_id="rq-1")
+    if then is not None:
+        leader.report(then)
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(free_names(leader.api, SandboxWaiter(leader.api), [command], 1e12))
+        await asyncio.sleep(0)
+        if leader.sandbox().state is SandboxState.DELETING:
+            leader.report(ObservedState.DELETED)
+    leader.run(command)
+    assert leader.sandbox("name-s1").id == holder
+
+
+async def test_a_large_batch_lets_others_work_and_its_response_fits_into_a_message() -> None:
+    leader, keys = Leader(), [f"s{number}" for number in range(1000)]
+    leader.run(*(create(key, env=(("LARGE", "x" * 5000),)) for key in keys))
+    request = pb.BatchDeleteSandboxesRequest(requests=[{"sandbox": key} for key in keys])
+    async with asyncio.TaskGroup() as tasks:
+        call = tasks.create_task(leader.sandboxes.BatchDeleteSandboxes(request, CALL))
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert not call.done()
+    assert len(call.result()) < MESSAGE_BYTES_MAX
+    answer = pb.BatchDeleteSandboxesResponse.FromString(call.result())
+    assert [result.sandbox.id for result in answer.results] == keys
+
+
+async def test_item_with_an_unknown_first_attempt_is_not_reported_as_refused() -> None:
+    def lose_leadership(items: Any) -> None:
+        first = leader.commit(items)[0]
+        leader.submit_all.side_effect = [[first, QueueFullError("the next leader is busy")]]
+        raise OutcomeUnknownError("leadership was lost")
+
+    leader = Leader()
+    leader.submit_all.side_effect = lose_leadership
+    request = pb.BatchCreateSandboxesRequest(requests=[{}, {}])
+    answer = await leader.sandboxes.BatchCreateSandboxes(request, CALL)
+    results = pb.BatchCreateSandboxesResponse.FromString(answer).results
+    assert [result.reason for result in results] == ["", "OUTCOME_UNKNOWN"]
+
+
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        (reports(report(ObservedState.FAILED)), WrongStateError),
+        (c.DeleteSandbox("", b"", "s1"), SandboxGoneError),
+        (c.LoseNode("n1", "i1", 5000), NodeUnreachableError),  # the client tries the next node
+        (reports(report(ObservedState.READY)), DeadlineError),
+    ],
+)
+async def test_an_early_exec_learns_why_its_sandbox_does_not_start(
+    command: c.Command, error: type[Exception]
+) -> None:
+    leader = Leader()
+    row = leader.create_in_state(SandboxState.SCHEDULED, on_node_loss=OnNodeLoss.RESCHEDULE)
+    loop = asyncio.get_running_loop()
+    loop.call_soon(leader.run, command)
+    deadline_s = loop.time() + (0.1 if error is DeadlineError else 60)
+    assert isinstance(await SandboxWaiter(leader.api).wait_start_failure(row, deadline_s), error)
+
+
+async def test_wait_continues_while_a_drained_sandbox_moves() -> None:
+    leader = Leader()
+    leader.create_in_state(SandboxState.SCHEDULED, on_node_loss=OnNodeLoss.RESCHEDULE)
+    async with asyncio.TaskGroup() as tasks:
+        ready = tasks.create_task(SandboxWaiter(leader.api).wait_ready("s1", 1e12))
+        for command in (
+            c.DrainNode("n1", 60_000),
+            c.MoveSandboxes("n1", ("s1",)),
+            reports(report(ObservedState.STOPPED)),
+            c.CordonNode("n1", False),
+            c.AssignSandboxes((c.Placement("s1", 2, "n1"),)),
+            reports(c.Report("s1", 2, ObservedState.READY)),
+        ):
+            await asyncio.sleep(0)
+            leader.run(command)
+    assert ready.result().generation == 2

@@ -1,0 +1,154 @@
+"""Images and snapshots: who may read them, when they are removed, and who gets a name."""
+
+import asyncio
+
+import pytest
+from prism.image.v1 import image_pb2 as pb
+from prism.snapshot.v1 import snapshot_pb2
+
+from prism_common.errors import (
+    AlreadyExistsError,
+    NotFoundError,
+    PermissionDeniedError,
+    WrongStateError,
+)
+from prism_control.api.images.search import digest_of
+from prism_control.api.images.service import ImageServicer
+from prism_control.api.images.transfers import ImageTransferServicer
+from prism_control.api.images.users import check_unused, wait_unused
+from prism_control.api.regions.transfers import RegionTransferServicer
+from prism_control.api.snapshots.service import SnapshotServicer
+from prism_control.state import commands as c
+from prism_control.state.model import SandboxState
+from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.regions import PutRegions, RegionRow
+from prism_daemon import caller, tokens
+from tests.unit.control.api.leader import CALL, Leader
+from tests.unit.control.state.builders import Driver, register
+
+IMAGE = pb.FindImageResponse(config=b"{}")
+DIGEST = digest_of(IMAGE)
+NAME = "docker.io/library/python:3"
+
+
+def found(*references: str, in_use: bool = True, node: str = "n1") -> pb.Image:
+    copy = pb.ImageCopy(node_id=node, node_name=f"name-{node}", in_use=in_use)
+    return pb.Image(digest=DIGEST, references=references, copies=[copy])
+
+
+def test_an_image_in_use_can_only_lose_one_of_several_names() -> None:
+    driver = Driver()
+    driver.run(CreateProject("", "other", NO_QUOTA, 1))
+    driver.create_in_state(SandboxState.READY, "s9", image="python:3", project="other")
+    driver.create_in_state(SandboxState.READY, "s1", image="python:3")
+    for reference in ("python:3", DIGEST):
+        # Users of other projects are not named.
+        with pytest.raises(WrongStateError, match="used by sandbox name-s1 on name-n1,"):
+            check_unused(
+                driver.machine, reference, [found(NAME), found(NAME, in_use=False, node="n2")]
+            )
+    check_unused(driver.machine, "python:3", [found(NAME, f"{NAME}.12")])
+    check_unused(driver.machine, DIGEST, [found(NAME, f"evals.17//{NAME}")])
+
+
+@pytest.mark.parametrize("image", ["python:3", "snapshot://a"])
+async def test_removal_waits_for_a_sandbox_that_is_being_deleted(image: str) -> None:
+    driver, asked = Driver(), 0
+    driver.create_in_state(SandboxState.DELETING, "s1", image=image)
+
+    async def ask() -> tuple[list[pb.Image], None]:
+        nonlocal asked
+        asked += 1
+        return [found(NAME, in_use=asked < 3)], None
+
+    await wait_unused(lambda: driver.machine, "python:3", ask)
+    assert asked == 3
+
+
+@pytest.fixture
+def leader() -> Leader:
+    """The nodes have IMAGE, which only the snapshot `its` names. Digests are no secrets."""
+
+    def find_image(_node: str, request: pb.FindImageRequest) -> pb.FindImageResponse:
+        if request.digest != DIGEST:  # without it, agents only find what the project names
+            raise NotFoundError("no such image")
+        return IMAGE
+
+    def get_snapshot(_node: str, request: snapshot_pb2.GetSnapshotRequest) -> snapshot_pb2.Snapshot:
+        if request.name == "a-lost":
+            raise NotFoundError("it was on a node that is lost")
+        return snapshot_pb2.Snapshot(image_digest=DIGEST if request.name == "its" else "")
+
+    made = Leader()
+    made.run(*(register(key, address=key) for key in ("n1", "n2")))
+    made.agents = {"FindImage": find_image, "GetSnapshot": get_snapshot}
+    return made
+
+
+async def test_a_node_reads_only_the_images_that_its_sandboxes_need(leader: Leader) -> None:
+    servicer = ImageTransferServicer(leader.api, leader.copies)
+
+    async def find(image: str, digest: str) -> pb.FindImageResponse:
+        request = pb.FindImageRequest(image=image, digest=digest, node_id="n1")
+        return await servicer.FindImage(request, CALL)
+
+    for key, image in enumerate(("snapshot://a-lost", "snapshot://of-host", "node:22")):
+        leader.create_in_state(SandboxState.SCHEDULED, f"s{key}", image=image)
+    for digest in ("", DIGEST):
+        with pytest.raises(PermissionDeniedError, match="no sandbox of node"):
+            await find("secret:1", digest)
+    with pytest.raises(NotFoundError):
+        await find("node:22", DIGEST)
+    leader.create_in_state(SandboxState.SCHEDULED, "s9", image="snapshot://its")
+    assert await find("secret:1", DIGEST) == IMAGE
+
+
+async def test_a_region_reads_only_the_images_of_the_project(leader: Leader) -> None:
+    leader.run(PutRegions((RegionRow("west", "cl-w", ("w1:8008",), tokens.digest("secret"), 5),)))
+    caller.metadata.set([tokens.to_metadata("secret")])
+
+    async def find(snapshot: str) -> pb.FindImageResponse:
+        request = pb.FindImageRequest(image="app:1", digest=DIGEST, snapshot=snapshot)
+        return await RegionTransferServicer(leader.api).FindImage(request, CALL)
+
+    for snapshot in ("", "another"):
+        with pytest.raises(NotFoundError):
+            await find(snapshot)
+    assert await find("its") == IMAGE
+
+
+async def test_new_image_takes_its_name_from_all_nodes_but_its_own(leader: Leader) -> None:
+    def commit(_node: str, request: pb.CommitSandboxRequest) -> pb.Image:
+        leader.run(c.SetNodeImages("n1", "i1", (request.image,)))  # before the call has ended
+        return pb.Image()
+
+    forgotten = {}
+    leader.agents = {"CommitSandbox": commit, "RemoveImage": forgotten.setdefault}
+    leader.create_in_state(SandboxState.READY)
+    request = pb.CommitSandboxRequest(sandbox="s1", image="app:1")
+    await ImageServicer(leader.api, leader.quota, leader.copies).CommitSandbox(request, CALL)
+    assert forgotten == {"n2": pb.RemoveImageRequest(image="app:1", reference_only=True)}
+
+
+async def test_a_repeated_request_does_not_free_the_name_of_a_snapshot_too_early(
+    leader: Leader,
+) -> None:
+    leader.create_in_state(SandboxState.READY)
+    servicer = SnapshotServicer(leader.api, leader.quota, leader.copies.regions)
+    refusal, slow = asyncio.Future(), asyncio.Future()
+    refusal.set_exception(WrongStateError("the disk is busy"))
+    answers = [refusal, slow]
+    leader.agents["CreateSnapshot"] = lambda *_: answers.pop()
+
+    async def create(request_id: str) -> None:
+        request = snapshot_pb2.CreateSnapshotRequest(sandbox="s1", name="a", request_id=request_id)
+        await servicer.CreateSnapshot(request, CALL)
+
+    async with asyncio.TaskGroup() as tasks:
+        first = tasks.create_task(create("one"))
+        await asyncio.sleep(0)
+        with pytest.raises(WrongStateError):
+            await create("one")
+        with pytest.raises(AlreadyExistsError, match="is being created"):
+            await create("two")
+        first.cancel()
