@@ -48,30 +48,22 @@ async def check_burst(
     agent.chmod(0o755)
     monkeypatch.setenv("AGENT_PROGRAM", str(agent))
     group.name, group.nodes_max, group.idle.seconds = "jobs", 4, 1
-    for key, value in (
-        ("directory", str(nodes)), ("runtime", "fake"), ("slots", "5")
-    ):  # fmt: skip
-        group.options[key] = value
+    group.options.update(directory=str(nodes), runtime="fake", slots="5")
     flags = (*certificates.flags(made, "control"), f"--tls-ca-key={made / 'ca-key.pem'}")
     with harness.cluster(directory / "control", 1, *flags) as cluster:
-        async with AsyncPrism(cluster.nodes[0].api) as prism:
-            request = pb.CreateNodeGroupRequest(group=group)
-            await prism._connection.call(lambda stubs: stubs.node_groups.CreateNodeGroup, request)
+        (node,) = cluster.nodes
+        async with AsyncPrism(node.api) as prism:
+            node.call("CreateNodeGroup", group=group)
             async with asyncio.timeout(120):
                 sandboxes = await prism.create_many(20)
             assert len({(await each.info()).node for each in sandboxes}) == len(jobs()) == 4
             keys = list(nodes.glob("jobs-*/key.pem"))
             assert [oct(key.stat().st_mode & 0o777) for key in keys] == ["0o600"] * 4
             end(jobs()[0])
-            await asyncio.to_thread(
-                harness.wait_for, "the end of one job", lambda: len(list(nodes.iterdir())) == 3
-            )
+            harness.wait_for("the end of one job", lambda: len(list(nodes.iterdir())) == 3)
             await prism.delete_many(sandboxes)
-            get = pb.GetNodeGroupRequest(name="jobs")
-            async with asyncio.timeout(60):
-                while (  # noqa: ASYNC110
-                    await prism._connection.call(lambda stubs: stubs.node_groups.GetNodeGroup, get)
-                ).instances:
-                    await asyncio.sleep(0.2)
+            harness.wait_for(
+                "no nodes", lambda: not node.call("GetNodeGroup", name="jobs").instances
+            )
             assert jobs() == []
             assert list(nodes.iterdir()) == []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 import uuid
 from typing import Final
@@ -32,19 +31,21 @@ async def clock_ahead(cluster: ChaosCluster) -> float:
         found = await stub.GetSandbox(pb.GetSandboxRequest(sandbox=sandbox), timeout=10)
         return found.state == pb.SANDBOX_STATE_PENDING
 
+    async def expire_one() -> float:
+        short = await create(1)
+
+        async def has_expired() -> bool:
+            return not await exists(short)
+
+        return await wait_until("a sandbox expires", has_expired)
+
     kept = await create(3600)
     leader.injector.shift_clock(_JUMP_S)
-    await create(3600)  # an entry with the time of the leader
-    await asyncio.sleep(2)
+    await expire_one()  # so the leader has looked at all deadlines
     assert leader.injector.shifted_reads, "no effect"
     assert await exists(kept), "a sandbox was deleted an hour too early"
     leader.injector.shift_clock(0)
-    short = await create(1)
-
-    async def has_expired() -> bool:
-        return not await exists(short)
-
-    return await wait_until("a sandbox expires", has_expired)
+    return await expire_one()
 
 
 @scenario("node-clock-ahead", "until a new sandbox has run a command", 10)
@@ -57,7 +58,7 @@ async def node_clock_ahead(cluster: ChaosCluster) -> float:
     async with cluster.prism.create(timeout=3600) as sandbox:
         assert (await sandbox.run("echo works")).stdout == "works\n"
         took_s = time.monotonic() - begin
-        await asyncio.sleep(2)
+        await sandbox.run("sleep 2", check=True)  # it would be ended meanwhile
         assert (await sandbox.info()).state == "READY", "a sandbox was deleted an hour too early"
     assert all(worker.injector.shifted_reads for worker in workers), "no effect"
     return took_s

@@ -94,7 +94,7 @@ class ChaosCluster:
 
     def leader(self) -> Host:
         """Return the control node that leads. The cluster must be healthy."""
-        return next(h for h in self.hosts.all if h.ready_text().startswith(f"{h.name} leads"))
+        return next(host for host in self.hosts.all if host.leads)
 
     def followers(self) -> list[Host]:
         """Return the control nodes that do not lead. The cluster must be healthy."""

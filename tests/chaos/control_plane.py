@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Final
 
 from google.protobuf.duration_pb2 import Duration
@@ -16,6 +18,7 @@ from prism_client.aio.connection import Connection
 from prism_client.config import load_config
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.scenario import Scenario, scenario
+from tests.chaos.waiting import wait_until
 from tests.nemesis import faults
 from tests.nemesis.clients import History
 from tests.nemesis.faults import ActiveFault, Fault
@@ -31,21 +34,15 @@ _CLIENT_CUT_OFF_S: Final = 16.0
 
 def kill_follower(hosts: Hosts, rng: random.Random) -> ActiveFault:
     """Kill a control node that does not lead."""
-    victim = rng.choice([h for h in hosts.all if not h.ready_text().startswith(f"{h.name} leads")])
+    victim = rng.choice([host for host in hosts.all if not host.leads])
     victim.kill()
     return ActiveFault(f"kill -9 of {victim.name}, a follower", lambda: not victim.is_running)
 
 
 def cut_off_follower(hosts: Hosts, rng: random.Random) -> ActiveFault:
     """Block all packets between a follower and the other control nodes."""
-    victim = rng.choice([h for h in hosts.all if not h.ready_text().startswith(f"{h.name} leads")])
-    others = [host for host in hosts.all if host is not victim]
-    victim.block_packets_from([host.address for host in others])
-    for other in others:
-        other.block_packets_from([victim.address])
-    return ActiveFault(
-        f"{victim.name}, a follower, is isolated", lambda: victim.dropped_packets > 0
-    )
+    victim = rng.choice([host for host in hosts.all if not host.leads])
+    return faults.isolate(victim, hosts, "a follower")
 
 
 def cut_off_all(hosts: Hosts, rng: random.Random) -> ActiveFault:
@@ -57,34 +54,40 @@ def cut_off_all(hosts: Hosts, rng: random.Random) -> ActiveFault:
     )
 
 
-async def _use(apis: Sequence[str], stop: asyncio.Event) -> float:
-    """Create sandboxes with the client library, and return the longest time that a call took."""
-    connection, longest_s = Connection(load_config(",".join(apis))), 0.0
-    while not stop.is_set():
-        request = sandbox_pb2.CreateSandboxRequest(
-            request_id=str(uuid.uuid4()),
-            spec=sandbox_pb2.SandboxSpec(node_selector={"no": "such"}, ttl=Duration(seconds=60)),
-        )
+@asynccontextmanager
+async def _using(cluster: ChaosCluster) -> AsyncIterator[list[float]]:
+    """Create sandboxes with the client library during the block. Yield how long each call took.
+
+    The client is connected to the leader, which most faults hit.
+    """
+    apis = [cluster.leader().api, *(host.api for host in cluster.followers())]
+    connection, stop = Connection(load_config(",".join(apis))), asyncio.Event()
+    spec = sandbox_pb2.SandboxSpec(node_selector={"no": "such"}, ttl=Duration(seconds=60))
+    took_s: list[float] = []
+
+    async def create() -> bool:
+        request = sandbox_pb2.CreateSandboxRequest(request_id=str(uuid.uuid4()), spec=spec)
         begin = time.monotonic()
         await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
-        longest_s = max(longest_s, time.monotonic() - begin)
-        await asyncio.sleep(0.02)
+        took_s.append(time.monotonic() - begin)
+        return stop.is_set()
+
+    await create()
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(wait_until("the end of the fault", create, math.inf))
+        yield took_s
+        stop.set()
     await connection.close()
-    return longest_s
 
 
 def _scenario(name: str, fault: Fault, bound_s: float) -> Scenario:
     async def run(cluster: ChaosCluster) -> float:
-        history, rng, stop = History(), random.Random(1), asyncio.Event()
-        # The user is connected to the leader, which most faults hit.
-        apis = [cluster.leader().api, *(host.api for host in cluster.followers())]
-        async with asyncio.TaskGroup() as tasks:
-            user = tasks.create_task(_use(apis, stop))
+        history, rng = History(), random.Random(1)
+        async with _using(cluster) as took_s:
             result = await run_fault(cluster.hosts, fault, history, name, rng, _FAULT_S)
-            stop.set()
         assert result.had_effect, f"no effect: {result.description}"
         assert not (wrong := history.wrong_names()), f"lost or repeated: {', '.join(wrong)}"
-        return user.result()
+        return max(took_s)
 
     return Scenario(name, "longest call of a client", bound_s, run)
 
@@ -92,17 +95,13 @@ def _scenario(name: str, fault: Fault, bound_s: float) -> Scenario:
 @scenario("client-cut-off", "longest call of a client", 10)
 async def client_cut_off(cluster: ChaosCluster) -> float:
     """Drop the packets of clients to the leader. They still reach the other control nodes."""
-    leader, stop = cluster.leader(), asyncio.Event()
-    apis = [leader.api, *(host.api for host in cluster.followers())]
-    async with asyncio.TaskGroup() as tasks:
-        user = tasks.create_task(_use(apis, stop))
-        await asyncio.sleep(1)
+    leader = cluster.leader()
+    async with _using(cluster) as took_s:
         await asyncio.to_thread(leader.block_packets_from, [CLIENTS])
         await asyncio.sleep(_CLIENT_CUT_OFF_S)
         assert leader.dropped_packets, "no effect"
-        stop.set()
     await asyncio.to_thread(leader.block_packets_from, ())
-    return user.result()
+    return max(took_s)
 
 
 SCENARIOS: Final = (

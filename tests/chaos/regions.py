@@ -10,7 +10,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
-from typing import Final
+from typing import Final, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from prism.access.v1 import access_pb2
@@ -19,33 +19,34 @@ from prism.project.v1 import project_pb2
 from prism.region.v1 import region_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client import AsyncPrism, PrismError
+from prism_client import PrismError
 from prism_client.aio.batches import delete_all
+from prism_client.aio.connection import Connection
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.scenario import Scenario, scenario
 from tests.chaos.waiting import wait_until
 from tests.chaos.workload import counting
-from tests.nemesis.hosts import Host
+from tests.nemesis.faults import isolate
+from tests.nemesis.hosts import Host, Hosts
 from tests.regions import next_release
 from tests.regions.federation import Federation, Region, refusal, wait_for_answer
 
 #: Longer than gRPC needs to notice that a connection is dead.
 _CUT_OFF_S: Final = 16.0
 _UNREACHABLE: Final = "REGION_UNREACHABLE"
+T = TypeVar("T")
 
 
-def _callers(federation: Federation, region: str) -> list[AsyncPrism]:
-    """Return a client for each control node of east, which passes its calls on, and a usual one."""
-    east = federation.east
-    passed_on = [federation.client(east, region, direct=False, api=h.api) for h in east.hosts.all]
-    return [*passed_on, federation.client(east, region)]
+def _callers(make: Callable[..., T], east: Region) -> list[T]:
+    """Return clients for west: one for each control node of east as its way, and a usual one."""
+    passed_on = [make(east, "west", direct=False, api=host.api) for host in east.hosts.all]
+    return [*passed_on, make(east, "west")]
 
 
 async def _create(
-    prism: AsyncPrism, request: pb.CreateSandboxRequest, timeout_s: float | None = None
+    connection: Connection, request: pb.CreateSandboxRequest, timeout_s: float | None = None
 ) -> pb.Sandbox:
-    call = prism._connection.call
-    return await call(lambda stubs: stubs.sandboxes.CreateSandbox, request, timeout_s)
+    return await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request, timeout_s)
 
 
 def _request(labels: dict[str, str], **spec: object) -> pb.CreateSandboxRequest:
@@ -71,7 +72,7 @@ async def _new_project(federation: Federation, region: Region, name: str) -> Non
 async def region_cut_off(cluster: ChaosCluster) -> float:
     """Drop all packets between west and the others, and call it through each control node."""
     federation = await cluster.federation()
-    callers = _callers(federation, "west")
+    callers = _callers(federation.client, federation.east)
     for _ in range(5):  # all connections are open when the fault begins
         assert not any(await asyncio.gather(*map(refusal, callers)))
     federation.distance.cut_off(["west"])
@@ -110,7 +111,7 @@ async def region_returns(cluster: ChaosCluster) -> float:
         await asyncio.gather(
             wait_for_answer(revoked, "UNAUTHENTICATED"),
             wait_for_answer(new),
-            *map(wait_for_answer, _callers(federation, "west")),
+            *map(wait_for_answer, _callers(federation.client, federation.east)),
             counter.wait_for_more(),
         )
         took_s = time.monotonic() - begin
@@ -120,44 +121,38 @@ async def region_returns(cluster: ChaosCluster) -> float:
     return took_s
 
 
-def _switch_off(host: Host, _: Region) -> None:
+def _switch_off(host: Host, _: Hosts) -> None:
     """Let a machine fall silent. A killed process would close its connections."""
     host.block_packets_from(["0.0.0.0/0"])
     host.signal(signal.SIGSTOP)
 
 
-def _isolate(host: Host, region: Region) -> None:
-    """Cut a control node off from the others of its region. Other regions still reach it."""
-    others = [each for each in region.hosts.all if each is not host]
-    host.block_packets_from([each.address for each in others])
-    for each in others:
-        each.block_packets_from([host.address])
-
-
 async def _use_during(
-    federation: Federation, fault: Callable[[Host, Region], None], victim: Host
+    federation: Federation, fault: Callable[[Host, Hosts], object], victim: Host
 ) -> float:
     """Create sandboxes in west during a fault there. Return how long the longest call took."""
     labels, made, longest_s = {"run": uuid.uuid4().hex}, [], 0.0
-    callers = _callers(federation, "west")
+    callers = _callers(federation.connection, federation.east)
 
-    async def use(prism: AsyncPrism, count: int) -> None:
+    async def use(connection: Connection, count: int) -> None:
         nonlocal longest_s
         for _ in range(count):
             begin = time.monotonic()
-            made.append((await _create(prism, _request(labels, node_selector={"no": "such"}))).id)
+            made.append(
+                (await _create(connection, _request(labels, node_selector={"no": "such"}))).id
+            )
             longest_s = max(longest_s, time.monotonic() - begin)
 
     await asyncio.gather(*(use(each, 5) for each in callers))
     async with asyncio.TaskGroup() as tasks:
         for each in callers:
             tasks.create_task(use(each, 25))
-        await asyncio.to_thread(fault, victim, federation.west)
+        await asyncio.to_thread(fault, victim, federation.west.hosts)
     assert victim.dropped_packets, "no effect"
-    found = await callers[0].sandboxes(labels=labels)
+    found = await federation.client(federation.west).sandboxes(labels=labels)
     assert sorted(each.id for each in found) == sorted(made), "lost or repeated"
     # Waiting sandboxes would count against the room of west.
-    assert not list(await delete_all(callers[0]._connection, made))
+    assert not list(await delete_all(callers[0], made))
     # The regions still tell each other their news.
     token = await federation.new_token(federation.east, labels["run"])
     await wait_for_answer(federation.client(federation.east, "west", token=token))
@@ -166,7 +161,7 @@ async def _use_during(
 
 
 def _control_node_scenario(
-    name: str, fault: Callable[[Host, Region], None], *, leads: bool, bound_s: float
+    name: str, fault: Callable[[Host, Hosts], object], *, leads: bool, bound_s: float
 ) -> Scenario:
     async def run(cluster: ChaosCluster) -> float:
         federation = await cluster.federation()
@@ -220,7 +215,7 @@ async def region_any(cluster: ChaosCluster) -> float:
     """Repeat creates for any region, while the best region and the leader that chooses change."""
     federation = await cluster.federation()
     east, west, asia = federation.regions.values()
-    callers = [federation.client(east, "any", api=host.api) for host in east.hosts.all]
+    callers = [federation.connection(east, "any", api=host.api) for host in east.hosts.all]
     labels, numbers = {"run": uuid.uuid4().hex}, itertools.count()
     answers: dict[str, set[str]] = {}
     repeated: list[str] = []
@@ -229,10 +224,10 @@ async def region_any(cluster: ChaosCluster) -> float:
     async def insist(number: str) -> None:
         """Repeat a create until it is answered after the faults, also if it was before."""
         request, found = _request(labels | {"number": number}), answers.setdefault(number, set())
-        for prism in itertools.cycle(callers):
+        for connection in itertools.cycle(callers):
             is_last = calm.is_set()
             try:
-                found.add((await _create(prism, request, 3)).id)
+                found.add((await _create(connection, request, 3)).id)
             except PrismError:
                 repeated.append(number)
                 await asyncio.sleep(0.5)
@@ -328,7 +323,7 @@ SCENARIOS: Final = (
     region_returns,
     _control_node_scenario("region-follower", _switch_off, leads=False, bound_s=20),
     _control_node_scenario("region-leader", _switch_off, leads=True, bound_s=20),
-    _control_node_scenario("region-follower-cut-off", _isolate, leads=False, bound_s=25),
+    _control_node_scenario("region-follower-cut-off", isolate, leads=False, bound_s=25),
     region_any,
     region_lost,
     region_upgraded,

@@ -12,7 +12,10 @@ PREPARE_S: Final = 30.0
 
 
 async def wait_until(
-    what: str, ready: Callable[[], Awaitable[bool]], timeout_s: float = PREPARE_S
+    what: str,
+    ready: Callable[[], Awaitable[bool]],
+    timeout_s: float = PREPARE_S,
+    pause_s: float = 0.02,
 ) -> float:
     """Wait for a condition, and return how long that took in seconds.
 
@@ -23,5 +26,5 @@ async def wait_until(
     while not await ready():
         if time.monotonic() - begin > timeout_s:
             raise AssertionError(f"not within {timeout_s:g} s: {what}")
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(pause_s)
     return time.monotonic() - begin

@@ -8,8 +8,11 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from prism.sandbox.v1.sandbox_pb2 import ListSandboxesRequest
 
 from prism_client import AsyncPrism, PrismError
+from prism_client.aio.connection import Connection
+from prism_client.config import load_config
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
 from tests.integration.conftest import prismctl
@@ -77,16 +80,22 @@ async def test_a_full_region_passes_work_on_and_never_twice(regions: Regions) ->
     assert regions.run("rm", "--selector", "job=1", "--all-regions") == "eu/job\n"
     assert "no region is called asia-*" in regions.run("--region", "asia-*", "create")
 
-    async with AsyncPrism(regions.node.api, region="eu") as prism:
+    connection = Connection(load_config(regions.node.api, region="eu"))
+    list_all = partial(
+        connection.call, lambda stubs: stubs.sandboxes.ListSandboxes, ListSandboxesRequest()
+    )
 
-        async def is_direct() -> bool:
-            await prism.sandboxes()
-            return prism._connection.address == regions.eu.nodes[0].api
+    async def is_direct() -> bool:
+        await list_all()
+        return connection.address == regions.eu.nodes[0].api
 
+    try:
         await until(is_direct)
         for node in regions.us.running:
             node.kill()
-        assert len(await prism.sandboxes()) == 2
+        assert "web" in [each.name for each in (await list_all()).sandboxes]
+    finally:
+        await connection.close()
 
 
 async def test_a_project_keeps_to_its_regions_and_to_one_quota(regions: Regions) -> None:

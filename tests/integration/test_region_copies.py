@@ -16,7 +16,6 @@ from prism.region.v1 import transfer_pb2_grpc
 
 from prism_agent.images import skopeo
 from prism_client import AsyncPrism, NotFoundError, PrismError
-from prism_client.aio.images import commit_sandbox, pull_image
 from prism_daemon.caller import Role
 from tests.image_builder import busybox_image
 from tests.integration import harness
@@ -56,6 +55,19 @@ class Regions:
     def client(self, region: str, project: str) -> AsyncPrism:
         node = self.east if region == "east" else self.west
         return AsyncPrism(node.api, token=self.token, project=project, timeout=60)
+
+    async def build(self, project: str, image: str, text: str) -> str:
+        """Make an image with a file in east, and return its digest."""
+        async with self.client("east", project) as prism, prism.create(self.base) as sandbox:
+            await sandbox.files.write("/version", text)
+            who = bearer(self.token, project)
+            return self.east.call("CommitSandbox", who, sandbox=sandbox.id, image=image).digest
+
+    def pull(self, project: str, image: str) -> str:
+        """Pull an image on one node of west, and return its digest."""
+        who = bearer(self.token, project)
+        *_, last = self.west.call("PullImage", who, image=image, node=WEST_NODES[0])
+        return last.image.digest
 
     def sent(self, method: str) -> int:
         """Return how many layers or snapshots east has sent to west."""
@@ -99,13 +111,6 @@ async def regions(
         yield Regions(east, follower, token, base, taken)
 
 
-async def build(prism: AsyncPrism, base: str, image: str, text: str) -> str:
-    """Make an image with a file, and return its digest."""
-    async with prism.create(base) as sandbox:
-        await sandbox.files.write("/version", text)
-        return (await commit_sandbox(prism._connection, sandbox.id, image)).digest
-
-
 async def versions(prism: AsyncPrism, image: str = "host", **options: Any) -> set[str]:
     """Start sandboxes on all nodes of west at once, and return what their file says."""
 
@@ -116,22 +121,15 @@ async def versions(prism: AsyncPrism, image: str = "host", **options: Any) -> se
     return set(await asyncio.gather(*map(read, WEST_NODES * 2)))
 
 
-async def pull(prism: AsyncPrism, image: str) -> str:
-    """Pull an image on one node, and return its digest."""
-    request = image_pb2.PullImageRequest(image=image, node=WEST_NODES[0])
-    return [each async for each in pull_image(prism._connection, request)][-1].image.digest
-
-
 async def test_an_image_is_copied_once_and_only_for_its_project(regions: Regions) -> None:
-    async with regions.client("east", "red") as east, regions.client("west", "red") as west:
-        first = await build(east, regions.base, regions.taken, "one")
+    async with regions.client("west", "red") as west:
+        first = await regions.build("red", regions.taken, "one")
         # Somebody else's image in the registry has the same name.
         harness.wait_for("east knows of it", partial(regions.is_reported, regions.taken))
         assert await versions(west, regions.taken) == {"one"}
         assert regions.sent("ReadLayer") == 2
 
-        async with regions.client("west", "blue") as blue:
-            assert await pull(blue, regions.taken) != first
+        assert regions.pull("blue", regions.taken) != first
         # Even an operator cannot pretend to be a region.
         by_digest = image_pb2.FindImageRequest(image=regions.taken, digest=first)
         stub = transfer_pb2_grpc.RegionTransferServiceStub(regions.east.channel)
@@ -139,21 +137,21 @@ async def test_an_image_is_copied_once_and_only_for_its_project(regions: Regions
             stub.FindImage(by_digest, metadata=bearer(regions.token, "red"))
 
         # The copy stays until a pull gets the new version, for all nodes.
-        second = await build(east, regions.base, regions.taken, "two")
-        assert await pull(west, regions.taken) == second
+        second = await regions.build("red", regions.taken, "two")
+        assert regions.pull("red", regions.taken) == second
         assert await versions(west, regions.taken) == {"two"}
         assert regions.sent("ReadLayer") == 3
 
 
 async def test_a_snapshot_comes_with_its_image_and_its_settings(regions: Regions) -> None:
     async with regions.client("east", "red") as east, regions.client("west", "red") as west:
-        await build(east, regions.base, APP, "image")
+        await regions.build("red", APP, "image")
         async with east.create(APP, env={"A": "1"}) as web:
             await web.files.write("/version", "saved")
             await web.snapshot("first")
             await web.snapshot("second")
         # Only the snapshots know this image now.
-        await build(east, regions.base, APP, "later")
+        await regions.build("red", APP, "later")
         assert await versions(west, snapshot="first") == {"saved"}
         assert regions.sent("ReadSnapshot") == 1
         async with west.create(snapshot="first") as copy:
@@ -182,7 +180,7 @@ async def test_a_snapshot_comes_with_its_image_and_its_settings(regions: Regions
 async def test_the_sending_region_checks_the_policy(regions: Regions) -> None:
     """Each region has its own settings for the default project, so west knows of no rule."""
     async with regions.client("east", "default") as east, regions.client("west", "default") as west:
-        await build(east, regions.base, APP, "secret")
+        await regions.build("default", APP, "secret")
         async with east.create(APP) as web:
             await web.snapshot("records")
         regions.east.call(

@@ -64,7 +64,8 @@ class Services:
     def _get(self, path: str) -> Any:
         request = urllib.request.Request(self._api + path, headers=self._headers)
         # The certificate of this API server is new, and the network is its own.
-        context = ssl._create_unverified_context()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         with urllib.request.urlopen(request, timeout=10, context=context) as reply:
             return json.load(reply)
 

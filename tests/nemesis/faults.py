@@ -37,12 +37,8 @@ Fault: TypeAlias = Callable[[Hosts, random.Random], ActiveFault]
 _HANG_S: Final = 3.0
 
 
-def _is_leader(host: Host) -> bool:
-    return host.ready_text().startswith(f"{host.name} leads")
-
-
 def _leader(hosts: Hosts) -> Host | None:
-    return next((host for host in hosts.all if _is_leader(host)), None)
+    return next((host for host in hosts.all if host.leads), None)
 
 
 def _addresses(hosts: Iterable[Host]) -> list[str]:
@@ -94,16 +90,18 @@ def pause_leader(hosts: Hosts, rng: random.Random) -> ActiveFault:
     return ActiveFault(f"SIGSTOP of {victim.name}, the leader", lambda: victim.is_stopped)
 
 
-def isolate_leader(hosts: Hosts, rng: random.Random) -> ActiveFault:
-    """Block all packets between the leader and the other hosts. Clients still reach all hosts."""
-    victim = _leader(hosts) or rng.choice(hosts.all)
+def isolate(victim: Host, hosts: Hosts, role: str = "") -> ActiveFault:
+    """Block all packets between one host and the others. Clients still reach all hosts."""
     others = [host for host in hosts.all if host is not victim]
     victim.block_packets_from(_addresses(others))
     for other in others:
         other.block_packets_from([victim.address])
-    return ActiveFault(
-        f"{victim.name}, the leader, is isolated", lambda: _dropped_packets([victim, *others])
-    )
+    return ActiveFault(f"{victim.name}, {role}, is isolated", lambda: _dropped_packets(hosts.all))
+
+
+def isolate_leader(hosts: Hosts, rng: random.Random) -> ActiveFault:
+    """Isolate the leader."""
+    return isolate(_leader(hosts) or rng.choice(hosts.all), hosts, "the leader")
 
 
 def block_packets_to_leader(hosts: Hosts, rng: random.Random) -> ActiveFault:
@@ -118,10 +116,9 @@ def block_packets_to_leader(hosts: Hosts, rng: random.Random) -> ActiveFault:
 def block_packets_from_leader(hosts: Hosts, rng: random.Random) -> ActiveFault:
     """Block packets from the leader. It still receives those of the other hosts."""
     victim = _leader(hosts) or rng.choice(hosts.all)
-    for other in hosts.all:
-        if other is not victim:
-            other.block_packets_from([victim.address])
     others = [host for host in hosts.all if host is not victim]
+    for other in others:
+        other.block_packets_from([victim.address])
     return ActiveFault(
         f"the packets of {victim.name}, the leader, are lost", lambda: _dropped_packets(others)
     )
@@ -187,7 +184,7 @@ def hang_leaders_disk(hosts: Hosts, rng: random.Random) -> ActiveFault:
     fault = _slow_disk(victim, _HANG_S, "the leader")
     return ActiveFault(
         fault.description,
-        lambda: fault.had_effect() and any(map(_is_leader, others)),
+        lambda: fault.had_effect() and any(host.leads for host in others),
         duration_min_s=_HANG_S + 2.0,
     )
 

@@ -10,32 +10,18 @@ import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from tests.integration.harness import environment, wait_for
 from tests.nemesis.fault_injector import FaultInjector, build
 from tests.nemesis.network import Machine, create_bridge, run
 
-ROOT: Final = Path(__file__).parents[2]
 #: The nodes start much faster, if no other programs use the machine.
 START_TIMEOUT_S: Final = 90.0
 #: Size of each node's disk. A run writes much less.
 DISK_BYTES: Final = 256 * 2**20
-
-
-def wait_until(what: str, ready: Callable[[], bool], timeout_s: float) -> float:
-    """Wait for a condition, and return how long that took in seconds.
-
-    Raises:
-        AssertionError: The condition did not become true in time.
-    """
-    started = time.monotonic()
-    while not ready():
-        if time.monotonic() - started > timeout_s:
-            raise AssertionError(f"not within {timeout_s:g} s: {what}")
-        time.sleep(0.02)
-    return time.monotonic() - started
 
 
 class Host(Machine):
@@ -89,9 +75,7 @@ class Host(Machine):
                 stdout=log,
                 stderr=log,
                 stdin=subprocess.DEVNULL,
-                env=os.environ
-                | {"PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'proto'}"}
-                | self.injector.environment,
+                env=environment() | self.injector.environment,
             )
 
     def kill(self) -> None:
@@ -121,6 +105,11 @@ class Host(Machine):
             return False
         fields = Path(f"/proc/{self._process.pid}/stat").read_text().rpartition(")")[2].split()
         return fields[0] == "T"
+
+    @property
+    def leads(self) -> bool:
+        """Whether the node is ready, and leads."""
+        return self.ready_text().startswith(f"{self.name} leads")
 
     def ready_text(self) -> str:
         """Return the text of /readyz; empty if the node is not ready."""
@@ -197,7 +186,9 @@ class Hosts:
             texts = {host.ready_text() for host in self.all}
             return len(texts) == 1 and "" not in texts
 
-        return wait_until("all nodes report the same leader", healthy, timeout_s)
+        started_s = time.monotonic()
+        wait_for("all nodes report the same leader", healthy, timeout_s)
+        return time.monotonic() - started_s
 
     def heal(self) -> None:
         """End all faults, and start the nodes that were killed."""

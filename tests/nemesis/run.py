@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import random
 import statistics
 import sys
@@ -22,12 +21,12 @@ from typing import Final
 from tests.nemesis.clients import History
 from tests.nemesis.faults import FAULTS, Fault
 from tests.nemesis.hosts import Hosts
+from tests.nemesis.network import enter_namespaces
 from tests.nemesis.rounds import run_fault
 
 FAULT_S: Final = (2.0, 4.0)
 #: Longest acceptable time from the end of a fault until all nodes know one leader.
 HEALED_MAX_S: Final = 5.0
-_INSIDE: Final = "PRISM_NEMESIS_INSIDE"
 
 
 async def run_faults(
@@ -86,21 +85,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
-    if os.geteuid() != 0:
-        print("nemesis: run this as root; it creates network namespaces", file=sys.stderr)
-        return 2
-    if _INSIDE not in os.environ:
-        os.environ[_INSIDE] = "1"
-        argv = (
-            "unshare",
-            "--net",
-            "--mount",
-            sys.executable,
-            "-m",
-            "tests.nemesis.run",
-            *sys.argv[1:],
-        )
-        os.execvp(argv[0], argv)
+    enter_namespaces("tests.nemesis.run")
     rng = random.Random(arguments.seed)
     with tempfile.TemporaryDirectory(prefix="prism-nemesis-") as scratch:
         with Hosts(arguments.members, Path(scratch)) as hosts:

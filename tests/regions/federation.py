@@ -22,7 +22,8 @@ from prism.region.v1 import region_pb2 as pb
 
 from prism_agent.storage.file_remover import remove_tree
 from prism_client import AsyncPrism, PrismError
-from prism_client.aio.connection import Stubs
+from prism_client.aio.connection import Connection, Stubs
+from prism_client.config import load_config
 from tests import certificates
 from tests.chaos.waiting import wait_until
 from tests.integration.agent.process import AgentProcess
@@ -43,6 +44,8 @@ class Region:
         self.directory = directory
         self.tls = directory / "tls"
         certificates.make(self.tls, "control", "agent", "client", "guest")
+        #: Only the authority of this region. The usual file gets those of all.
+        self.own_authority = shutil.copy(self.tls / "ca.pem", self.tls / "own-ca.pem")
         self.hosts = Hosts(_SIZES[name], directory, _FIRST_MACHINE + 10 * NAMES.index(name))
         self.far_apis = [f"{far_address(name, host.number)}:8008" for host in self.hosts.all]
         self.api = ",".join(host.api for host in self.hosts.all)
@@ -79,7 +82,7 @@ class Region:
 
     def leader(self) -> Host:
         """Return the control node that leads. The cluster must be healthy."""
-        return next(h for h in self.hosts.all if h.ready_text().startswith(f"{h.name} leads"))
+        return next(host for host in self.hosts.all if host.leads)
 
     def environment(self, role: str = "guest") -> dict[str, str]:
         """Return the variables for a client in this region. A guest needs a token too."""
@@ -104,7 +107,7 @@ class Federation:
         self.east, self.west, self.asia = self.regions.values()
         self.token = ""
         self._stack = AsyncExitStack()
-        self._clients: list[AsyncPrism] = []
+        self._clients: list[AsyncPrism | Connection] = []
         trusted = [region.tls / "ca.pem" for region in self.regions.values()]
         authorities = b"".join(path.read_bytes() for path in trusted)
         for path in trusted:
@@ -181,30 +184,36 @@ class Federation:
 
     # ── Clients ──────────────────────────────────────────────────────────────────────────────
 
-    def client(
-        self, at: Region, region: str = "", *, direct: bool = True, **options: Any
-    ) -> AsyncPrism:
+    def client(self, at: Region, region: str = "", **options: Any) -> AsyncPrism:
         """Return the SDK of a user in a region. `heal` and `close` close it.
 
         Args:
             at: The region whose control nodes it calls.
             region: The region that it asks for.
-            direct: Whether it looks for a direct way to that region, as usual.
-            options: Other arguments of `AsyncPrism`.
+            options: `direct`, and other arguments of `AsyncPrism`.
         """
-        with mock.patch.dict(os.environ, at.environment()):
-            prism = AsyncPrism(**{"token": self.token, "region": region} | options)
-        if not direct:
-            prism._connection._go_direct = mock.create_autospec(prism._connection._go_direct)
-        self._clients.append(prism)
-        return prism
+        return self._open(AsyncPrism, at, region=region, **options)
+
+    def connection(self, at: Region, region: str = "", **options: Any) -> Connection:
+        """Return the same as `client`, for single calls of the API."""
+        return self._open(lambda **it: Connection(load_config(**it)), at, region=region, **options)
+
+    def _open(self, make: Callable[..., Any], at: Region, direct: bool = True, **given: Any) -> Any:
+        variables = at.environment()
+        if not direct:  # a client that does not trust other regions lets its own pass calls on
+            variables["PRISM_TLS_CA"] = str(at.own_authority)
+        with mock.patch.dict(os.environ, variables):
+            self._clients.append(make(**{"token": self.token} | given))
+        return self._clients[-1]
 
     async def call(self, at: Region, method: Callable[[Stubs], Any], request: Any) -> Any:
         """Call a region as its own operator, who has a certificate instead of a token."""
         with mock.patch.dict(os.environ, at.environment("client")):
-            prism = AsyncPrism(token="", region="")
-        async with prism:
-            return await prism._connection.call(method, request)
+            connection = Connection(load_config(token="", region=""))
+        try:
+            return await connection.call(method, request)
+        finally:
+            await connection.close()
 
     async def new_token(self, at: Region, name: str) -> str:
         """Create a token for an operator."""
@@ -237,9 +246,7 @@ async def wait_for_answer(prism: AsyncPrism, reason: str = "") -> float:
     """Wait until a client can list sandboxes, or is refused for a reason. Return the seconds."""
 
     async def has_answer() -> bool:
-        if await refusal(prism) == reason:
-            return True
-        await asyncio.sleep(0.1)  # an address that sends many wrong tokens gets late answers
-        return False
+        return await refusal(prism) == reason
 
-    return await wait_until(f"the answer {reason or 'OK'}", has_answer, 60)
+    # An address that sends many wrong tokens gets late answers.
+    return await wait_until(f"the answer {reason or 'OK'}", has_answer, 60, pause_s=0.12)

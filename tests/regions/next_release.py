@@ -8,6 +8,7 @@ from typing import Final
 from unittest import mock
 
 from msgspec import Struct
+from msgspec.msgpack import Encoder
 from msgspec.structs import astuple
 
 from prism_control.main import main
@@ -29,7 +30,7 @@ def _with_new_fields(value: object) -> object:
 
 
 if __name__ == "__main__":
-    encode = directory._encoder.encode
+    encode = Encoder(order="deterministic").encode
     later = SimpleNamespace(encode=lambda value: encode(_with_new_fields(value)))
     with mock.patch.object(directory, "_encoder", later):
         main()

@@ -22,7 +22,9 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_client import AsyncPrism
+from prism_client import AsyncSandbox
+from prism_client.aio.connection import Connection
+from prism_client.aio.sandbox import find_sandbox
 from tests.chaos.waiting import wait_until
 from tests.integration import harness
 from tests.integration.test_examples import promised_output
@@ -83,19 +85,19 @@ async def measure_idle(federation: Federation) -> None:
 
 async def measure_distance(federation: Federation, far: Region) -> None:
     """Compare a forwarded call and a key in a terminal with the round trip of a packet."""
-    direct = federation.client(federation.east, far.name)
-    forwarded = federation.client(federation.east, far.name, direct=False)
+    direct = federation.connection(federation.east, far.name)
+    forwarded = federation.connection(federation.east, far.name, direct=False)
 
     async def round_trip() -> None:
         with suppress(ConnectionRefusedError):  # the kernel answers at once that nothing listens
             await asyncio.open_connection(far.far_apis[0].partition(":")[0], 9)
 
-    async def get_sandbox(prism: AsyncPrism) -> None:
+    async def get_sandbox(connection: Connection) -> None:
         request = sandbox_pb2.GetSandboxRequest(sandbox=sandbox.id)
-        await prism._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+        await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
 
-    async def open_terminal(prism: AsyncPrism) -> Callable[[], Awaitable[None]]:
-        same = await prism.connect(sandbox.id)
+    async def open_terminal(connection: Connection) -> Callable[[], Awaitable[None]]:
+        same = AsyncSandbox(*await find_sandbox(connection, sandbox.id))
         terminal = await stack.enter_async_context(same.start(["cat"], terminal=(24, 80)))
         stack.push_async_callback(terminal.kill)
         output = aiter(terminal)
@@ -107,17 +109,19 @@ async def measure_distance(federation: Federation, far: Region) -> None:
         return press_key
 
     async def is_direct() -> bool:
-        return direct._connection.address in far.far_apis
+        await get_sandbox(direct)
+        return direct.address in far.far_apis
 
-    async with direct.create() as sandbox, AsyncExitStack() as stack:
+    async with federation.client(far).create() as sandbox, AsyncExitStack() as stack:
         await wait_until("a direct way", is_direct)
         bare_ms, local_ms, call_ms, key_ms, forwarded_key_ms = await medians_ms(
             round_trip,
-            partial(get_sandbox, federation.client(far)),
+            partial(get_sandbox, federation.connection(far)),
             partial(get_sandbox, forwarded),
             await open_terminal(direct),
             await open_terminal(forwarded),
         )
+        assert forwarded.address not in far.far_apis
 
     def beside(took_ms: float) -> str:
         return f"{took_ms:.1f} ms: round trip {took_ms - bare_ms:+.1f} ms"

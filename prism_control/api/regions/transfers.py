@@ -6,7 +6,10 @@ This region decides what leaves it: each call checks who asks, and the policy of
 from collections.abc import AsyncIterator
 
 from prism.image.v1 import image_pb2
-from prism.region.v1 import transfer_pb2_grpc
+from prism.region.v1 import (
+    transfer_pb2,  # noqa: F401 - describes the service, for reflection and the audit log
+    transfer_pb2_grpc,
+)
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_common.errors import NotFoundError, PermissionDeniedError

@@ -29,6 +29,7 @@ def test_all_members_report_one_healthy_cluster(three: Cluster) -> None:
             request = health_pb2.HealthCheckRequest(service=name)
             serving = health_pb2.HealthCheckResponse(status="SERVING")
             wait_for(name, lambda: stub.Check(request, timeout=WAIT_S) == serving)  # noqa: B023
+        assert (node.get("/healthz"), node.get("/nothing")[0]) == ((200, "ok\n"), 404)
         status, text = node.get("/metrics")
         assert status == 200
         if promtool := shutil.which("promtool"):

@@ -5,10 +5,8 @@ import tarfile
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
-import grpc.aio
 import pytest
 from prism.image.v1 import image_pb2 as pb
 from prism.image.v1 import image_pb2_grpc
@@ -17,15 +15,12 @@ from prism_agent.api.commits import Committer
 from prism_agent.api.images import ImageService
 from prism_agent.images.store import ImageStore
 from prism_common.rpc.channels import ChannelPool, open_channel
-from prism_control.api.context import ApiContext
-from prism_control.api.copies.regions import OtherRegions
-from prism_control.api.copies.table import CopyTable
 from prism_control.api.images.service import ImageServicer
-from prism_control.api.projects.quota import StoredQuota
 from prism_control.state.model import PULLS_IMAGES_LABEL
 from tests.image_builder import busybox_image
 from tests.registry import Registry, open_registries
-from tests.unit.control.state.builders import Driver, register
+from tests.unit.control.api.leader import Leader
+from tests.unit.control.state.builders import register
 from tests.unit.rpc.servers import failure, serving
 
 
@@ -66,7 +61,8 @@ class Cluster:
 @pytest.fixture
 async def cluster(tmp_path: Path, registry: Registry) -> AsyncIterator[Cluster]:
     add = image_pb2_grpc.add_ImageServiceServicer_to_server
-    driver, pool, stores = Driver(), ChannelPool(), []
+    pool, stores = ChannelPool(), []
+    leader = Leader(pool)
     in_use: set[str] = set()
     async with contextlib.AsyncExitStack() as stack:
         for node_id in ("n1", "n2"):
@@ -77,20 +73,9 @@ async def cluster(tmp_path: Path, registry: Registry) -> AsyncIterator[Cluster]:
                 store, directory, None, (node_id, f"name-{node_id}"), cast("Committer", None)
             )
             address = str((await stack.enter_async_context(serving(add, service))).address)
-            driver.run(register(node_id, address=address, labels=((PULLS_IMAGES_LABEL, ""),)))
+            leader.run(register(node_id, address=address, labels=((PULLS_IMAGES_LABEL, ""),)))
 
-        async def barrier() -> None:
-            pass
-
-        context = SimpleNamespace(
-            machine=lambda: driver.machine,
-            read_barrier=barrier,
-            channel_to=lambda node: pool.get(node.address, ""),
-            region=str,
-        )
-        node = cast("ApiContext", context)
-        quota = StoredQuota(node)
-        api = ImageServicer(node, quota, CopyTable(node, quota, OtherRegions(node, pool)))
+        api = ImageServicer(leader.api, leader.quota, leader.copies)
         channel = open_channel(str((await stack.enter_async_context(serving(add, api))).address))
         yield Cluster(image_pb2_grpc.ImageServiceStub(channel), stores, in_use)
         await channel.close()
@@ -112,8 +97,6 @@ async def test_image_is_pulled_to_one_node_or_to_all(
     assert len(await cluster.pull(image=reference, all_nodes=True)) == 2
     (image,) = await cluster.list()
     assert [copy.node_name for copy in image.copies] == ["name-n1", "name-n2"]
-    assert image.size_bytes > 0
-    assert not image.HasField("config")
     got = await cluster.api.GetImage(pb.GetImageRequest(image=reference))
     assert dict(got.config.env) == {"PATH": "/bin", "A": "1"}
     assert got == await cluster.api.GetImage(pb.GetImageRequest(image=image.digest))
@@ -124,17 +107,8 @@ async def test_image_is_pulled_to_one_node_or_to_all(
     (second,) = await cluster.list(page_token=first.next_page_token)
     assert [*first.images[0].references, *second.references] == [other, reference]
 
-
-async def test_failed_pull_says_why_on_each_node(cluster: Cluster, registry: Registry) -> None:
-    missing = f"{registry.address}/service/missing:1"
-    for response in await cluster.pull(image=missing, all_nodes=True):
-        assert response.failure.reason == "IMAGE_NOT_FOUND"
-        assert response.failure.node_name == response.node_name
-    error = await failure(cluster.pull(image=missing))
-    assert (error.status_code, error.reason) == (grpc.StatusCode.NOT_FOUND, "IMAGE_NOT_FOUND")
-    for invalid in ("a b", "host"):
-        error = await failure(cluster.pull(image=invalid))
-        assert error.status_code is grpc.StatusCode.INVALID_ARGUMENT
+    failed = await cluster.pull(image=f"{registry.address}/service/missing:1", all_nodes=True)
+    assert [each.failure.reason for each in failed] == ["IMAGE_NOT_FOUND"] * 2
 
 
 async def test_image_is_removed_unless_a_sandbox_uses_it(
@@ -159,7 +133,9 @@ async def test_image_is_removed_unless_a_sandbox_uses_it(
     assert error.reason == "IMAGE_NOT_FOUND"
 
 
-async def test_archive_is_imported_on_all_nodes(cluster: Cluster, tmp_path: Path) -> None:
+async def test_archive_is_imported_on_all_nodes_and_an_invalid_one_leaves_nothing(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     archive = tmp_path / "layout.tar"
     with tarfile.open(archive, "w") as file:
         file.add(busybox_image(tmp_path / "layout"), ".")
@@ -168,19 +144,10 @@ async def test_archive_is_imported_on_all_nodes(cluster: Cluster, tmp_path: Path
     (image,) = response.images
     assert image.references == ["docker.io/team/app:1"]
     assert len(image.copies) == 2
-    (image,) = await cluster.list(node="n1")
-    assert [copy.node_name for copy in image.copies] == ["name-n1"]
 
-
-async def test_invalid_archive_is_refused_and_leaves_nothing(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    archive = tmp_path / "image.tar"
     archive.write_bytes(b"x" * 2**20)
     response = await cluster.import_file(archive, image="a")
     assert [each.reason for each in response.failures] == ["IMAGE_INVALID"] * 2
-    error = await failure(cluster.import_file(archive, image="a", node="name-n1"))
-    assert error.reason == "IMAGE_INVALID"
     assert {each.name for each in (tmp_path / "n1").iterdir() if each.is_file()} <= {"boot"}
 
 

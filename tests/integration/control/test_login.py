@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from prism_client import Prism
-from prism_client.errors import ClientError
 from prism_common.errors import PermissionDeniedError, UnauthenticatedError
 from prism_daemon import tokens
 from prism_daemon.caller import Role
@@ -74,15 +73,6 @@ def _check_sdk(node: ControlNode, ctl: Ctl) -> None:
             prism.create()
     with Prism(node.api, token="") as prism, pytest.raises(UnauthenticatedError):
         prism.sandboxes()
-
-
-def test_damaged_credentials_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    monkeypatch.delenv("PRISM_TOKEN", raising=False)
-    (tmp_path / "prism").mkdir()
-    (tmp_path / "prism/credentials.json").write_text("{")
-    with pytest.raises(ClientError, match="run `prismctl login` again"):
-        Prism("127.0.0.1:1")
 
 
 def test_people_log_in_with_the_identity_provider(

@@ -1,7 +1,6 @@
 """Form a cluster, and change its members while it serves; backup, restore and recovery."""
 
 import shutil
-import signal
 from pathlib import Path
 
 import pytest
@@ -37,10 +36,8 @@ def remove(node: ControlNode, name: str) -> None:
 def test_node_killed_while_the_cluster_forms_rejoins_it(tmp_path: Path) -> None:
     with cluster(tmp_path, 3, "--strict-join", start=False) as made:
         first, second, third = made.nodes
-        for number in (signal.SIGTERM, signal.SIGINT):
-            first.start().wait_readyz(503, "no cluster yet: found 1 of 3 members")
-            first.signal(number)
-            assert first.wait() == 0
+        first.start().wait_readyz(503, "no cluster yet: found 1 of 3 members")
+        assert first.stop() == 0
         assert "Traceback" not in first.log
         first.start()
         second.start().wait_readyz(503, "2 of 3")

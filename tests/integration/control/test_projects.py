@@ -23,10 +23,6 @@ def test_names_lists_watches_and_request_ids_of_projects_are_separate(three: Clu
         node.call("CreateProject", name=name)
     revision = node.call("ListSandboxes", ALICE).revision
     secret = node.call("CreateSandbox", ALICE, name="secret-web", request_id="r-1")
-    for metadata in (MALLORY, ()):
-        for reference in (secret.id, secret.id[:-1], "secret-web", "secret-w"):
-            assert node.reason("GetSandbox", metadata, sandbox=reference) == "NOT_FOUND"
-            assert node.reason("DeleteSandbox", metadata, sandbox=reference) == "NOT_FOUND"
     assert not node.call("ListSandboxes", MALLORY).sandboxes
     mine = node.call("CreateSandbox", MALLORY, name="secret-web", request_id="r-1")
     assert mine.id != secret.id

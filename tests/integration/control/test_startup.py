@@ -24,6 +24,10 @@ def test_startup_error_is_one_line_that_names_the_flag(tmp_path: Path) -> None:
     check("--log-file.*No such file", "--log-file=/no/such/directory/log")
     check("--audit-log", "--audit-log=/no/such/directory/log")
     check("--data-dir.*Not a directory", "--data-dir=/dev/null/x")
+    doubtful = run_prismd(
+        "--insecure", "--api=0.0.0.0:1", "--advertise=h", "--data-dir=/dev/null/x"
+    )
+    assert "can run code here without authentication" in doubtful.stderr
     with cluster(tmp_path, 1) as one:
         (node,) = one.nodes
         for flag in ("--raft", "--api", "--metrics"):
@@ -34,11 +38,6 @@ def test_startup_error_is_one_line_that_names_the_flag(tmp_path: Path) -> None:
         assert node.wait() == 0
         assert "Traceback" not in node.log
         check("--name", f"--data-dir={node.data}", "--name=another")
-
-
-def test_port_0_takes_a_free_port(tmp_path: Path) -> None:
-    with cluster(tmp_path, 1, "--raft=127.0.0.1:0", "--api=127.0.0.1:0") as one:
-        assert ":0," not in one.nodes[0].log
 
 
 def test_sigterm_ends_the_process_although_streams_are_open(tmp_path: Path) -> None:

@@ -4,9 +4,10 @@ import shutil
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Self
 
 import grpc
 import pytest
@@ -39,35 +40,13 @@ def _own_identity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tls, "_identity", None)
 
 
-class _Client:
-    """A program that creates, lists and deletes sandboxes all the time, with one connection."""
-
-    def __init__(self, api: str) -> None:
-        self.calls = 0
-        self.failures: list[BaseException] = []
-        self._api = api
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run)
-
-    def _run(self) -> None:
-        try:
-            with Prism(self._api) as prism:
-                while not self._stop.is_set():
-                    sandbox = prism.create()
-                    assert sandbox.id in {each.id for each in prism.sandboxes()}
-                    sandbox.delete()
-                    self.calls += 3
-                    self._stop.wait(0.05)
-        except Exception as error:  # noqa: BLE001 - the test reports it
-            self.failures.append(error)
-
-    def __enter__(self) -> Self:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stop.set()
-        self._thread.join()
+def _use(api: str, rounds: list[str], stop: threading.Event) -> None:
+    """Create, list and delete sandboxes all the time, with one connection."""
+    with Prism(api) as prism:
+        while not stop.wait(0.05):
+            with prism.create() as sandbox:
+                assert sandbox.id in {each.id for each in prism.sandboxes()}
+            rounds.append(sandbox.id)
 
 
 async def test_authority_is_replaced_while_the_cluster_serves(
@@ -108,7 +87,10 @@ async def test_authority_is_replaced_while_the_cluster_serves(
         )  # fmt: skip
         try:
             await agent.start()
-            with _Client(control) as client:
+            with ThreadPoolExecutor() as pool, ExitStack() as stack:
+                rounds, stop = [], threading.Event()
+                client = pool.submit(_use, control, rounds, stop)
+                stack.callback(stop.set)
                 (live / "ca.pem").write_bytes(both)
                 run(steps[2:], tmp_path)
                 for port in [port for node in cluster.nodes for port in (node.api, node.raft)]:
@@ -125,9 +107,10 @@ async def test_authority_is_replaced_while_the_cluster_serves(
                     harness.wait_for(
                         "it refuses the old ones", lambda node=node: not is_accepted(node.api, old)
                     )
-                calls = client.calls
-                harness.wait_for("the client goes on", lambda: client.calls > calls + 10)
-            assert client.failures == []
+                rounds.clear()
+                harness.wait_for("the client goes on", lambda: len(rounds) > 3 or client.done())
+            client.result()
+
             # Everybody else must connect again, and has not been restarted.
             leader = cluster.leader()
             leader.kill()

@@ -50,30 +50,20 @@ def node(open_node: ControlNode, operator: str) -> ControlNode:
     return open_node
 
 
-def test_every_method_has_a_rule_and_needs_a_token(node: ControlNode) -> None:
-    found = list(methods(node.channel))
-    assert {method.path for method in found} <= rules.ROLES.keys() | rules.AGENTS | rules.PUBLIC
-    assert rules.ROLES.keys() <= {method.path for method in found}
-    for method in found:
-        error = call(node.channel, method)
-        if method.path in rules.ROLES:
-            assert error is not None, method
-            assert error.reason == "UNAUTHENTICATED", method
-            assert "prismctl login" in error.message
-            assert "prismctl token create" in error.message
-
-
-def test_a_role_allows_exactly_the_methods_of_the_table(node: ControlNode, operator: str) -> None:
-    for role in (Role.VIEWER, Role.USER, Role.ADMIN):
-        secret = create(node, f"only-{role.name.lower()}", role, operator)
-        for method in methods(node.channel):
-            needed = rules.ROLES.get(method.path)
-            if needed is not None and needed > role:
-                error = call(node.channel, method, bearer(secret))
-                assert error is not None, method
-                assert error.reason == "PERMISSION_DENIED", method
-                assert f"needs the role {needed.name.lower()}" in error.message
-        assert failure(node, secret) == ""
+def test_every_method_needs_a_token_with_the_role_in_the_table(
+    node: ControlNode, operator: str
+) -> None:
+    found = {method.path: method for method in methods(node.channel)}
+    assert found.keys() <= rules.ROLES.keys() | rules.AGENTS | rules.PUBLIC
+    roles = (Role.VIEWER, Role.USER, Role.ADMIN)
+    secrets = {role: create(node, f"only-{role.name.lower()}", role, operator) for role in roles}
+    for path, needed in rules.ROLES.items():
+        assert call(node.channel, found[path]).reason == "UNAUTHENTICATED", path
+        for role in roles[: needed - 1]:
+            error = call(node.channel, found[path], bearer(secrets[role]))
+            assert error.reason == "PERMISSION_DENIED", path
+            assert f"needs the role {needed.name.lower()}" in error.message
+    assert failure(node, secrets[Role.VIEWER]) == ""
 
 
 def test_invalid_expired_and_rotated_tokens_are_refused(node: ControlNode, operator: str) -> None:

@@ -135,37 +135,28 @@ def test_agent_sessions_end_when_leadership_ends_and_reopen_at_the_next_leader(
     assert "Traceback" not in leader.log
 
     following = restored.leader()
-    _again, term = wait_for("the next leader accepts sessions", lambda: _opened(following))
+    again, term = wait_for("the next leader accepts sessions", lambda: _opened(following))
     assert term > first_term
     # A session that breaks off is not an error of the leader.
-    following._close_channel()
+    again.cancel()
     wait_for("the leader notices the end of the session", lambda: "has ended" in following.log)
     assert "Traceback" not in following.log
 
 
 def _opened(node: ControlNode) -> tuple[Any, int] | None:
     """Open a session; return it and the leader's term, or None if the node does not lead yet."""
-    session = _session(node)
+    register = agent_pb2.Register(
+        node_id=f"nd-{1:020}", name="worker", incarnation="i1", address="127.0.0.1:1"
+    )
+    ended = threading.Event()
+
+    def requests() -> Iterator[agent_pb2.SessionRequest]:
+        yield agent_pb2.SessionRequest(register=register)
+        ended.wait(WAIT_S)
+
+    session = agent_pb2_grpc.AgentGatewayStub(node.channel).Session(requests())
+    session.add_callback(ended.set)
     try:
         return session, next(session).welcome.term
     except grpc.RpcError:
         return None
-
-
-def _session(node: ControlNode) -> Any:
-    hold = threading.Event()
-
-    def requests() -> Iterator[agent_pb2.SessionRequest]:
-        yield agent_pb2.SessionRequest(
-            register=agent_pb2.Register(
-                node_id="nd-00000000000000000001",
-                name="worker",
-                incarnation="i1",
-                address="127.0.0.1:1",
-            )
-        )
-        hold.wait(30)
-
-    call = agent_pb2_grpc.AgentGatewayStub(node.channel).Session(requests())
-    call.add_callback(hold.set)
-    return call

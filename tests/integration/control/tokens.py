@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import grpc
-from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf import descriptor_pool
+from google.protobuf.descriptor import MethodDescriptor
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
     ProtoReflectionDescriptorDatabase,
 )
 from prism.access.v1 import access_pb2_grpc
 
 from prism_common.rpc.status import RemoteError, from_rpc_error
+from prism_control.api.agent_calls import method_kind
 from prism_daemon import tokens
-from tests.integration.harness import ControlNode
+from tests.integration.harness import ROOT, ControlNode
 
 TIMEOUT_S = 30
+
+# The types of methods come from the generated code. With types that protobuf had made from a
+# server's description, it crashed the test process in rare cases.
+for _file in (ROOT / "proto").glob("prism/**/*_pb2.py"):
+    importlib.import_module(".".join(_file.relative_to(ROOT / "proto").with_suffix("").parts))
 
 
 @dataclass(frozen=True)
@@ -28,15 +36,20 @@ class Method:
     kind: str
 
 
-def methods(channel: grpc.Channel) -> Iterator[Method]:
-    """Yield all methods that a server describes."""
+def described_methods(channel: grpc.Channel) -> Iterator[MethodDescriptor]:
+    """Yield all methods that a server describes, except those of gRPC itself."""
     database = ProtoReflectionDescriptorDatabase(channel)
-    pool = DescriptorPool(database)
     for name in database.get_services():
-        for method in pool.FindServiceByName(name).methods:
-            sides = ("stream" if each else "unary" for each in
-                     (method.client_streaming, method.server_streaming))  # fmt: skip
-            yield Method(f"/{name}/{method.name}", "_".join(sides))
+        assert database.FindFileContainingSymbol(name)
+        if not name.startswith("grpc."):
+            yield from descriptor_pool.Default().FindServiceByName(name).methods
+
+
+def methods(channel: grpc.Channel) -> Iterator[Method]:
+    """Yield the same methods, for calls without types."""
+    for method in described_methods(channel):
+        path = f"/{method.containing_service.full_name}/{method.name}"
+        yield Method(path, method_kind(path))
 
 
 def call(channel: grpc.Channel, method: Method, metadata: Any = ()) -> RemoteError | None:

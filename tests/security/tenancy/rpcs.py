@@ -2,30 +2,26 @@
 
 from __future__ import annotations
 
-import importlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from threading import Timer
 from typing import Any, Final
 
 import grpc
-from google.protobuf import descriptor_pool, text_format
+from google.protobuf import text_format
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
-from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
-    ProtoReflectionDescriptorDatabase,
-)
 
 from prism_common.rpc.status import from_rpc_error
 from prism_control.api.access.rules import ROLES
+from prism_control.api.agent_calls import method_kind
 from prism_daemon.caller import Role
+from tests.integration.control.tokens import described_methods
 from tests.security.tenancy.answers import Answer, Attempt
 from tests.security.tenancy.requests import is_making, requests
 from tests.security.tenancy.teams import MISSING, TIMEOUT_S, Names
 
-_PROTO: Final = Path(__file__).parents[3] / "proto"
 #: How long to read a stream after its first response, because it may have no end.
 _STREAM_S: Final = 0.3
 #: How long to wait for the first response of a stream.
@@ -33,17 +29,6 @@ _SILENT_S: Final = 20.0
 _CUT_OFF: Final = (grpc.StatusCode.CANCELLED, grpc.StatusCode.DEADLINE_EXCEEDED)
 #: Calls at the same time.
 _CALLS: Final = 8
-
-
-def methods(channel: grpc.Channel) -> Iterator[MethodDescriptor]:
-    """Yield all methods that a server describes, except those of gRPC itself."""
-    # The types come from the generated code. With types that protobuf had made from the server's
-    # description, it crashed the test process in rare cases.
-    for file in _PROTO.glob("prism/**/*_pb2.py"):
-        importlib.import_module(".".join(file.relative_to(_PROTO).with_suffix("").parts))
-    for name in ProtoReflectionDescriptorDatabase(channel).get_services():
-        if not name.startswith("grpc."):
-            yield from descriptor_pool.Default().FindServiceByName(name).methods
 
 
 def _needs(method: MethodDescriptor) -> Role:
@@ -55,10 +40,8 @@ def send(
     channel: grpc.Channel, method: MethodDescriptor, request: Message, metadata: Any
 ) -> Answer:
     """Make a call, and return its responses or its error."""
-    sides = ["stream" if each else "unary" for each in
-             (method.client_streaming, method.server_streaming)]  # fmt: skip
     path = f"/{method.containing_service.full_name}/{method.name}"
-    call = getattr(channel, "_".join(sides))(
+    call = getattr(channel, method_kind(path))(
         path, lambda each: each.SerializeToString(), GetMessageClass(method.output_type).FromString
     )
     given = iter([request]) if method.client_streaming else request
@@ -115,7 +98,9 @@ def attack(
         ]  # fmt: skip
 
     with ThreadPoolExecutor(_CALLS) as pool:
-        found = [each for each in methods(channel) if role is Role.USER or _needs(each) >= role]
+        found = [
+            each for each in described_methods(channel) if role is Role.USER or _needs(each) >= role
+        ]
         making = sorted(filter(is_making, found), key=is_making)
         others = [method for method in found if not is_making(method)]
         # Several calls use the same request id, so the order of the others matters.

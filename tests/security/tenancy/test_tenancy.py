@@ -6,16 +6,15 @@ Each answer must be the same as for a thing that does not exist, and nothing of 
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any, cast
 from urllib.parse import unquote_plus
 
 import pytest
 
 from prism_daemon.caller import Role
 from prism_gateway.e2b.envd import service as envd
-from prism_gateway.e2b.envd.service import Envd
 from prism_gateway.rest.routes import read_routes
 from tests.integration.control.tokens import bearer
 from tests.security.tenancy import teams
@@ -121,8 +120,8 @@ async def test_envd_serves_nobody_else(arena: Arena) -> None:
     own = arena.gateway.request(
         "GET", f"/e2b/sandboxes/{red.sandbox}", None, {"X-API-Key": red.secret}
     ).json
-    nothing = cast("Any", None)  # it needs no settings for the list of its paths
-    paths = [*Envd(nothing, nothing, nothing)._calls, *envd._STREAMS, envd._STREAM_INPUT]
+    paths = sorted(set(re.findall(r'"(/[a-z]+\.[A-Z]\w+/\w+)"', inspect.getsource(envd))))
+    assert len(paths) >= 17, "these are the methods that envd has"
     plain = ["/health", "/metrics", "/envs", "/files?path=/data/file",
              "/files?path=/data/file&signature=v1_x"]  # fmt: skip
 

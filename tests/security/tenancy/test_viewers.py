@@ -15,7 +15,7 @@ import pytest
 from prism_control.api.access.rules import ROLES
 from prism_daemon.caller import Role
 from prism_gateway.rest.routes import read_routes
-from tests.integration.control.tokens import bearer, create
+from tests.integration.control.tokens import bearer, create, described_methods
 from tests.security.tenancy import rpcs, teams
 from tests.security.tenancy.answers import Answer
 from tests.security.tenancy.conftest import Arena
@@ -38,7 +38,7 @@ def _call_api(arena: Arena, secret: str) -> list[tuple[str, str]]:
     with teams.channel(arena.node.api, arena.guest, "control") as channel:
         return _at_once(
             (method.name, partial(rpcs.send, channel, method, request, metadata))
-            for method in rpcs.methods(channel)
+            for method in described_methods(channel)
             if f"/{method.containing_service.full_name}/{method.name}" in _FOR_VIEWERS
             for request in requests(method, arena.names, own)
         )
