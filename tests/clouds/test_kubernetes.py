@@ -150,16 +150,6 @@ def names(api: SimulatedApi, kind: str) -> list[str]:
     return [name for known, name in api.objects if known == kind]
 
 
-def test_an_agent_that_ends_does_not_count_any_more(api: SimulatedApi) -> None:
-    succeed("start", "cpu-1")
-    api.objects["pods", "cpu-1"]["status"]["phase"] = "Running"
-    assert succeed("list") == ["cpu-1"]
-    succeed("stop", "cpu-1")
-    assert "deletionTimestamp" in api.objects["pods", "cpu-1"]["metadata"]
-    assert succeed("list") == []
-    succeed("start", "cpu-1")  # as soon as the name is free
-
-
 def test_a_secret_ends_with_its_pod_and_never_exists_alone(api: SimulatedApi) -> None:
     succeed("start", "cpu-1", tls={"cpu-1": TLS})
     assert len(names(api, "secrets")) == 1

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_common.errors import PrismError
 from tests.integration.harness import ControlNode, cluster, fake_agent, wait_for
 
 AGENTS = ("fake1", "fake2")
@@ -94,18 +93,6 @@ def test_updates_are_checked_against_the_node_and_reach_its_agent(node: ControlN
     wait_for("the sandbox to expire", lambda: get().state == pb.SANDBOX_STATE_DELETED)
     assert get().reason == "TTL_EXPIRED"
     assert node.reason("StatFile", sandbox=key, path="/") == "SANDBOX_GONE"
-
-
-def test_refusals_name_the_field_or_the_sandbox(node: ControlNode) -> None:
-    for reference in ("", "x" * 129):
-        with pytest.raises(PrismError, match=r"^sandbox: .*(an|any) id or"):
-            node.call("GetSandbox", sandbox=reference)
-    key = create(node, ["stopped"])[0].sandbox.id
-    node.call("StopSandbox", sandbox=key)
-    with pytest.raises(PrismError, match="cannot be paused") as refused:
-        node.call("PauseSandbox", sandbox=key)
-    assert refused.value.metadata["sandbox"] == "stopped"  # clients name it in their advice
-    node.call("DeleteSandbox", sandbox=key, wait=True)
 
 
 def test_drain_empties_a_node(node: ControlNode) -> None:

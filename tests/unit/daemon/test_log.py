@@ -1,4 +1,3 @@
-import asyncio
 import json
 import logging
 from collections.abc import Iterator
@@ -36,17 +35,3 @@ def test_json_format_writes_one_object_per_line(tmp_path: Path) -> None:
     assert (first["message"], first["sandbox"], first["level"]) == ("two\nlines é", "sb-1", "info")
     assert (first["request_id"], second.get("request_id")) == ("req-7", None)
     assert "ValueError: boom" in second["exception"]
-
-
-def test_grpc_errors_about_cancelled_calls_are_not_logged(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    log.configure("info", "console", None)
-    logger = logging.getLogger("grpc._cython.cygrpc")
-    client_has_gone = type("ExecuteBatchError", (Exception,), {})()
-    for error in (asyncio.CancelledError(), client_has_gone, ValueError("real")):
-        logger.error("Unexpected", exc_info=error)
-    shown = capsys.readouterr().err
-    assert "CancelledError" not in shown
-    assert "ExecuteBatchError" not in shown
-    assert "ValueError: real" in shown

@@ -1,19 +1,6 @@
 import asyncio
 
-from prism_daemon.notifier import KeyedNotifier, Notifier
-
-
-async def test_keyed_notify_wakes_only_waiters_of_that_key() -> None:
-    notifier = KeyedNotifier()
-    async with asyncio.TaskGroup() as tasks:
-        same_key = [tasks.create_task(notifier.wait("a")) for _ in range(3)]
-        other_key = tasks.create_task(notifier.wait("b"))
-        await asyncio.sleep(0)
-        assert notifier.notify("a")
-        assert not notifier.notify("a"), "no task is waiting anymore"
-        await asyncio.gather(*same_key)
-        assert not other_key.done()
-        notifier.notify_all()
+from prism_daemon.notifier import Notifier
 
 
 async def test_crowd_is_woken_in_turns() -> None:

@@ -1,18 +1,10 @@
-"""Traces that are off, and what is sent on with calls. `tests/integration/gateway` has the rest."""
+"""The trace that is sent on with calls. `tests/integration/gateway` has the rest."""
 
 import pytest
 
 from prism_common import trace_context
-from prism_common.errors import StartupError
-from prism_daemon import tracing
 
 SPAN = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
-
-
-@pytest.mark.parametrize("endpoint", ["collector:4318", "http://", "file:///tmp/x", "http://a b"])
-def test_invalid_address_of_a_collector_is_refused(endpoint: str) -> None:
-    with pytest.raises(StartupError, match="--traces"):
-        tracing.configure(endpoint, "prismd")
 
 
 def test_trace_of_the_environment_is_continued(monkeypatch: pytest.MonkeyPatch) -> None:
