@@ -1,6 +1,7 @@
 """The REST API of E2B: a handler for each path."""
 
 import time
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final
@@ -194,16 +195,20 @@ class SandboxApi:
         count = get_number(fields, "count", 1, _FORKS_MAX) or 1
         timeout_s = get_number(fields, "timeout", 1, TTL_S_MAX) or TIMEOUT_DEFAULT_S
         sandbox = await get_sandbox(connection, request.path_params["id"])
-        handle = AsyncSandbox(connection, sandbox)
-        body: list[dict[str, Any]] = []
         try:
-            for fork in await handle.fork(count, timeout=timeout_s):
+            forks = await AsyncSandbox(connection, sandbox).fork(count, timeout=timeout_s)
+        except PrismError as error:
+            return JSONResponse([_fork_failure(error)] * count, 201)
+        body = []
+        for fork in forks:
+            try:
                 await fork.info()  # waits for its start
                 made = await get_sandbox(connection, fork.id)
                 body.append({"sandbox": await describe_access(connection, made, self._settings)})
-        except PrismError as error:
-            failure = {"code": http_status(error), "message": error.message}
-            body = [{"error": failure}] * count
+            except PrismError as error:
+                body.append(_fork_failure(error))
+                with suppress(PrismError):  # then it ends at its timeout
+                    await fork.delete()
         return JSONResponse(body, 201)
 
     async def _measure(self, request: Request) -> Response:
@@ -213,6 +218,10 @@ class SandboxApi:
         if end.isdecimal() and len(end) <= 12 and int(end) + _CLOCK_ERROR_S < time.time():
             measured = []  # there are no earlier measurements
         return JSONResponse(measured)
+
+
+def _fork_failure(error: PrismError) -> dict[str, Any]:
+    return {"error": {"code": http_status(error), "message": error.message}}
 
 
 async def _not_offered(scope: Any, receive: Any, send: Any) -> None:

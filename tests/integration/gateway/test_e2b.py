@@ -15,7 +15,7 @@ import pytest
 from prism_common.limits import MIB
 from tests.integration import harness
 from tests.integration.gateway.client import E2BSandbox, GatewayClient
-from tests.integration.gateway.conftest import many_lists, watched
+from tests.integration.gateway.conftest import many_lists, run_gateway, watched
 from tests.integration.gateway.sockets import SocketClient
 
 
@@ -70,6 +70,25 @@ def test_a_sandbox_is_paused_at_its_timeout_and_woken_by_the_next_command(
     assert not is_paused()
     assert gateway.api("POST", f"{path}/timeout", {"timeout": 0}).status == 204
     harness.wait_for("the second pause", is_paused)
+
+
+#: Deletes the first of the forks before the gateway looks at it.
+_LOSE_A_FORK = """
+from prism_client import AsyncSandbox
+fork = AsyncSandbox.fork
+async def lose_one(*arguments, **options):
+    forks = await fork(*arguments, **options)
+    await forks[0].delete()
+    return forks
+AsyncSandbox.fork = lose_one
+"""
+
+
+def test_each_fork_has_its_own_result(cluster: harness.Cluster, sandbox: E2BSandbox) -> None:
+    with run_gateway(cluster.nodes[0].api, prelude=_LOSE_A_FORK) as gateway:
+        lost, made = gateway.api("POST", f"/sandboxes/{sandbox.id}/fork", {"count": 2}).json
+        assert "error" in lost
+        assert gateway.api("DELETE", f"/sandboxes/{made['sandbox']['sandboxID']}").status == 204
 
 
 def test_files_belong_to_the_user(gateway: GatewayClient, sandbox: E2BSandbox) -> None:
