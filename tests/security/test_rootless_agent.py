@@ -25,9 +25,8 @@ from tests.integration.agent.internet import (
     FakeInternet,
     InternetAgent,
     egress,
-    probe,
+    expect,
     rule,
-    start_sandbox,
 )
 from tests.integration.agent.steps import failure, kill_and_restart, wait_until
 from tests.integration.agent.unprivileged import (
@@ -132,7 +131,7 @@ async def test_sandbox_reaches_only_allowed_addresses_and_names(
     )
     async with running(agent):
         names = [pb.EgressName(name="good.example.org")]
-        sandbox = await start_sandbox(control_plane, "sb-1", egress(rule(NAMED, 80), names=names))
+        await control_plane.create("sb-1", spec=egress(rule(NAMED, 80), names=names))
         wanted = {
             f"tcp/{NAMED}/80": HOST,
             f"tcp/{NAMED}/443": "refused",
@@ -141,7 +140,7 @@ async def test_sandbox_reaches_only_allowed_addresses_and_names(
             "tcp/good.example.org/80": HOST,
             "tcp/bad.example.org/80": "name",
         }
-        assert await probe(agent, sandbox, *wanted) == wanted
+        await expect(agent, "sb-1", wanted)
         await kill_and_restart(agent, control_plane)
-        assert await probe(agent, sandbox, *wanted) == wanted
+        await expect(agent, "sb-1", wanted)
     assert internet.relays() == []

@@ -121,18 +121,6 @@ async def agent(
 
 
 @pytest.fixture
-async def gvisor_agent(
-    control_plane: FakeControlPlane, tmp_path: Path
-) -> AsyncIterator[AgentProcess]:
-    """An agent with the gvisor runtime. It deletes its sandboxes when it ends."""
-    if reason := why_no_gvisor():
-        pytest.skip(f"gvisor: {reason}")
-    flags = ("--runtime=gvisor", "--on-exit=delete")
-    async with running(AgentProcess(tmp_path / "data", control_plane.address, *flags)) as process:
-        yield process
-
-
-@pytest.fixture
 async def fake_agent(
     control_plane: FakeControlPlane, tmp_path: Path
 ) -> AsyncIterator[AgentProcess]:

@@ -15,7 +15,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -24,8 +23,8 @@ from prism_agent.linux.network_namespace import open_socket
 from prism_agent.paths import RELAY
 from prism_common.rpc.channels import open_channel
 from tests import forks
-from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
+from tests.integration.harness import wait_for
 
 TCP, UDP = pb.TRANSPORT_PROTOCOL_TCP, pb.TRANSPORT_PROTOCOL_UDP
 PUBLIC, OTHER, NAMED = "9.9.9.9", "8.8.4.4", "203.0.113.5"
@@ -153,9 +152,8 @@ class FakeInternet:
             process = forks.start("internet", arguments, os.environ, output, network=network)
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
-        while "up" not in log.read_text():
-            assert process.poll() is None, log.read_text()
-            time.sleep(0.005)
+        wait_for("the servers", lambda: "up" in log.read_text() or process.poll() is not None)
+        assert process.poll() is None, log.read_text()
 
     def dns_queries(self) -> list[str]:
         """Return the names that were queried, in order."""
@@ -291,12 +289,6 @@ def rule(cidr: str, *ports: int, protocol: "pb.TransportProtocol.ValueType" = TC
     return pb.EgressRule(
         cidr=cidr, ports=[pb.PortRange(first=port) for port in ports], protocol=protocol
     )
-
-
-async def start_sandbox(control_plane: FakeControlPlane, name: str, spec: pb.SandboxSpec) -> str:
-    """Start a sandbox, wait until it is READY, and return its id."""
-    await control_plane.create(name, spec=spec)
-    return name
 
 
 # ── what sandboxes reach ──

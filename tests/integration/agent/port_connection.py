@@ -22,6 +22,20 @@ while True:
     threading.Thread(target=serve, args=[listener.accept()[0]]).start()
 """
 
+#: A server that prints how its first connection ended.
+PRINT_END = """
+import socket, sys
+listener = socket.create_server((sys.argv[1], int(sys.argv[2])))
+print("up", flush=True)
+connection = listener.accept()[0]
+try:
+    while connection.recv(65536):
+        pass
+    print("end", flush=True)
+except OSError as error:
+    print(type(error).__name__, flush=True)
+"""
+
 
 class PortConnection:
     """One call of ForwardPort, that is one TCP connection into a sandbox."""
@@ -29,7 +43,6 @@ class PortConnection:
     def __init__(self, stub: Any, sandbox: str, port: int) -> None:
         self._call = stub.ForwardPort()
         self._start = sandbox_pb2.ForwardPortStart(sandbox=sandbox, port=port)
-        self.eof = False
 
     async def connect(self) -> "PortConnection":
         await self._call.write(sandbox_pb2.ForwardPortRequest(start=self._start))
@@ -38,6 +51,9 @@ class PortConnection:
             await self._call
         assert response.HasField("connected")
         return self
+
+    async def write(self, request: sandbox_pb2.ForwardPortRequest) -> None:
+        await self._call.write(request)
 
     async def send(self, data: bytes) -> None:
         await self._call.write(sandbox_pb2.ForwardPortRequest(data=data))
@@ -54,7 +70,6 @@ class PortConnection:
             await self._call
             raise AssertionError("the call ended without eof")
         if response.HasField("eof"):
-            self.eof = True
             return b""
         return bytes(response.data)
 

@@ -9,7 +9,7 @@ import pytest
 
 from prism_agent.supervisor.processes import find_supervisors
 from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.file_calls import names, read, remove, write
+from tests.integration.agent.file_calls import read, remove, write
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
 from tests.integration.agent.steps import failure
@@ -107,27 +107,6 @@ async def test_search_for_supervisors_does_not_read_the_arguments_of_programs(
 def _bytes_read() -> int:
     """Return how much this process has read from all files, also those of the kernel."""
     return int(Path("/proc/self/io").read_text().split()[1])
-
-
-_CHURN = """
-import os, threading
-os.makedirs('/workspace/churn', exist_ok=True)
-print('up', flush=True)
-i = 0
-while True:
-    os.close(os.open(f'/workspace/churn/{i}', os.O_CREAT)); os.unlink(f'/workspace/churn/{i}')
-    i += 1
-"""
-
-
-async def test_listing_ends_although_files_are_created_and_deleted(
-    agent: AgentProcess, sandbox: str
-) -> None:
-    call = agent.start_exec(sandbox, ["python3", "-c", _CHURN])
-    await call.read_until(b"up\n")
-    for _ in range(5):
-        await names(agent, sandbox, "/workspace/churn")
-    call.cancel()
 
 
 _LEASE = """

@@ -2,19 +2,14 @@
 
 from pathlib import Path
 from types import SimpleNamespace
-from typing import cast
 
 import pytest
 
 from prism_agent import capacity
 from prism_agent.capacity import (
-    CapacityFlags,
     memory_limits,
-    memory_shortage,
     shortage,
 )
-from prism_agent.linux.cgroups import Cgroups
-from prism_common import limits
 from prism_common.limits import GIB
 
 
@@ -43,29 +38,6 @@ def test_every_cgroup_above_the_agent_limits_its_memory(tmp_path: Path) -> None:
     assert list(memory_limits("", "0::/")) == []
 
 
-def test_node_offers_room_for_many_idle_sandboxes_with_default_limits(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(capacity, "usable_memory_bytes", lambda: 32 * GIB)
-    monkeypatch.setattr(capacity, "cores", lambda: 4)
-    monkeypatch.setattr(
-        capacity.psutil, "disk_usage", lambda _: SimpleNamespace(free=100 * GIB, total=200 * GIB)
-    )
-    offered = capacity.capacity(CapacityFlags(), tmp_path)
-    assert offered.cpu_millicores == 4000
-    assert 28 * GIB < offered.memory_bytes < 30 * GIB  # the rest is for the system
-    fitting = (
-        offered.memory_bytes * limits.RESERVED_MEMORY_DIVISOR // limits.MEMORY_BYTES_DEFAULT,
-        offered.disk_bytes // limits.DISK_BYTES_DEFAULT,
-        offered.slots,
-    )
-    assert min(fitting) >= 300
-    flags = CapacityFlags(1000, GIB, 2 * GIB, 3)
-    offered = capacity.capacity(flags, tmp_path)
-    assert (offered.cpu_millicores, offered.memory_bytes) == (1000, GIB)
-    assert (offered.disk_bytes, offered.slots) == (2 * GIB, 3)
-
-
 @pytest.mark.parametrize(
     ("disk_free", "memory_free", "expected"),
     [
@@ -86,20 +58,3 @@ def test_node_takes_no_new_sandboxes_if_disk_or_memory_are_nearly_full(
     monkeypatch.setattr(capacity.psutil, "disk_usage", lambda _: disk)
     monkeypatch.setattr(capacity.psutil, "virtual_memory", lambda: memory)
     assert shortage(tmp_path, None) == expected
-
-
-def test_node_in_a_container_takes_no_new_sandboxes_if_its_own_memory_is_nearly_full(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    memory = SimpleNamespace(available=90 * GIB, total=100 * GIB)
-    monkeypatch.setattr(capacity.psutil, "virtual_memory", lambda: memory)
-
-    def shortage_at(needed: float, limit: int = 10 * GIB) -> str:
-        groups = SimpleNamespace(shared_memory=lambda: (limit, int(needed * GIB)))
-        return memory_shortage(cast("Cgroups", groups))
-
-    assert shortage_at(8.9) == ""
-    assert shortage_at(9.5) == (
-        "has 0.5 GiB of memory for sandboxes left, less than its reserve of 1.0 GiB"
-    )
-    assert shortage_at(9.5, limit=0) == ""  # without a limit

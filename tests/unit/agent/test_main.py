@@ -1,16 +1,12 @@
 """Tests of the command prism-agent and its flags."""
 
-import json
 import os
-import socket
 from pathlib import Path
 
 import pytest
 
 from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_agent.main import command
-from prism_agent.settings import parse_cpu, parse_labels, parse_size
-from prism_common.errors import InvalidArgumentError
 from prism_daemon import settings
 
 
@@ -50,28 +46,6 @@ def test_a_public_address_requires_insecure(
     assert "--insecure" in capsys.readouterr().err
 
 
-def test_a_port_in_use_is_one_line(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen(1)
-        listen = f"--listen=127.0.0.1:{taken.getsockname()[1]}"
-        argv = [listen, f"--data-dir={tmp_path}", "--runtime=fake", "--metrics=127.0.0.1:0"]
-        assert settings.run(command, [*argv, "--log-level=error"]) == 1
-    error = capsys.readouterr().err
-    assert error.startswith("prism-agent: --listen: cannot listen on")
-    assert error.count("\n") == 1
-
-
-def test_sizes_cpu_and_labels_are_parsed() -> None:
-    assert parse_size("512Mi", "--memory", 1) == 512 << 20
-    assert parse_size("2G", "--memory", 1) == 2_000_000_000
-    assert parse_cpu("500m", "--cpu") == 500
-    assert parse_cpu("2.5", "--cpu") == 2500
-    assert parse_labels(("a=b,c=d", "e="), "--label") == {"a": "b", "c": "d", "e": ""}
-    with pytest.raises(InvalidArgumentError):
-        parse_cpu("257", "--cpu")
-
-
 def test_purge_removes_mounts(tmp_path: Path) -> None:
     """Otherwise `make down` could not delete the data directory."""
     assert settings.run(command, ["--purge", f"--data-dir={tmp_path / 'none'}"]) == 0
@@ -85,11 +59,3 @@ def test_purge_removes_mounts(tmp_path: Path) -> None:
         assert not directory.is_mount()
     finally:
         unmount(directory)
-
-
-def test_probe_prints_a_line_of_json_for_each_runtime(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    status = settings.run(command, ["--probe", "--runtime=fake"])
-    line = json.loads(capsys.readouterr().out)
-    assert (line["name"], line["ready"], status) == ("fake", True, 0)

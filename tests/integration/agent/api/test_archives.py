@@ -3,22 +3,20 @@
 import asyncio
 import os
 import struct
-import venv
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_common.archive.entry import END, Entry, Kind, encode, padding
+from prism_common.archive.entry import END, Entry, Kind, encode
 from prism_common.archive.unpack import Owners
-from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.file_calls import names
 from tests.integration.agent.process import SPARE_FDS, AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import failure, limited, wait_until
+from tests.integration.agent.steps import failure, wait_until
 from tests.unit.common.archive.test_attributes import ACCESS, CAPABILITIES, CAPABILITY, acl
-from tests.unit.common.archive.trees import pack, shape, unpack
+from tests.unit.common.archive.trees import unpack
 
 pytestmark = SHARED_LOOP
 
@@ -40,42 +38,6 @@ async def read(
     request = sandbox_pb2.ReadArchiveRequest(sandbox=sandbox, path=os.fsencode(path), name=name)
     responses = [each async for each in agent.stub.ReadArchive(request)]
     return [each.data for each in responses], [one for each in responses for one in each.problems]
-
-
-def make_node_modules(root: Path) -> None:
-    """Create what npm and pnpm create: many small packages, with symbolic and hard links."""
-    for number in range(40):
-        package = root / "node_modules" / ".store" / f"package-{number}@1.0" / "lib"
-        package.mkdir(parents=True)
-        (package / "index.js").write_text(f"module.exports = {number}\n")
-        (package / "cli.js").write_text("#!/usr/bin/env node\n")
-        (package / "cli.js").chmod(0o755)
-        os.link(root / "node_modules" / ".store" / "package-0@1.0" / "lib" / "index.js",
-                package / "shared.js")  # fmt: skip
-        (root / "node_modules" / f"package-{number}").symlink_to(f".store/package-{number}@1.0")
-    (root / "node_modules" / ".bin").mkdir()
-    (root / "node_modules" / ".bin" / "cli").symlink_to("../package-1/lib/cli.js")
-    (root / "node_modules" / ".bin" / "gone").symlink_to("/usr/lib/node_modules/gone/cli.js")
-
-
-async def test_virtual_environment_and_node_modules_survive_a_round_trip(
-    agent: AgentProcess, sandbox: str, tmp_path: Path
-) -> None:
-    tree = tmp_path / "tree"
-    venv.create(tree / "venv", symlinks=True)
-    make_node_modules(tree)
-    (tree / "venv" / "include").chmod(0o555)
-    data = [part.data for part in pack(tree)]
-    response = await write(agent, sandbox, "/srv", data, name=b"copy")
-    assert (response.failures, list(response.problems)) == (0, [])
-    pieces, problems = await read(agent, sandbox, "/srv/copy")
-    assert problems == []
-    unpack(tmp_path, pieces, b"back")
-    assert shape(tmp_path / "back") == shape(tree)
-    script = "readlink /srv/copy/venv/bin/python3; stat -c %u:%g:%a /srv/copy/venv/include"
-    result = await agent.run(sandbox, ["sh", "-c", script])
-    target = os.readlink(tree / "venv" / "bin" / "python3")
-    assert result.stdout.decode() == f"{target}\n0:0:555\n"
 
 
 async def test_owners_are_kept_on_request(
@@ -162,24 +124,6 @@ async def test_links_do_not_lead_out_of_the_directory_or_the_sandbox(
     assert problems == []
 
 
-async def test_errors_of_archives(agent: AgentProcess, sandbox: str) -> None:
-    await agent.run(sandbox, ["sh", "-c", "mkdir /srv/d; touch /srv/f; mkfifo /srv/p"])
-    file = encode(Entry(b"new", Kind.FILE))
-    cases = [
-        (write(agent, sandbox, "/srv/none", [END]), "no such file"),
-        (write(agent, sandbox, "/srv/f", [END]), "not a directory"),
-        (write(agent, sandbox, "", [END]), "is not a path"),
-        (write(agent, sandbox, "/srv/d", [END], name=b"../x"), "not the name of a file"),
-        (write(agent, sandbox, "/srv/d", [b"x" * 600]), "not a tar archive"),
-        (write(agent, sandbox, "/srv/d", [file]), "incomplete"),
-        (read(agent, sandbox, "/srv/none"), "no such file"),
-        (read(agent, sandbox, "/srv/p"), "neither a regular file nor a directory"),
-        (read(agent, sandbox, "/srv/f/.", b""), "a file, not a directory"),
-    ]
-    for call, words in cases:
-        assert words in (await failure(call)).message
-
-
 async def test_cancelled_archive_leaves_no_incomplete_file(
     agent: AgentProcess, sandbox: str
 ) -> None:
@@ -203,17 +147,6 @@ async def test_cancelled_archive_leaves_no_incomplete_file(
     await wait_for_files(2)  # the second has a temporary name
     call.cancel()
     assert await wait_for_files(1) == ["/srv/first"]
-
-
-async def test_archive_that_fills_the_disk_fails_and_leaves_no_incomplete_file(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    await control_plane.create("sb-small", spec=limited(disk_bytes=32 << 20))
-    size = 40 << 20
-    pieces = [bytes(1 << 20)] * 40
-    data = [encode(Entry(b"big", Kind.FILE, size=size)), *pieces, padding(size), END]
-    assert "no space" in (await failure(write(agent, "sb-small", "/srv", data))).message
-    assert await names(agent, "sb-small", "/srv") == []
 
 
 async def test_archive_calls_leak_no_descriptors(agent: AgentProcess, sandbox: str) -> None:

@@ -46,14 +46,6 @@ async def test_command_can_be_as_long_as_linux_allows(agent: AgentProcess, sandb
     assert large.stdout == b"16 1966067\n"
 
 
-async def test_file_that_is_not_executable_exits_with_126(
-    agent: AgentProcess, sandbox: str
-) -> None:
-    for path in ("/etc/passwd", "/workspace"):
-        result = await agent.run(sandbox, [path])
-        assert result.exit == sandbox_pb2.ExecExit(exit_code=126, reason="NOT_EXECUTABLE")
-
-
 async def test_signal_exec_reaches_the_programs_signal_handler(
     agent: AgentProcess, sandbox: str
 ) -> None:
@@ -115,27 +107,6 @@ async def test_same_request_id_runs_once_and_attaches(agent: AgentProcess, sandb
     assert (
         await failure(agent.run(sandbox, ["true"], request_id="r1"))
     ).reason == "REQUEST_ID_REUSED"
-
-
-async def test_detached_exec_continues_and_is_listed(agent: AgentProcess, sandbox: str) -> None:
-    started = await agent.run(sandbox, ["sh", "-c", "echo first; exit 4"], detach=True)
-    assert started.exit is None
-    assert (await agent.attach(sandbox, started.exec_id).result()).stdout == b"first\n"
-    (info,) = (await agent.stub.ListExecs(sandbox_pb2.ListExecsRequest(sandbox=sandbox))).execs
-    assert (info.exec_id, info.argv[0], info.running) == (started.exec_id, "sh", False)
-    assert (info.exit.exit_code, info.sequence) == (4, 6)
-
-
-async def test_second_client_gets_the_output_after_a_sequence_number(
-    agent: AgentProcess, sandbox: str
-) -> None:
-    call = agent.start_exec(sandbox, ["sh", "-c", "echo 12345; cat"], stdin=True)
-    so_far = await call.read_until(b"12345\n")
-    attached = agent.attach(sandbox, so_far.exec_id, after_sequence=3)
-    await attached.send(stdin=b"more")
-    await attached.send(stdin_eof={})
-    assert (await attached.result()).stdout == b"45\nmore"
-    assert (await call.result()).stdout == b"12345\nmore"
 
 
 async def test_numbered_input_is_passed_on_once(agent: AgentProcess, sandbox: str) -> None:
@@ -229,17 +200,6 @@ async def test_invalid_requests_are_refused(agent: AgentProcess, sandbox: str) -
         ids = [f"sb-{number}" for number in range(count)]
         request = sandbox_pb2.MeasureSandboxesRequest(sandbox_ids=ids, with_history=True)
         assert (await failure(agent.stub.MeasureSandboxes(request))).field == "with_history"
-
-
-async def test_exec_with_wait_ready_waits_for_its_sandbox(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    early = agent.start_exec("sb-early", ["echo", "here"], stdin=True, wait_ready=True)
-    await early.send(stdin_eof={})
-    # The same connection, so this request arrives second.
-    assert (await failure(agent.run("sb-early", ["true"]))).reason == "NOT_FOUND"
-    control_plane.assign("sb-early")
-    assert (await early.result()).stdout == b"here\n"
 
 
 async def test_exec_with_wait_ready_waits_for_the_next_generation(

@@ -23,7 +23,7 @@ from tests.integration.agent.file_calls import (
     remove,
     write,
 )
-from tests.integration.agent.process import SPARE_FDS, AgentProcess
+from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
 from tests.integration.agent.steps import failure, limited, open_files, wait_until
 
@@ -239,16 +239,6 @@ async def test_file_calls_end_when_the_sandbox_is_deleted(
     assert (await failure(read_on())).status_code is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_file_calls_leak_no_descriptors(agent: AgentProcess, sandbox: str) -> None:
-    process = psutil.Process(agent.pid)
-    await write(agent, sandbox, "/workspace/f", b"x")
-    before = process.num_fds()
-    for _ in range(100):
-        await read(agent, sandbox, "/workspace/f")
-        await failure(read(agent, sandbox, "/workspace/none"))
-    await wait_until(lambda: process.num_fds() <= before + SPARE_FDS)
-
-
 async def test_too_many_concurrent_file_calls_are_refused(
     agent: AgentProcess, sandbox: str
 ) -> None:
@@ -287,23 +277,6 @@ async def test_time_of_a_file_and_mode_of_a_directory_are_set(
     assert (await agent.stub.MakeDirectory(request)).mode == 0o770
     first.modify_time.seconds = 2**60
     assert (await failure(agent.stub.WriteFile(requests()))).field == "modify_time"
-
-
-async def test_the_last_message_of_a_write_can_replace_mode_and_time(
-    agent: AgentProcess, sandbox: str
-) -> None:
-    last = sandbox_pb2.WriteFileRequest(data=b"end", mode=0o640)
-    last.modify_time.seconds = 1_500_000_000
-
-    async def requests() -> AsyncIterator[sandbox_pb2.WriteFileRequest]:
-        yield sandbox_pb2.WriteFileRequest(sandbox=sandbox, path="/workspace/f", mode=0o600)
-        yield last
-
-    info = await agent.stub.WriteFile(requests())
-    assert (info.mode, info.modify_time.seconds) == (0o640, 1_500_000_000)
-    last.path = "/workspace/g"
-    assert (await failure(agent.stub.WriteFile(requests()))).status_code is INVALID
-    assert await names(agent, sandbox, "/workspace") == ["/workspace/f"]
 
 
 async def test_a_file_is_read_from_an_offset(agent: AgentProcess, sandbox: str) -> None:

@@ -15,7 +15,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.rpc.status import from_rpc_error
 from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.port_connection import ECHO_SERVER, PortConnection, listen
+from tests.integration.agent.port_connection import ECHO_SERVER, PRINT_END, PortConnection, listen
 from tests.integration.agent.process import SPARE_FDS, AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
 from tests.integration.agent.steps import cgroup_pids, failure, kill_all, wait_until
@@ -34,19 +34,6 @@ try:
     while True:
         sent += connection.send(bytes(65536))
         print(sent, flush=True)
-except OSError as error:
-    print(type(error).__name__, flush=True)
-"""
-#: A server that prints how its first connection ended.
-_ENDING = """
-import socket, sys
-listener = socket.create_server((sys.argv[1], int(sys.argv[2])))
-print("up", flush=True)
-connection = listener.accept()[0]
-try:
-    while connection.recv(65536):
-        pass
-    print("end", flush=True)
 except OSError as error:
     print(type(error).__name__, flush=True)
 """
@@ -110,7 +97,7 @@ async def test_failed_connections_report_the_reason(
         sandbox_pb2.ForwardPortRequest(start=sandbox_pb2.ForwardPortStart(sandbox=sandbox)),
     ):
         call = await PortConnection(agent.stub, sandbox, 8000).connect()
-        await call._call.write(bad)
+        await call.write(bad)
         assert (await call.failure()).code() is grpc.StatusCode.INVALID_ARGUMENT
     server.cancel()
     await control_plane.halt(sandbox)
@@ -151,12 +138,12 @@ async def test_slow_client_blocks_the_sandbox_and_not_the_agent(
 async def test_cancelled_call_resets_the_connection_and_eof_closes_it(
     agent: AgentProcess, sandbox: str
 ) -> None:
-    server = await listen(agent, sandbox, _ENDING, 8000)
+    server = await listen(agent, sandbox, PRINT_END, 8000)
     call = await PortConnection(agent.stub, sandbox, 8000).connect()
     await call.send(b"half")
     call.cancel()
     assert (await server.result()).stdout == b"up\nConnectionResetError\n"
-    server = await listen(agent, sandbox, _ENDING, 8000)
+    server = await listen(agent, sandbox, PRINT_END, 8000)
     call = await PortConnection(agent.stub, sandbox, 8000).connect()
     await call.send(b"whole")
     await call.send_eof()

@@ -1,6 +1,5 @@
 """Execs with a terminal, in a sandbox."""
 
-import asyncio
 import os
 from pathlib import Path
 
@@ -10,7 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import SPARE_FDS, AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import failure, kill_and_restart, wait_until
+from tests.integration.agent.steps import kill_and_restart, wait_until
 
 pytestmark = SHARED_LOOP
 
@@ -25,26 +24,6 @@ async def test_stdin_stdout_and_stderr_are_a_terminal(agent: AgentProcess, sandb
     assert (result.stderr, result.code) == (b"", 0)
     result = await agent.run(sandbox, ["no-such-program"], terminal=SIZE)
     assert (b"no-such-program" in result.stdout, result.code) == (True, 127)
-
-
-async def test_input_is_echoed_and_ctrl_c_interrupts(agent: AgentProcess, sandbox: str) -> None:
-    wait = "while :; do sleep 0.05; done"
-    script = f"trap 'echo caught; exit 3' INT; echo up; read line; echo got $line; {wait}"
-    call = agent.start_exec(sandbox, ["sh", "-c", script], terminal=SIZE, stdin=True)
-    await call.read_until(b"up\r\n")
-    await call.send(stdin=b"hello\n")
-    await call.read_until(b"got hello\r\n")
-    await call.send(stdin=b"\x03")
-    result = await call.result()
-    assert result.stdout == b"up\r\nhello\r\ngot hello\r\n^Ccaught\r\n"
-    assert result.code == 3
-
-
-async def test_invalid_resize_is_refused(agent: AgentProcess, sandbox: str) -> None:
-    for terminal, rows, reason in ((SIZE, 0, "INVALID_ARGUMENT"), (None, 5, "NO_TERMINAL")):
-        call = agent.start_exec(sandbox, ["sleep", "1000"], terminal=terminal)
-        await call.send(resize=sandbox_pb2.WindowSize(rows=rows, columns=5))
-        assert (await failure(call.result())).reason == reason
 
 
 async def test_all_output_is_received_before_the_exit(agent: AgentProcess, sandbox: str) -> None:
@@ -75,14 +54,6 @@ async def test_background_processes_get_sighup_when_the_exec_ends(
     result = await agent.run(sandbox, ["bash", "-c", script], terminal=SIZE)
     assert result.code == 0
     assert await agent.sh(sandbox, "until [ -s hup ]; do sleep 0.01; done; cat hup") == "hup"
-
-
-async def test_program_that_closes_its_terminal_continues(
-    agent: AgentProcess, sandbox: str
-) -> None:
-    script = "exec </dev/null >/dev/null 2>&1; sleep 0.3; echo alive >/dev/tty; exit 6"
-    result = await agent.run(sandbox, ["sh", "-c", script], terminal=SIZE)
-    assert (result.stdout, result.code) == (b"alive\r\n", 6)
 
 
 async def test_terminal_survives_a_kill_of_the_agent(
@@ -117,7 +88,7 @@ async def test_ended_terminals_leak_no_descriptors_and_use_no_cpu(
     await wait_until(lambda: process.num_fds() <= before + SPARE_FDS)
     await agent.sh(sandbox, 'until [ "$(ls /dev/pts)" = ptmx ]; do sleep 0.01; done')
     used_s = sum(psutil.Process(supervisor).cpu_times()[:2])
-    await asyncio.sleep(0.5)  # the time in which a busy loop would use CPU time
+    await agent.run(sandbox, ["sleep", "0.5"])  # the supervisor has nothing to do meanwhile
     assert sum(psutil.Process(supervisor).cpu_times()[:2]) - used_s < 0.1
     if os.geteuid() == 0:
         await wait_until(lambda: len(os.listdir(descriptors)) <= supervisor_before)

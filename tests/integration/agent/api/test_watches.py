@@ -25,7 +25,6 @@ CREATED: Final = sandbox_pb2.FILE_EVENT_TYPE_CREATED
 MODIFIED: Final = sandbox_pb2.FILE_EVENT_TYPE_MODIFIED
 REMOVED: Final = sandbox_pb2.FILE_EVENT_TYPE_REMOVED
 MOVED: Final = sandbox_pb2.FILE_EVENT_TYPE_MOVED
-OVERFLOW: Final = sandbox_pb2.FILE_EVENT_TYPE_OVERFLOW
 
 
 class Watch:

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -178,7 +179,7 @@ async def test_network_survives_a_restart_of_the_agent_and_ends_with_its_sandbox
         await control_plane.create(sandbox, spec=egress(names=GOOD))
     relays = internet.relays()
     await agent.kill()
-    _lose_record(agent.data_dir, "sb-unknown")
+    _lose_record(agent, "sb-unknown")
     del control_plane.assignments["sb-unknown"]
     await agent.start()
     await control_plane.wait_for_registrations(2)
@@ -196,15 +197,15 @@ async def test_network_survives_a_restart_of_the_agent_and_ends_with_its_sandbox
     assert not [each for each in mount_points_below(agent.data_dir) if each.match("sb-1/network")]
 
 
-def _lose_record(data_dir: Path, sandbox_id: str) -> None:
+def _lose_record(agent: AgentProcess, sandbox_id: str) -> None:
     """Remove a sandbox's journal record and kill its processes, as after a disk error."""
-    journal = Journal(data_dir / "sandboxes")
-    records, _ = journal.load()
-    pid = records[sandbox_id].pid
-    journal._pending[sandbox_id] = None
-    journal.flush()
-    journal.close()
-    os.kill(pid, signal.SIGKILL)
+    records = agent.records()
+    os.kill(records.pop(sandbox_id).pid, signal.SIGKILL)
+    for file in agent.data_dir.glob("journal*"):
+        file.unlink()
+    with closing(Journal(agent.data_dir / "sandboxes")) as journal:
+        for record in records.values():
+            journal.write(record)
 
 
 async def test_network_of_a_running_sandbox_is_changed_and_repaired(

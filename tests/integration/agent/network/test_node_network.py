@@ -6,7 +6,6 @@ import os
 import re
 import socket
 import subprocess
-import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
@@ -31,6 +30,7 @@ from tests.integration.agent.internet import (
     run_command,
 )
 from tests.integration.agent.steps import wait_until
+from tests.integration.harness import wait_for
 
 _Ends = tuple[socket.socket, socket.socket]
 _CONTAINER, _CONTAINER_GATEWAY = "172.17.0.2", "172.17.0.1"
@@ -102,8 +102,7 @@ def _no_events(internet: FakeInternet, log: Path) -> Iterator[None]:
                 internet.on_host("ip", "route", action, "blackhole", "198.51.100.1")
         for action in ("add", "del"):
             internet.on_host("ip", "route", action, "blackhole", "198.51.100.2")
-        while "Deleted blackhole 198.51.100.2" not in log.read_text():
-            time.sleep(0.01)
+        wait_for("the monitor", lambda: "Deleted blackhole 198.51.100.2" in log.read_text())
         length = len(log.read_text())
         yield
     finally:

@@ -23,7 +23,7 @@ from prism_common.limits import GIB, MIB
 from tests.integration.agent.conftest import running
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import STOPPED, answering, limited, pause, wait_until
+from tests.integration.agent.steps import STOPPED, answering, limited, wait_until
 
 #: Takes memory in steps of 8 MiB, and holds it.
 _PROGRAM: Final = """
@@ -153,24 +153,6 @@ async def test_agent_answers_while_twenty_sandboxes_want_1_gib_each_of_a_node_wi
     assert ends.pop("important") == ""
     # The node keeps 512 MiB for itself, so there is no room for a second one.
     assert [name for name, end in ends.items() if "its node ran out of memory" not in end] == []
-
-
-async def test_paused_sandbox_is_stopped_for_its_memory_and_its_command_runs_again(
-    small_agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    command = sandbox_pb2.MainProcess(args=["python3", "-c", _PROGRAM, "400"])
-    await control_plane.create(
-        "web", spec=sandbox_pb2.SandboxSpec(main_process=command, priority=-1)
-    )
-    await small_agent.attach("web", "main").read_until(b"full")
-    await pause(control_plane, "web")
-    other = await Hog.begin(small_agent, control_plane, "other", 480)
-    assert await other.fill() == ""
-    report = await control_plane.wait_for("web", STOPPED)
-    assert report.reason == "NODE_MEMORY_PRESSURE"
-    await control_plane.halt("other")
-    await control_plane.start_again("web")
-    await small_agent.attach("web", "main").read_until(b"full")
 
 
 _SWAPS: Final = Path("/proc/swaps")

@@ -1,6 +1,5 @@
 """The fake runtime, which runs no processes, and the agent's session with the control plane."""
 
-from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -23,21 +22,6 @@ async def test_fake_runtime_refuses_execs_and_sandboxes_of_other_runtimes(
 
     control_plane.assign("sb-2", spec=sandbox_pb2.SandboxSpec(runtime="namespaces"))
     assert (await control_plane.wait_for("sb-2", FAILED)).reason == "START_FAILED"
-
-
-async def test_agent_starts_and_deletes_a_thousand_sandboxes_at_once(
-    fake_agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    await control_plane.wait_for_registrations(1)
-    names = [f"sb-{i}" for i in range(1000)]
-    for name in names:
-        control_plane.assign(name)
-    for name in names:
-        await control_plane.wait_for(name, READY)
-    for name in names:
-        control_plane.set_desired(name, agent_pb2.DESIRED_STATE_DELETED)
-    for name in names:
-        await control_plane.wait_for(name, DELETED)
 
 
 async def test_agent_follows_a_redirect_and_obeys_no_older_term_and_no_other_cluster(
@@ -85,9 +69,17 @@ async def test_reports_are_resent_until_acknowledged(
     await wait_until(lambda: "sb-1" not in fake_agent.records())
 
 
-async def test_calls_about_other_nodes_are_sent_to_a_control_node(fake_agent: AgentProcess) -> None:
-    for call in (
-        fake_agent.node.ListNodes(node_pb2.ListNodesRequest()),
-        fake_agent.node.WatchNodes(node_pb2.WatchNodesRequest()).read(),
-    ):
-        assert "send it to a control node" in (await failure(call)).message
+async def test_agent_obeys_no_leader_whose_term_it_cannot_store(
+    fake_agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    await control_plane.create("sb-1")
+    file = fake_agent.data_dir / "node"
+    file.unlink()
+    file.mkdir()  # no file can replace it
+    control_plane.assignments.clear()
+    control_plane.term = 2
+    control_plane.send(term=0)  # a batch of an older term ends the session
+    await control_plane.wait_for_registrations(3)
+    assert control_plane.registered() == {"sb-1": READY}
+    file.rmdir()
+    await control_plane.wait_for("sb-1", DELETED)

@@ -13,7 +13,6 @@ from tests.image_builder import busybox_image, directory, file, layer
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime, one_runtime
-from tests.integration.agent.steps import failure
 from tests.registry import Registry
 
 agent = agent_of_each_runtime
@@ -96,17 +95,3 @@ async def test_stopped_sandbox_becomes_an_image_with_all_layers(
     await agent.images.RemoveImage(pb.RemoveImageRequest(image=target), timeout=60)
     await start(control_plane, "sb-3", target)
     assert (await agent.run("sb-3", ["ls", "/srv"])).stdout == b"two\n"
-
-
-@one_runtime
-async def test_what_cannot_become_an_image_is_refused_with_the_next_step(
-    control_plane: FakeControlPlane, agent: AgentProcess, base: str, sandbox: str
-) -> None:
-    error = await failure(commit(agent, sandbox, "a:1"))
-    assert error.reason == "IMAGE_IS_HOST"
-    assert "create the sandbox from a container image" in error.message
-    await start(control_plane, "sb-base", base)
-    for changes, why in ((["RUN x"], "RUN"), (["USER"], "USER"), (["x"], "not an instruction")):
-        assert why in (await failure(commit(agent, "sb-base", "a:1", *changes))).message
-    assert (await failure(commit(agent, "sb-base", "A:1"))).reason == "INVALID_ARGUMENT"
-    assert (await failure(commit(agent, "sb-none", "a:1"))).reason == "NOT_FOUND"

@@ -1,6 +1,5 @@
 """Programs that try to outlive their time limit, or to keep others from running."""
 
-import asyncio
 import itertools
 import os
 import signal
@@ -14,6 +13,7 @@ from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess, ExecCall
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
 from tests.integration.agent.steps import limited
+from tests.integration.harness import until
 
 pytestmark = [SHARED_LOOP, pytest.mark.usefixtures("needs_cgroups")]
 
@@ -45,16 +45,19 @@ async def start_fork_bomb(agent: AgentProcess, sandbox: str, processes_max: int)
     """Start a fork bomb, and wait until the sandbox has nearly as many processes as it can have."""
     bomb = agent.start_exec(sandbox, ["python3", "-c", FORK_BOMB], timeout_s=60)
     await bomb.read_until(b".")
-    async with asyncio.timeout(30):
-        while await count_processes(agent, sandbox) < processes_max - 10:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+
+    async def is_full() -> bool:
+        return await count_processes(agent, sandbox) >= processes_max - 10
+
+    await until(is_full)
     return bomb
 
 
 async def until_processes_are(agent: AgentProcess, sandbox: str, count: int) -> None:
-    async with asyncio.timeout(30):
-        while await count_processes(agent, sandbox) != count:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    async def has_count() -> bool:
+        return await count_processes(agent, sandbox) == count
+
+    await until(has_count)
 
 
 async def test_owner_can_clean_up_after_a_fork_bomb(

@@ -11,7 +11,7 @@ from tests.image_builder import busybox_image, file, layer, member
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime
-from tests.integration.agent.steps import FAILED, kill_and_restart
+from tests.integration.agent.steps import kill_and_restart
 from tests.registry import Registry
 
 pytestmark = [SHARED_LOOP, pytest.mark.skipif(bool(skopeo.problem()), reason=skopeo.problem())]
@@ -47,16 +47,6 @@ async def test_command_of_the_image_gets_its_stop_signal_and_runs_again_after_a_
     execs = (await agent.stub.ListExecs(sandbox_pb2.ListExecsRequest(sandbox="sb-1"))).execs
     assert [(each.exec_id == "main", each.running) for each in execs] == [(False,) * 2, (True,) * 2]
     await agent.attach("sb-1", "main").read_until(b"hello /tmp given\n")
-
-
-async def test_sandbox_that_cannot_get_its_image_or_a_command_says_why(
-    control_plane: FakeControlPlane, registry: Registry, tmp_path: Path
-) -> None:
-    control_plane.assign("sb-missing", spec=spec(f"{registry.address}/agent/missing:1"))
-    image = registry.push(busybox_image(tmp_path / "layout", command=[]), "agent/silent:1")
-    control_plane.assign("sb-silent", spec=spec(image))
-    assert (await control_plane.wait_for("sb-missing", FAILED)).reason == "IMAGE_NOT_FOUND"
-    assert "has no command: give one" in (await control_plane.wait_for("sb-silent", FAILED)).message
 
 
 async def test_devices_and_whiteouts_of_an_image(

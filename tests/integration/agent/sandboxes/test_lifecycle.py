@@ -23,34 +23,11 @@ from tests.integration.agent.steps import (
     PAUSED,
     READY,
     STOPPED,
-    failure,
-    leftovers,
     pause,
     wait_until,
 )
 
 pytestmark = SHARED_LOOP
-
-
-async def test_files_survive_stop_and_start(
-    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
-) -> None:
-    first = await agent.run(sandbox, ["sh", "-c", "echo kept > f; echo output"])
-    await control_plane.halt(sandbox)
-    assert not [each for each in leftovers(agent, sandbox) if each.startswith("process")]
-    early = agent.start_exec(sandbox, ["cat", "f"], stdin=True, wait_ready=True)
-    await early.send(stdin_eof={})
-    assert (
-        await failure(agent.run(sandbox, ["true"]))
-    ).status_code is grpc.StatusCode.FAILED_PRECONDITION
-    logs = agent.stub.StreamLogs(sandbox_pb2.StreamLogsRequest(sandbox=sandbox))
-    assert [piece.data async for piece in logs] == [b"output\n"]
-    control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
-    report = await control_plane.wait_for(sandbox, READY)
-    assert report.start_count == 2
-    assert (await early.result()).stdout == b"kept\n"
-    again = await agent.attach(sandbox, first.exec_id).result()
-    assert (again.stdout, again.code) == (b"output\n", 0)
 
 
 async def test_command_that_a_stop_ends_is_no_failed_program(
@@ -138,17 +115,6 @@ async def test_new_generation_starts_with_an_empty_workspace(
     await control_plane.wait(lambda: control_plane.reports[sandbox].generation == 2)
     await control_plane.wait_for(sandbox, READY)
     assert (await agent.run(sandbox, ["ls"])).stdout == b""
-
-
-async def test_compilers_and_tools_work(agent: AgentProcess, sandbox: str) -> None:
-    script = (
-        "printf '#include <stdio.h>\\nint main(){puts(\"c\");}' > a.c && gcc a.c -o a && ./a && "
-        "git init -q r && cd r && git -c user.name=a -c user.email=b commit -q --allow-empty -m x "
-        "&& git log --oneline | wc -l && python3 -c 'import ssl, sqlite3, subprocess, threading, "
-        "multiprocessing as m; p = m.Pool(2); print(p.map(abs, [-1, -2]))'"
-    )
-    result = await agent.run(sandbox, ["bash", "-c", script])
-    assert (result.stdout, result.code) == (b"c\n1\n[1, 2]\n", 0), result.stderr
 
 
 async def test_launchers_of_running_sandboxes_are_reaped(

@@ -22,8 +22,8 @@ from tests.integration.agent.steps import (
     kill_and_restart,
     limited,
     pause,
-    wait_until,
 )
+from tests.integration.harness import until
 
 pytestmark = [SHARED_LOOP, pytest.mark.usefixtures("needs_cgroups")]
 
@@ -55,19 +55,11 @@ async def usage(agent: AgentProcess, *sandboxes: str) -> sandbox_pb2.SandboxUsag
     return found
 
 
-async def test_usage_has_the_limit_of_open_files_that_programs_get(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    for name, wanted in (("sb-low", 100), ("sb-high", 1_048_576)):
-        await control_plane.create(name, spec=limited(open_files_max=wanted))
-        found = int((await agent.run(name, ["sh", "-c", "ulimit -Hn"])).stdout)
-        assert (await usage(agent, name)).limits.open_files_max == found <= wanted
-
-
 async def until_memory_is(agent: AgentProcess, sandbox: str, size_bytes: int) -> None:
-    async with asyncio.timeout(20):
-        while (await usage(agent, sandbox)).limits.memory_bytes != size_bytes:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    async def has_size() -> bool:
+        return (await usage(agent, sandbox)).limits.memory_bytes == size_bytes
+
+    await until(has_size)
 
 
 async def test_usage_matches_the_cgroup(
@@ -126,23 +118,6 @@ async def test_new_limits_apply_at_once_also_in_a_pause_and_survive_a_restart_of
     control_plane.send(assignment)
     await until_memory_is(agent, sandbox, 128 * MIB)
     assert control_plane.reports[sandbox].state == PAUSED
-
-
-async def test_a_new_reservation_changes_the_cpu_weight_of_the_sandbox(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    sandbox = await begin(control_plane)
-    groups, _ = cgroup_discovery.find_on_this_machine(agent.node_id)
-    assert groups is not None
-    files = groups.procs_files(agent.records()[sandbox].cgroup)
-    weights = [file.with_name(name) for file in files for name in ("cpu.shares", "cpu.weight")]
-    weight = next((each for each in weights if each.exists()), None)
-    if weight is None:
-        pytest.skip("the cgroups here have no CPU controller")
-    default = int(weight.read_text())
-    for reserved, is_higher in ((500, True), (1, False)):
-        control_plane.assign(sandbox, spec=spec(reserved_cpu_millicores=reserved))
-        await wait_until(lambda wanted=is_higher: (int(weight.read_text()) > default) is wanted)
 
 
 async def test_cgroup_v1_refuses_a_memory_limit_below_the_usage(

@@ -37,7 +37,8 @@ async def test_paused_sandbox_runs_nothing_but_serves_files_also_after_a_kill_of
     before = (await agent.stub.GetExec(info)).sequence
     assert "paused" in (await failure(agent.run(sandbox, ["true"]))).message
     assert await read(agent, sandbox, "/workspace/f") == b"x"
-    await asyncio.sleep(0.2)  # the time in which running processes would write
+    await control_plane.create("sb-running")
+    await agent.start_exec("sb-running", ["sh", "-c", COUNT]).read_until(b"\n10\n")
     assert (await agent.stub.GetExec(info)).sequence == before
 
     await kill_and_restart(agent, control_plane)

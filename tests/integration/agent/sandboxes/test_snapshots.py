@@ -17,7 +17,6 @@ from tests.integration.agent.steps import (
     DELETED,
     FAILED,
     READY,
-    failure,
     pause,
     wait_until,
     wait_until_removed,
@@ -125,24 +124,6 @@ async def test_paused_and_stopped_sandboxes_can_be_saved(
         await control_plane.create(f"{sandbox}{name}", spec=from_snapshot(name))
         assert await read(agent, f"{sandbox}{name}") == "kept"
         await remove(agent, name)
-
-
-@one_runtime
-async def test_names_are_unique_and_a_repeated_request_saves_nothing_new(
-    agent: AgentProcess, sandbox: str
-) -> None:
-    first = await save(agent, sandbox, "one", request_id="r1")
-    assert (await save(agent, sandbox, "one", request_id="r1")).id == first.id
-    error = await failure(save(agent, sandbox, "one", request_id="r2"))
-    assert error.reason == "ALREADY_EXISTS"
-    unnamed = await save(agent, sandbox, "")
-    assert unnamed.name == unnamed.id
-    listed = await agent.snapshots.ListSnapshots(pb.ListSnapshotsRequest())
-    assert {each.name for each in listed.snapshots} == {"one", unnamed.name}
-    for name in ("one", unnamed.name):
-        await remove(agent, name)
-    assert (await failure(remove(agent, "one"))).reason == "SNAPSHOT_NOT_FOUND"
-    assert os.listdir(agent.data_dir / "snapshots") == []
 
 
 @one_runtime

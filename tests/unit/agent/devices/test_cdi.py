@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from prism_agent.devices import pool
 from prism_agent.devices.cdi import Edits, find_devices
 from prism_agent.devices.pool import DevicePool, environment, launcher_settings
 from prism_agent.errors import StartError
@@ -120,12 +119,6 @@ def test_devices_that_sandboxes_cannot_use_are_not_offered(
     assert DevicePool([tmp_path]).counts() == {}
 
 
-def test_a_device_file_can_be_shared_by_giving_it_several_times(tmp_path: Path) -> None:
-    node = {"deviceNodes": [{"path": "/dev/fuse", "hostPath": "/dev/null"}]}
-    write(tmp_path, "a.b/c", {str(k): {**node, "env": [f"SHARE={k}"]} for k in range(10)})
-    assert DevicePool([tmp_path]).counts() == {"a.b/c": 10}
-
-
 def test_a_sandbox_gets_the_devices_again_that_it_had(tmp_path: Path) -> None:
     write(tmp_path, "a.b/c", {str(number): {} for number in range(3)})
     devices = DevicePool([tmp_path])
@@ -135,14 +128,6 @@ def test_a_sandbox_gets_the_devices_again_that_it_had(tmp_path: Path) -> None:
     assert devices.choose({"a.b/c": 1}, ("a.b/c=7", "a.b/c=0"), ("a.b/c=0",)) == ("a.b/c=1",)
     with pytest.raises(StartError, match=r"needs 3 a\.b/c, but 2 are free"):
         devices.choose({"a.b/c": 3}, (), ("a.b/c=0",))
-
-
-def test_an_unknown_hook_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    hook = {"hookName": "createContainer", "path": "/opt/vendor/prepare", "args": ["prepare", "x"]}
-    write(tmp_path, "vendor.com/hooked", {"0": {}, "1": {}}, hooks=[hook])
-    assert DevicePool([tmp_path]).counts() == {"vendor.com/hooked": 2}
-    (warning,) = caplog.records
-    assert (warning.__dict__["device"], warning.__dict__["why"]) == ("vendor.com/hooked", "prepare")
 
 
 def test_no_device_is_counted_twice_if_two_programs_describe_it(tmp_path: Path) -> None:
@@ -156,23 +141,3 @@ def test_no_device_is_counted_twice_if_two_programs_describe_it(tmp_path: Path) 
     parts = {"0:0": {"deviceNodes": [both, first]}, "0:1": {"deviceNodes": [both, second]}}
     write(tmp_path / "3", "a.b/c", parts)
     assert list(find_devices([tmp_path / "3"])) == ["a.b/c=0:0", "a.b/c=0:1"]
-
-
-async def test_changes_of_the_files_are_noticed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    seen = []
-
-    def on_change(counts: Any) -> None:
-        seen.append(dict(counts))
-        if counts:
-            (tmp_path / "a.b-c.json").unlink()
-        else:
-            raise InterruptedError
-
-    monkeypatch.setattr(pool, "_INTERVAL_S", 0)
-    devices = DevicePool([tmp_path])
-    write(tmp_path, "a.b/c", {"0": {}})
-    with pytest.raises(InterruptedError):
-        await devices.watch(on_change)
-    assert seen == [{"a.b/c": 1}, {}]

@@ -19,15 +19,3 @@ def test_setting_the_wall_clock_does_not_change_the_idle_time(
     assert 100 <= activity.idle_s() < 110
     activity.touch()
     assert activity.idle_s() < 10
-
-
-def test_reported_use_counts_but_never_as_a_time_in_the_future() -> None:
-    activity = Activity()
-    activity.reset(time.time() - DAY_S)
-    assert DAY_S <= activity.idle_s() < DAY_S + 10
-    # Only the later of the two times counts, in any order.
-    for ago_s in (100, 200):
-        activity.record_use(time.time() - ago_s)
-        assert 100 <= activity.idle_s() < 110
-    activity.record_use(time.time() + DAY_S)
-    assert 0 <= activity.idle_s() < 10

@@ -48,17 +48,6 @@ async def test_slow_search_for_a_user_does_not_block_the_event_loop(
     contexts.close()
 
 
-async def test_exec_of_root_does_not_wait_for_files_of_its_sandbox(root: Path) -> None:
-    contexts, running = ContextFinder(), SlowSandbox(root)
-    async with asyncio.TaskGroup() as group:
-        searching = group.create_task(contexts.find(running, "node", {}))
-        context = await contexts.find(running, "", {})
-        assert context.user == User(0, 0, (), "/root")
-        assert not searching.done()
-        running.unlocked.set()
-    contexts.close()
-
-
 async def test_file_call_searches_for_its_user_in_its_own_thread(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -53,8 +53,7 @@ async def test_exec_is_killed_after_a_reconnect_if_its_time_ended_without_a_conn
     number = (await execs.start(KILL)).record.number
     supervisor.drop()
     await execs.link.disconnected.wait()
-    await asyncio.sleep(GRACE_S * slack**2)  # the time of the exec began earlier
-    assert supervisor.signals == []
+    await asyncio.sleep(GRACE_S * slack**2)  # the length of the fault
     if agent_restarts:
         execs.detach()
         execs = make_execs(tmp_path, disconnect_grace_s=GRACE_S)

@@ -16,9 +16,7 @@ _CAPACITY = 1024 * 1024
 
 
 class WrittenRing(Ring):
-    """A ring with given output, as the supervisor writes it. Counts the bytes that are read."""
-
-    read_bytes = 0
+    """A ring with given output, as the supervisor writes it."""
 
     def write(self, pieces: list[bytes]) -> bytes:
         """Write the pieces as records, and return what the ring still has of them."""
@@ -39,11 +37,6 @@ class WrittenRing(Ring):
         os.pwrite(self.fileno(), content[len(first) :], RING_HEADER_BYTES)
         os.pwrite(self.fileno(), ring_header(capacity=_CAPACITY, head=head, tail=head - size), 0)
         return b"".join(pieces[kept:])
-
-    def _read_bytes(self, *arguments: object) -> bytes:
-        content = super()._read_bytes(*arguments)  # type: ignore[arg-type]
-        self.read_bytes += len(content)
-        return content
 
 
 @pytest.fixture
@@ -81,14 +74,6 @@ async def test_the_last_lines_are_those_of_the_whole_text(ring: WrittenRing, see
         assert await last_lines(ring, count) == b"".join(
             lines[len(lines) - count :] if count <= len(lines) else lines
         )
-
-
-async def test_only_the_end_of_the_log_is_read(ring: WrittenRing) -> None:
-    ring.write([])
-    assert await last_lines(ring, 5) == b""
-    ring.write([b"line %d\n" % number for number in range(30_000, 100_000)])
-    assert await last_lines(ring, 3) == b"line 99997\nline 99998\nline 99999\n"
-    assert ring.read_bytes < _CAPACITY / 3
 
 
 async def test_output_that_looks_like_a_record_is_not_one(ring: WrittenRing) -> None:

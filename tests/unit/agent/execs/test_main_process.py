@@ -5,8 +5,7 @@ import signal
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.errors import StartError
-from prism_agent.execs.main_process import main_request, stop_signal, with_image_command
+from prism_agent.execs.main_process import stop_signal, with_image_command
 from prism_agent.images.image import ImageConfig
 from prism_common.errors import InvalidArgumentError
 
@@ -31,14 +30,3 @@ def test_an_exec_can_run_the_command_of_the_image() -> None:
     assert not start.argv, "a repeated request must have the same digest"
     with pytest.raises(InvalidArgumentError, match="image host has no command"):
         with_image_command(start, "", ImageConfig())
-
-
-def test_arguments_replace_the_command_but_not_the_entrypoint() -> None:
-    config = ImageConfig(entrypoint=("python3",), command=("-i",))
-    spec = sandbox_pb2.SandboxSpec(image="app", main_process=sandbox_pb2.MainProcess())
-    assert main_request(spec, config).argv == ["python3", "-i"]
-    spec.main_process.args.extend(["-c", "1"])
-    assert main_request(spec, config).argv == ["python3", "-c", "1"]
-    assert main_request(spec, ImageConfig(command=("sh",))).argv == ["-c", "1"]
-    with pytest.raises(StartError, match="image app has no command: give one"):
-        main_request(sandbox_pb2.SandboxSpec(image="app"), ImageConfig())

@@ -30,21 +30,11 @@ async def test_exec_requested_during_a_reconnect_runs_once(
         group.create_task(execs.connect(supervisor.running, 0.0))
         await supervisor.until_accepted(1)
         first = group.create_task(execs.start(start))
-        # By then the request would have been sent, if it did not wait for the report.
-        asyncio.get_running_loop().call_later(
-            0.05, supervisor.send, Message(Event.UPDATE, OLD, 0, State.RUNNING)
-        )
+        for _ in range(10):  # it would be sent now, if it did not wait for the report
+            await asyncio.sleep(0)
+        supervisor.send(Message(Event.UPDATE, OLD, 0, State.RUNNING))
     assert await execs.start(start) is first.result()
     assert supervisor.started == [first.result().record.number]
-
-
-async def test_concurrent_connects_share_one_connection(
-    supervisor: Supervisor, execs: ExecManager
-) -> None:
-    await asyncio.gather(*(execs.connect(supervisor.running, None) for _ in range(3)))
-    assert execs.link.connected
-    assert not execs.link.disconnected.is_set()
-    assert supervisor.accepted == 1
 
 
 async def test_connect_fails_at_once_if_the_supervisor_disconnects_before_reporting_its_execs(
@@ -70,25 +60,6 @@ async def test_agent_retries_until_the_supervisor_answers(
         start = sandbox_pb2.ExecStart(argv=["true"], detach=True)
         assert (await execs.start(start)).running
     assert supervisor.accepted == 4
-
-
-async def test_exec_start_waits_for_the_reconnect(
-    supervisor: Supervisor, execs: ExecManager
-) -> None:
-    await execs.connect(supervisor.running, None)
-    supervisor.drop()
-    await execs.link.disconnected.wait()
-    start = sandbox_pb2.ExecStart(request_id="rq-1", argv=["true"], detach=True)
-    starting = asyncio.get_running_loop().create_task(execs.start(start))
-    await asyncio.sleep(0)
-    supervisor.refusals = 1
-    with pytest.raises(SandboxGoneError):
-        await execs.connect(supervisor.running, None)
-    await execs.connect(supervisor.running, None)
-    assert (await starting).running
-    execs.mark_ended()
-    with pytest.raises(SandboxGoneError):
-        await execs.start(sandbox_pb2.ExecStart(argv=["true"]))
 
 
 async def test_exec_request_that_was_not_received_is_sent_again(

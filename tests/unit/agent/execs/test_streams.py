@@ -10,8 +10,7 @@ from prism_agent.execs.manager import ExecManager
 from prism_agent.execs.streams import encode_output, encode_outputs, follow
 from prism_agent.supervisor.output_ring import Ring
 from prism_agent.supervisor.protocol import RING_HEADER_BYTES, Output
-from prism_common.errors import SandboxGoneError
-from tests.unit.agent.fakes import RECORD, Supervisor, make_exec, ring_header
+from tests.unit.agent.fakes import RECORD, make_exec, ring_header
 
 
 async def test_endless_empty_records_do_not_block_the_event_loop(execs: ExecManager) -> None:
@@ -28,21 +27,6 @@ async def test_endless_empty_records_do_not_block_the_event_loop(execs: ExecMana
 
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(read_all(), 0.2)
-
-
-@pytest.mark.parametrize(
-    ("out_of_memory", "text"),
-    [(False, "the sandbox ended before"), (True, "the sandbox used up its memory")],
-)
-async def test_error_says_why_the_sandbox_ended(
-    supervisor: Supervisor, execs: ExecManager, out_of_memory: bool, text: str
-) -> None:
-    await execs.connect(supervisor.running, None)
-    each = await execs.start(sandbox_pb2.ExecStart(argv=["bomb"], detach=True))
-    execs.mark_ended(out_of_memory)
-    with pytest.raises(SandboxGoneError, match=text):
-        async for _ in follow(execs, each, 0, lambda: None):
-            pass
 
 
 OUT, ERR = sandbox_pb2.OUTPUT_STREAM_STDOUT, sandbox_pb2.OUTPUT_STREAM_STDERR

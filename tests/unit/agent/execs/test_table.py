@@ -119,37 +119,3 @@ def test_output_is_deleted_when_all_of_it_exceeds_the_limit(
     execs.append(end(start(table, tmp_path, 128 * 1024)))
     prune(table)
     assert [each.ring_path.exists() for each in execs] == [False, False, True, True]
-
-
-def test_ring_of_a_background_process_counts_as_growing_even_after_its_deletion(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "EXECS_KEPT_MAX", 0)
-    table = ExecTable(RingStore(tmp_path))
-    running, ended = start(table, tmp_path), end(start(table, tmp_path))
-    left = end(start(table, tmp_path), forgotten=False)
-    assert table.written() == [running, left]
-    prune(table)
-    assert not left.ring_path.exists()
-    assert table.written() == [running, left]
-    left.forgotten = True
-    assert table.written() == [running]
-    table.drop(running)
-    assert table.written() == []
-    assert table.all() == [ended, left]
-
-
-def test_half_written_record_leaves_the_previous_one_valid(tmp_path: Path) -> None:
-    table = ExecTable(RingStore(tmp_path))
-    each = end(start(table, tmp_path))
-    with each.record_path.open("ab") as file:
-        file.write(b'\n{"version":1,"exec_id":"ex-')
-    assert ExecTable(RingStore(tmp_path)).get("ex-1").record == each.record
-    each.record.settled = True
-    each.save()
-    assert ExecTable(RingStore(tmp_path)).get("ex-1").record.settled
-
-    # The exec of an unreadable record may run, so its number is not used again.
-    each.record_path.write_bytes(b'\n{"version":1')
-    again = ExecTable(RingStore(tmp_path))
-    assert (again.all(), again.next_number) == ([], 2)

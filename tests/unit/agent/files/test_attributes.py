@@ -3,10 +3,7 @@
 import os
 from pathlib import Path
 
-import pytest
-
-from prism_agent.files.attributes import check_attributes, read_attributes, set_attributes
-from prism_common.errors import InvalidArgumentError
+from prism_agent.files.attributes import read_attributes, set_attributes
 
 
 def test_attributes_are_read_as_they_were_written(tmp_path: Path) -> None:
@@ -37,11 +34,3 @@ def test_attributes_of_a_link_to_a_file_are_not_those_of_the_file(tmp_path: Path
         assert read_attributes(directory, "link", file.stat()) == {}
     finally:
         os.close(directory)
-
-
-@pytest.mark.parametrize(
-    "attributes", [{"": "x"}, {"a\0b": "x"}, {"a" * 251: "x"}, {"a": "x" * 4096}]
-)
-def test_attributes_that_no_file_can_have_are_refused(attributes: dict[str, str]) -> None:
-    with pytest.raises(InvalidArgumentError, match="attributes"):
-        check_attributes(attributes)

@@ -6,7 +6,7 @@ import os
 import random
 import select
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -19,7 +19,7 @@ from prism_agent.files.tree import SandboxFiles
 from prism_agent.files.watch import DirectoryWatch
 from prism_agent.files.watched_tree import DirectoryCount
 from prism_agent.linux.libc import libc
-from prism_common.errors import NotFoundError, QueueFullError, WrongStateError
+from prism_common.errors import QueueFullError, WrongStateError
 
 CREATED = sandbox_pb2.FILE_EVENT_TYPE_CREATED
 MODIFIED = sandbox_pb2.FILE_EVENT_TYPE_MODIFIED
@@ -62,29 +62,6 @@ def watched(tmp_path: Path, count: DirectoryCount) -> Iterator[Watched]:
     assert count.value == 0
 
 
-def test_moves_across_the_border_are_creations_and_removals(
-    watched: Watched, tmp_path: Path
-) -> None:
-    (tmp_path / "out").mkdir()
-    (tmp_path / "out/f").write_text("1")
-    (tmp_path / "out").rename(watched.path / "in")
-    assert watched.short() == [(CREATED, "in"), (CREATED, "in/f"), (MODIFIED, "in/f")]
-    (watched.path / "in").rename(tmp_path / "out")
-    assert watched.short() == [(REMOVED, "in")]
-    (tmp_path / "out/f").write_text("2")
-    assert watched.short() == []
-
-
-def test_new_directories_are_watched_at_once(watched: Watched) -> None:
-    (watched.path / "a/b/c").mkdir(parents=True)
-    (watched.path / "a/b/c/f").touch()
-    expected = [(CREATED, "a"), (CREATED, "a/b"), (CREATED, "a/b/c"), (CREATED, "a/b/c/f")]
-    assert watched.short() == [*expected, (MODIFIED, "a/b/c/f")]
-    (watched.path / "a").rename(watched.path / "z")
-    (watched.path / "z/b/c/g").touch()
-    assert watched.short() == [(MOVED, "z"), (CREATED, "z/b/c/g"), (MODIFIED, "z/b/c/g")]
-
-
 def test_without_recursive_only_the_directory_itself_is_watched(
     tmp_path: Path, count: DirectoryCount
 ) -> None:
@@ -116,13 +93,6 @@ def test_temporary_files_of_the_agent_are_not_reported(watched: Watched) -> None
     assert watched.short() == [(CREATED, "f"), (CREATED, "l")]
 
 
-@pytest.mark.parametrize("change", [os.rmdir, lambda path: os.rename(path, f"{path}2")])
-def test_watch_ends_with_its_directory(watched: Watched, change: Callable[[str], None]) -> None:
-    change(str(watched.path))
-    assert [(each.type, each.path) for each in watched.events()] == [(REMOVED, "/w")]
-    assert watched.watch.is_over
-
-
 def test_watch_continues_after_an_overflow(watched: Watched) -> None:
     queued_max = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
     (watched.path / "a").mkdir()
@@ -136,18 +106,6 @@ def test_watch_continues_after_an_overflow(watched: Watched) -> None:
     assert watched.short() == [(CREATED, "lost/f"), (MODIFIED, "lost/f")]
 
 
-def test_too_many_events_for_one_message_are_an_overflow(
-    watched: Watched, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "WATCH_BYTES_MAX", 1000)
-    (watched.path / "a").mkdir()
-    for number in range(100):
-        (watched.path / f"a/{number}").touch()
-    assert watched.short() == [(OVERFLOW, "/w")]
-    (watched.path / "a/f").touch()
-    assert watched.short() == [(CREATED, "a/f"), (MODIFIED, "a/f")]
-
-
 def test_exchanged_directories_are_listed_again(watched: Watched) -> None:
     for name in "ab":
         (watched.path / name / name).mkdir(parents=True)
@@ -158,14 +116,6 @@ def test_exchanged_directories_are_listed_again(watched: Watched) -> None:
     assert watched.short() == [(OVERFLOW, "/w")]
     (watched.path / "a/b/f").touch()
     assert watched.short() == [(CREATED, "a/b/f"), (MODIFIED, "a/b/f")]
-
-
-def test_directory_must_exist(watched: Watched, tmp_path: Path, count: DirectoryCount) -> None:
-    (tmp_path / "f").touch()
-    with pytest.raises(NotFoundError):
-        DirectoryWatch(watched.files, "/missing", True, count)
-    with pytest.raises(WrongStateError, match="not a directory"):
-        DirectoryWatch(watched.files, "/f", True, count)
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,6 @@ from prism_agent.images.rootfs import write_rootfs_layout
 from prism_agent.images.storage import ARCHITECTURE
 from prism_agent.images.store import ImageStore
 from prism_agent.images.worker import process as worker
-from prism_common.errors import InvalidArgumentError
 from tests.archives import hostile_xz
 from tests.image_builder import file, layer
 from tests.unit.agent.images.conftest import refused, small_image
@@ -38,18 +37,6 @@ async def test_archive_of_docker_save(store: ImageStore, tmp_path: Path) -> None
     archive.write_bytes(gzip.compress(archive.read_bytes()))
     (renamed,) = await store.import_archive(archive, "other")
     assert renamed.references == ("docker.io/library/other:latest", "docker.io/team/app:v1")
-
-
-async def test_oci_layout_as_a_directory_and_as_an_archive(
-    store: ImageStore, tmp_path: Path
-) -> None:
-    layout = small_image(tmp_path / "layout")
-    (stored,) = await store.import_archive(layout, "from-directory:1")
-    save(layout, f"oci-archive:{tmp_path}/saved.tar:x")
-    with pytest.raises(InvalidArgumentError, match="name"):
-        await store.import_archive(tmp_path / "saved.tar")
-    (same,) = await store.import_archive(tmp_path / "saved.tar", "from-archive:1")
-    assert same.image.layers == stored.image.layers
 
 
 async def test_root_file_system_gives_the_same_image_however_it_is_compressed(

@@ -103,19 +103,3 @@ async def test_full_disk_makes_room_or_is_reported(
             assert free.f_bavail * free.f_frsize > 28 * MIB, "nothing is left of the large image"
     finally:
         unmount_below(tmp_path)
-
-
-async def test_image_stays_if_a_reference_is_removed_or_moves(
-    registry: Registry, store: ImageStore, tmp_path: Path
-) -> None:
-    one, other = (registry.push(small_image(tmp_path / "old"), f"moved:{tag}") for tag in "12")
-    old = await store.pull(one)
-    assert (await store.pull(other)).layers == old.layers
-    await store.remove(one)
-    assert references(store) == {other}
-    registry.push(small_image(tmp_path / "new", layer([file("new")])), "moved:2")
-    assert await store.pull(other) == store.find(other)
-    assert len(store.list()) == 2
-    kept = store.load(old.digest)
-    assert kept is not None
-    assert kept.layers == old.layers

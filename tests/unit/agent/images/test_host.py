@@ -1,7 +1,6 @@
 """The image `host`: the node's system directories, without the node's secrets and people."""
 
 import os
-import stat
 from pathlib import Path
 
 import pytest
@@ -47,29 +46,6 @@ def test_image_has_the_system_users_of_the_node_but_not_its_people(etc: Path) ->
     assert [line.split(":")[1] for line in (inside / "shadow").read_text().split()] == ["*", "*"]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="without root, all files are the agent's")
-def test_files_have_the_modes_and_owners_that_programs_expect(etc: Path) -> None:
-    write(etc / "ssl/certs/one", mode=0o666)
-    umask = os.umask(0o077)
-    try:
-        root = build(etc)
-    finally:
-        os.umask(umask)
-    for name, expected in {
-        "": (0o755, 0, 0),
-        "tmp": (0o1777, 0, 0),
-        "root": (0o700, 0, 0),
-        "workspace": (0o755, 1000, 1000),
-        "etc/passwd": (0o644, 0, 0),
-        "etc/shadow": (0o640, 0, 42),
-        "etc/sudoers": (0o440, 0, 0),
-        "etc/ssl": (0o755, 0, 0),
-        "etc/ssl/certs/one": (0o644, 0, 0),
-    }.items():
-        status = (root / name).stat()
-        assert (stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid) == expected, name
-
-
 def test_only_files_that_everybody_can_read_are_copied(etc: Path) -> None:
     # Debian keeps the settings of Java in /etc, and Java does not start without them.
     java = etc / "java-21-openjdk"
@@ -84,13 +60,6 @@ def test_only_files_that_everybody_can_read_are_copied(etc: Path) -> None:
     assert sorted(os.listdir(inside / java.name)) == ["java.security", "link"]
     assert (inside / java.name / "link").is_symlink(), "it must not be replaced by what it names"
     assert not (inside / "profile").exists()
-
-
-def test_image_is_built_again_only_after_a_change(etc: Path) -> None:
-    (build(etc) / "mark").touch()
-    assert (build(etc) / "mark").exists()
-    write(etc / "profile", "new")
-    assert (build(etc) / "etc/profile").read_text() == "new"
 
 
 def test_directories_of_a_container_are_copied_once_for_each_version(

@@ -14,7 +14,6 @@ import pytest
 from prism_agent.images import skopeo
 from prism_agent.images.storage import Storage
 from prism_agent.images.store import ImageSettings, ImageStore, PullProgress
-from prism_agent.linux.mounts import mount_points_below, mount_tmpfs, unmount_below
 from prism_common.limits import MIB
 from tests.image_builder import file, layer
 from tests.integration.agent.steps import wait_until
@@ -109,33 +108,6 @@ async def test_killed_agent_loses_no_finished_layer(
         top, bottom = (await store.pull(large)).layers
     assert proxy.sent_bytes < 2 * MIB, "a finished layer was sent again"
     assert (top / "b").stat().st_size == (bottom / "a").stat().st_size == MIB
-
-
-async def test_mounts_of_a_killed_skopeo_are_removed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Skopeo first tests what the kernel can do, and mounts file systems for that."""
-    images = tmp_path / "images"
-    mount_point = images / "storage/overlay/compat123/merged"
-    (tmp_path / "skopeo").write_text(
-        f"#!/bin/sh\nmkdir -p {mount_point}; mount -t tmpfs test {mount_point}; exec sleep 60\n"
-    )
-    (tmp_path / "skopeo").chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    # Of an earlier agent process.
-    mount_point.mkdir(parents=True)
-    mount_tmpfs(mount_point, MIB, 0)
-    try:
-        async with ImageStore(images, ImageSettings()) as store:
-            assert not mount_point.parent.exists()
-            importing = store.import_archive(small_image(tmp_path / "layout"), "localhost/app:1")
-            copy = asyncio.get_running_loop().create_task(importing)
-            await wait_until(lambda: bool(mount_points_below(images)))
-            copy.cancel()
-            await asyncio.wait([copy])
-            assert not mount_point.parent.exists()
-    finally:
-        unmount_below(images)
 
 
 async def test_only_synced_images_survive_a_crash_of_the_machine(

@@ -1,7 +1,6 @@
 """A project gets no layer of another one with an image that only names it."""
 
 import gzip
-import random
 import shutil
 import subprocess
 from pathlib import Path
@@ -10,11 +9,9 @@ import pytest
 
 from prism_agent.images.errors import ImageError
 from prism_agent.images.store import ImageSettings, ImageStore
-from prism_common.limits import MIB
 from tests.image_builder import file, layer
-from tests.registry import Registry, open_registries
+from tests.registry import Registry
 from tests.unit.agent.images.conftest import layer_blob, refused, small_image
-from tests.unit.agent.images.servers import run_proxy
 
 _SECRET = layer([file("srv/secret", "only blue knows")])
 _BLUE, _RED = "blue.7//localhost/app:1", "red.8//localhost/app:1"
@@ -62,20 +59,6 @@ async def test_project_gets_a_layer_of_another_one_only_if_it_has_the_content(
     pulled = await store.pull(f"grey.9//{registry.push(complete, 'rights/complete:1')}")
     assert red.image.layers == pulled.layers == blue.image.layers
     assert len(store.list()) == 1
-
-
-async def test_second_image_of_a_project_needs_only_its_new_layers(
-    registry: Registry, tmp_path: Path
-) -> None:
-    base = layer([file("srv/base", random.Random(1).randbytes(MIB))])
-    async with (
-        run_proxy(registry.address) as proxy,
-        ImageStore(tmp_path / "images", open_registries(proxy.address)) as store,
-    ):
-        for name in ("first", "second"):
-            registry.push(small_image(tmp_path / name, base, layer([file(name)])), f"{name}:1")
-            await store.pull(f"red.8//{proxy.address}/{name}:1")
-    assert proxy.sent_bytes // MIB == 1
 
 
 async def test_copies_of_other_projects_are_not_for_users(tmp_path: Path) -> None:

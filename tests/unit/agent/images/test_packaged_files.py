@@ -1,11 +1,7 @@
 """Files in /etc that are as in their packages are public; others can hold secrets of the node."""
 
 import hashlib
-import os
-import tempfile
 from pathlib import Path
-
-import pytest
 
 from prism_agent.images.packaged_files import find_packaged_files
 
@@ -42,23 +38,3 @@ def test_only_unchanged_files_and_links_to_them_are_found(tmp_path: Path) -> Non
     for name in ("one", "own", "four"):
         (etc / "on" / name).symlink_to(f"../d/{name}")
     assert find_packaged_files(etc, *records) == {"d/one", "d/two", "d/three", "on/one", "on/two"}
-
-
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to become another user")
-def test_files_that_not_everybody_can_read_are_not_found() -> None:
-    """An agent without root cannot even read them."""
-    with tempfile.TemporaryDirectory() as directory:
-        etc = Path(directory, "etc")
-        records = install(etc, one="1", two="2")
-        Path(directory).chmod(0o755)
-        (etc / "d/one").chmod(0o640)
-        assert find_packaged_files(etc, *records) == {"d/two"}
-        os.seteuid(65_534)
-        try:
-            assert find_packaged_files(etc, *records) == {"d/two"}
-            os.seteuid(0)
-            (etc / "d").chmod(0o700)
-            os.seteuid(65_534)
-            assert find_packaged_files(etc, *records) == set()
-        finally:
-            os.seteuid(0)

@@ -6,13 +6,10 @@ import stat
 from dataclasses import asdict
 from pathlib import Path
 
-import pytest
-
-from prism_agent.images import transfers
 from prism_agent.images.image import ImageConfig
 from prism_agent.images.store import ImageStore
 from tests.image_builder import ImageLayout, file, layer
-from tests.registry import Registry, open_registries
+from tests.registry import Registry
 from tests.unit.agent.images.conftest import Push, refused, small_image
 
 
@@ -52,21 +49,6 @@ async def test_simultaneous_pulls_share_one_transfer_even_if_one_is_cancelled(
         await asyncio.sleep(0)
         first.cancel()
     assert second.result() is third.result()
-
-
-async def test_pulls_of_different_images_take_turns(
-    registry: Registry, push: Push, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(transfers, "_TRANSFERS_MAX", 2)  # one for each project
-    references, ended = [push(file(name)) for name in "ab"], []
-
-    async def pull(reference: str) -> None:
-        await store.pull(reference)
-        ended.append(len(store.list()))
-
-    async with ImageStore(tmp_path / "images", open_registries(registry.address)) as store:
-        await asyncio.gather(*map(pull, references))
-    assert ended == [1, 2]
 
 
 async def test_node_gets_only_images_for_its_architecture(

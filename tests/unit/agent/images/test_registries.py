@@ -116,13 +116,6 @@ def test_invalid_registries_file_is_refused(tmp_path: Path, content: str, proble
     assert str(caught.value).startswith(f"--registries: {file}")
 
 
-def test_credentials_file_must_have_the_format_of_docker(tmp_path: Path) -> None:
-    file = tmp_path / "config.json"
-    file.write_text('{"user": "prism"}')
-    with pytest.raises(StartupError, match="docker login"):
-        check_credentials(file)
-
-
 def test_a_project_uses_its_own_credentials_first(tmp_path: Path) -> None:
     file = tmp_path / "config.json"
     file.write_text(

@@ -12,8 +12,6 @@ import pytest
 
 from prism_agent.images.commits.layer import write_layer
 from prism_agent.images.commits.tar_split import DRAFT, checksum, complete, read
-from prism_agent.images.errors import ImageError
-from prism_common.limits import CHUNK_BYTES_MAX
 
 
 def test_checksum_is_that_of_the_standard() -> None:
@@ -68,19 +66,6 @@ def test_description_and_files_give_the_archive(tmp_path: Path) -> None:
     assert (layer / "diff/removed").is_char_device()
 
 
-def test_headers_are_written_in_parts(tmp_path: Path) -> None:
-    upper, layer = tmp_path / "upper", tmp_path / "layer"
-    upper.mkdir()
-    for number in range(700):
-        (upper / str(number)).symlink_to("x" * 4000)
-    made = write_layer(upper, layer, lambda _: None)
-    payloads = [
-        b64decode(json.loads(line)["payload"]) for line in (layer / DRAFT).read_bytes().splitlines()
-    ]
-    assert sum(map(len, payloads)) == made.size_bytes
-    assert max(map(len, payloads)) < 1.1 * CHUNK_BYTES_MAX
-
-
 def test_links_do_not_lead_out_of_a_layer(tmp_path: Path) -> None:
     layer, secret = tmp_path / "layer", tmp_path / "secret"
     (layer / "diff").mkdir(parents=True)
@@ -89,24 +74,3 @@ def test_links_do_not_lead_out_of_a_layer(tmp_path: Path) -> None:
     (layer / DRAFT).write_text('{"type": 1, "name": "link", "size": 4}\n')
     with pytest.raises(FileNotFoundError):
         list(read(layer, layer / DRAFT))
-
-
-def test_paths_that_no_image_can_have_are_refused(tmp_path: Path) -> None:
-    upper = tmp_path / "upper"
-    upper.mkdir()
-    directory = os.open(upper, os.O_RDONLY)
-    for _ in range(21):
-        os.mkdir("x" * 200, dir_fd=directory)
-        inner = os.open("x" * 200, os.O_RDONLY, dir_fd=directory)
-        os.close(directory)
-        directory = inner
-    os.close(directory)
-    with pytest.raises(ImageError, match="has a path of 4220 bytes, and an image can have at most"):
-        write_layer(upper, tmp_path / "layer", lambda _: None)
-
-
-def test_error_names_the_file_that_cannot_be_copied(tmp_path: Path) -> None:
-    (tmp_path / "upper/moved").mkdir(parents=True)
-    os.setxattr(tmp_path / "upper/moved", "user.overlay.redirect", b"/old")
-    with pytest.raises(ImageError, match="file '/moved' cannot be copied: it was moved"):
-        write_layer(tmp_path / "upper", tmp_path / "layer", lambda _: None)

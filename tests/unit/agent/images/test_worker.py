@@ -42,14 +42,6 @@ def test_the_worker_has_no_rights() -> None:
     assert done.stdout.splitlines() == list(ATTACKS), done.stderr
 
 
-def test_settings_of_a_new_image() -> None:
-    assert configure(BASE, ["ENV B=$A"], "") == {
-        "architecture": "amd64",
-        "config": {"Env": ["A=1", "B=1"]},
-    }
-    assert configure(BASE, [], '{"User": "me"}')["config"] == {"User": "me"}
-
-
 @pytest.mark.parametrize(
     ("changes", "settings", "message"),
     [

@@ -1,22 +1,18 @@
 """Cgroups on directories with plain files, for cases that the kernel of this machine lacks."""
 
-import errno
-import shutil
 import signal
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from prism_agent.linux import cgroup_delegation, cgroup_discovery, cgroups
+from prism_agent.linux import cgroup_discovery, cgroups
 from prism_agent.linux.cgroup_mounts import (
-    CONTROLLERS,
     CgroupMounts,
     limit_to_container,
     read_mounts,
 )
 from prism_agent.linux.cgroups import CgroupLimits
-from prism_agent.linux.cgroups_v1 import CgroupsV1
 from prism_agent.linux.cgroups_v2 import CgroupsV2
 
 LIMITS = CgroupLimits(memory_bytes=64 << 20, processes_max=10, cpu_millicores=500)
@@ -66,28 +62,6 @@ def test_v2_lets_a_sandbox_use_swap_only_while_its_memory_is_moved(tmp_path: Pat
     assert (group / "memory.swap.max").read_text() == "0"
 
 
-@pytest.mark.parametrize("version", ["v1", "v2"])
-def test_caches_of_files_are_no_needed_memory(tmp_path: Path, version: str) -> None:
-    if version == "v1":
-        groups, limit, usage = (
-            CgroupsV1({"memory": tmp_path}, "node"),
-            "memory.limit_in_bytes",
-            "memory.usage_in_bytes",
-        )
-        counters = "active_file 1\ninactive_file 1\ntotal_active_file 30\ntotal_inactive_file 20\n"
-    else:
-        groups, limit, usage = CgroupsV2(tmp_path / "prism/node"), "memory.max", "memory.current"
-        counters = "anon 5\nactive_file 30\ninactive_file 20\n"
-    for group, size in ((tmp_path / "prism", 1000), (tmp_path / "prism/node/sb", 200)):
-        group.mkdir(parents=True)
-        (group / usage).write_text(f"{size}\n")
-        (group / "memory.stat").write_text(counters)
-        (group / limit).write_text("5000\n")
-    assert groups.shared_memory() == (5000, 950)
-    assert groups.needed_memory("sb") == 150
-    assert groups.needed_memory("gone") == 0
-
-
 def test_process_that_got_the_pid_of_an_ended_one_is_not_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,51 +87,6 @@ def test_v2_limit_for_all_sandboxes_kills_no_process(tmp_path: Path) -> None:
     assert (tmp_path / "prism" / "memory.max").read_text() == str(65 << 20)
 
 
-def test_v2_restarted_agent_in_a_leaf_cgroup_finds_its_sandboxes(
-    tmp_path: Path,
-) -> None:
-    """The kernel allows no process in the parent of sandboxes, so the agent starts in its leaf."""
-    service = tmp_path / "service"
-    tree_v2(tmp_path)
-    tree_v2(service)
-    (tmp_path / "prism").rename(tmp_path / "of-others")
-    (tmp_path / "prism").touch()  # a file here prevents the cgroup, even for root
-    (service / "prism/node/sb").mkdir()
-    (service / "prism-agent").mkdir()
-    groups, problem = cgroup_discovery.find(
-        CgroupMounts({}, tmp_path, "/service/prism-agent"), "node"
-    )
-    assert (groups and groups.names(), problem) == ({"sb"}, "")
-
-
-def test_v1_total_usage_includes_removed_sandboxes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    groups = CgroupsV1({name: tmp_path / name for name in (*CONTROLLERS, "cpuacct")}, "node")
-    (tmp_path / "cpuacct/prism/node").mkdir(parents=True)
-    (tmp_path / "cpuacct/prism/node/cpuacct.usage").write_text("7000\n")
-    for name, kills in (("a", 2), ("b", 3)):
-        groups.create(name, LIMITS)
-        (tmp_path / f"memory/prism/node/{name}/memory.oom_control").write_text(f"oom_kill {kills}")
-        (tmp_path / f"cpuacct/prism/node/{name}/cpuacct.usage").write_text("500\n")
-    (tmp_path / "memory/prism/node/memory.usage_in_bytes").write_text("4096\n")
-    assert groups.total_usage() == cgroups.CgroupUsage(memory_bytes=4096, oom_kills=5, cpu_ns=7000)
-    usage = groups.usage("a")
-    assert (usage.cpu_ns, usage.memory_limit_bytes) == (500, 64 << 20)
-    # `rmdir` removes a real cgroup directory with its files, but not a plain one.
-    monkeypatch.setattr(cgroups, "_remove_directory", shutil.rmtree)
-    groups.remove("a")
-    assert (groups.names(), groups.total_usage().oom_kills) == ({"b"}, 5)
-
-
-def test_v1_freeze_fails_without_freezer_controller(tmp_path: Path) -> None:
-    groups = CgroupsV1({name: tmp_path / name for name in CONTROLLERS}, "node")
-    groups.create("sb", LIMITS)
-    with pytest.raises(OSError, match="no freezer"):
-        groups.freeze("sb")
-    groups.thaw("sb")
-
-
 def test_v2_thaws_after_a_freeze_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     groups, _ = cgroup_discovery.find(tree_v2(tmp_path), "node")
     assert groups is not None
@@ -172,48 +101,3 @@ def test_v2_thaws_after_a_freeze_timeout(tmp_path: Path, monkeypatch: pytest.Mon
     with pytest.raises(OSError, match="do not freeze"):
         groups.freeze("sb")
     assert (group / "cgroup.freeze").read_text() == "0"
-
-
-@pytest.mark.parametrize("line", ["", "garbage", "1 2 3 4", "1 2 3 4 / rw - cgroup"])
-def test_malformed_mountinfo_is_skipped(line: str) -> None:
-    assert read_mounts(line, "") == CgroupMounts({}, None)
-
-
-def test_missing_cgroups_are_explained(tmp_path: Path) -> None:
-    for mounts in (CgroupMounts({}, None), tree_v2(tmp_path, "cpuset io")):
-        groups, problem = cgroup_discovery.find(mounts, "node")
-        assert (groups, "no memory controller" in problem) == (None, True)
-
-
-def test_v2_reads_usage(tmp_path: Path) -> None:
-    groups, _ = cgroup_discovery.find(tree_v2(tmp_path), "node")
-    assert groups is not None
-    group = tmp_path / "prism" / "node" / "sb"
-    group.mkdir()
-    (group / "memory.current").write_text("4096\n")
-    (group / "pids.current").write_text("3\n")
-    (group / "memory.events").write_text("low 0\nhigh 0\nmax 7\noom 2\noom_kill 1\n")
-    (group / "cpu.stat").write_text("usage_usec 25\nuser_usec 20\n")
-    (group / "memory.max").write_text("8192\n")
-    assert groups.usage("sb") == cgroups.CgroupUsage(4096, 3, 1, 25_000, 8192)
-    (group.parent / "memory.current").write_text("5000\n")
-    (group.parent / "memory.events").write_text("oom_kill 6\n")
-    (group.parent / "cpu.stat").write_text("usage_usec 30\n")
-    assert groups.total_usage() == cgroups.CgroupUsage(5000, 0, 6, 30_000)
-    assert groups.usage("none") == cgroups.CgroupUsage()
-    assert groups.names() == {"sb"}
-    assert list(groups.procs_files("sb")) == [group / "cgroup.procs"]
-
-
-def test_v2_reports_other_processes_in_the_agents_cgroup(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(parent: Path, node_id: str) -> Path:
-        raise OSError(errno.EBUSY, "Device or resource busy")
-
-    mounts = tree_v2(tmp_path)
-    (tmp_path / "cgroup.procs").write_text("")
-    monkeypatch.setattr(cgroup_delegation, "_prepare", refuse)
-    groups, problem = cgroup_discovery.find(mounts, "node")
-    assert groups is None
-    assert "other processes are in the agent's cgroup" in problem

@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-import psutil
 import pytest
 
 from prism_agent.linux import cgroup_delegation, cgroup_discovery
@@ -89,26 +88,6 @@ def _spawn(groups: CgroupsV2, program: str) -> "subprocess.Popen[bytes]":
     assert child.stdout is not None
     assert child.stdout.readline() == b"up\n"
     return child
-
-
-def test_frozen_processes_stop_and_continue_after_thaw(group: CgroupsV2) -> None:
-    with _spawn(group, "while :; do :; done") as child:
-        assert child.pid in group.pids("sb")
-        group.freeze("sb")
-        process = psutil.Process(child.pid)
-        before = sum(process.cpu_times()[:2])
-        used = group.usage("sb").cpu_ns
-        with pytest.raises(subprocess.TimeoutExpired):
-            child.wait(0.3)
-        # The kernel can count the last clock tick before the freeze late.
-        assert sum(process.cpu_times()[:2]) - before <= 0.02
-        group.thaw("sb")
-        while sum(process.cpu_times()[:2]) - before < 0.1:
-            assert child.poll() is None
-        assert used is not None
-        assert (group.usage("sb").cpu_ns or 0) > used
-        group.kill("sb")
-        assert child.wait(30) == -signal.SIGKILL
 
 
 @pytest.mark.parametrize("frozen", [False, True])

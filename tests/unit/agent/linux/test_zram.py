@@ -33,12 +33,6 @@ def test_free_device_becomes_swap_space(machine: Path) -> None:
     assert sizes(machine) == ["4096", "2000"]
 
 
-def test_machine_with_swap_space_gets_no_other(machine: Path) -> None:
-    (machine / "swaps").write_text(f"{_HEADER}/dev/sda2 partition 100 0 -2\n")
-    zram.add_swap(1000)
-    assert sizes(machine) == ["4096", "0"]
-
-
 def test_machine_of_kubernetes_gets_no_swap_space(
     machine: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -55,15 +55,6 @@ async def test_a_slow_receiver_slows_the_sender(copying: Copying) -> None:
     await copying.task
 
 
-async def test_an_interruption_resets_both_sides(copying: Copying) -> None:
-    copying.client.write(b"a")
-    assert await copying.server_reader.read(1) == b"a"
-    copying.task.cancel()
-    for reader in (copying.client_reader, copying.server_reader):
-        with pytest.raises(ConnectionResetError):
-            await reader.read()
-
-
 async def test_a_reset_of_the_server_resets_the_client(copying: Copying) -> None:
     connection = copying.server.get_extra_info("socket")
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

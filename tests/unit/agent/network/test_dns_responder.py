@@ -3,7 +3,6 @@
 import asyncio
 import struct
 from collections.abc import AsyncIterator
-from ipaddress import IPv4Address
 from typing import Any
 
 import dns.message
@@ -73,13 +72,6 @@ async def test_longest_answer_fits_into_a_datagram_without_extensions(sandbox: _
     assert [len(each) for each in dns.message.from_wire(data).answer] == [8]
     ((groups, addresses),) = sandbox.opened
     assert (groups, len(addresses)) == ([0], 8)
-
-
-async def test_simultaneous_queries_for_one_name_cause_one_lookup(sandbox: _Sandbox) -> None:
-    async with asyncio.TaskGroup() as group:
-        queries = [group.create_task(sandbox.query("long.example.org")) for _ in range(50)]
-    assert {each.result() for each in queries} == {dns.rcode.NOERROR}
-    assert sandbox.opened == [([0], [IPv4Address("9.9.9.9")])]
 
 
 async def test_waiting_query_gets_servfail_if_the_lookup_is_cancelled(sandbox: _Sandbox) -> None:

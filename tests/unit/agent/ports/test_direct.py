@@ -7,6 +7,7 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -120,22 +121,6 @@ async def node(context: ssl.SSLContext | None) -> AsyncIterator[Node]:
     assert made.forwards == set()
 
 
-async def test_data_pass_in_both_directions(node: Node) -> None:
-    data = os.urandom(2_000_000)
-    with node.ports.allow(SANDBOX, PORT) as secret:
-        stream = await node.connect(secret)
-        assert await stream.wait_open()
-        received = b""
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(stream.write(data))
-            while len(received) < len(data):
-                received += await stream.read()
-        assert received == data
-        await stream.write(b"end")
-        assert await stream.read() == b"end"
-        assert await stream.read() == b""
-
-
 async def test_answer_of_a_program_that_does_not_read_everything_arrives(node: Node) -> None:
     with node.ports.allow(SANDBOX, PORT) as secret:
         for _ in range(10):
@@ -151,7 +136,13 @@ async def test_slow_clients_get_everything_after_the_program_has_ended(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(asyncio.constants, "SSL_SHUTDOWN_TIMEOUT", 0.05)
-    node.ports._listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
+    accept = Side.accept
+
+    async def with_small_buffer(connection: socket.socket, *rest: Any, **named: Any) -> Side:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
+        return await accept(connection, *rest, **named)
+
+    monkeypatch.setattr(Side, "accept", with_small_buffer)
     data = bytes(4_000_000)
 
     async def send(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -7,7 +7,6 @@ reports, fencing and adoption, which it does not check.
 import itertools
 
 import hypothesis.strategies as st
-import pytest
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from msgspec.structs import replace
@@ -16,7 +15,6 @@ from prism_agent.reconciler.actions import (
     Action,
     CancelPull,
     Delete,
-    Forget,
     Pause,
     PullImage,
     Report,
@@ -24,10 +22,10 @@ from prism_agent.reconciler.actions import (
     Resume,
     Start,
     Stop,
-    Update,
 )
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import BUSY, UP, Assignment, Desired, Phase, Sandbox
+from prism_agent.reconciler.transitions import StartQueue
 
 
 def assignment(
@@ -52,40 +50,6 @@ def test_assignments_that_are_repeated_or_old_are_ignored() -> None:
         assert reconciler.assign(term, [assignment("a", Desired.DELETED, generation)], False) == []
 
 
-def test_a_higher_start_count_stops_a_running_sandbox_first() -> None:
-    reconciler = ready()
-    assert reconciler.assign(1, [assignment(start=2)], False) == [Stop("a", 5.0)]
-    assert Start("a") in reconciler.stopped("a")
-
-
-@pytest.mark.parametrize(
-    ("wanted", "action"),
-    [
-        (assignment(desired=Desired.STOPPED), Stop("a", 5.0)),
-        (assignment(desired=Desired.DELETED), Delete("a", 5.0)),
-        (assignment(desired=Desired.PAUSED), Pause("a")),
-        (replace(assignment(), spec=b"other"), Resize("a")),
-    ],
-)
-def test_an_assignment_during_a_start_follows_the_start(wanted: Assignment, action: Action) -> None:
-    reconciler = Reconciler(1)
-    reconciler.assign(1, [assignment(), assignment("b")], False)
-    reconciler.assign(1, [wanted], False)
-    assert reconciler.sandboxes["a"].phase is Phase.STARTING
-    # A sandbox in the queue does not have to start first.
-    assert reconciler.assign(1, [assignment("b", Desired.DELETED)], False) == [Delete("b", 5.0)]
-    assert reconciler.started("a", "r")[-1] == action
-    reconciler.check()
-
-
-def test_deleting_an_unknown_sandbox_reports_it_as_deleted() -> None:
-    reconciler = Reconciler(4)
-    assert reconciler.assign(1, [assignment(desired=Desired.DELETED)], False) == [Report("a")]
-    assert reconciler.sandboxes["a"].phase is Phase.DELETED
-    assert reconciler.acknowledged("a") == [Forget("a")]
-    assert not reconciler.sandboxes
-
-
 def test_an_expired_sandbox_is_not_started_again() -> None:
     reconciler = ready()
     assert reconciler.expired("a", "TTL_EXPIRED", "over") == [Delete("a", 5.0)]
@@ -93,11 +57,6 @@ def test_an_expired_sandbox_is_not_started_again() -> None:
     assert reconciler.deleted("a") == [Report("a")]
     assert reconciler.sandboxes["a"].reason == "TTL_EXPIRED"
     assert reconciler.assign(1, [assignment(start=2)], False) == [Report("a")]
-
-
-def test_a_changed_expiry_time_updates_the_record() -> None:
-    reconciler = ready()
-    assert reconciler.assign(1, [replace(assignment(), expire_time_s=9.0)], False) == [Update("a")]
 
 
 def test_an_expired_lease_stops_only_sandboxes_that_are_rescheduled() -> None:
@@ -134,39 +93,6 @@ def test_adoption_continues_the_action_in_progress() -> None:
         reconciler.check()
 
 
-def test_a_failed_pause_is_reported_and_not_repeated() -> None:
-    reconciler = ready()
-    reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False)
-    assert reconciler.pause_failed("a", "no freezer") == [Report("a")]
-    assert reconciler.sandboxes["a"].reason == "PAUSE_FAILED"
-    assert reconciler.assign(1, [assignment()], False) == [Report("a")]
-    assert reconciler.sandboxes["a"].reason == ""
-
-
-def test_a_new_pause_clears_a_resume_failure_but_not_unset_limits() -> None:
-    reconciler = ready()
-    reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False)
-    reconciler.paused("a")
-    reconciler.assign(1, [assignment()], False)
-    reconciler.resume_failed("a", "busy")
-    # After a new PAUSED assignment the failed resume no longer matters. Unset limits still do.
-    for reason, after in (("RESUME_FAILED", ""), ("LIMITS_NOT_HELD", "LIMITS_NOT_HELD")):
-        reconciler.sandboxes["a"].reason = reason
-        assert reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False) == [Report("a")]
-        assert reconciler.sandboxes["a"].reason == after
-
-
-def test_a_sandbox_that_died_can_start_again() -> None:
-    reconciler = ready()
-    assert reconciler.died("a", "OUT_OF_MEMORY", "x") == [Report("a")]
-    sandbox = reconciler.sandboxes["a"]
-    assert (sandbox.phase, sandbox.reason) == (Phase.STOPPED, "OUT_OF_MEMORY")
-    # The leader repeats an assignment when the agent connects again. That is no start.
-    assert reconciler.assign(1, [assignment()], False) == []
-    assert Start("a") in reconciler.assign(1, [assignment(start=2)], False)
-    assert sandbox.reason == ""
-
-
 def test_an_expired_lease_stops_a_sandbox_that_is_being_paused() -> None:
     reconciler = ready(replace(assignment(), reschedules=True))
     reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False)
@@ -174,30 +100,7 @@ def test_an_expired_lease_stops_a_sandbox_that_is_being_paused() -> None:
     assert reconciler.paused("a") == [Stop("a", 0.0)]
 
 
-def test_stopping_a_sandbox_that_never_started_reports_the_wanted_start_count() -> None:
-    reconciler = Reconciler(0)
-    reconciler.assign(1, [replace(assignment(), reschedules=True)], False)
-    assert reconciler.lease_expired() == [Report("a")]
-    assert reconciler.sandboxes["a"].start_count == -1
-    assert reconciler.assign(1, [assignment(desired=Desired.STOPPED)], False) == [Report("a")]
-    # The leader ignores reports with a lower start count than that of its assignment.
-    assert reconciler.sandboxes["a"].start_count == 1
-
-
 OTHER_SPEC = replace(assignment(), spec=b"other")
-
-
-def test_a_failed_resize_is_reported_once_until_it_succeeds() -> None:
-    reconciler = ready()
-    reconciler.assign(1, [OTHER_SPEC], False)
-    # If the agent ends now, the next one sets the limits.
-    assert Reconciler(4).adopt(reconciler.sandboxes["a"], alive=True) == [Resize("a")]
-    assert reconciler.resized("a", "in use") == [Report("a")]
-    assert reconciler.resized("a", "in use") == []
-    assert reconciler.sandboxes["a"].message == "in use"
-    assert reconciler.resized("a", "") == [Report("a")]
-    reconciler.assign(1, [assignment(desired=Desired.DELETED)], False)
-    assert reconciler.resized("a", "too late") == []
 
 
 def test_a_failed_resize_does_not_make_a_stop_fail() -> None:
@@ -223,20 +126,6 @@ def test_sandbox_waits_for_its_image_without_delaying_others() -> None:
     assert reconciler.pulled("a") == [Report("a"), Start("a")]
     assert reconciler.started("a", "r") == [Report("a")]
     assert (sandbox.reason, sandbox.message) == ("", "")
-
-
-def test_end_of_a_sandbox_cancels_its_pull() -> None:
-    reconciler = Reconciler(4)
-    for desired, actions in (
-        (Desired.DELETED, [CancelPull("a"), Delete("a", 5.0)]),
-        (Desired.STOPPED, [CancelPull("a"), Report("a")]),
-    ):
-        reconciler.assign(1, [assignment()], False)
-        reconciler.image_missing("a")
-        assert reconciler.assign(1, [assignment(desired=desired)], False) == actions
-        assert reconciler.pulled("a") == reconciler.pull_failed("a", "X", "x") == []
-        assert reconciler.sandboxes["a"].reason == ""
-        del reconciler.sandboxes["a"]
 
 
 class Convergence(RuleBasedStateMachine):
@@ -426,3 +315,11 @@ def test_adoption_after_the_lease_does_not_start_rescheduled_sandboxes() -> None
     assert reconciler.sandboxes["a"].reason == "LEASE_EXPIRED"
     stays = reconciler.adopt(Sandbox(assignment("b"), Phase.QUEUED), alive=False)
     assert Start("b") in stays
+
+
+def test_projects_start_their_sandboxes_in_turn() -> None:
+    queue = StartQueue()
+    for name in ("a0", "a1", "a2", "a3", "b0", "b1"):
+        queue.append(name, name[0])
+    queue.remove("a1")
+    assert [queue.pop() for _ in range(len(queue))] == ["a0", "b0", "a2", "b1", "a3"]

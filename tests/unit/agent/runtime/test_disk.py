@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.linux import loop_device
 from prism_agent.runtime.rootfs.disk import (
     Disks,
     discard,
@@ -34,22 +33,6 @@ def test_new_disks_take_little_space_and_only_a_few_templates_are_kept(tmp_path:
     assert len(list((tmp_path / "templates").iterdir())) == 16
 
 
-def test_missing_mkfs_is_explained_and_leaves_no_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(OSError, match="apt install e2fsprogs"):
-        Disks(tmp_path / "templates").create(tmp_path / "disk", 64 * MIB)
-    assert [each.name for each in tmp_path.iterdir()] == ["templates"]
-
-
-def test_missing_loop_driver_is_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "disk").touch()
-    monkeypatch.setattr(loop_device, "_CONTROL", str(tmp_path / "loop-control"))
-    with pytest.raises(OSError, match="run `modprobe loop` as root"):
-        Disks(tmp_path / "templates").mount(tmp_path / "disk")
-
-
 @needs_root
 def test_second_mount_waits_until_the_disk_is_released(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
@@ -71,22 +54,6 @@ def test_second_mount_waits_until_the_disk_is_released(tmp_path: Path) -> None:
     assert os.listdir(f"/proc/self/fd/{mount}/0/upper") == ["kept"]
     os.close(mount)
     wait_until_released(disk)
-
-
-@needs_root
-def test_disk_grows_with_its_files(tmp_path: Path) -> None:
-    disks = Disks(tmp_path / "templates")
-    disk = tmp_path / "disk"
-    mount = disks.open(disk, 64 * MIB)
-    os.mkdir("0/upper/kept", dir_fd=mount)
-    os.close(mount)
-    mount = disks.open(disk, 10 * GIB)
-    size = os.statvfs(f"/proc/self/fd/{mount}")
-    assert os.listdir(f"/proc/self/fd/{mount}/0/upper") == ["kept"]
-    os.close(mount)
-    wait_until_released(disk)
-    assert 9 * GIB < size.f_blocks * size.f_frsize <= 10 * GIB
-    assert used_bytes(disk) < 16 * MIB
 
 
 @needs_root

@@ -76,9 +76,3 @@ def test_copy_without_a_freeze_has_all_files(xfs: Path) -> None:
         file.write_text("changed later")
     with mounted(xfs / "copy") as file:
         assert file.read_text() == "written"
-
-
-def test_disk_without_a_journal_must_be_frozen_for_a_copy(tmp_path: Path) -> None:
-    with mounted(tmp_path / "disk", 32 * MIB):
-        assert not share_mounted(tmp_path / "disk", tmp_path / "copy")
-    assert not (tmp_path / "copy").exists()

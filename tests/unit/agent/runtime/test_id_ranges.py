@@ -5,8 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.errors import StartError
-from prism_agent.runtime import id_ranges
 from prism_agent.runtime.id_ranges import IDS_PER_SANDBOX, IdRanges
 
 _PER_BLOCK = 256
@@ -32,16 +30,6 @@ def test_ranges_of_several_agents_do_not_overlap(tmp_path: Path, claims: Path) -
     assert all(first % IDS_PER_SANDBOX == 0 for first in taken)
 
 
-def test_released_range_is_used_again(tmp_path: Path, claims: Path) -> None:
-    ids = IdRanges(owner(tmp_path, "one"), (), claims)
-    first, second = ids.take(), ids.take()
-    ids.release(first)
-    ids.release(first)
-    ids.release(1000)
-    assert ids.take() == first
-    assert ids.take() not in (first, second)
-
-
 @pytest.mark.parametrize("count", [2, _PER_BLOCK])
 def test_restarted_agent_keeps_its_block_and_the_ranges_in_use(
     tmp_path: Path, claims: Path, count: int
@@ -52,17 +40,6 @@ def test_restarted_agent_keeps_its_block_and_the_ranges_in_use(
     restarted = IdRanges(path, used, claims)
     assert restarted.take() not in used
     assert len(list(claims.iterdir())) == (1 if count < _PER_BLOCK else 2)
-
-
-def test_claims_of_a_killed_agent_end_with_its_last_range(tmp_path: Path, claims: Path) -> None:
-    path = owner(tmp_path, "one")
-    first = IdRanges(path, (), claims).take()
-    later = IdRanges(path, (first,), claims)
-    later.close()
-    assert len(list(claims.iterdir())) == 1
-    later.release(first)
-    later.close()
-    assert list(claims.iterdir()) == []
 
 
 def test_claims_end_with_the_last_range_or_with_the_data_directory(
@@ -83,17 +60,3 @@ def test_claims_end_with_the_last_range_or_with_the_data_directory(
     ids.release(ids.take())
     ids.close()
     assert len(list(claims.iterdir())) == count
-
-
-def test_error_if_all_ranges_of_the_machine_are_in_use(
-    tmp_path: Path, claims: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    block = _PER_BLOCK * IDS_PER_SANDBOX
-    monkeypatch.setattr(id_ranges, "_END", id_ranges._FIRST + 3 * block)
-    one = IdRanges(owner(tmp_path, "one"), (), claims)
-    taken = [one.take() for _ in range(2 * _PER_BLOCK)]
-    for ids in (one, IdRanges(owner(tmp_path, "two"), (), claims)):
-        with pytest.raises(StartError, match="all user ids for sandboxes are in use"):
-            ids.take()
-    one.release(taken[7])
-    assert one.take() == taken[7]

@@ -5,7 +5,6 @@ import shutil
 import socket
 import subprocess
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,6 +15,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.runtime.rootfs.shared_volumes import SharedVolumes, open_directory
 from prism_agent.runtime.rootfs.volumes import Volumes
 from prism_agent.storage.directory import SharedDirectory
+from tests.integration.harness import wait_for
 
 _SERVER = "/usr/lib/openssh/sftp-server"
 #: Clients do not remember what they have seen, like those of NFS after a change of the directory.
@@ -77,8 +77,7 @@ def _use(node: Volumes, epoch: int) -> list[str]:
     finally:
         os.close(mounted)
     assert node.shared is not None
-    while not node.shared.release_unused():  # the kernel unmounts it in the background
-        time.sleep(0.01)
+    wait_for("the kernel unmounts it", node.shared.release_unused)
     return names
 
 

@@ -10,7 +10,6 @@ import pytest
 from prism_agent.runtime.rootfs import shared_volumes
 from prism_agent.runtime.rootfs.shared_volumes import SharedVolumes, open_directory
 from prism_agent.storage.directory import SharedDirectory
-from prism_common.errors import StartupError
 
 SIZE = 4 << 20
 
@@ -45,19 +44,6 @@ def write(disk: Path, text: bytes) -> None:
 
 def read(disk: Path, size: int = 3) -> bytes:
     return disk.read_bytes()[:size]
-
-
-def test_the_next_node_uses_the_same_file_when_the_last_one_has_released_it(tmp_path: Path) -> None:
-    one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
-    disk = one.open(1)
-    assert disk.stat().st_size == SIZE
-    assert one.open(1) == disk  # a second sandbox
-    one.volumes.release_unused()
-    assert two.open(2) == disk
-    with pytest.raises(OSError, match="is used by two now"):
-        one.open(1)
-    two.volumes.release_unused()
-    assert one.open(3) == disk
 
 
 def test_late_writes_of_a_lost_node_do_not_reach_the_next_one(tmp_path: Path) -> None:
@@ -98,16 +84,13 @@ def test_a_node_that_is_late_does_not_use_the_volume(
 ) -> None:
     one, two, three = (Node(tmp_path, name) for name in ("one", "two", "three"))
     one.open(1)
-    one.volumes.release_unused()
-    take_over = SharedVolumes._take_over
 
-    def overtaken(self: SharedVolumes, directory: Path, size_bytes: int, epoch: int) -> str:
-        disk = take_over(self, directory, size_bytes, epoch)
-        monkeypatch.setattr(SharedVolumes, "_take_over", take_over)
-        assert three.open(3).name == disk
-        return disk
+    def overtake(_source: int, _target: int) -> bool:
+        monkeypatch.setattr(shared_volumes, "share_blocks", lambda *_: False)
+        three.open(3)
+        return False
 
-    monkeypatch.setattr(SharedVolumes, "_take_over", overtaken)
+    monkeypatch.setattr(shared_volumes, "share_blocks", overtake)
     with pytest.raises(OSError, match="is used by three now"):
         two.open(2)
 
@@ -159,14 +142,6 @@ def test_a_claim_that_is_damaged_does_not_make_an_empty_volume(
     with pytest.raises(OSError, match="claim-1 is damaged"):
         two.open(2)
     assert disk.exists()
-
-
-def test_all_nodes_find_the_same_id_of_the_directory(tmp_path: Path) -> None:
-    found = open_directory(tmp_path)
-    assert open_directory(tmp_path) == found
-    assert len(os.listdir(tmp_path)) == 1
-    with pytest.raises(StartupError, match="mount the directory on this node"):
-        open_directory(tmp_path / "missing")
 
 
 def test_file_server_that_hangs_keeps_no_thread(

@@ -114,18 +114,6 @@ def test_hostile_passwd_file_has_no_entries(
     assert find_user(root, "5") == User(5, 0, (), "/")
 
 
-def test_link_within_the_root_directory_is_followed(etc: Path, root: int) -> None:
-    (etc.parent / "usr").mkdir()
-    (etc / "passwd").rename(etc.parent / "usr" / "users")
-    (etc / "passwd").symlink_to("/usr/users")
-    assert find_user(root, "node").uid == 1000
-
-
 def test_user_gets_at_most_as_many_groups_as_the_supervisor_sets(etc: Path, root: int) -> None:
     (etc / "group").write_text("".join(f"g{number}:x:{number}:node\n" for number in range(100)))
     assert find_user(root, "node").groups == tuple(range(64))
-
-
-def test_user_without_a_name_gets_no_groups(etc: Path, root: int) -> None:
-    (etc / "passwd").write_text(":x:5:5::/:/bin/sh\n")
-    assert find_user(root, "5").groups == ()

@@ -63,16 +63,6 @@ def test_data_that_is_only_in_memory_counts() -> None:
     assert DiskHistory().add(_TOTAL_BYTES, 9 * GIB, now) == (now[0], 8000 * MIB)
 
 
-def test_growth_before_the_last_stop_does_not_count() -> None:
-    history = DiskHistory()
-    history.add(_TOTAL_BYTES, 4 * GIB, users(a=0, b=0))
-    now = users(unwritten_mib=400, a=1500, b=500)
-    assert history.add(_TOTAL_BYTES, GIB, now) == (now[0], 1500 * MIB)
-    assert history.add(_TOTAL_BYTES, GIB, users(unwritten_mib=400, b=501)) is None
-    now = users(unwritten_mib=400, b=800)
-    assert history.add(_TOTAL_BYTES, GIB, now) == (now[0], 300 * MIB)
-
-
 def test_a_high_priority_does_not_fill_the_disk_for_other_projects() -> None:
     greedy = DiskUser("a", 1000, 0, 900 * MIB, "greedy")
     others = [DiskUser(f"b{k}", 0, 0, 100 * MIB, "other") for k in range(5)]

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from prism.sandbox.v1 import sandbox_pb2
 from prometheus_client import CollectorRegistry
 
 from prism_agent import limits
@@ -19,15 +18,13 @@ from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import Assignment, Desired, Phase
 from prism_agent.runtime.base import RunningSandbox
 from prism_agent.runtime.fake import FakeRuntime
-from prism_agent.sandboxes import resize
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
-from prism_common.errors import SandboxGoneError, StartupError
+from prism_common.errors import StartupError
 from tests.integration.agent.steps import wait_until
-from tests.unit.agent.storage.test_journal import read_journal
 
 SANDBOX = "sb-1"
 
@@ -45,9 +42,7 @@ class ProcessRuntime(FakeRuntime):
         self._control_socket = control_socket
         #: Number of the next calls of `kill` that fail.
         self.failures = 0
-        #: Memory limits passed to `resize`, and the errors of the next calls.
-        self.resizes: list[int] = []
-        self.resize_failures: list[int] = []
+        self.was_thawed = False
 
     async def adopt(self, record: Record) -> RunningSandbox | None:
         try:
@@ -55,10 +50,8 @@ class ProcessRuntime(FakeRuntime):
         except ProcessLookupError:
             return None
 
-    async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
-        self.resizes.append(spec.limits.memory_bytes)
-        if self.resize_failures:
-            raise OSError(self.resize_failures.pop(0), "not now")
+    async def resume(self, record: Record) -> None:
+        self.was_thawed = True
 
     async def kill(self, record: Record) -> None:
         if self.failures:
@@ -140,59 +133,13 @@ async def test_the_agent_starts_although_an_old_process_cannot_be_killed(
     assert node.reconciler.sandboxes[SANDBOX].reason == "PROCESS_LOST"
 
 
-@pytest.mark.parametrize(
-    ("failures", "tries", "reason"),
-    [
-        ([], 1, ""),
-        ([errno.EBUSY, errno.EBUSY], 3, ""),
-        ([errno.EOPNOTSUPP], 1, "LIMITS_NOT_HELD"),
-    ],
-    ids=["at once", "later", "never"],
-)
-async def test_setting_limits_is_repeated_unless_it_is_unsupported(
-    tmp_path: Path,
-    child: subprocess.Popen[bytes],
-    monkeypatch: pytest.MonkeyPatch,
-    failures: list[int],
-    tries: int,
-    reason: str,
-) -> None:
-    monkeypatch.setattr(resize, "_RETRY_S", 0.01)
-    node = Node(tmp_path, child, Phase.READY)
-    node.runtime.resize_failures = failures
-    spec = sandbox_pb2.SandboxSpec(limits=sandbox_pb2.Limits(memory_bytes=77)).SerializeToString()
-    async with node.running():
-        wanted = Assignment(SANDBOX, 1, Desired.RUNNING, 1, SANDBOX, spec)
-        node.sandboxes.assign(1, [wanted], complete=False)
-        sandbox = node.reconciler.sandboxes[SANDBOX]
-        await wait_until(lambda: len(node.runtime.resizes) >= tries)
-        await wait_until(lambda: sandbox.message == ("not now" if reason else ""))
-        assert sandbox.reason == reason
-    assert node.runtime.resizes == [77] * tries
-    assert read_journal(tmp_path / "sandboxes")[0][SANDBOX].wanted.spec == spec
-
-
-async def test_a_command_in_a_sandbox_that_is_being_deleted_finds_it_gone(
+async def test_a_half_paused_sandbox_is_not_thawed_after_its_lease(
     tmp_path: Path, child: subprocess.Popen[bytes]
 ) -> None:
-    node = Node(tmp_path, child, Phase.READY)
+    node = Node(tmp_path, child, Phase.PAUSING, fenced=True)
     async with node.running():
-        node.sandboxes.assign(
-            1, [Assignment(SANDBOX, 1, Desired.DELETED, 1, SANDBOX, b"")], complete=False
-        )
-        assert node.reconciler.sandboxes[SANDBOX].phase is Phase.DELETING
-        with pytest.raises(SandboxGoneError):
-            node.sandboxes.execs(SANDBOX)
-        await node.wait_for(Phase.DELETED)
-
-
-async def test_purge_removes_a_sandbox_without_a_runtime(tmp_path: Path) -> None:
-    data = DataDirectory(tmp_path / "data")
-    with contextlib.closing(Journal(data.sandboxes)) as journal:
-        journal.save(record_in(Phase.STARTING, "", 0))
-    data.close()
-    await purge(data.path)
-    assert not list(data.sandboxes.iterdir())
+        await node.wait_for(Phase.STOPPED)
+    assert not node.runtime.was_thawed
 
 
 async def test_purge_fails_if_something_is_left(

@@ -62,7 +62,7 @@ async def test_programs_are_killed_if_the_supervisor_does_not_answer(
     assert kills.call_args.args[0].pid == child.pid
 
 
-async def test_supervisor_need_not_answer_while_the_sandbox_is_frozen(
+async def test_supervisor_need_not_answer_while_its_disk_is_copied(
     tmp_path: Path,
     child: subprocess.Popen[bytes],
     supervisor: Supervisor,
@@ -73,15 +73,15 @@ async def test_supervisor_need_not_answer_while_the_sandbox_is_frozen(
     async with node.running():
         execs = node.sandboxes.execs(SANDBOX)
         await execs.connect(supervisor.running, None)
-        freeze_lock = node.sandboxes._state.handles[SANDBOX].freeze_lock
-        async with freeze_lock:
-            supervisor.answers = False
-            # A start has the same time limit, and needs more than this on a busy machine.
-            exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["bomb"], detach=True))
+        exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["bomb"], detach=True))
+        (tmp_path / "sandboxes" / SANDBOX / "disk").touch()
+        async with node.sandboxes.hold_disk(SANDBOX):
             with monkeypatch.context() as short:
                 short.setattr(limits, "SUPERVISOR_TIMEOUT_S", 0.01)
+                supervisor.answers = False
                 execs.signal(exec_, signal.SIGKILL)
-                await wait_until(lambda: bool(freeze_lock._waiters))
+                await supervisor.until(lambda: supervisor.asked >= 1)
+                await asyncio.sleep(0.1)  # the length of the copy
             supervisor.answers = True
         await supervisor.until(lambda: supervisor.asked >= 3)
     assert not kills.called

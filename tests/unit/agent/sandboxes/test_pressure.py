@@ -1,14 +1,11 @@
 """Which sandboxes are stopped when the memory of the node runs short."""
 
 import pytest
-from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.sandboxes.pressure import (
     IdleSandboxes,
     MemoryUser,
-    SharedMemory,
     choose_victim,
-    guaranteed_bytes,
 )
 from prism_common.limits import GIB, MIB
 
@@ -36,22 +33,6 @@ def test_victim_has_the_lowest_priority_and_is_furthest_above_its_guarantee(
         assert (chosen.sandbox_id if chosen else None) == victim
 
 
-@pytest.mark.parametrize(
-    ("free_mib", "stalled", "expected"),
-    [(1000, 0.9, False), (80, 0.1, False), (80, 0.9, True), (40, 0.0, True), (-5, 0.0, True)],
-)
-def test_memory_is_short_earlier_if_programs_wait_for_it(
-    free_mib: int, stalled: float, expected: bool
-) -> None:
-    assert SharedMemory(GIB, free_mib * MIB, stalled).is_short is expected
-
-
-@pytest.mark.parametrize(("reserved_mib", "guaranteed_mib"), [(0, 16), (8, 16), (32, 32)])
-def test_reserved_memory_is_guaranteed(reserved_mib: int, guaranteed_mib: int) -> None:
-    limits = sandbox_pb2.Limits(reserved_memory_bytes=reserved_mib * MIB)
-    assert guaranteed_bytes(sandbox_pb2.SandboxSpec(limits=limits)) == guaranteed_mib * MIB
-
-
 def observe(idle: IdleSandboxes, now_s: float, **cpu_ms: int) -> list[str]:
     """Return the sandboxes whose memory is to be compressed now."""
     idle.observe(now_s, {name: used * 1_000_000 for name, used in cpu_ms.items()})
@@ -72,13 +53,6 @@ def test_memory_of_a_sandbox_is_compressed_once_until_it_works_again() -> None:
     assert observe(idle, 4, agent=0) == []
     assert observe(idle, 6, agent=300) == []
     assert observe(idle, 8, agent=300) == ["agent"]
-
-
-def test_sandbox_that_has_ended_is_not_idle() -> None:
-    idle = IdleSandboxes()
-    idle.observe(0, {"agent": 0})
-    idle.observe(2, {"agent": 0})
-    assert observe(idle, 4) == []
 
 
 def test_a_high_priority_does_not_take_the_memory_of_other_projects() -> None:

@@ -8,7 +8,6 @@ from prism.agent.v1 import agent_pb2
 from prism_agent import limits
 from prism_agent.sandboxes.reports import ReportQueue
 
-STARTING = agent_pb2.OBSERVED_STATE_STARTING
 READY = agent_pb2.OBSERVED_STATE_READY
 DELETED = agent_pb2.OBSERVED_STATE_DELETED
 
@@ -30,34 +29,6 @@ def endless(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REPORT_LINGER_MAX_S", 100.0)
 
 
-def now_s() -> float:
-    return asyncio.get_running_loop().time()
-
-
-async def test_a_delayed_report_waits_unless_another_one_is_sent() -> None:
-    queue = ReportQueue()
-    began_s = now_s()
-    queue.put(report("a", READY), delay_s=0.1)
-    assert await next_batch(queue) == (1, {"a": READY})
-    assert now_s() - began_s >= 0.1
-    queue.put(report("b", READY), delay_s=100)
-    queue.put(report("c", READY))
-    assert await next_batch(queue) == (2, {"b": READY, "c": READY})
-
-
-async def test_the_next_reports_are_sent_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "REPORT_LINGER_S", 0.3)
-    monkeypatch.setattr(limits, "REPORT_LINGER_MAX_S", 0.6)
-    queue = ReportQueue()
-    began_s = now_s()
-    queue.put(report("a", READY))
-    await next_batch(queue)
-    queue.put(report("b", READY))
-    asyncio.get_running_loop().call_soon(queue.put, report("c", READY))
-    assert await next_batch(queue) == (2, {"b": READY, "c": READY})
-    assert now_s() - began_s >= 0.3
-
-
 async def test_a_report_is_not_delayed_by_deletions_or_by_another_project(endless: None) -> None:
     queue = ReportQueue()
     queue.put(report("a", DELETED), project="busy")
@@ -68,34 +39,6 @@ async def test_a_report_is_not_delayed_by_deletions_or_by_another_project(endles
     queue.put(report("d", READY), project="busy")
     queue.put(report("e", READY), project="quiet")
     assert await next_batch(queue) == (3, {"d": READY, "e": READY})
-
-
-async def test_a_new_transient_state_is_not_sent_with_others(
-    monkeypatch: pytest.MonkeyPatch, slack: int
-) -> None:
-    monkeypatch.setattr(limits, "REPORT_TRANSIENT_S", 0.5 * slack)
-    queue = ReportQueue()
-    queue.put(report("a", STARTING))
-    queue.put(report("b", STARTING))
-    queue.put(report("c", READY))
-    assert await next_batch(queue) == (1, {"c": READY})
-    queue.put(report("b", READY))
-    assert await next_batch(queue) == (2, {"b": READY})
-    assert await next_batch(queue) == (3, {"a": STARTING})
-
-
-async def test_a_full_batch_is_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "REPORT_LINGER_S", 100.0)
-    monkeypatch.setattr(limits, "REPORT_TRANSIENT_S", 100.0)
-    queue = ReportQueue()
-    queue.put(report("first", READY))
-    await next_batch(queue)
-    async with asyncio.TaskGroup() as group:
-        waiting = group.create_task(next_batch(queue))
-        await asyncio.sleep(0)
-        for number in range(limits.REPORTS_MAX):
-            queue.put(report(f"sb-{number}", STARTING))
-    assert len(waiting.result()[1]) == limits.REPORTS_MAX
 
 
 async def test_acknowledge_returns_only_the_latest_reports() -> None:

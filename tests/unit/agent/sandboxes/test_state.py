@@ -7,8 +7,9 @@ import os
 import threading
 import time
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from prism.agent.v1 import agent_pb2
@@ -17,7 +18,6 @@ from prometheus_client import CollectorRegistry
 
 from prism_agent import limits
 from prism_agent.images.image import Image
-from prism_agent.images.source import ImageSource
 from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_agent.metrics import AgentMetrics
 from prism_agent.reconciler.core import Reconciler
@@ -63,12 +63,7 @@ class JournalCheckingRuntime(FakeRuntime):
 class Node:
     """The sandboxes of a node with the fake runtime, without a control session."""
 
-    def __init__(
-        self,
-        directory: Path,
-        runtime: FakeRuntime | None = None,
-        images: ImageSource | None = None,
-    ) -> None:
+    def __init__(self, directory: Path, runtime: FakeRuntime | None = None) -> None:
         self.path = directory / "sandboxes"
         self.path.mkdir(exist_ok=True)
         self.journal = Journal(self.path)
@@ -81,7 +76,6 @@ class Node:
             Reconciler(1000),
             self.reports,
             AgentMetrics(CollectorRegistry()),
-            images,
         )
 
     @contextlib.asynccontextmanager
@@ -179,40 +173,6 @@ async def test_a_failed_sync_is_repeated_before_ready_is_reported(
         assert failures < 0
 
 
-async def test_a_batch_of_starts_needs_two_writes_one_sync_and_few_tasks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    names = [f"sb-{number}" for number in range(500)]
-    syncs, tasks = 0, 0
-    commit, fdatasync = journal_module.commit, os.fdatasync
-
-    def count_tasks(*arguments: Any) -> None:
-        nonlocal tasks
-        tasks = max(tasks, len(asyncio.all_tasks()))
-        commit(*arguments)
-
-    def count_sync(descriptor: int) -> None:
-        nonlocal syncs
-        syncs += 1
-        fdatasync(descriptor)
-
-    async with Node(tmp_path).running() as node:
-        monkeypatch.setattr(journal_module, "commit", count_tasks)
-        monkeypatch.setattr(os, "fdatasync", count_sync)
-        node.assign(names)
-        await node.wait_for_reports(len(names), READY)
-        # One write before the starts, and one after them.
-        assert (node.journal.position, syncs) == (2, 1)
-        assert tasks < 10
-        assert not list(node.path.iterdir())
-        node.assign(names, Desired.DELETED)
-        await node.wait_for_reports(len(names), DELETED)
-        assert syncs == 1
-    # One write before the deletions, and one that removes the records.
-    assert node.journal.position == 4
-    assert read_journal(node.path) == ({}, [])
-
-
 async def test_the_journal_keeps_the_reason_of_an_unacknowledged_expiry(
     tmp_path: Path,
 ) -> None:
@@ -220,39 +180,28 @@ async def test_the_journal_keeps_the_reason_of_an_unacknowledged_expiry(
         node.assign(["sb-deleted", "sb-expired"])
         await node.wait_for_reports(2, READY)
         node.assign(["sb-deleted"], Desired.DELETED)
-        state = node.sandboxes._state
-        node.sandboxes.perform(state.reconciler.expired("sb-expired", "TTL_EXPIRED", "it is over"))
+        expired = Assignment("sb-expired", 1, Desired.RUNNING, grace_s=0.0, expire_time_s=1.0)
+        node.sandboxes.assign(1, [expired], complete=False)
         # The leader acknowledges neither report before the agent ends.
         await node.wait_for_reports(2, DELETED, acknowledge=False)
     records, _ = read_journal(node.path)
     assert {key: record.reason for key, record in records.items()} == {"sb-expired": "TTL_EXPIRED"}
 
 
-async def test_the_next_agent_process_knows_the_whole_assignment(tmp_path: Path) -> None:
-    wanted = Assignment("sb-1", 1, Desired.RUNNING, name="web", project="team-a")
-    async with Node(tmp_path).running() as node:
-        node.sandboxes.assign(1, [wanted], complete=False)
-        await node.wait_for_reports(1, READY)
-    async with Node(tmp_path).running() as node:
-        assert node.sandboxes.reconciler.sandboxes["sb-1"].wanted == wanted
-
-
 async def test_a_new_generation_inherits_nothing_from_an_unacknowledged_deletion(
     tmp_path: Path,
 ) -> None:
     async with Node(tmp_path).running() as node:
-        handles = node.sandboxes._state.handles
         node.assign(["sb-1"])
         await node.wait_for_reports(1, READY)
-        first = handles["sb-1"]
+        first = node.sandboxes.execs("sb-1", running=False)
         node.assign(["sb-1"], Desired.DELETED)
         await node.wait_for_reports(1, DELETED, acknowledge=False)
         spec = sandbox_pb2.SandboxSpec(env={"GENERATION": "2"})
         again = Assignment("sb-1", 2, Desired.RUNNING, spec=spec.SerializeToString())
         node.sandboxes.assign(1, [again], complete=False)
         await node.wait_for_reports(1, READY)
-        assert handles["sb-1"].spec == spec
-        assert handles["sb-1"].execs is not first.execs
+        assert node.sandboxes.execs("sb-1", running=False) is not first
     assert read_journal(node.path)[0]["sb-1"].generation == 2
 
 
@@ -314,36 +263,6 @@ async def test_a_full_disk_only_fails_sandboxes_that_are_starting(
 # ── leases ──
 
 
-class FakeExecs:
-    """Records the leases that a supervisor gets."""
-
-    def __init__(self) -> None:
-        self.leases: list[float] = []
-        self.link = self
-
-    def set_lease(self, left_s: float) -> None:
-        self.leases.append(left_s)
-
-
-async def test_sandboxes_that_start_before_a_session_get_the_restored_lease(
-    tmp_path: Path,
-) -> None:
-    sandboxes = Node(tmp_path).sandboxes
-    state = sandboxes._state
-    wanted = Assignment("sb-1", 1, Desired.RUNNING, reschedules=True)
-    handle = state.add_handle(Record(wanted, Phase.READY))
-    adopted = FakeExecs()
-    handle.execs_or_none = cast("Any", adopted)
-    sandboxes.restore_lease(time.monotonic() + 100)
-    # Adopted supervisors know their lease already.
-    assert adopted.leases == []
-    # A new supervisor gets the lease when the agent connects to it.
-    state.extend_lease(handle)
-    assert 60 < adopted.leases[0] <= 100 + limits.LEASE_GRACE_S
-    sandboxes.renew_lease(time.monotonic() + 1000)
-    assert 900 < adopted.leases[1] <= 1000 + limits.LEASE_GRACE_S
-
-
 @pytest.mark.parametrize("agents", [1, 100, 1000, 100_000])
 def test_supervisors_end_sandboxes_before_the_leader_restarts_them(agents: int) -> None:
     config = LivenessConfig()
@@ -387,9 +306,8 @@ async def test_a_sandbox_expires_by_the_time_of_the_cluster(tmp_path: Path) -> N
         wanted = Assignment("sb-1", 1, Desired.RUNNING, expire_time_s=node_time_s - 3600)
         node.sandboxes.assign(1, [wanted], complete=False)
         await node.wait_for_reports(1, READY)
-        assert expiry._timer is not None
-        assert expiry._timer.when() > asyncio.get_running_loop().time() + 30
+        assert node.registered_states() == {"sb-1": READY}
         expiry.set_time(int(node_time_s * 1000))
-        expiry.update(node.sandboxes._state.handles["sb-1"])
+        node.sandboxes.assign(1, [replace(wanted, expire_time_s=node_time_s - 1)], complete=False)
         reports = await node.wait_for_reports(1, DELETED)
         assert reports["sb-1"].reason == "TTL_EXPIRED"

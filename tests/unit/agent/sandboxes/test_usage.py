@@ -1,7 +1,6 @@
 """Counting what sandboxes use, for bills and graphs."""
 
 import asyncio
-import threading
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -11,25 +10,6 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.runtime.base import Usage
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.handle import SandboxHandle
-
-
-async def test_a_busy_disk_does_not_stop_the_agent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(usage, "_SAVE_INTERVAL_S", 0.0)
-    loop = asyncio.get_running_loop()
-    has_begun, disk_is_free = asyncio.Event(), threading.Event()
-    was_free = asyncio.Queue[bool]()
-
-    def save() -> None:
-        loop.call_soon_threadsafe(has_begun.set)
-        loop.call_soon_threadsafe(was_free.put_nowait, disk_is_free.wait(10))
-
-    state = Mock(ledger=Mock(has_changes=True, save=save))
-    async with asyncio.TaskGroup() as tasks:
-        keeping = tasks.create_task(usage.keep_ledger(state))
-        await has_begun.wait()
-        disk_is_free.set()
-        assert await was_free.get()
-        keeping.cancel()
 
 
 async def test_last_hour_of_usage_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:

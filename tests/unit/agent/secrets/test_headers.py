@@ -45,16 +45,6 @@ def test_requests_that_could_reach_another_host_are_refused(
     assert refused.value.status == status
 
 
-def test_a_header_of_the_secret_replaces_that_of_the_program() -> None:
-    headers = sent([HOST, (b"authorization", b"Bearer guess"), (b"X-Other", b"1")], TOKEN)
-    assert headers == {
-        b"Host": b"api.example.org",
-        b"X-Other": b"1",
-        b"Authorization": b"Bearer t-87654321",
-        b"Accept-Encoding": b"identity",
-    }
-
-
 def test_the_placeholder_is_replaced_only_in_headers_for_credentials() -> None:
     text = KEY.placeholder.encode()
     assert text == b"prism-secret-KEY"

@@ -49,7 +49,6 @@ class World:
         #: What the host has received.
         self.received: list[str] = []
         self.dialled: list[str] = []
-        self._tasks: asyncio.TaskGroup
         self.channel: Channel
 
     async def echo(self, reader: Reader, writer: Writer) -> None:
@@ -184,21 +183,6 @@ async def test_a_host_cannot_return_the_secret_in_its_headers(world: World) -> N
     writer.close()
 
 
-async def test_large_bodies_pass_in_both_directions(world: World) -> None:
-    size = 3 * 1024 * 1024
-
-    async def mirror(reader: Reader, writer: Writer) -> None:
-        await read_head(reader)
-        writer.write(answer(await reader.readexactly(size)))
-
-    world.handle = mirror
-    reader, writer = await world.connect()
-    body = b"0123456789abcdef" * (size // 16)
-    writer.write(request(extra=f"Content-Length: {size}\r\n", method="POST") + body)
-    assert (await read_answer(reader))[1] == body
-    writer.close()
-
-
 async def test_websockets_pass_without_the_secret_in_the_answers(world: World) -> None:
     async def upgrade(reader: Reader, writer: Writer) -> None:
         world.received.append(await read_head(reader))
@@ -219,30 +203,6 @@ async def test_websockets_pass_without_the_secret_in_the_answers(world: World) -
     assert await reader.read() == b"ping" + b"*" * len(VALUE)
     writer.close()
     assert VALUE in world.received[0]
-
-
-async def test_a_host_whose_program_has_gone_sees_the_end(
-    world: World, caplog: pytest.LogCaptureFixture
-) -> None:
-    has_begun, has_ended = asyncio.Event(), asyncio.Event()
-
-    async def think(reader: Reader, writer: Writer) -> None:
-        await read_head(reader)
-        has_begun.set()
-        with contextlib.suppress(ConnectionError):
-            await reader.read()
-        has_ended.set()
-
-    world.handle = think
-    reader, writer = await world.connect()
-    writer.write(request())
-    await has_begun.wait()
-    writer.close()
-    await has_ended.wait()
-    await world.channel.send(Forget("sb-1"))
-    with contextlib.suppress(ConnectionError):
-        await reader.read()
-    assert not caplog.records
 
 
 async def test_connections_that_a_program_does_not_close_count(

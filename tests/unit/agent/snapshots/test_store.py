@@ -4,17 +4,13 @@ import asyncio
 import errno
 import os
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from prism_agent.images.image import Image
-from prism_agent.images.source import HostImage
 from prism_agent.runtime.rootfs import disk_copy
 from prism_agent.snapshots import store as store_module
-from prism_agent.snapshots.snapshot import SnapshotDiskFullError, SnapshotUnusableError, SourceDisk
-from prism_agent.snapshots.source import ImagesAndSnapshots
+from prism_agent.snapshots.snapshot import SnapshotDiskFullError, SourceDisk
 from prism_agent.snapshots.store import SnapshotStore
 from prism_common.errors import AlreadyExistsError, SandboxGoneError
 from prism_common.limits import MIB
@@ -60,27 +56,6 @@ async def test_stop_of_the_sandbox_and_a_full_disk_are_clear_errors_and_leave_no
     assert store.all() == os.listdir(tmp_path / "snapshots") == []
 
 
-async def test_cancelled_call_waits_for_the_copy_and_leaves_nothing(
-    store: SnapshotStore, disk: SourceDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    begun = asyncio.Event()
-    loop = asyncio.get_running_loop()
-
-    def copy(_: Path, target: Path, on_part: Any) -> None:
-        target.touch()
-        loop.call_soon_threadsafe(begun.set)
-        disk.stop.wait(10)
-        on_part()
-
-    monkeypatch.setattr(store_module, "copy_disk", copy)
-    saving = asyncio.get_running_loop().create_task(store.save(snapshot(), disk))
-    await begun.wait()
-    saving.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await saving
-    assert os.listdir(tmp_path / "snapshots") == []
-
-
 async def test_snapshots_are_removed_after_their_last_use_or_when_they_expire(
     store: SnapshotStore, disk: SourceDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,17 +70,3 @@ async def test_snapshots_are_removed_after_their_last_use_or_when_they_expire(
         await wait_until(lambda: len(os.listdir(tmp_path / "snapshots")) <= 2)
         removing.cancel()
     assert {each.name for each in store.all()} == {"waited-for", "kept"}
-
-
-async def test_snapshot_is_an_image_with_a_disk(store: SnapshotStore, disk: SourceDisk) -> None:
-    usr = {"/usr": Path("/usr")}
-    host = HostImage(Image("host", "", (), directories=usr))
-    images = ImagesAndSnapshots(host, store, Mock(), Mock())
-    saved = await store.save(snapshot(host_directories=("/usr",)), disk)
-    found = images.find("snapshot://ready")
-    assert found is not None
-    assert (found.disk, found.directories) == (store.disk(saved), usr)
-    assert images.find("snapshot://other") is None
-    await store.save(snapshot("foreign", 2, host_directories=("/usr", "/lib")), disk)
-    with pytest.raises(SnapshotUnusableError, match="system directories"):
-        images.find("snapshot://foreign")

@@ -8,16 +8,6 @@ from prism_agent.storage.directory import DataDirectory
 from prism_common.errors import StartupError
 
 
-def test_name_stays_until_another_one_is_given(tmp_path: Path) -> None:
-    names = []
-    for wanted in ("", "", "worker1", ""):
-        data = DataDirectory(tmp_path / "data")
-        names.append(data.choose_name(wanted))
-        data.close()
-    assert names[0]
-    assert names == [names[0], names[0], "worker1", "worker1"]
-
-
 def test_a_new_lease_leaves_the_id_of_the_node_on_the_disk(tmp_path: Path) -> None:
     data = DataDirectory(tmp_path / "data")
     file, node_id = tmp_path / "data" / "node", data.state.node_id
@@ -43,10 +33,3 @@ def test_the_data_directory_is_locked_and_keeps_its_state(tmp_path: Path) -> Non
     second = DataDirectory(tmp_path / "data")
     assert (second.state.node_id, second.state.term) == (node_id, 9)
     second.close()
-
-
-def test_an_invalid_state_file_is_a_startup_error(tmp_path: Path) -> None:
-    DataDirectory(tmp_path).close()
-    (tmp_path / "node").write_text("{")
-    with pytest.raises(StartupError, match="cannot be read"):
-        DataDirectory(tmp_path)

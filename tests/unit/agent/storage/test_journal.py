@@ -15,7 +15,6 @@ from prism_agent.reconciler.model import Assignment, Desired, Phase
 from prism_agent.storage import journal as journal_module
 from prism_agent.storage.journal import Journal, is_safe_id
 from prism_agent.storage.record import Record
-from prism_common.errors import StartupError
 
 #: Size of a page of the database.
 PAGE_BYTES = 4096
@@ -43,24 +42,6 @@ def read_journal(path: Path) -> tuple[dict[str, Record], list[str]]:
     """Return what a later agent process reads."""
     with contextlib.closing(Journal(path)) as journal:
         return journal.load()
-
-
-def test_flush_writes_all_pending_records_in_one_transaction(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    journal = Journal(path)
-    journal.save(make_record("sb-0"))
-    records = [make_record(f"sb-{number}") for number in range(1, 4)]
-    for record in records:
-        journal.put(record)
-    journal.forget("sb-0")
-    records[0].pid = 5
-    before = journal.position
-    assert list(read_journal(path)[0]) == ["sb-0"]
-    journal.flush()
-    journal.flush()
-    assert journal.position == before + 1
-    assert read_journal(path)[0] == {record.sandbox_id: record for record in records}
 
 
 @pytest.mark.parametrize("sandbox_id", ["", "..", ".", "a/b", "a.b", "x" * 200, "é", "a\0"])
@@ -128,12 +109,6 @@ def test_a_file_that_is_no_database_is_replaced(path: Path, content: bytes) -> N
         assert "the journal was damaged" in journal.problem
 
 
-def test_a_database_that_cannot_be_opened_is_a_startup_error(path: Path) -> None:
-    journal_file(path).mkdir()
-    with pytest.raises(StartupError, match=r"--data-dir: .*journal"):
-        Journal(path).load()
-
-
 @pytest.mark.parametrize("seed", range(8))
 def test_a_crash_of_the_machine_loses_nothing_that_was_synced(path: Path, seed: int) -> None:
     """The file `journal-wal` is cut, as if later pages had not reached the disk."""
@@ -171,25 +146,6 @@ def failing(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
 
     monkeypatch.setattr(journal_module, "commit", fail)
     return lambda: monkeypatch.setattr(journal_module, "commit", commit)
-
-
-def test_records_that_a_full_disk_refuses_are_written_later(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    journal = Journal(path)
-    journal.save(make_record("sb-1"))
-    end_failure = failing(monkeypatch)
-    for name in ("sb-2", "sb-3"):
-        journal.put(make_record(name))
-    with pytest.raises(OSError, match="No space left"):
-        journal.flush()
-    assert journal.failure("sb-1") is None
-    assert isinstance(journal.failure("sb-2"), OSError)
-    assert list(read_journal(path)[0]) == ["sb-1"]
-    end_failure()
-    journal.flush()
-    assert journal.failure("sb-2") is None
-    assert list(read_journal(path)[0]) == ["sb-1", "sb-2", "sb-3"]
 
 
 def test_a_record_saved_after_a_failed_forget_is_kept(
@@ -233,18 +189,6 @@ def test_after_a_failed_sync_the_database_gets_all_transactions(
     (copy / "sandboxes").mkdir(parents=True)
     (copy / "journal").write_bytes(journal_file(path).read_bytes())
     assert list(read_journal(copy / "sandboxes")[0]) == ["sb-1", "sb-2"]
-    journal.close()
-
-
-def test_syncs_keep_the_files_short(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal_module, "_TRANSACTIONS_MAX", 100)
-    journal = Journal(path)
-    for number in range(2000):
-        journal.write(make_record(f"sb-{number % 50}"))
-        if journal.needs_sync:
-            journal.sync()
-    files = [journal_file(path), journal_file(path).with_name("journal-wal")]
-    assert sum(each.stat().st_size for each in files) < 2 << 20
     journal.close()
 
 

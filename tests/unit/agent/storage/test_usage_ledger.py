@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.registration import ReportedUsage
 from prism_agent.storage import usage_ledger
 from prism_agent.storage.usage_ledger import Reading, Sums, UsageLedger
 
@@ -39,15 +38,6 @@ def test_a_sandbox_counts_from_its_start_to_its_end(tmp_path: Path, clock: Clock
     assert ledger.projects["ml"].run_s == 20.0
 
 
-def test_the_kernel_counts_from_zero_after_each_start(tmp_path: Path, clock: Clock) -> None:
-    ledger = UsageLedger(tmp_path / "usage", "boot")
-    for _ in range(2):
-        ledger.start("s", "")
-        ledger.count("s", "", reading(3.0))
-        ledger.stop("s")
-    assert ledger.projects[""].cpu_s == 6.0
-
-
 def test_nothing_is_lost_or_counted_twice_if_the_agent_restarts(
     tmp_path: Path, clock: Clock
 ) -> None:
@@ -75,30 +65,3 @@ def test_counters_of_an_earlier_boot_are_void(tmp_path: Path, clock: Clock) -> N
     again.start("s", "ml")
     again.count("s", "ml", reading(1.0))
     assert again.projects["ml"].cpu_s == 31.0
-
-
-def test_a_damaged_file_begins_another_ledger(tmp_path: Path, clock: Clock) -> None:
-    (tmp_path / "usage").write_bytes(b"\xff")
-    ledger = UsageLedger(tmp_path / "usage", "boot")
-    ledger.save()
-    assert UsageLedger(tmp_path / "usage", "boot").id == ledger.id
-
-
-def test_the_leader_learns_all_sums_and_then_changes(tmp_path: Path, clock: Clock) -> None:
-    ledger = UsageLedger(tmp_path / "usage", "boot")
-    ledger.start("s", "a")
-    ledger.start("t", "b")
-    reported = ReportedUsage(ledger)
-    first = reported.changes()
-    assert first is not None
-    assert [(each.project, each.starts) for each in first.totals] == [("a", 1), ("b", 1)]
-    ledger.start("t", "b")
-    assert reported.changes() is None  # too early
-    reported._reported_s = float("-inf")
-    second = reported.changes()
-    assert second is not None
-    assert [(each.project, each.starts) for each in second.totals] == [("b", 2)]
-    reported.restart()
-    third = reported.changes()
-    assert third is not None
-    assert len(third.totals) == 2

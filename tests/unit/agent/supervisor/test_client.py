@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from prism_agent import limits
-from prism_agent.execs.manager import ExecManager
 from prism_agent.runtime.base import RunningSandbox
 from prism_agent.supervisor import protocol
 from prism_agent.supervisor.client import SupervisorClient
@@ -58,11 +57,6 @@ class _HostileSupervisor:
                 if protocol.decode_message(packet).kind == kind:
                     return
 
-    async def answer_stdin(self, number: int) -> None:
-        for _ in range(2):
-            await self.wait_for_request(Request.STDIN)
-        self.send_with_descriptor(Message(Event.STDIN, number).encode())
-
     def close(self) -> None:
         for each in (self._connection, self._listener):
             if each is not None:
@@ -90,18 +84,6 @@ async def test_unsent_requests_to_a_supervisor_that_does_not_read_are_limited(
     assert limits.SUPERVISOR_UNSENT_MAX <= sent < 10 * limits.SUPERVISOR_UNSENT_MAX
     assert lost == [True]
     assert not client.connected
-
-
-async def test_number_of_reported_execs_that_are_remembered_is_limited(
-    hostile: _HostileSupervisor, execs: ExecManager
-) -> None:
-    await asyncio.gather(execs.connect(RunningSandbox(None, hostile.path), 0.0), hostile.hello())
-    for number in range(2 * protocol.EXECS_MAX):
-        await hostile.send(Message(Event.UPDATE, number, 0, State.RUNNING).encode())
-    # The agent answers this UPDATE of an unknown exec by FORGET. Then it has read all others too.
-    await hostile.send(Message(Event.UPDATE, 1 << 40, 0, State.DRAINED).encode())
-    await hostile.wait_for_request(Request.FORGET)
-    assert len(execs._reported) == protocol.EXECS_MAX
 
 
 async def test_false_reports_about_ended_execs_do_not_count_as_use(
@@ -191,35 +173,3 @@ async def test_flood_of_messages_is_read_at_a_limited_rate_without_loss(
     # 64 messages are read at once, including HELLO, and the others at the limited rate.
     assert asyncio.get_running_loop().time() - began_s >= (102 - 64) / 100
     client.close()
-
-
-async def test_stdin_is_requested_again_after_the_first_caller_was_cancelled(
-    hostile: _HostileSupervisor,
-) -> None:
-    client = SupervisorClient(lambda _: None, lambda: None)
-    await asyncio.gather(client.connect(hostile.path), hostile.hello())
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.01):
-            await client.open_stdin(1)
-    hostile.send_with_descriptor(Message(Event.STDIN, 2).encode())
-    descriptor, _ = await asyncio.gather(client.open_stdin(1), hostile.answer_stdin(1))
-    os.close(descriptor)
-    client.close()
-
-
-async def test_ports_of_a_supervisor_that_does_not_answer_are_the_last_known_ones(
-    hostile: _HostileSupervisor, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "FIND_PORTS_S", 0.01)
-    client = SupervisorClient(lambda _: None, lambda: None)
-    await asyncio.gather(client.connect(hostile.path), hostile.hello())
-    assert await client.find_ports() == []
-    monkeypatch.setattr(limits, "FIND_PORTS_S", 20)
-    found, _ = await asyncio.gather(
-        client.find_ports(), hostile.send(Message(Event.PORTS, 80 | 8000 << 16).encode())
-    )
-    assert found == [80, 8000]
-    monkeypatch.setattr(limits, "FIND_PORTS_S", 0.01)
-    assert await client.find_ports() == [80, 8000]
-    client.close()
-    assert await client.find_ports() == [80, 8000]

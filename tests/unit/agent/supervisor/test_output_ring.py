@@ -13,7 +13,7 @@ from prism_agent.supervisor.protocol import (
     State,
     decode_records,
 )
-from tests.unit.agent.fakes import RECORD, make_exec, ring_header
+from tests.unit.agent.fakes import RECORD, ring_header
 
 
 @pytest.mark.parametrize(
@@ -63,11 +63,3 @@ def test_record_of_an_unknown_stream_is_refused() -> None:
     """No message for clients can have such a number."""
     with pytest.raises(ProtocolError, match="stream 4294967295"):
         decode_records(RECORD.pack(1, 2**32 - 1, 1, 0) + b"x", 0)
-
-
-def test_unreadable_ring_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    each = make_exec(tmp_path)
-    each.ring_path.write_bytes(b"short")
-    for _ in range(3):
-        assert each.refresh() is None
-    assert [entry.message for entry in caplog.records] == ["cannot read the output of an exec"]

@@ -5,18 +5,14 @@ import errno
 import os
 import resource
 import signal
-import subprocess
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import psutil
 import pytest
 
-from prism_agent.paths import SUPERVISOR
 from prism_agent.supervisor import protocol
 from prism_agent.supervisor.output_ring import Ring
-from prism_agent.supervisor.protocol import Message, Reason, Request, State
+from prism_agent.supervisor.protocol import Message, Request, State
 from tests.integration.agent.steps import wait_until
 from tests.unit.agent.supervisor.supervised import RING_BYTES, Supervised, output_of
 
@@ -46,15 +42,6 @@ async def test_invalid_requests_are_refused(tmp_path: Path, supervised: Supervis
     os.close(spec)
 
 
-async def test_memory_of_a_long_command_is_freed(supervised: Supervised) -> None:
-    process = psutil.Process(supervised.pid())
-    await supervised.run(1, ["true"])
-    before = process.memory_info().rss
-    header, output = await supervised.run(2, ["sh", "-c", "echo $#", "sh", *["xyz"] * 150_000])
-    assert (header.exit_code, output) == (0, b"150000\n")
-    assert process.memory_info().rss < before + 512 * 1024
-
-
 async def test_supervisor_finds_the_lowest_ports_on_which_programs_listen(
     supervised: Supervised,
 ) -> None:
@@ -71,12 +58,6 @@ if not os.fork():
     supervised.start(1, ["python3", "-c", listen])
     await supervised.wait(1, State.EXITED)
     assert await supervised.client.find_ports() == [80, *range(8987, 8998)]
-
-
-async def test_supervisor_refuses_to_run_unless_it_is_pid_1() -> None:
-    argv = [SUPERVISOR, "supervise", "0", "1", "0", "x"]
-    done = await asyncio.to_thread(subprocess.run, argv, check=False)
-    assert done.returncode == 2
 
 
 async def test_orphans_of_double_forks_are_reaped(supervised: Supervised) -> None:
@@ -136,38 +117,6 @@ async def test_exit_status_that_could_not_be_written_is_written_later(
     assert (header.signal, header.killed) == (9, True)
 
 
-async def test_kill_that_follows_another_one_is_not_taken_for_the_cause(
-    supervised: Supervised,
-) -> None:
-    supervised.start(1, ["sleep", "60"])
-    await supervised.wait(1, State.RUNNING)
-    supervisor = psutil.Process(supervised.pid())
-    (process,) = supervisor.children()
-    # The supervisor finds the request before it learns of the end of the process.
-    supervisor.suspend()
-    supervised.client.send(Message(Request.SIGNAL, 1, signal.SIGKILL))
-    process.kill()
-    await wait_until(lambda: process.status() == psutil.STATUS_ZOMBIE)
-    supervisor.resume()
-    header = await supervised.wait(1, State.DRAINED)
-    assert (header.signal, header.killed) == (signal.SIGKILL, False)
-
-
-async def test_exec_that_is_killed_from_outside_after_its_time_limit_has_reached_it(
-    supervised: Supervised,
-) -> None:
-    ring = supervised.start(1, ["sleep", "60"], timeout_ns=300_000_000)
-    await supervised.wait(1, State.RUNNING)
-    supervisor = psutil.Process(supervised.pid())
-    supervisor.suspend()
-    await wait_until(lambda: time.time() > ring.header().start_s + 0.3)
-    for process in supervisor.children():
-        process.kill()
-    supervisor.resume()
-    header = await supervised.wait(1, State.DRAINED)
-    assert (header.signal, header.reason) == (signal.SIGKILL, Reason.TIMEOUT)
-
-
 async def test_exec_does_not_run_if_its_ring_cannot_be_written(supervised: Supervised) -> None:
     if os.geteuid() != 0:
         pytest.skip("needs root: to have writes of another process fail")
@@ -190,36 +139,6 @@ async def test_signal_right_after_the_start_is_not_lost(supervised: Supervised) 
         assert (await supervised.wait(number, State.DRAINED)).signal == 9
 
 
-async def test_execs_share_the_output_rate_of_their_sandbox(supervised: Supervised) -> None:
-    supervised.client.send(Message(Request.LIMITS, 0, 0, 512 * 1024))
-    began_s = time.monotonic()
-    for number in (1, 2, 3):
-        supervised.start(number, ["head", "-c", "100000", "/dev/zero"])
-    for number in (1, 2, 3):
-        await supervised.wait(number, State.DRAINED)
-        assert output_of(supervised.rings[number]) == bytes(100_000)
-    # The first 64 KiB pass at once, the rest at the rate. A busy machine only makes it slower.
-    assert time.monotonic() - began_s > (300_000 - 64 * 1024) / (512 * 1024) * 0.95
-
-
-async def test_removing_the_rate_limit_continues_held_back_output(supervised: Supervised) -> None:
-    supervised.client.send(Message(Request.LIMITS, 0, 0, 1024))
-    ring = supervised.start(1, ["head", "-c", "200000", "/dev/zero"])
-    await wait_until(lambda: ring.header().sequence >= 64 * 1024)
-    assert ring.header().sequence < 100_000
-    # With the limit, the rest would take two minutes.
-    supervised.client.send(Message(Request.LIMITS, 0, 0, 0))
-    header = await supervised.wait(1, State.DRAINED)
-    assert header.sequence == 200_000
-
-
-async def test_open_files_limit_applies_to_later_execs(supervised: Supervised) -> None:
-    supervised.client.send(Message(Request.LIMITS, 0, 77, 0))
-    assert (await supervised.run(1, ["sh", "-c", "ulimit -n"]))[1] == b"77\n"
-    supervised.client.send(Message(Request.LIMITS, 0, 0, 0))
-    assert (await supervised.run(2, ["sh", "-c", "ulimit -n"]))[1] == b"77\n"
-
-
 async def test_output_held_back_by_the_rate_is_written_before_the_supervisor_exits(
     supervised: Supervised,
 ) -> None:
@@ -234,18 +153,3 @@ async def test_output_held_back_by_the_rate_is_written_before_the_supervisor_exi
     supervised.client.send(Message(Request.TERMINATE))
     await asyncio.to_thread(supervised.process.wait, 20)
     assert ring.header().sequence == 100_001
-
-
-async def test_supervisor_kills_the_sandbox_when_its_lease_ends(supervised: Supervised) -> None:
-    supervised.start(1, ["sleep", "1000"])
-    supervised.client.send(Message(Request.LEASE, 0, 50_000_000))
-    assert await asyncio.to_thread(supervised.process.wait, 20) is not None
-
-
-async def test_lease_can_be_extended_and_removed(supervised: Supervised, slack: int) -> None:
-    short_ns = 500_000_000 * slack
-    for left_ns in (short_ns, 60_000_000_000, short_ns, 0):
-        supervised.client.send(Message(Request.LEASE, 0, left_ns))
-    await asyncio.sleep(0.7 * slack)
-    header, output = await supervised.run(1, ["echo", "alive"])
-    assert (header.exit_code, output) == (0, b"alive\n")

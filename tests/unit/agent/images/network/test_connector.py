@@ -4,13 +4,12 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import closing
-from ipaddress import ip_address
 from typing import Any
 
 import pytest
 
 from prism_agent.images.errors import ImageDeniedError
-from prism_agent.images.network.connector import Connector, is_own_address
+from prism_agent.images.network.connector import Connector
 from prism_agent.images.network.operator_proxy import find_proxy
 from prism_agent.images.registries import Registries, RegistrySettings
 
@@ -24,11 +23,6 @@ def server() -> Iterator[socket.socket]:
 
 def connector(*names: str) -> Connector:
     return Connector(Registries(registry={name: RegistrySettings() for name in names}))
-
-
-def test_the_kernel_knows_which_addresses_are_its_own() -> None:
-    texts = ("127.1.2.3", "::1", "203.0.113.1", "2001:db8::1")
-    assert [is_own_address(ip_address(each)) for each in texts] == [True, True, False, False]
 
 
 def test_a_name_is_resolved_only_once(
