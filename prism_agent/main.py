@@ -15,7 +15,7 @@ from prism_agent.agent import Agent
 from prism_agent.capacity import CapacityFlags
 from prism_agent.images.credentials import check_credentials
 from prism_agent.images.registries import Registries, read_registries
-from prism_agent.images.store import ImageSettings
+from prism_agent.images.settings import ImageSettings
 from prism_agent.linux import user_namespace
 from prism_agent.machine import selftest
 from prism_agent.purge import purge

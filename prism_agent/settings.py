@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from prism_agent.capacity import CapacityFlags
-from prism_agent.images.store import ImageSettings
+from prism_agent.images.settings import ImageSettings
 from prism_common import limits
 from prism_common.addresses import Address, parse_address
 from prism_common.errors import InvalidArgumentError

@@ -13,7 +13,7 @@ from typing import Any, Final
 import pytest
 
 from prism_agent.images.registries import Registries, RegistrySettings
-from prism_agent.images.store import ImageSettings
+from prism_agent.images.settings import ImageSettings
 
 USER: Final = "prism"
 PASSWORD: Final = "secret"

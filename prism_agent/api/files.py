@@ -15,9 +15,10 @@ from prism_agent import limits as agent_limits
 from prism_agent.files.attributes import check_attributes
 from prism_agent.files.call import FileCall
 from prism_agent.files.errors import translate_os_errors
-from prism_agent.files.tree import PendingFile, SandboxFiles, split_path
+from prism_agent.files.tree import SandboxFiles, split_path
 from prism_agent.files.watch import DirectoryWatch
 from prism_agent.files.watched_tree import DirectoryCount
+from prism_agent.files.writing import PendingFile
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_common import limits
 from prism_common.errors import InvalidArgumentError, PrismError
@@ -90,7 +91,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         modified_ns: int | None,
     ) -> sandbox_pb2.FileInfo:
         async with self._sandboxes.open_files(first.sandbox, first.user) as call:
-            pending = await call.run(SandboxFiles.create_file, first.path)
+            pending = await call.run(PendingFile, first.path)
             await _write(call, pending, first)
             mode = first.mode
             async for request in rest:

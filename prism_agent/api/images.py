@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import IO, Any, Final, TypeAlias
 
 import grpc.aio
-from google.protobuf import timestamp_pb2
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.api.commits import Committer
+from prism_agent.images import sending
 from prism_agent.images.disk import DiskLimit
 from prism_agent.images.errors import ImageDiskFullError
 from prism_agent.images.image import OwnedName, StoredImage
@@ -19,6 +19,7 @@ from prism_agent.images.pull import PullProgress
 from prism_agent.images.rootfs import write_rootfs_layout
 from prism_agent.images.storage import ARCHITECTURE
 from prism_agent.images.store import ImageStore
+from prism_agent.snapshots.messages import timestamp
 from prism_common.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_common.image_names import SNAPSHOT, add_owner, parse_image, split_owner, without_owner
 from prism_common.limits import KIB, MIB
@@ -234,7 +235,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     ) -> AsyncIterator[image_pb2.ExportImageResponse]:
         """Stream an image as an archive."""
         self._check_node(request.node)
-        async with contextlib.aclosing(self._store.export(request.image)) as parts:
+        async with contextlib.aclosing(sending.export(self._store, request.image)) as parts:
             async for data in parts:
                 yield image_pb2.ExportImageResponse(data=data)
 
@@ -243,8 +244,11 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     ) -> image_pb2.PushImageResponse:
         """Send an image to a registry."""
         self._check_node(request.node)
-        target = await self._store.push(
-            request.image, request.target, project_logins_only=request.project_logins_only
+        target = await sending.push(
+            self._store,
+            request.image,
+            request.target,
+            project_logins_only=request.project_logins_only,
         )
         return image_pb2.PushImageResponse(target=target, node_name=self._node_name)
 
@@ -308,8 +312,8 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                     node_id=self._node_id,
                     node_name=self._node_name,
                     references=stored.references,
-                    create_time=_timestamp(stored.created_s),
-                    last_use_time=_timestamp(stored.last_used_s),
+                    create_time=timestamp(stored.created_s),
+                    last_use_time=timestamp(stored.last_used_s),
                     in_use=stored.in_use,
                 )
             ],
@@ -322,10 +326,3 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 "request to a control node",
                 field="node",
             )
-
-
-def _timestamp(time_s: float) -> timestamp_pb2.Timestamp | None:
-    """Convert a wall clock time; 0 means "not set" and returns None."""
-    if not time_s:
-        return None
-    return timestamp_pb2.Timestamp(seconds=int(time_s), nanos=int(time_s % 1 * 1e9))

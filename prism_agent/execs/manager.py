@@ -14,11 +14,10 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent import limits
 from prism_agent.execs.activity import Activity
 from prism_agent.execs.context import ContextFinder, ExecContext
+from prism_agent.execs.control import ExecControl
 from prism_agent.execs.exec import Exec, ExecRecord, request_digest, truncate_argv
-from prism_agent.execs.flow_control import FlowControl
 from prism_agent.execs.launch import launch
 from prism_agent.execs.main_process import MAIN_ID, main_request, stop_signal, with_image_command
-from prism_agent.execs.overdue import OverdueExecs
 from prism_agent.execs.shared_files import SharedFiles
 from prism_agent.execs.table import ExecTable
 from prism_agent.images.image import ImageConfig
@@ -27,25 +26,19 @@ from prism_agent.runtime.base import RunningSandbox
 from prism_agent.secrets.store import SecretStore, trust_variables
 from prism_agent.supervisor import protocol
 from prism_agent.supervisor.client import SupervisorClient
-from prism_agent.supervisor.link import SupervisorLink
 from prism_agent.supervisor.output_store import RingStore
 from prism_agent.supervisor.protocol import Event, Message, Reason, Request, State
-from prism_common.errors import QueueFullError, SandboxGoneError, WrongStateError
+from prism_common.errors import QueueFullError, SandboxGoneError
 from prism_common.limits import DISCONNECT_GRACE_S
 from prism_common.names import generate_id
 
 logger = logging.getLogger(__name__)
 
-#: Ctrl-D, which ends the input of a terminal.
-_END_OF_INPUT = b"\x04"
 #: Exit statuses from here on mean that a signal has ended the exec.
 _SIGNALED = 128
-#: Records of ended execs are written after this delay, so that clients get the exit status first.
-#: The ring already has the exit status if the agent dies before.
-_SAVE_DELAY_S = 0.001
 
 
-class ExecManager(FlowControl):
+class ExecManager(ExecControl):
     """Starts the execs of one sandbox, and tracks them until they end.
 
     It also manages execs that an earlier agent process started. Each request is run once, even if
@@ -58,7 +51,7 @@ class ExecManager(FlowControl):
         lease_left_s: Returns the seconds until the sandbox's lease ends; None: it has no lease.
         metrics: The agent's metrics.
         secrets: The secrets of all sandboxes; None: this one uses none.
-        disconnect_grace_s: See `FlowControl`.
+        disconnect_grace_s: See `ExecControl`.
     """
 
     def __init__(
@@ -80,18 +73,14 @@ class ExecManager(FlowControl):
         self._metrics = metrics
         self._secrets = secrets or SecretStore()
         self._lease_left_s = lease_left_s
-        self.link = SupervisorLink()
         #: Held while connecting. A second connection would make the supervisor drop the first.
         self._connecting = asyncio.Lock()
-        #: The shared directory, if the supervisor cannot receive descriptors (gVisor).
-        self._shared: SharedFiles | None = None
         self._ring_store = RingStore(self.directory)
         self._table = ExecTable(self._ring_store)
         #: Numbers of the execs that the supervisor has reported on this connection. At most
         #: EXECS_MAX, the size of the supervisor's table.
         self._reported: set[int] = set()
         self._reported_changed = asyncio.Event()
-        self._overdue = OverdueExecs(self.link.disconnected.set)
         self._contexts = ContextFinder()
         #: All processes of the sandbox have ended.
         self.ended = False
@@ -102,7 +91,6 @@ class ExecManager(FlowControl):
         self._stop_s = math.inf
         self.activity = Activity()
         self._oom_kills_seen = 0
-        self._save_timer: asyncio.TimerHandle | None = None
         #: Set when any exec starts or changes, and then replaced by a new event.
         self.changed = asyncio.Event()
 
@@ -222,7 +210,7 @@ class ExecManager(FlowControl):
         self.link.close()
         self._contexts.close()
         self._overdue.clear()
-        self._save_settled()
+        self._table.save()
         for exec_ in self._table.all():
             exec_.input.close()
             self._cancel_timers(exec_)
@@ -249,7 +237,6 @@ class ExecManager(FlowControl):
                 exec_.lost = True
                 self._metrics.execs.labels("lost").inc()
             exec_.notify()
-        self._save_settled()
         self._notify()
 
     async def move_output_to_disk(self) -> None:
@@ -301,7 +288,7 @@ class ExecManager(FlowControl):
             if exec_ is not None:
                 self._on_update(exec_, protocol.decode_state(message.b), message.b >> 8)
             elif message.b & 0xFF == State.DRAINED:
-                self._send(Message(Request.FORGET, message.exec_number))
+                self.link.send(Message(Request.FORGET, message.exec_number))
             self._notify()
         elif message.kind == Event.ERROR and message.b == Request.EXEC and exec_ is not None:
             exec_.start_errno = message.a
@@ -313,11 +300,8 @@ class ExecManager(FlowControl):
             self.settle(exec_)
         if state is State.DRAINED and not open_pipes:
             exec_.forgotten = True
-            self._send(Message(Request.FORGET, exec_.record.number))
+            self.link.send(Message(Request.FORGET, exec_.record.number))
         exec_.notify()
-
-    def _send(self, message: Message) -> None:
-        self.link.send(message)
 
     def settle(self, exec_: Exec) -> None:
         """Record the end of an exec. Calls after the first one do nothing.
@@ -340,17 +324,7 @@ class ExecManager(FlowControl):
         self.activity.record_use(header.exit_s)
         exec_.input.close()
         self._metrics.execs.labels(exec_.result()).inc()
-        self._table.save_soon(exec_)
-        if self._save_timer is None:
-            self._save_timer = asyncio.get_running_loop().call_later(
-                _SAVE_DELAY_S, self._save_settled
-            )
-
-    def _save_settled(self) -> None:
-        if self._save_timer is not None:
-            self._save_timer.cancel()
-            self._save_timer = None
-        self._table.save()
+        self._table.save(exec_)
 
     # ── starting ──
 
@@ -416,7 +390,7 @@ class ExecManager(FlowControl):
             return None
         number = stop_signal(self._running.config)
         # Only the first process: a database could not end in order if its workers ended first.
-        self._send(Message(Request.SIGNAL, main.record.number, number, 1))
+        self.link.send(Message(Request.SIGNAL, main.record.number, number, 1))
         return main
 
     async def _start(self, start: sandbox_pb2.ExecStart, exec_id: str) -> Exec:
@@ -503,8 +477,6 @@ class ExecManager(FlowControl):
             raise SandboxGoneError("the sandbox ended")
         return running.config.user
 
-    # ── calls of clients ──
-
     def get(self, exec_id: str) -> Exec:
         """Return the exec with this id.
 
@@ -516,59 +488,3 @@ class ExecManager(FlowControl):
     def listed(self, *, with_helpers: bool) -> list[Exec]:
         """Return the execs in the order of their start, with or without those of tools."""
         return [each for each in self._table.all() if with_helpers or not each.record.helper]
-
-    def signal(self, exec_: Exec, number: int) -> None:
-        """Send a signal to all processes of an exec.
-
-        Raises:
-            WrongStateError: The exec has ended.
-            SandboxGoneError: The agent has no connection to the sandbox.
-        """
-        if not exec_.running:
-            raise WrongStateError(f"exec {exec_.record.exec_id} has ended", reason="EXEC_ENDED")
-        if self.link.client is None:
-            raise SandboxGoneError("the sandbox ended")
-        self.link.client.send(Message(Request.SIGNAL, exec_.record.number, number))
-        if number == SIGKILL:
-            self._overdue.expect_end(exec_, 0)
-
-    def resize(self, exec_: Exec, rows: int, columns: int) -> None:
-        """Set the size of an exec's terminal.
-
-        Raises:
-            WrongStateError: The exec has no terminal.
-        """
-        if not exec_.record.terminal:
-            raise WrongStateError(
-                f"exec {exec_.record.exec_id} has no terminal", reason="NO_TERMINAL"
-            )
-        if exec_.running:
-            self._send(Message(Request.RESIZE, exec_.record.number, rows, columns))
-
-    async def write_stdin(self, exec_: Exec, data: bytes, sequence: int = 0) -> None:
-        """Write to an exec's stdin, as `ExecInput.write` does."""
-        await exec_.input.write(data, lambda: self._open_input(exec_), sequence)
-
-    async def _open_input(self, exec_: Exec) -> int:
-        """Return a descriptor for an exec's stdin, or -1 if it has none or closed it."""
-        if not exec_.running or not exec_.record.stdin or self.link.client is None:
-            return -1
-        if self._shared is not None:
-            return self._shared.open_input(exec_.record.number)
-        return await self.link.client.open_stdin(exec_.record.number)
-
-    async def close_stdin(self, exec_: Exec) -> None:
-        """Close an exec's stdin. The exec can still read the data that was written before."""
-        if exec_.record.terminal and exec_.record.stdin:
-            await self.write_stdin(exec_, _END_OF_INPUT)
-        await exec_.input.close_after_writes(lambda: self._end_input(exec_))
-
-    def _end_input(self, exec_: Exec) -> None:
-        if self._shared is not None:
-            self._shared.end_input(exec_.record.number)
-        self._send(Message(Request.CLOSE_STDIN, exec_.record.number))
-
-    def request_update(self, exec_: Exec, offset: int) -> None:
-        """Request an UPDATE when the exec has output after `offset`. It sets `exec_.changed`."""
-        if not exec_.forgotten and not exec_.lost:
-            self._send(Message(Request.WAIT, exec_.record.number, offset))

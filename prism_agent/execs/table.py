@@ -47,7 +47,7 @@ class ExecTable:
         self._written: dict[int, Exec] = {}
         #: Execs whose output was deleted. Their request id and exit status are still known.
         self._without_output: dict[int, Exec] = {}
-        #: Execs whose record has changed since it was written.
+        #: Execs whose record has changed, and could not be written.
         self._unsaved: list[Exec] = []
         self._ring_store = ring_store
         #: Deletes rings on the disk.
@@ -73,8 +73,7 @@ class ExecTable:
             exec_.record.exec_id = new_id
             # The order is that of the starts.
             self._by_id = {each.record.exec_id: each for each in self._by_id.values()}
-            self.save_soon(exec_)
-            self.save()
+            self.save(exec_)
 
     def drop(self, exec_: Exec) -> None:
         """Remove an exec from the table, and delete its files."""
@@ -146,13 +145,9 @@ class ExecTable:
 
     # ── records and old output ──
 
-    def save_soon(self, exec_: Exec) -> None:
-        """Let the next `save` write the record of this exec."""
-        self._unsaved.append(exec_)
-
-    def save(self) -> None:
-        """Write all changed records. Those that cannot be written are tried again the next time."""
-        unsaved, self._unsaved = self._unsaved, []
+    def save(self, *changed: Exec) -> None:
+        """Write changed records. Those that cannot be written are tried again by the next call."""
+        unsaved, self._unsaved = [*self._unsaved, *changed], []
         for exec_ in unsaved:
             if self.find_number(exec_.record.number) is not exec_:
                 continue

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from prism_agent.files.tree import SandboxFiles
+from prism_agent.files.writing import PendingFile
 from prism_agent.secrets.store import CERTIFICATES
 from prism_common.errors import NotServedError, PrismError
 
@@ -34,7 +35,7 @@ def write_certificates(files: SandboxFiles, own: bytes, chosen: str) -> None:
     if not public:  # an image without certificates: those of the node are as good
         public = _first(Path(path).read_bytes() for path in _SOURCES if Path(path).exists())
     files.make_directory(os.path.dirname(CERTIFICATES), True, 0o755)
-    file = files.create_file(CERTIFICATES)
+    file = PendingFile(files, CERTIFICATES)
     file.write(own + public)
     file.finish(0o644, None, {})
 

@@ -19,13 +19,13 @@ import errno
 import os
 import secrets
 import stat
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
-from prism_agent.files.attributes import read_attributes, set_attributes
+from prism_agent.files.attributes import read_attributes
 from prism_agent.files.description import file_info, refuse_kernel_files
 from prism_agent.files.errors import translate_os_errors
 from prism_agent.files.ids import SandboxIds
@@ -37,15 +37,13 @@ from prism_common.errors import (
     SandboxGoneError,
     WrongStateError,
 )
-from prism_common.limits import MIB, PATH_LENGTH_MAX
+from prism_common.limits import PATH_LENGTH_MAX
 from prism_common.names import shorten
 
 #: openat2 fails with EAGAIN if a directory was moved while it resolved the path, and is retried.
 _RESOLVE_ATTEMPTS: Final = 64
-#: Data that is copied before the next look whether the sandbox has ended.
-_COPY_BYTES: Final = 64 * MIB
 #: Permissions of new files.
-_MODE_NEW: Final = 0o644
+MODE_NEW: Final = 0o644
 
 
 def split_path(path: str, field: str, directory: str = "/") -> list[str]:
@@ -152,6 +150,10 @@ class SandboxFiles:
         begin = "/" if path.startswith("/") else self._find_begin()
         return split_path(path, field, begin)
 
+    def absolute(self, path: str, field: str = "path") -> str:
+        """Return the absolute form of a path in the sandbox. Arguments and errors: `split_path`."""
+        return _join(self.split(path, field))
+
     def _find_begin(self) -> str:
         """Return where relative paths begin: as for commands, in / if the directory is missing."""
         try:
@@ -215,7 +217,7 @@ class SandboxFiles:
             flags: More flags to open it, such as O_DIRECTORY.
         """
         with translate_os_errors(path):
-            return self._resolve(_join(self.split(path, "path")), flags)
+            return self._resolve(self.absolute(path), flags)
 
     @contextlib.contextmanager
     def opened_directory(self, path: str) -> Iterator[int]:
@@ -254,7 +256,7 @@ class SandboxFiles:
 
     def describe(self, path: str, with_attributes: bool) -> sandbox_pb2.FileInfo:
         """Return information about a file. Links are not followed."""
-        shown = _join(self.split(path, "path"))
+        shown = self.absolute(path)
         with translate_os_errors(path):
             found = self._resolve(shown, os.O_NOFOLLOW)
             status = os.fstat(found)
@@ -338,14 +340,14 @@ class SandboxFiles:
     def make_link(self, path: str, target: str) -> sandbox_pb2.FileInfo:
         """Create a symbolic link, or replace a file or link by it. The target need not exist."""
         with translate_os_errors(path):
-            directory, name = self._parent_of_file(path)
+            directory, name = self.parent_of_file(path)
             temporary = _temporary_name()
             os.symlink(target, temporary, dir_fd=directory)
             self._temporary = (directory, temporary)
             os.rename(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
             self._temporary = None
             status = os.stat(name, dir_fd=directory, follow_symlinks=False)
-        return self.info(_join(self.split(path, "path")), status, name, directory)
+        return self.info(self.absolute(path), status, name, directory)
 
     def move(self, source: str, target: str) -> sandbox_pb2.FileInfo:
         """Rename a file or directory. An existing file at the target is replaced."""
@@ -358,7 +360,7 @@ class SandboxFiles:
             self._refuse_mount_point(directory, name)
             os.rename(source_name, name, src_dir_fd=source_directory, dst_dir_fd=directory)
             status = os.stat(name, dir_fd=directory, follow_symlinks=False)
-        return self.info(_join(self.split(target, "target_path")), status)
+        return self.info(self.absolute(target, "target_path"), status)
 
     def remove(self, path: str, recursive: bool) -> None:
         """Remove a file, a link or a directory. A directory must be empty unless `recursive`."""
@@ -400,7 +402,7 @@ class SandboxFiles:
 
     def open_read(self, path: str, offset: int = 0) -> tuple[int, int]:
         """Open a regular file at an offset. Return its descriptor, and how much data follows."""
-        shown = _join(self.split(path, "path"))
+        shown = self.absolute(path)
         with translate_os_errors(path):
             found = self._resolve(shown, 0)
             status = os.fstat(found)
@@ -410,24 +412,7 @@ class SandboxFiles:
             start = os.lseek(descriptor, min(offset, status.st_size), os.SEEK_SET)
             return descriptor, status.st_size - start
 
-    def create_file(self, path: str) -> "PendingFile":
-        """Start to write a file. Its data appears at `path` when `PendingFile.finish` is called."""
-        with translate_os_errors(path):
-            directory, name = self._parent_of_file(path)
-            try:
-                # A file without a name disappears if the agent dies.
-                descriptor = os.open(
-                    ".", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600, dir_fd=directory
-                )
-            except OSError as error:
-                if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR, errno.ENOENT):
-                    raise
-                # The file system does not support that. Use a temporary name.
-                descriptor = self._create_temporary(directory)
-                return PendingFile(self, path, directory, name, descriptor, True)
-            return PendingFile(self, path, directory, name, self._track(descriptor), False)
-
-    def _parent_of_file(self, path: str) -> tuple[int, str]:
+    def parent_of_file(self, path: str) -> tuple[int, str]:
         """Return directory and name of a path, which must be a regular file, a link or free."""
         directory, name = self._parent(path, "path")
         with contextlib.suppress(FileNotFoundError):
@@ -452,13 +437,13 @@ class SandboxFiles:
         Returns:
             A descriptor. If a link led to nothing, the file is new.
         """
-        shown = _join(self.split(path, "path"))
+        shown = self.absolute(path)
         flags = os.O_WRONLY | os.O_NOCTTY
         try:
             found = self._resolve(shown, 0)
         except FileNotFoundError:
             flags |= os.O_CREAT | os.O_NONBLOCK
-            new = self._track(open_inside(self._root, shown, flags, mode=_MODE_NEW))
+            new = self._track(open_inside(self._root, shown, flags, mode=MODE_NEW))
             refuse_kernel_files(new, path)
             return new
         status = os.fstat(found)
@@ -466,139 +451,34 @@ class SandboxFiles:
             raise _not_regular(path, status)
         return self._reopen(found, flags)
 
-    def _create_temporary(self, directory: int) -> int:
+    def create_temporary(self, directory: int) -> int:
+        """Return the descriptor of a new file. `close` deletes the file unless it was published."""
+        flags = os.O_RDWR | os.O_CLOEXEC
+        try:
+            # A file without a name disappears if the agent dies.
+            return self._track(os.open(".", flags | os.O_TMPFILE, 0o600, dir_fd=directory))
+        except OSError as error:
+            if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR, errno.ENOENT):
+                raise
+        # The file system does not support that. Use a temporary name.
         name = _temporary_name()
-        flags = os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_RDWR | os.O_CLOEXEC
+        flags |= os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
         descriptor = self._track(os.open(name, flags, 0o600, dir_fd=directory))
         self._temporary = (directory, name)
         return descriptor
 
-    def publish(self, descriptor: int, directory: int, name: str, named: bool) -> None:
-        """Give a completely written file its final name. An existing file is replaced.
-
-        Args:
-            descriptor: The file.
-            directory: Descriptor of its directory.
-            name: Its final name.
-            named: Whether the file has a temporary name.
-        """
-        if not named:
+    def publish(self, descriptor: int, directory: int, name: str) -> None:
+        """Give the file of `create_temporary` its final name. An existing file is replaced."""
+        if self._temporary is None:
             source = f"/proc/self/fd/{descriptor}"
-            try:
+            with contextlib.suppress(FileExistsError):
                 os.link(source, name, dst_dir_fd=directory, follow_symlinks=True)
-            except FileExistsError:
-                temporary = _temporary_name()
-                os.link(source, temporary, dst_dir_fd=directory, follow_symlinks=True)
-                self._temporary = (directory, temporary)
-            else:
                 return
-        if self._temporary is not None:
-            os.rename(self._temporary[1], name, src_dir_fd=directory, dst_dir_fd=directory)
-            self._temporary = None
-
-
-class PendingFile:
-    """A file that is being written and has no final name yet. `create_file` returns it."""
-
-    def __init__(
-        self, tree: SandboxFiles, path: str, directory: int, name: str, descriptor: int, named: bool
-    ) -> None:
-        self._tree = tree
-        self._path = path
-        self._directory = directory
-        self._name = name
-        self._descriptor = descriptor
-        self._named = named
-
-    def write(self, data: bytes) -> None:
-        """Append data."""
-        view = memoryview(data)
-        with translate_os_errors(self._path):
-            while view:
-                view = view[os.write(self._descriptor, view) :]
-
-    def finish(
-        self, mode: int, modified_ns: int | None, attributes: Mapping[str, str]
-    ) -> sandbox_pb2.FileInfo:
-        """Give the file its final name, or its content to the file that has this name.
-
-        An existing file keeps its owner, permissions and links. It is replaced at once where this
-        is possible: if it has a single name, no ACL, and an owner that the new file can have.
-        Otherwise the content is copied into it. Attributes that describe the old content are
-        removed.
-
-        Args:
-            mode: Permissions; 0: those of the existing file, or 0644.
-            modified_ns: Modification time in nanoseconds since 1970; None: keep the current one.
-            attributes: Extended attributes, by their names without "user.".
-        """
-        with translate_os_errors(self._path):
-            old = self._find_old()
-            file = self._descriptor
-            if is_copied := old is not None and not self._can_replace(*old):
-                file = self._tree.open_old(self._path)
-                _copy(self._descriptor, file, self._tree.check_running)
-                for name in _attributes_of(file):
-                    if name.startswith("user."):
-                        os.removexattr(file, name)
-            elif old is not None:
-                mode = mode or stat.S_IMODE(old[1].st_mode)
-            set_attributes(file, attributes)  # the mode could forbid it
-            if mode or not is_copied:
-                os.fchmod(file, mode or _MODE_NEW)
-            if modified_ns is not None:
-                os.utime(file, ns=(modified_ns, modified_ns))
-            if not is_copied:
-                self._tree.publish(file, self._directory, self._name, self._named)
-            return self._tree.info(_join(self._tree.split(self._path, "path")), os.fstat(file))
-
-    def _find_old(self) -> tuple[int, os.stat_result] | None:
-        """Return a descriptor and the status of what has the name; None if it is free."""
-        old = self._tree.find_entry(self._directory, self._name)
-        return None if old is None else (old, os.fstat(old))
-
-    def _can_replace(self, old: int, status: os.stat_result) -> bool:
-        """Return whether the new file can take the place of an old one. It gets the same owner."""
-        if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1:
-            return False
-        if any(not name.startswith("user.") for name in _attributes_of(f"/proc/self/fd/{old}")):
-            return False  # such as an ACL
-        new = os.fstat(self._descriptor)
-        if (new.st_uid, new.st_gid) != (status.st_uid, status.st_gid):
-            try:
-                os.fchown(self._descriptor, status.st_uid, status.st_gid)
-            except PermissionError:
-                return False
-        return True
-
-
-def _copy(source: int, target: int, check_running: Callable[[], None]) -> None:
-    """Replace the content of a file by that of another one.
-
-    Args:
-        source: The new file.
-        target: The old file.
-        check_running: Called after each part. An error in it ends the copy.
-    """
-    os.ftruncate(target, 0)
-    done, size = 0, os.fstat(source).st_size
-    while done < size:
-        copied = os.sendfile(target, source, done, min(size - done, _COPY_BYTES))
-        if not copied:
-            # Without O_TMPFILE, the new file has a name, and code in the sandbox can shorten it.
-            raise OSError(errno.EIO, "the new file was changed while it was written")
-        check_running()
-        done += copied
-
-
-def _attributes_of(file: int | str) -> list[str]:
-    """Return the names of the extended attributes of a file. Some file systems have none."""
-    try:
-        return os.listxattr(file)
-    except OSError as error:
-        if error.errno != errno.ENOTSUP:
-            raise
-        return []
+            temporary = _temporary_name()
+            os.link(source, temporary, dst_dir_fd=directory, follow_symlinks=True)
+            self._temporary = (directory, temporary)
+        os.rename(self._temporary[1], name, src_dir_fd=directory, dst_dir_fd=directory)
+        self._temporary = None
 
 
 def _temporary_name() -> str:

@@ -1,12 +1,11 @@
 """Gives a thread of the agent the rights that a file call needs: those of a user of the sandbox."""
 
-import ctypes
 import os
 import platform
 import struct
 from typing import Final
 
-from prism_agent.linux.libc import libc
+from prism_agent.linux.libc import check, libc, syscall
 from prism_agent.runtime.users import ROOT, User
 from prism_common.errors import NotServedError
 
@@ -21,21 +20,11 @@ _FILE_CAPABILITIES: Final = 0b11011
 _CAP_SETFCAP: Final = 1 << 31
 
 
-def _syscall(number: int, *arguments: object) -> int:
-    result = int(libc.syscall(ctypes.c_long(number), *arguments))
-    if result < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
-    return result
-
-
 def _set_capabilities(capabilities: int) -> None:
     """Set the effective and permitted capabilities of this thread."""
     header = struct.pack("=Ii", _CAPABILITY_VERSION, 0)
     data = struct.pack("=6I", capabilities, capabilities, 0, 0, 0, 0)
-    if libc.capset(header, data) != 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
+    check(libc.capset(header, data), "capset")
 
 
 def become_user(uid: int, user: User = ROOT, *, sets_capabilities: bool = False) -> None:
@@ -63,9 +52,9 @@ def become_user(uid: int, user: User = ROOT, *, sets_capabilities: bool = False)
     if is_root and libc.prctl(_PR_SET_KEEPCAPS, 1, 0, 0, 0) != 0:
         raise NotServedError("file access by a thread that cannot keep its rights over files")
     groups = [uid + group for group in user.groups]
-    _syscall(calls[0], ctypes.c_long(len(groups)), (ctypes.c_uint32 * len(groups))(*groups))
-    _syscall(calls[1], *[ctypes.c_long(uid + user.gid)] * 3)
-    _syscall(calls[2], *[ctypes.c_long(uid + user.uid)] * 3)
+    syscall("setgroups", calls[0], len(groups), struct.pack(f"={len(groups)}I", *groups))
+    syscall("setresgid", calls[1], *[uid + user.gid] * 3)
+    syscall("setresuid", calls[2], *[uid + user.uid] * 3)
     if is_root:
         # Like root inside, the thread may change all files of the sandbox. It could change files of
         # the host too, so it must open files only through the sandbox's root directory.

@@ -14,8 +14,7 @@ from prism_agent.images.disk import DiskLimit
 from prism_agent.images.errors import ImageDiskFullError, ImageError
 from prism_agent.images.skopeo import Skopeo
 from prism_agent.images.storage import Storage
-from prism_agent.linux.libc import check, libc
-from prism_agent.storage.directory import write_atomically
+from prism_agent.storage.directory import sync_path, write_atomically
 from prism_agent.storage.journal import boot_id
 from prism_common.image_names import BUILD_CACHE
 
@@ -188,14 +187,14 @@ class ImageCache:
             OSError: The disk has failed.
         """
         if not self.uses.is_synced(image_id):
-            await asyncio.to_thread(_sync_disk, self._skopeo.storage)
+            await asyncio.to_thread(sync_path, self._skopeo.storage)
             self.uses.mark_synced(image_id)
 
     @contextlib.asynccontextmanager
     async def writing_early(self) -> AsyncIterator[None]:
         """Write new files to the disk during the block, so that less is left for `sync`."""
         loop = asyncio.get_running_loop()
-        writing = loop.run_in_executor(None, _sync_disk, self._skopeo.storage)
+        writing = loop.run_in_executor(None, sync_path, self._skopeo.storage)
         try:
             yield
         finally:
@@ -243,12 +242,3 @@ class ImageCache:
             self.uses.remove(image_id)
         finally:
             self.leaving.discard(image_id)
-
-
-def _sync_disk(path: Path) -> None:
-    """Write all changed files of the file system of a directory to the disk. Blocking."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        check(libc.syncfs(descriptor), "sync the images")
-    finally:
-        os.close(descriptor)

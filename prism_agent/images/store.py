@@ -4,9 +4,8 @@ import asyncio
 import contextlib
 import json
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -17,55 +16,24 @@ from prism_agent.images.commits.layer_archive import NewLayer
 from prism_agent.images.commits.layout import add_layer, write_layout
 from prism_agent.images.credentials import Credentials
 from prism_agent.images.disk import DiskLimit
-from prism_agent.images.errors import ImageDeniedError, ImageError, ImageUnusableError
+from prism_agent.images.errors import ImageError, ImageUnusableError
 from prism_agent.images.image import Image, OwnedName, StoredImage
 from prism_agent.images.layer_rights import LayerRights
 from prism_agent.images.pull import Pull, PullProgress
-from prism_agent.images.registries import Registries, is_loopback
+from prism_agent.images.registries import is_loopback
+from prism_agent.images.settings import ImageSettings
 from prism_agent.images.skopeo import Skopeo
 from prism_agent.images.storage import ImageEntry, Storage
 from prism_agent.images.transfers import Transfers
 from prism_agent.images.worker.process import WorkerTurns
 from prism_agent.linux.mounts import unmount_below
 from prism_common.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
-from prism_common.image_names import SHARED, ImageName, add_owner, parse_image, split_owner
+from prism_common.image_names import SHARED, add_owner, parse_image, split_owner
 
 logger = logging.getLogger(__name__)
 
 #: Name of the new layer in the directory of `ImageStore.draft`.
 LAYER: Final = "layer"
-
-
-@dataclass(frozen=True, slots=True)
-class ImageSettings:
-    """Settings of a node's images.
-
-    Attributes:
-        registries: Which registries to use, and how.
-        credentials: File with credentials, in the format of Docker's config.json.
-        disk_bytes: Disk space for images; None: half of the disk.
-        copies: The repositories with copies of the images and snapshots of all projects
-            (`--registry`). No user may pull from there.
-    """
-
-    registries: Registries = field(default_factory=Registries)
-    credentials: Path | None = None
-    disk_bytes: int | None = None
-    copies: tuple[str, ...] = ()
-
-    def check_allowed(self, name: ImageName) -> None:
-        """Check that users may pull images of this name.
-
-        Raises:
-            ImageDeniedError: They may not.
-        """
-        if f"{name.registry}/{name.repository}".lower() in self.copies:
-            raise ImageDeniedError(
-                f"image {name}: this repository has copies from all projects: use the name that "
-                "the image has in the cluster",
-                reason="REGISTRY_NOT_ALLOWED",
-            )
-        self.registries.check_allowed(name)
 
 
 # The method `list` hides the type in the class.
@@ -93,7 +61,7 @@ class ImageStore:
         #: Why this node can only use the image `host`; empty if it can use others.
         self.problem = skopeo.problem()
         self._directory = directory
-        self._settings = settings
+        self.settings = settings
         self._in_use = in_use
         self._group = asyncio.TaskGroup()
         self._exit = contextlib.AsyncExitStack()
@@ -105,15 +73,15 @@ class ImageStore:
         self._limit = DiskLimit(directory, settings.disk_bytes)
         #: The credentials for registries, to which the session adds those of the cluster.
         self.credentials = Credentials(settings.credentials)
-        self._skopeo = Skopeo(directory, self.credentials, settings.registries)
+        self.skopeo = Skopeo(directory, self.credentials, settings.registries)
         #: The files of the images.
-        self.storage = Storage(self._skopeo.storage)
-        self._cache = ImageCache(directory, self._skopeo, self.storage, self._limit, self._used)
+        self.storage = Storage(self.skopeo.storage)
+        self._cache = ImageCache(directory, self.skopeo, self.storage, self._limit, self._used)
         self._rights = LayerRights(directory, self.storage, self._cache.uses.is_local)
         #: For code that reads what users send.
         self.workers = WorkerTurns()
         self._transfers = Transfers(
-            directory / "tmp", self._skopeo, self.storage, self._cache, self._limit, self._rights,
+            directory / "tmp", self.skopeo, self.storage, self._cache, self._limit, self._rights,
             in_use, self._group,
         )  # fmt: skip
         #: Called when an image got a reference that no registry has.
@@ -127,11 +95,11 @@ class ImageStore:
             self.problem = error.message
         if not self.problem:
             try:
-                await self._exit.enter_async_context(self._skopeo.network)
+                await self._exit.enter_async_context(self.skopeo.network)
             except OSError as error:
                 self.problem = f"skopeo cannot have a network of its own: {error}"
         if not self.problem:
-            await asyncio.to_thread(self._skopeo.prepare)
+            await asyncio.to_thread(self.skopeo.prepare)
             await self._cache.recover()
         await self._group.__aenter__()
         return self
@@ -235,7 +203,7 @@ class ImageStore:
                 field="image",
             )
         if not is_copy:
-            self._settings.check_allowed(name)
+            self.settings.check_allowed(name)
         pull = self._pulls.get(key)
         if pull is None:
             pull = self._pulls[key] = Pull(key, size_bytes_max)
@@ -386,7 +354,7 @@ class ImageStore:
             self._read.remove(image.digest)
 
     @contextlib.asynccontextmanager
-    async def _reading(
+    async def reading(
         self, reference: str, image: Image | None
     ) -> AsyncIterator[tuple[Image, str]]:
         """Keep an image while it is sent. Return it, and what skopeo calls it."""
@@ -405,69 +373,6 @@ class ImageStore:
                         f"image {name}: its layers cannot be prepared: {error}"
                     ) from None
                 yield image, f"containers-storage:@{image.digest.removeprefix('sha256:')}"
-
-    async def export(self, reference: str) -> AsyncGenerator[bytes, None]:
-        """Yield an image as an archive for `docker load`, in parts of at most 1 MiB.
-
-        Args:
-            reference: A reference or the digest of the image, with its owner.
-
-        Raises:
-            InvalidArgumentError: The reference is invalid.
-            NotFoundError: The image is not on this node.
-            ImageError: The image cannot be read.
-        """
-        async with self._reading(reference, self.find(reference)) as (image, source):
-            name = "" if "@" in image.reference else image.reference
-            async for data in self._skopeo.read_archive(source, name.removeprefix(image.digest)):
-                yield data
-
-    async def push(self, reference: str, target: str, *, project_logins_only: bool = False) -> str:
-        """Send an image to a registry, and return its complete reference there.
-
-        Args:
-            reference: A reference or the digest of the image, with its owner.
-            target: Reference in the registry; empty: the first argument.
-            project_logins_only: Use only the credentials of the project, not those of the cluster
-                and of this node.
-
-        Raises:
-            InvalidArgumentError: A reference is invalid.
-            NotFoundError: The image is not on this node.
-            ImageError: The registry does not accept the image; `code` is the reason.
-        """
-        source_name = OwnedName.parse(reference)
-        name = parse_image(target or str(source_name), "target" if target else "image")
-        if name.digest:
-            raise InvalidArgumentError(
-                f"target: {name} has a digest, which the registry computes: use NAME:TAG",
-                field="target",
-            )
-        self._settings.registries.check_allowed(name)
-        async with self._reading(reference, self.find(reference)) as (_, source):
-            await self._skopeo.push(
-                source,
-                str(name),
-                source_name.owner,
-                project_logins_only=project_logins_only,
-                plain_http=is_loopback(name.registry),
-            )
-        return str(name)
-
-    async def push_copy(self, digest: str, target: str) -> None:
-        """Send an image to the cluster's own registry, whose credentials are not the project's.
-
-        Args:
-            digest: The digest of the image, which may have lost its references.
-            target: Complete reference in the registry.
-
-        Raises:
-            NotFoundError: The image is not on this node.
-            ImageError: The registry does not accept the image.
-        """
-        plain_http = is_loopback(target.partition("/")[0])
-        async with self._reading(digest, self.load(digest)) as (_, source):
-            await self._skopeo.push(source, target, plain_http=plain_http)
 
     async def remove(self, reference: str, *, reference_only: bool = False) -> None:
         """Remove an image, or only the reference if the image has others.

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from prism_agent.images import sending
 from prism_agent.images.errors import ImageError
 from prism_agent.images.image import Image, OwnedName
 from prism_agent.images.pull import PullProgress
@@ -49,7 +50,7 @@ class ImageCopies:
         if not digest or self._is_elsewhere(reference, digest):
             return
         if not await asyncio.to_thread(self._client.has_tag, tag):
-            await self._store.push_copy(digest, f"{self._client.name}:{tag}")
+            await sending.push_copy(self._store, digest, f"{self._client.name}:{tag}")
 
     def _is_elsewhere(self, reference: str, digest: str) -> bool:
         """Return whether an image came from another registry under its reference."""

@@ -9,13 +9,12 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping
 
-from prism_agent.reconciler.deadlines import Deadlines
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.handle import SandboxHandle
 
 
 class ExpiryTimer:
-    """One timer for the earliest deadline of all sandboxes.
+    """A timer for each sandbox that has a deadline.
 
     Args:
         handles: The sandboxes on this node, by ID.
@@ -27,12 +26,10 @@ class ExpiryTimer:
     ) -> None:
         self._handles = handles
         self._expire = expire
-        self._deadlines = Deadlines()
+        self._timers: dict[str, asyncio.TimerHandle] = {}
         self._is_open = False
         #: Time of the cluster since 1970 minus the monotonic clock; None: not known yet.
         self._offset_s: float | None = None
-        #: Fires at the earliest deadline.
-        self._timer: asyncio.TimerHandle | None = None
 
     def open(self) -> None:
         """Begin to expire sandboxes."""
@@ -47,51 +44,38 @@ class ExpiryTimer:
         return time.time() if self._offset_s is None else time.monotonic() + self._offset_s
 
     def close(self) -> None:
-        """Stop the timer. The next agent process sets it again from the journal."""
+        """Stop the timers. The next agent process sets them again from the journal."""
         self._is_open = False
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        for sandbox_id in list(self._timers):
+            self.remove(sandbox_id)
 
     def update(self, handle: SandboxHandle) -> None:
         """Set the deadline of a sandbox: the earlier of its TTL and its idle timeout."""
-        delay_s = _time_left_s(handle, self._now_s())
         sandbox_id = handle.record.sandbox_id
-        if delay_s is None:
-            self._deadlines.set(sandbox_id, None)
+        self.remove(sandbox_id)
+        delay_s = _time_left_s(handle, self._now_s())
+        if delay_s is None or not self._is_open:
             return
         # The minimum prevents a busy loop if the time is behind the timer. The maximum lets the
         # agent notice within a minute that the time was changed.
         delay_s = min(max(delay_s, 0.001), 60.0)
-        self._deadlines.set(sandbox_id, asyncio.get_running_loop().time() + delay_s)
-        self._set_timer()
+        loop = asyncio.get_running_loop()
+        self._timers[sandbox_id] = loop.call_later(delay_s, self._check, sandbox_id)
 
     def remove(self, sandbox_id: str) -> None:
         """Remove the deadline of a sandbox that is being stopped or deleted."""
-        self._deadlines.set(sandbox_id, None)
+        if timer := self._timers.pop(sandbox_id, None):
+            timer.cancel()
 
-    def _set_timer(self) -> None:
-        next_s = self._deadlines.next()
-        if self._timer is not None:
-            if next_s is not None and self._timer.when() <= next_s:
-                return
-            self._timer.cancel()
-            self._timer = None
-        if next_s is not None and self._is_open:
-            self._timer = asyncio.get_running_loop().call_at(next_s, self._expire_due)
-
-    def _expire_due(self) -> None:
-        self._timer = None
-        for sandbox_id in self._deadlines.pop_due(asyncio.get_running_loop().time()):
-            handle = self._handles.get(sandbox_id)
-            if handle is None:
-                continue
-            reason = _expiry_reason(handle, self._now_s())
-            if reason is None:
-                self.update(handle)
-            else:
-                self._expire(sandbox_id, *reason)
-        self._set_timer()
+    def _check(self, sandbox_id: str) -> None:
+        del self._timers[sandbox_id]
+        handle = self._handles.get(sandbox_id)
+        if handle is None:
+            return
+        if reason := _expiry_reason(handle, self._now_s()):
+            self._expire(sandbox_id, *reason)
+        else:
+            self.update(handle)
 
 
 def _idle_timeout_s(handle: SandboxHandle) -> float:

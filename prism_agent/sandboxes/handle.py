@@ -5,6 +5,7 @@ import functools
 import threading
 from array import array
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 
 from prism.agent.v1 import agent_pb2
@@ -137,6 +138,30 @@ class SandboxHandle:
         if self.monitor_task is not None:
             self.monitor_task.cancel()
             self.monitor_task = None
+
+    def new_file_call(
+        self,
+        calls: set[FileCall],
+        in_use: AbstractContextManager[None],
+        user: str = "",
+        running: RunningSandbox | None = None,
+    ) -> FileCall:
+        """Return a file call that is in a set until it ends."""
+        running = running or self.running
+        if running is None:
+            raise SandboxGoneError("the sandbox ended")
+        try:
+            root = running.open_root()
+        except ProcessLookupError:
+            raise SandboxGoneError("the sandbox ended") from None
+        except OSError as error:
+            raise NotServedError(f"file access on this node ({error.strerror})") from None
+        directory, config = running.working_directory, running.config
+        call = FileCall(
+            root, self.record.uid, calls.discard, in_use, user, directory, user or config.user
+        )
+        calls.add(call)
+        return call
 
     def new_forward(self) -> PortForward:
         """Return a forward to a port of the sandbox. The caller connects it.

@@ -16,6 +16,7 @@ from prism_agent.errors import StartError
 from prism_agent.files.call import FileCall
 from prism_agent.files.certificates import write_certificates
 from prism_agent.files.tree import SandboxFiles
+from prism_agent.runtime.base import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.secrets.store import CERTIFICATES, trust_variables
 from prism_common.errors import NotServedError, PrismError, SandboxGoneError
@@ -74,6 +75,15 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
         raise StartError(problem)
 
 
+def _open_files(handle: SandboxHandle, running: RunningSandbox) -> FileCall:
+    """Return a file call of the sandbox's root, for which relative paths begin in /."""
+    try:
+        root = running.open_root()
+    except ProcessLookupError:
+        raise SandboxGoneError("the sandbox ended") from None
+    return FileCall(root, handle.record.uid, lambda _: None, handle.execs.activity.in_use())
+
+
 async def _make_directories(handle: SandboxHandle) -> None:
     """Create the working directory and the volumes of the image, as Docker does.
 
@@ -85,12 +95,7 @@ async def _make_directories(handle: SandboxHandle) -> None:
     missing = {running.config.working_directory, *running.config.volumes} - {"", "/", "/workspace"}
     if not missing:
         return
-    try:
-        root = running.open_root()
-    except ProcessLookupError:
-        raise SandboxGoneError("the sandbox ended") from None
-    in_use = handle.execs.activity.in_use()
-    async with FileCall(root, handle.record.uid, lambda _: None, in_use) as files:
+    async with _open_files(handle, running) as files:
         for path in sorted(missing):
             try:
                 await files.run(SandboxFiles.make_directory, path, True, 0)
@@ -112,13 +117,8 @@ async def _link_libraries(handle: SandboxHandle) -> None:
     running = handle.running
     if running is None or not (running.devices.links or running.devices.library_directories):
         return
-    try:
-        root = running.open_root()
-    except ProcessLookupError:
-        raise SandboxGoneError("the sandbox ended") from None
     problem = ""
-    in_use = handle.execs.activity.in_use()
-    async with FileCall(root, handle.record.uid, lambda _: None, in_use) as files:
+    async with _open_files(handle, running) as files:
         for path, target in running.devices.links.items():
             try:
                 await files.run(SandboxFiles.make_directory, posixpath.dirname(path), True, 0)
@@ -157,12 +157,7 @@ async def _write_certificates(handle: SandboxHandle, directory: Path) -> None:
 
     own = await asyncio.to_thread(read_certificate, directory)
     chosen = running.config.environment.get("SSL_CERT_FILE", "")
-    try:
-        root = running.open_root()
-    except ProcessLookupError:
-        raise SandboxGoneError("the sandbox ended") from None
-    in_use = handle.execs.activity.in_use()
-    async with FileCall(root, handle.record.uid, lambda _: None, in_use) as files:
+    async with _open_files(handle, running) as files:
         try:
             await files.run(write_certificates, own, chosen)
         except SandboxGoneError:

@@ -46,7 +46,7 @@ from prism_agent.reconciler.actions import (
 )
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import UP, Assignment, Phase, Sandbox
-from prism_agent.runtime.base import RunningSandbox, Runtime
+from prism_agent.runtime.base import Runtime
 from prism_agent.runtime.rootfs.disk import DISK
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.adopt import AdoptHandler
@@ -303,12 +303,12 @@ class SandboxManager:
         )
         in_use = handle.execs.activity.in_use()
         if self.reconciler.sandboxes[sandbox_id].phase is not Phase.STOPPED:
-            async with self._new_file_call(handle, handle.file_calls, in_use, user) as call:
+            async with handle.new_file_call(handle.file_calls, in_use, user) as call:
                 yield call
             return
         async with self._stopped.open(handle) as running:
             self._find(sandbox_id, phases)  # it may have changed during the wait
-            call = self._new_file_call(handle, handle.file_calls, in_use, user, running)
+            call = handle.new_file_call(handle.file_calls, in_use, user, running)
             try:
                 yield call
             finally:
@@ -321,32 +321,7 @@ class SandboxManager:
         """
         handle = self._find(sandbox_id, UP)
         self._check_room(FILE_WATCHES, sandbox_id, lambda each: len(each.file_watches))
-        return self._new_file_call(handle, handle.file_watches, contextlib.nullcontext())
-
-    def _new_file_call(
-        self,
-        handle: SandboxHandle,
-        calls: set[FileCall],
-        in_use: contextlib.AbstractContextManager[None],
-        user: str = "",
-        running: RunningSandbox | None = None,
-    ) -> FileCall:
-        """Return a file call that is in a set until it ends."""
-        running = running or handle.running
-        if running is None:
-            raise SandboxGoneError("the sandbox ended")
-        try:
-            root = running.open_root()
-        except ProcessLookupError:
-            raise SandboxGoneError("the sandbox ended") from None
-        except OSError as error:
-            raise NotServedError(f"file access on this node ({error.strerror})") from None
-        directory, config = running.working_directory, running.config
-        call = FileCall(
-            root, handle.record.uid, calls.discard, in_use, user, directory, user or config.user
-        )
-        calls.add(call)
-        return call
+        return handle.new_file_call(handle.file_watches, contextlib.nullcontext())
 
     def _check_room(
         self, share: Share, sandbox_id: str, count: Callable[[SandboxHandle], int]

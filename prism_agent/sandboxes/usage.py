@@ -96,14 +96,16 @@ def _measure_one(
 
 def count_start(state: AgentState, handle: SandboxHandle) -> None:
     """Count the start of a sandbox."""
-    state.ledger.start(handle.record.sandbox_id, _project(state, handle))
+    state.ledger.start(handle.record.sandbox_id, state.project_of(handle.record.sandbox_id))
 
 
 def count_end(state: AgentState, handle: SandboxHandle) -> None:
     """Count what a sandbox has used. Call this before its cgroup is removed."""
     sandbox_id = handle.record.sandbox_id
     if state.ledger.runs(sandbox_id):
-        state.ledger.count(sandbox_id, _project(state, handle), _read(state, handle))
+        state.ledger.count(
+            sandbox_id, state.project_of(handle.record.sandbox_id), _read(state, handle)
+        )
         state.ledger.stop(sandbox_id)
 
 
@@ -135,14 +137,11 @@ async def _count_all(state: AgentState) -> None:
         await asyncio.sleep(0)
         if state.handles.get(handle.record.sandbox_id) is handle:
             reading = _read(state, handle) if handle.running is not None else None
-            state.ledger.count(handle.record.sandbox_id, _project(state, handle), reading)
+            state.ledger.count(
+                handle.record.sandbox_id, state.project_of(handle.record.sandbox_id), reading
+            )
             if reading is not None:
                 _remember(handle, reading)
-
-
-def _project(state: AgentState, handle: SandboxHandle) -> str:
-    sandbox = state.reconciler.sandboxes.get(handle.record.sandbox_id)
-    return "" if sandbox is None else sandbox.wanted.project
 
 
 def _read(state: AgentState, handle: SandboxHandle) -> Reading:

@@ -27,8 +27,8 @@ def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
         sandbox_id=snapshot.sandbox_id,
         sandbox_name=snapshot.sandbox_name,
         parent=snapshot.parent,
-        create_time=_timestamp(snapshot.create_time_s),
-        expire_time=_timestamp(snapshot.expire_time_s),
+        create_time=timestamp(snapshot.create_time_s),
+        expire_time=timestamp(snapshot.expire_time_s),
         spec=spec,
         origin=snapshot.origin,
     )
@@ -70,7 +70,7 @@ def _seconds(time: timestamp_pb2.Timestamp) -> float:
     return time.seconds + time.nanos / 1e9
 
 
-def _timestamp(time_s: float) -> timestamp_pb2.Timestamp | None:
+def timestamp(time_s: float) -> timestamp_pb2.Timestamp | None:
     """Convert a wall clock time; 0 means "not set" and returns None."""
     if not time_s:
         return None

@@ -16,7 +16,6 @@ from typing import Final
 
 import msgspec
 
-from prism_agent.linux.libc import check, libc
 from prism_agent.runtime.rootfs.disk import wait_until_released
 from prism_agent.runtime.rootfs.disk_copy import copy_disk, disk_data_bytes, run_copy
 from prism_agent.runtime.rootfs.freeze import frozen, share_mounted, thaw
@@ -29,7 +28,7 @@ from prism_agent.snapshots.snapshot import (
     SourceDisk,
     plain_name,
 )
-from prism_agent.storage.directory import sync_directory, write_atomically
+from prism_agent.storage.directory import sync_directory, sync_path, write_atomically
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import boot_id
 from prism_common.errors import AlreadyExistsError, SandboxGoneError
@@ -207,7 +206,7 @@ class SnapshotStore:
         # A snapshot that expires is removed after a reboot, so it need not survive one.
         is_durable = not snapshot.expire_time_s
         if is_durable:
-            _sync(draft / DISK)
+            sync_path(draft / DISK)
         (draft / _FROZEN).unlink(missing_ok=True)
         write_atomically(draft / _RECORD, msgspec.json.encode(snapshot), is_durable)
         draft.rename(self._directory / snapshot.id)
@@ -280,18 +279,6 @@ def _copy_disk(source: SourceDisk, draft: Path) -> None:
         elif source.path.is_file():
             wait_until_released(source.path)
         copy_disk(source.path, draft / DISK, check_stop)
-
-
-def _sync(disk: Path) -> None:
-    """Write a disk to the node's disk; for a directory, the whole file system."""
-    descriptor = os.open(disk, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        if disk.is_dir():
-            check(libc.syncfs(descriptor), "sync the snapshot")
-        else:
-            os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def explain(name: str, error: OSError) -> SnapshotError:

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from prism_agent.linux.libc import check, libc
 from prism_common.errors import StartupError
 from prism_common.names import generate_id, generate_name
 from prism_daemon.process import take_lock
@@ -181,3 +182,15 @@ class DataDirectory:
     def close(self) -> None:
         """Release the lock."""
         os.close(self._lock)
+
+
+def sync_path(path: Path) -> None:
+    """Write a file to the disk; for a directory, its whole file system. Blocking."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        if path.is_dir():
+            check(libc.syncfs(descriptor), f"sync {path}")
+        else:
+            os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -82,7 +82,6 @@ def _copy_data(reading: int, writing: int, size: int) -> None:
             at = os.lseek(reading, at, os.SEEK_DATA)
         except OSError:
             # There is no data after this offset, only a hole.
-
             return
         end = os.lseek(reading, at, os.SEEK_HOLE)
         os.lseek(writing, at, os.SEEK_SET)

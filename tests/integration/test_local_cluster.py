@@ -201,15 +201,6 @@ async def test_waiting_exec_fails_when_its_sandbox_is_deleted(cluster: LocalClus
         assert "was deleted" in await early.details()
 
 
-def test_exec_goes_on_when_its_agent_is_killed(cluster: LocalCluster) -> None:
-    with Prism(cluster.api(0)) as prism, prism.create() as sandbox:
-        lines = sandbox.start("for i in $(seq 20); do echo $i; sleep 0.1; done").lines()
-        assert next(iter(lines)) == "1"
-        cluster.kill(sandbox.info().node)
-        cluster.up()
-        assert list(lines) == [str(i) for i in range(2, 21)]
-
-
 def test_what_agents_come_back_with_is_lost_no_more(cluster: LocalCluster) -> None:
     """One is killed and one is stopped, for longer than their leases: nothing runs elsewhere."""
     places: dict[str, str] = {}

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from prism_agent.execs.shared_files import SharedFiles
+from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_agent.runtime.base import SharedDirectory
 
 
@@ -29,3 +30,14 @@ def test_sweep_looks_at_a_limited_number_of_files(tmp_path: Path) -> None:
         (tmp_path / f"{number}.spec").touch()
     _shared(tmp_path).sweep()
     assert len(list(tmp_path.iterdir())) == 5000 - 4096
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a file system")
+def test_spec_that_does_not_fit_is_removed(tmp_path: Path) -> None:
+    mount_tmpfs(tmp_path, 64 * 1024, 0)
+    try:
+        with pytest.raises(OSError, match="No space left"):
+            _shared(tmp_path).put(1, bytes(1 << 20), with_input=False)
+        assert list(tmp_path.iterdir()) == []
+    finally:
+        unmount(tmp_path)

@@ -72,9 +72,9 @@ def test_no_output_is_deleted_while_a_changed_record_is_unwritten(
     table = ExecTable(RingStore(tmp_path))
     execs = [end(start(table, tmp_path)) for _ in range(3)]
     execs[0].record.settled = True
-    table.save_soon(execs[0])
     with monkeypatch.context() as full:
         full.setattr(Exec, "save", refuse)
+        table.save(execs[0])
         prune(table)
         assert all(each.ring_path.exists() for each in execs)
     prune(table)

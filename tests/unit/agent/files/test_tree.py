@@ -9,6 +9,7 @@ import pytest
 
 from prism_agent.files.ids import SandboxIds
 from prism_agent.files.tree import SandboxFiles
+from prism_agent.files.writing import PendingFile
 from prism_common.errors import SandboxGoneError, WrongStateError
 
 
@@ -34,7 +35,7 @@ def test_a_shortened_new_file_does_not_keep_the_thread_busy(
     old.write_text("old")
     (tmp_path / "link").hardlink_to(old)  # so the content is copied into the old file
     files = SandboxFiles(os.open(tmp_path, os.O_PATH), lambda: False, SandboxIds(os.geteuid()))
-    pending = files.create_file("/old")
+    pending = PendingFile(files, "/old")
     pending.write(b"x" * 100)
     (new,) = tmp_path.glob(".prism-*")
     send = os.sendfile
@@ -56,7 +57,7 @@ def test_a_copy_into_an_old_file_ends_with_the_sandbox(tmp_path: Path) -> None:
     (tmp_path / "link").hardlink_to(old)
     ended = False
     files = SandboxFiles(os.open(tmp_path, os.O_PATH), lambda: ended, SandboxIds(os.geteuid()))
-    pending = files.create_file("/old")
+    pending = PendingFile(files, "/old")
     pending.write(b"x" * 100)
     ended = True
     with pytest.raises(SandboxGoneError):

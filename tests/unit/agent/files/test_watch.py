@@ -18,6 +18,7 @@ from prism_agent.files.ids import SandboxIds
 from prism_agent.files.tree import SandboxFiles
 from prism_agent.files.watch import DirectoryWatch
 from prism_agent.files.watched_tree import DirectoryCount
+from prism_agent.files.writing import PendingFile
 from prism_agent.linux.libc import libc
 from prism_common.errors import QueueFullError, WrongStateError
 
@@ -86,7 +87,7 @@ def test_links_are_not_followed(watched: Watched, tmp_path: Path) -> None:
 def test_temporary_files_of_the_agent_are_not_reported(watched: Watched) -> None:
     (watched.path / "f").touch()
     watched.events()
-    pending = watched.files.create_file("/w/f")
+    pending = PendingFile(watched.files, "/w/f")
     pending.write(b"1")
     pending.finish(0o600, None, {})
     watched.files.make_link("/w/l", "f")

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from prism_agent.images import sending
 from prism_agent.images.errors import ImageError, ImageUnusableError
 from prism_agent.images.store import ImageStore
 from prism_common.limits import MIB
@@ -81,7 +82,7 @@ async def test_export_reads_no_files_of_the_host(
         reference = push(file(path, "secret"), link("a", str(outside)))
         await store.pull(reference)
         with pytest.raises(ImageError, match="is no file of its layer"):
-            await anext(store.export(reference))
+            await anext(sending.export(store, reference))
 
 
 async def test_import_reads_no_files_of_the_host(store: ImageStore, tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from prism_agent.images import sending
 from prism_agent.images.credentials import Credentials
 from prism_agent.images.errors import ImageError, from_skopeo
 from prism_agent.images.store import ImageStore
@@ -47,7 +48,7 @@ async def test_no_login_redirect_or_upload_reaches_an_internal_server(
                     await store.pull(f"{registry.address}/app:1")
             await store.import_archive(small_image(tmp_path / "layout"), "localhost/mine:1")
             with refused("REGISTRY_CLOSED", advice):
-                await store.push("localhost/mine:1", f"{redirect.address}/app:1")
+                await sending.push(store, "localhost/mine:1", f"{redirect.address}/app:1")
         # The agent itself sends and reads the copies of snapshots.
         for registry in (login, redirect):
             client = RegistryClient(registry.address, "a", Credentials(None), settings.registries)

@@ -12,8 +12,9 @@ from typing import Final
 import pytest
 
 from prism_agent.images import skopeo
+from prism_agent.images.settings import ImageSettings
 from prism_agent.images.storage import Storage
-from prism_agent.images.store import ImageSettings, ImageStore, PullProgress
+from prism_agent.images.store import ImageStore, PullProgress
 from prism_common.limits import MIB
 from tests.image_builder import file, layer
 from tests.integration.agent.steps import wait_until
@@ -26,7 +27,8 @@ _AGENT: Final = """
 import asyncio, sys
 from pathlib import Path
 from prism_agent.images.registries import Registries
-from prism_agent.images.store import ImageSettings, ImageStore
+from prism_agent.images.settings import ImageSettings
+from prism_agent.images.store import ImageStore
 
 async def main():
     settings = ImageSettings(Registries().adding(sys.argv[2].partition("/")[0]))

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from prism_agent.images.errors import ImageError
-from prism_agent.images.store import ImageSettings, ImageStore
+from prism_agent.images.settings import ImageSettings
+from prism_agent.images.store import ImageStore
 from tests.image_builder import file, layer
 from tests.registry import Registry
 from tests.unit.agent.images.conftest import layer_blob, refused, small_image

@@ -14,7 +14,8 @@ from prism_agent.images.registries import (
     is_loopback,
     read_registries,
 )
-from prism_agent.images.store import ImageSettings, ImageStore
+from prism_agent.images.settings import ImageSettings
+from prism_agent.images.store import ImageStore
 from prism_agent.secrets.authority import issue, open_authority, read_certificate
 from prism_common.errors import StartupError
 from prism_common.image_names import parse_image

@@ -12,6 +12,7 @@ import pytest
 
 from prism_agent.images.commits.layer import write_layer
 from prism_agent.images.commits.tar_split import DRAFT, checksum, complete, read
+from prism_common.limits import CHUNK_BYTES_MAX
 
 
 def test_checksum_is_that_of_the_standard() -> None:
@@ -64,6 +65,19 @@ def test_description_and_files_give_the_archive(tmp_path: Path) -> None:
     assert all((layer / "diff" / name).read_text() == name for name in many)
     assert (layer / "diff/same").stat().st_nlink == 3
     assert (layer / "diff/removed").is_char_device()
+
+
+def test_headers_are_written_in_parts(tmp_path: Path) -> None:
+    upper, layer = tmp_path / "upper", tmp_path / "layer"
+    upper.mkdir()
+    for number in range(700):
+        (upper / str(number)).symlink_to("x" * 4000)
+    made = write_layer(upper, layer, lambda _: None)
+    payloads = [
+        b64decode(json.loads(line)["payload"]) for line in (layer / DRAFT).read_bytes().splitlines()
+    ]
+    assert sum(map(len, payloads)) == made.size_bytes
+    assert max(map(len, payloads)) < 1.1 * CHUNK_BYTES_MAX
 
 
 def test_links_do_not_lead_out_of_a_layer(tmp_path: Path) -> None:

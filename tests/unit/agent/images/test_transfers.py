@@ -10,8 +10,9 @@ from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism_agent.api.image_transfers import ImageTransferService
 from prism_agent.image_transfers import ClusterImages
 from prism_agent.images.image import Image
+from prism_agent.images.settings import ImageSettings
 from prism_agent.images.source import NodeImages
-from prism_agent.images.store import ImageSettings, ImageStore
+from prism_agent.images.store import ImageStore
 from prism_common.names import HOST_IMAGE
 from tests.unit.agent.images.conftest import small_image
 

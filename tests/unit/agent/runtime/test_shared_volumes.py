@@ -82,17 +82,17 @@ def test_a_volume_is_not_copied_while_its_last_node_writes(
 def test_a_node_that_is_late_does_not_use_the_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one, two, three = (Node(tmp_path, name) for name in ("one", "two", "three"))
-    one.open(1)
+    late, other = Node(tmp_path, "late"), Node(tmp_path, "other")
+    create = shared_volumes.create_empty
 
-    def overtake(_source: int, _target: int) -> bool:
-        monkeypatch.setattr(shared_volumes, "share_blocks", lambda *_: False)
-        three.open(3)
-        return False
+    def overtake(path: Path, size_bytes: int) -> None:
+        monkeypatch.setattr(shared_volumes, "create_empty", create)
+        other.open(2)
+        create(path, size_bytes)
 
-    monkeypatch.setattr(shared_volumes, "share_blocks", overtake)
-    with pytest.raises(OSError, match="is used by three now"):
-        two.open(2)
+    monkeypatch.setattr(shared_volumes, "create_empty", overtake)
+    with pytest.raises(OSError, match="is used by other now"):
+        late.open(1)
 
 
 def test_nodes_remove_their_own_volumes_and_those_that_clients_have_removed(tmp_path: Path) -> None:

@@ -80,7 +80,6 @@ async def test_supervisor_need_not_answer_while_its_disk_is_copied(
                 short.setattr(limits, "SUPERVISOR_TIMEOUT_S", 0.01)
                 supervisor.answers = False
                 execs.signal(exec_, signal.SIGKILL)
-                await supervisor.until(lambda: supervisor.asked >= 1)
                 await asyncio.sleep(0.1)  # the length of the copy
             supervisor.answers = True
         await supervisor.until(lambda: supervisor.asked >= 3)

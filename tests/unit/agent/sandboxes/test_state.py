@@ -7,11 +7,11 @@ import os
 import threading
 import time
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 from prometheus_client import CollectorRegistry
@@ -194,14 +194,13 @@ async def test_a_new_generation_inherits_nothing_from_an_unacknowledged_deletion
     async with Node(tmp_path).running() as node:
         node.assign(["sb-1"])
         await node.wait_for_reports(1, READY)
-        first = node.sandboxes.execs("sb-1", running=False)
         node.assign(["sb-1"], Desired.DELETED)
         await node.wait_for_reports(1, DELETED, acknowledge=False)
         spec = sandbox_pb2.SandboxSpec(env={"GENERATION": "2"})
         again = Assignment("sb-1", 2, Desired.RUNNING, spec=spec.SerializeToString())
         node.sandboxes.assign(1, [again], complete=False)
         await node.wait_for_reports(1, READY)
-        assert node.sandboxes.execs("sb-1", running=False) is not first
+        assert [each for _, each in node.sandboxes.live()] == [spec]
     assert read_journal(node.path)[0]["sb-1"].generation == 2
 
 

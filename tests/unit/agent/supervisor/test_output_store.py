@@ -8,13 +8,11 @@ import pytest
 
 from prism_agent import limits
 from prism_agent.linux.mounts import mount_tmpfs, unmount
-from prism_agent.supervisor.output_move import move_rings
 from prism_agent.supervisor.output_ring import Ring
 from prism_agent.supervisor.output_store import MEMORY, RingStore
 from prism_agent.supervisor.protocol import RING_BYTES_MIN, RING_HEADER_BYTES
 from prism_common.errors import QueueFullError
 from prism_common.limits import MIB
-from tests.unit.agent.fakes import make_exec
 
 
 @pytest.fixture(params=[8 * MIB, 64 * MIB, 2048 * MIB])
@@ -49,17 +47,28 @@ def test_in_memory_all_rings_fit_together_and_one_more_is_refused(
     assert store.ring_bytes(given[1:]) >= RING_BYTES_MIN
 
 
-def test_ring_is_found_while_another_thread_moves_it_to_disk(tmp_path: Path) -> None:
-    (tmp_path / MEMORY).mkdir()
+def test_failed_sandbox_keeps_its_newest_output_on_disk_and_uses_no_memory(
+    memory: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "EXECS_BYTES_MAX", 100_000)
     store = RingStore(tmp_path)
-    each = make_exec(tmp_path)
-    in_memory = each.ring_path
-    Ring.create(in_memory).close()
-    move_rings(store.directory, tmp_path)
-    in_memory.unlink()
-    ring = each.open_ring()
-    assert ring is not None
-    ring.close()
-    assert each.ring_path == tmp_path / "1.ring"
-    each.ring_path.unlink()
-    assert each.open_ring() is None
+    for number in (1, 2, 10):
+        ring = Ring.create(store.ring(number))
+        # After a hole of some megabytes, which must not be copied.
+        os.pwrite(ring.fileno(), bytes([number]) * 40_000, 8 * MIB if memory > 8 * MIB else MIB)
+        ring.close()
+    expected = {number: store.ring(number).read_bytes() for number in (2, 10)}
+    (store.directory / "11.ring").symlink_to("/etc/passwd")
+    os.mkfifo(store.directory / "12.ring")
+    store.move_output_to_disk()
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["10.ring", "2.ring"]
+    assert not store.in_memory
+    for number, content in expected.items():
+        assert store.ring(number).read_bytes() == content
+        assert store.ring(number).stat().st_blocks * 512 <= 50_000
+    # After another start, new rings are in memory again.
+    (tmp_path / MEMORY).mkdir()
+    mount_tmpfs(tmp_path / MEMORY, memory, 0)
+    store.detect_location()
+    assert store.ring(2) == tmp_path / "2.ring"
+    assert store.ring(13) == tmp_path / MEMORY / "13.ring"

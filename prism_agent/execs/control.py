@@ -1,4 +1,4 @@
-"""What an exec may do while clients follow it, and after the last of them has left.
+"""What clients do with a running exec: signals, input, and the pace of its output.
 
 While clients follow an exec, it may write only as much as its ring holds beyond what the slowest of
 them has read. So no client misses output. An exec without clients never waits: new output
@@ -16,16 +16,21 @@ from typing import Final
 
 from prism_agent import limits
 from prism_agent.execs.exec import Exec
+from prism_agent.execs.overdue import OverdueExecs
+from prism_agent.execs.shared_files import SharedFiles
 from prism_agent.supervisor import protocol
+from prism_agent.supervisor.link import SupervisorLink
 from prism_agent.supervisor.protocol import Message, Request
-from prism_common.errors import SandboxGoneError
+from prism_common.errors import SandboxGoneError, WrongStateError
 
+#: Ctrl-D, which ends the input of a terminal.
+_END_OF_INPUT = b"\x04"
 #: Offset of a client that has stopped reading. No exec reaches it.
 _FAR: Final = 1 << 60
 
 
-class FlowControl:
-    """Tells the supervisor how far each exec may write. Base class of `ExecManager`.
+class ExecControl:
+    """Sends the supervisor all requests about running execs. Base class of `ExecManager`.
 
     Args:
         disconnect_grace_s: Time without a client after which execs with `kill_on_disconnect` are
@@ -34,14 +39,70 @@ class FlowControl:
 
     def __init__(self, disconnect_grace_s: float) -> None:
         self._disconnect_grace_s = disconnect_grace_s
+        self.link = SupervisorLink()
+        #: The shared directory, if the supervisor cannot receive descriptors (gVisor).
+        self._shared: SharedFiles | None = None
+        self._overdue = OverdueExecs(self.link.disconnected.set)
 
-    def _send(self, message: Message) -> None:
-        """Send a request to the supervisor."""
-        raise NotImplementedError
+    # ── signals and input ──
 
     def signal(self, exec_: Exec, number: int) -> None:
-        """Send a signal to all processes of an exec, or raise SandboxGoneError."""
-        raise NotImplementedError
+        """Send a signal to all processes of an exec.
+
+        Raises:
+            WrongStateError: The exec has ended.
+            SandboxGoneError: The agent has no connection to the sandbox.
+        """
+        if not exec_.running:
+            raise WrongStateError(f"exec {exec_.record.exec_id} has ended", reason="EXEC_ENDED")
+        if self.link.client is None:
+            raise SandboxGoneError("the sandbox ended")
+        self.link.client.send(Message(Request.SIGNAL, exec_.record.number, number))
+        if number == SIGKILL:
+            self._overdue.expect_end(exec_, 0)
+
+    def resize(self, exec_: Exec, rows: int, columns: int) -> None:
+        """Set the size of an exec's terminal.
+
+        Raises:
+            WrongStateError: The exec has no terminal.
+        """
+        if not exec_.record.terminal:
+            raise WrongStateError(
+                f"exec {exec_.record.exec_id} has no terminal", reason="NO_TERMINAL"
+            )
+        if exec_.running:
+            self.link.send(Message(Request.RESIZE, exec_.record.number, rows, columns))
+
+    async def write_stdin(self, exec_: Exec, data: bytes, sequence: int = 0) -> None:
+        """Write to an exec's stdin, as `ExecInput.write` does."""
+        await exec_.input.write(data, lambda: self._open_input(exec_), sequence)
+
+    async def _open_input(self, exec_: Exec) -> int:
+        """Return a descriptor for an exec's stdin, or -1 if it has none or closed it."""
+        if not exec_.running or not exec_.record.stdin or self.link.client is None:
+            return -1
+        if self._shared is not None:
+            return self._shared.open_input(exec_.record.number)
+        return await self.link.client.open_stdin(exec_.record.number)
+
+    async def close_stdin(self, exec_: Exec) -> None:
+        """Close an exec's stdin. The exec can still read the data that was written before."""
+        if exec_.record.terminal and exec_.record.stdin:
+            await self.write_stdin(exec_, _END_OF_INPUT)
+        await exec_.input.close_after_writes(lambda: self._end_input(exec_))
+
+    def _end_input(self, exec_: Exec) -> None:
+        if self._shared is not None:
+            self._shared.end_input(exec_.record.number)
+        self.link.send(Message(Request.CLOSE_STDIN, exec_.record.number))
+
+    def request_update(self, exec_: Exec, offset: int) -> None:
+        """Request an UPDATE when the exec has output after `offset`. It sets `exec_.changed`."""
+        if not exec_.forgotten and not exec_.lost:
+            self.link.send(Message(Request.WAIT, exec_.record.number, offset))
+
+    # ── execs with clients ──
 
     def set_reader_offset(self, exec_: Exec, token: object, offset: int) -> None:
         """Record that a client has read up to `offset`. The first call adds the client.
@@ -87,7 +148,7 @@ class FlowControl:
 
     def _set_window(self, exec_: Exec, window: int) -> None:
         exec_.window = window
-        self._send(Message(Request.WINDOW, exec_.record.number, window))
+        self.link.send(Message(Request.WINDOW, exec_.record.number, window))
 
     # ── execs without a client ──
 
