@@ -100,7 +100,7 @@ regions: install-dev ## Run three regions with 50 and 150 ms between them, and c
 	PYTHONPATH=.:proto $(BIN)/python -m tests.regions.run
 
 kills: install-dev ## Kill an agent and its sandboxes at random times: make kills KILLS=1000 RUNTIME=both.
-	PYTHONPATH=.:proto $(BIN)/python -m tests.integration.agent.recovery.random_kills --kills $(KILLS) --seed $(SEED) --runtime $(RUNTIME)
+	KILLS=$(KILLS) KILLS_SEED=$(SEED) KILLS_RUNTIME=$(RUNTIME) $(BIN)/python -m pytest -s tests/integration/agent/recovery/test_random_kills.py
 
 attack: install-dev ## Attack a project from another one through every port, and list the attempts (as root).
 	@rm -f attack.txt

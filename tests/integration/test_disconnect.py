@@ -1,9 +1,8 @@
-"""What becomes of a command when its client or its agent is killed."""
+"""A command ends when its client is killed, if the client asked for that."""
 
 from __future__ import annotations
 
 import asyncio
-import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -12,7 +11,6 @@ from pathlib import Path
 import pytest
 from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 
-from prism_client import AsyncPrism
 from prism_common.rpc.channels import open_channel
 from tests.integration import harness
 from tests.integration.agent.process import MAIN, AgentProcess
@@ -76,23 +74,3 @@ async def test_a_command_ends_after_its_client_was_killed(
         assert killed.exit == sandbox_pb2.ExecExit(exit_code=137, signal=9, reason="DISCONNECTED")
         get.exec_id = kept.exec_id
         assert (await stub.GetExec(get)).running
-
-
-async def test_exec_goes_on_when_its_agent_is_killed(
-    cluster: harness.Cluster, agent: AgentProcess
-) -> None:
-    control = cluster.nodes[0]
-    async with AsyncPrism(control.api, timeout=harness.WAIT_S) as prism:
-        sandbox = await prism.create()
-        process = await sandbox.start("echo 1; until [ -e go ]; do sleep 0.1; done; seq 2 20")
-        lines = aiter(process.lines())
-        assert await anext(lines) == "1"
-        # The lease does not pass while the leader stands still, so the restart may be slow.
-        control.signal(signal.SIGSTOP)
-        try:
-            await agent.kill()
-            await agent.start()
-        finally:
-            control.signal(signal.SIGCONT)
-        await agent.run(sandbox.id, ["touch", "go"], wait_ready=True)
-        assert [line async for line in lines] == [str(i) for i in range(2, 21)]

@@ -3,7 +3,6 @@
 import json
 import os
 import tarfile
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -11,21 +10,16 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.images import skopeo
 from tests.image_builder import busybox_image, directory, file, layer, link, member
-from tests.integration.agent.conftest import running, why_no_sandboxes
+from tests.integration.agent.conftest import agent, running, why_no_sandboxes
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.steps import FAILED, READY
 from tests.registry import Registry
 
+__all__ = ["agent"]
+
 _WHY_NOT = why_no_sandboxes() or skopeo.problem() or ("" if os.geteuid() == 0 else "needs root")
 pytestmark = pytest.mark.skipif(bool(_WHY_NOT), reason=_WHY_NOT)
-
-
-@pytest.fixture
-async def agent(control_plane: FakeControlPlane, tmp_path: Path) -> AsyncIterator[AgentProcess]:
-    flags = ("--runtime=namespaces", "--on-exit=delete")
-    async with running(AgentProcess(tmp_path / "agent", control_plane.address, *flags)) as made:
-        yield made
 
 
 async def test_devices_and_overlay_attributes_of_an_image_have_no_effect(

@@ -2,11 +2,10 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any
 
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
-from prism.sandbox.v1 import sandbox_pb2
 from prometheus_client import CollectorRegistry
 
 from prism_common.addresses import Address
@@ -37,8 +36,6 @@ class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
         self.secrets: dict[str, agent_pb2.SecretValue] = {}
         #: The last report about each sandbox.
         self.reports: dict[str, agent_pb2.SandboxReport] = {}
-        #: Every report, in the order of arrival.
-        self.history: list[agent_pb2.SandboxReport] = []
         self.registrations: list[agent_pb2.Register] = []
         self.heartbeats: list[agent_pb2.Heartbeat] = []
         #: Notified after each registration and report.
@@ -82,9 +79,8 @@ class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
             term=self.term, assignments=self.assignments.values(), complete=True
         )
         yield agent_pb2.SessionResponse(assignments=everything)
-        for report in first.register.sandboxes:
-            await self._add_report(report)
-        await self._change(lambda: self.registrations.append(first.register))
+        self.registrations.append(first.register)
+        await self._add_reports(first.register.sandboxes)
         reader = asyncio.get_running_loop().create_task(self._read(request_iterator, outbox))
         try:
             while True:
@@ -106,23 +102,19 @@ class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
                     ack = agent_pb2.HeartbeatAck(sequence=sequence)
                     outbox.put_nowait(agent_pb2.SessionResponse(heartbeat_ack=ack))
             elif request.HasField("reports"):
-                for report in request.reports.reports:
-                    await self._add_report(report)
+                await self._add_reports(request.reports.reports)
                 if self.acknowledges:
                     done = agent_pb2.ReportAck(sequence=request.reports.sequence)
                     outbox.put_nowait(agent_pb2.SessionResponse(report_ack=done))
 
-    async def _add_report(self, report: agent_pb2.SandboxReport) -> None:
-        def add() -> None:
-            self.reports[report.sandbox_id] = report
-            self.history.append(report)
-
-        await self._change(add)
-
-    async def _change(self, change: Callable[[], None]) -> None:
+    async def _add_reports(self, reports: Iterable[agent_pb2.SandboxReport]) -> None:
         async with self.changed:
-            change()
+            self.reports.update((each.sandbox_id, each) for each in reports)
             self.changed.notify_all()
+
+    def _broadcast(self, **fields: Any) -> None:
+        for outbox in self._outboxes:
+            outbox.put_nowait(agent_pb2.SessionResponse(**fields))
 
     # ── what tests call ──
 
@@ -131,44 +123,26 @@ class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
         batch = agent_pb2.AssignmentBatch(
             term=self.term if term is None else term, assignments=assignments
         )
-        for outbox in self._outboxes:
-            outbox.put_nowait(agent_pb2.SessionResponse(assignments=batch))
+        self._broadcast(assignments=batch)
 
     def send_volumes(self, *volume_ids: str) -> None:
         """Send the complete list of the node's volumes to all connected agents."""
         volumes = agent_pb2.VolumeList(volume_ids=volume_ids)
-        for outbox in self._outboxes:
-            outbox.put_nowait(agent_pb2.SessionResponse(volumes=volumes))
+        self._broadcast(volumes=volumes)
 
     def put_secret(self, name: str, value: str, header: str = "") -> None:
         """Send a secret to all connected agents, and to later ones."""
         self.secrets[name] = agent_pb2.SecretValue(name=name, value=value, header=header)
-        for outbox in self._outboxes:
-            outbox.put_nowait(agent_pb2.SessionResponse(secret=self.secrets[name]))
+        self._broadcast(secret=self.secrets[name])
 
-    def assign(self, sandbox_id: str, **fields: Any) -> agent_pb2.Assignment:
-        """Assign a sandbox that shall run.
-
-        Args:
-            sandbox_id: Its id.
-            fields: `spec`, `generation`, `name` and `start_count` of the assignment, and `ttl_s`,
-                the seconds until the sandbox expires.
-        """
-        spec = sandbox_pb2.SandboxSpec()
-        spec.CopyFrom(fields.pop("spec", spec))
+    def assign(self, sandbox_id: str, ttl_s: float = 0.0, **fields: Any) -> agent_pb2.Assignment:
+        """Assign a sandbox that shall run. `fields` are those of the assignment, such as `spec`."""
+        usual = {"generation": 1, "start_count": 1, "name": sandbox_id, "spec": {}}
         assignment = agent_pb2.Assignment(
-            sandbox_id=sandbox_id,
-            generation=fields.pop("generation", 1),
-            desired=agent_pb2.DESIRED_STATE_RUNNING,
-            spec=spec,
-            name=fields.pop("name", sandbox_id),
-            start_count=fields.pop("start_count", 1),
+            sandbox_id=sandbox_id, desired=agent_pb2.DESIRED_STATE_RUNNING, **(usual | fields)
         )
-        ttl_s = fields.pop("ttl_s", 0.0)
         if ttl_s:
             assignment.expire_time.FromNanoseconds(int((time.time() + ttl_s) * 1e9))
-        if fields:
-            raise TypeError(f"unknown: {fields}")
         self.assignments[sandbox_id] = assignment
         self.send(assignment)
         return assignment
@@ -176,14 +150,7 @@ class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
     def set_desired(
         self, sandbox_id: str, desired: int, grace_s: float = 1.0, **fields: Any
     ) -> None:
-        """Change the desired state of an assigned sandbox.
-
-        Args:
-            sandbox_id: Its id.
-            desired: A `DesiredState` of `agent_pb2`.
-            grace_s: Seconds between SIGTERM and SIGKILL.
-            fields: A new `generation` or `start_count`.
-        """
+        """Change the desired state of a sandbox, and perhaps its `generation` or `start_count`."""
         old = self.assignments[sandbox_id]
         assignment = agent_pb2.Assignment(
             sandbox_id=sandbox_id,

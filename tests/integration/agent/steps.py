@@ -4,8 +4,7 @@ import asyncio
 import contextlib
 import os
 import signal
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import grpc.aio
@@ -14,6 +13,7 @@ from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux.mounts import mount_points_below
+from prism_agent.supervisor.processes import find_supervisors
 from prism_common.rpc.status import RemoteError, from_rpc_error
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
@@ -71,24 +71,6 @@ async def outlast_lease(control_plane: FakeControlPlane) -> None:
     await wait_until(lambda: len(control_plane.heartbeats) > count)
 
 
-@contextlib.asynccontextmanager
-async def answering(agent: AgentProcess, sandbox: str, limit_s: float) -> AsyncIterator[None]:
-    """Run commands in a sandbox during the block, and check that none takes too long."""
-    delays_s = []
-
-    async def use() -> None:
-        while True:
-            began_s = time.monotonic()
-            assert (await agent.run(sandbox, ["true"])).code == 0
-            delays_s.append(time.monotonic() - began_s)
-
-    async with asyncio.TaskGroup() as group:
-        using = group.create_task(use())
-        yield
-        using.cancel()
-    assert max(delays_s) < limit_s
-
-
 # ── what a sandbox has on the host ──
 
 
@@ -137,3 +119,17 @@ def open_files(pid: int | str = "self") -> set[str]:
         with contextlib.suppress(FileNotFoundError):  # closed meanwhile
             found.add(os.readlink(f"/proc/{pid}/fd/{name}"))
     return found
+
+
+def left_of(agent: AgentProcess) -> dict[str, list[str]]:
+    """Return all that the host has of an agent's sandboxes, by kind."""
+    node_id = agent.node_id
+    groups = agent.cgroups("")
+    inside = {pid for group in groups for pid in group.split()[1:]}
+    return {
+        "processes": sorted(inside | {str(pid) for pid, _ in find_supervisors(f"{node_id}/")}),
+        "mounts": [str(path) for path in mount_points_below(agent.data_dir)],
+        "cgroups": groups,
+        "directories": [str(path) for path in (agent.data_dir / "sandboxes").iterdir()],
+        "disks": mounted_disks(agent.data_dir / "sandboxes"),
+    }

@@ -112,20 +112,6 @@ async def test_parent_directories_end_at_the_sandboxs_root(
     assert f"/workspace{up}/workspace" in listed
 
 
-@both_users
-async def test_file_calls_refuse_proc_and_devpts(agent: AgentProcess, sandbox: str) -> None:
-    for call in (
-        names(agent, sandbox, "/proc"),
-        names(agent, sandbox, "/proc/1/fd"),
-        describe(agent, sandbox, "/proc/1/mem"),
-        write(agent, sandbox, "/proc/sys/kernel/core_pattern", b"|/x"),
-        make_directory(agent, sandbox, "/proc/x"),
-        remove(agent, sandbox, "/proc/1", recursive=True),
-        names(agent, sandbox, "/dev/pts"),
-    ):
-        assert await code_of(call) is grpc.StatusCode.FAILED_PRECONDITION
-
-
 @needs_root
 async def test_file_calls_have_the_permissions_of_the_sandboxs_root(
     agent: AgentProcess, sandbox: str

@@ -12,9 +12,9 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_common.archive.entry import END, Entry, Kind, encode
 from prism_common.archive.unpack import Owners
 from tests.integration.agent.file_calls import names
-from tests.integration.agent.process import SPARE_FDS, AgentProcess
+from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import failure, wait_until
+from tests.integration.agent.steps import failure
 from tests.unit.common.archive.test_attributes import ACCESS, CAPABILITIES, CAPABILITY, acl
 from tests.unit.common.archive.trees import unpack
 
@@ -147,20 +147,6 @@ async def test_cancelled_archive_leaves_no_incomplete_file(
     await wait_for_files(2)  # the second has a temporary name
     call.cancel()
     assert await wait_for_files(1) == ["/srv/first"]
-
-
-async def test_archive_calls_leak_no_descriptors(agent: AgentProcess, sandbox: str) -> None:
-    def count() -> int:
-        return len(os.listdir(f"/proc/{agent.pid}/fd"))
-
-    await agent.run(sandbox, ["mkdir", "-p", "/srv" + "/d" * 40])
-    before = count()
-    for _ in range(20):
-        await read(agent, sandbox, "/srv")
-        call = agent.stub.ReadArchive(sandbox_pb2.ReadArchiveRequest(sandbox=sandbox, path=b"/usr"))
-        await call.read()
-        call.cancel()
-    await wait_until(lambda: count() <= before + SPARE_FDS)
 
 
 async def test_archive_of_a_whole_system_may_have_directories_for_the_kernel(

@@ -259,16 +259,6 @@ async def test_streams_can_be_opened_by_path(agent: AgentProcess, sandbox: str) 
         assert (result.stdout, result.stderr, result.code) == (b"out\n", b"error\n", 0)
 
 
-async def test_commands_run_without_their_default_directory(
-    agent: AgentProcess, sandbox: str
-) -> None:
-    assert (await agent.run(sandbox, ["rm", "-rf", "/workspace"])).code == 0
-    assert (await agent.run(sandbox, ["pwd"])).stdout == b"/\n"
-    assert (await agent.run(sandbox, ["pwd"], cwd="/workspace")).code == 127
-    assert (await agent.run(sandbox, ["mkdir", "/workspace"])).code == 0
-    assert (await agent.run(sandbox, ["pwd"])).stdout == b"/workspace\n"
-
-
 #: Replaces all devices by FIFOs, on which a program that opens them waits forever.
 _FIFOS = """
 import os

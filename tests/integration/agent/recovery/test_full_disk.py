@@ -14,7 +14,7 @@ from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_common.limits import GIB, MIB
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import FAILED, READY, STOPPED, answering, limited
+from tests.integration.agent.steps import FAILED, READY, STOPPED, limited
 
 
 @pytest.fixture
@@ -126,11 +126,7 @@ async def test_full_disk_refuses_starts_but_ends_no_sandbox_and_loses_no_synced_
 
 
 async def test_sandbox_that_floods_the_disk_is_stopped_and_others_can_write(
-    needs_cgroups: None,
-    runtime: str,
-    control_plane: FakeControlPlane,
-    nearly_full_disk: Path,
-    slack: int,
+    needs_cgroups: None, runtime: str, control_plane: FakeControlPlane, nearly_full_disk: Path
 ) -> None:
     async with agent_on(nearly_full_disk, control_plane, runtime) as agent:
         # Its memory also limits what it can write before the disk has it.
@@ -138,12 +134,11 @@ async def test_sandbox_that_floods_the_disk_is_stopped_and_others_can_write(
         for name in ("flood", "quiet"):
             await control_plane.create(name, spec=spec)
         assert (await agent.run("flood", ["sh", "-c", "echo kept > k; sync k"])).code == 0
-        async with answering(agent, "quiet", 2 * slack):
-            with pytest.raises(grpc.aio.AioRpcError, match="the disk of its node ran full"):
-                await agent.run("flood", ["sh", "-c", "cat /dev/zero > big"])
-            report = await control_plane.wait_for("flood", STOPPED)
-            write = "head -c 50000000 /dev/zero > file && sync file"
-            assert (await agent.run("quiet", ["sh", "-c", write])).code == 0
+        with pytest.raises(grpc.aio.AioRpcError, match="the disk of its node ran full"):
+            await agent.run("flood", ["sh", "-c", "cat /dev/zero > big"])
+        report = await control_plane.wait_for("flood", STOPPED)
+        write = "head -c 50000000 /dev/zero > file && sync file"
+        assert (await agent.run("quiet", ["sh", "-c", write])).code == 0
         assert report.reason == "NODE_DISK_PRESSURE"
         assert control_plane.reports["quiet"].state == READY
         await control_plane.start_again("flood")

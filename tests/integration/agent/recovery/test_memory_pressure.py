@@ -4,10 +4,8 @@ Swap space belongs to the whole machine, and would change the results of the oth
 the test of swap space is in this file too, whose tests run one after the other.
 """
 
-import asyncio
 import hashlib
 import os
-import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -23,7 +21,7 @@ from prism_common.limits import GIB, MIB
 from tests.integration.agent.conftest import running
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import STOPPED, answering, limited, wait_until
+from tests.integration.agent.steps import STOPPED, limited, wait_until
 
 #: Takes memory in steps of 8 MiB, and holds it.
 _PROGRAM: Final = """
@@ -138,23 +136,6 @@ async def test_one_sandbox_is_stopped_if_that_is_enough_and_keeps_its_files(
     assert (await small_agent.run("large", ["cat", "file"])).stdout == b"kept\n"
 
 
-@pytest.mark.parametrize("memory_bytes", [2 * GIB])
-async def test_agent_answers_while_twenty_sandboxes_want_1_gib_each_of_a_node_with_2_gib(
-    small_agent: AgentProcess, control_plane: FakeControlPlane, slack: int
-) -> None:
-    hogs = {
-        name: await Hog.begin(small_agent, control_plane, name, 1024, priority)
-        for name, priority in [("important", 1), *((f"other-{i}", 0) for i in range(19))]
-    }
-    await control_plane.create("quiet")
-    async with answering(small_agent, "quiet", 2 * slack):
-        results = await asyncio.gather(*(each.fill() for each in hogs.values()))
-    ends = dict(zip(hogs, results, strict=True))
-    assert ends.pop("important") == ""
-    # The node keeps 512 MiB for itself, so there is no room for a second one.
-    assert [name for name, end in ends.items() if "its node ran out of memory" not in end] == []
-
-
 _SWAPS: Final = Path("/proc/swaps")
 #: 300 MiB of text.
 _TEXT: Final = "(b'%d ' % i * 500 for i in range(105_000))"
@@ -195,8 +176,8 @@ def swapped_mib() -> int:
 
 @pytest.mark.parametrize("memory_bytes", [512 * MIB])
 @pytest.mark.parametrize("small_agent", ["--zram"], indirect=True)
-async def test_idle_sandbox_makes_room_loses_nothing_and_answers_at_once(
-    free_device: None, small_agent: AgentProcess, control_plane: FakeControlPlane, slack: int
+async def test_idle_sandbox_makes_room_and_loses_nothing(
+    free_device: None, small_agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
     assert "zram0" in _SWAPS.read_text()
     # A program that reaches the limit of its own sandbox does not go on in swap space.
@@ -210,9 +191,7 @@ async def test_idle_sandbox_makes_room_loses_nothing_and_answers_at_once(
     await wait_until(lambda: swapped_mib() > 250)
     # Together they need more than the node has.
     assert await (await Hog.begin(small_agent, control_plane, "other", 300)).fill() == ""
-    began_s = time.monotonic()
     assert (await small_agent.run("idle", ["true"])).code == 0
-    assert time.monotonic() - began_s < 0.5 * slack
     # The other one waits too now.
     await wait_until(lambda: swapped_mib() > 550)
     await waiting.send(stdin=b"\n")

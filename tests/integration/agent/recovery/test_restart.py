@@ -17,6 +17,8 @@ from prism.snapshot.v1 import snapshot_pb2 as pb
 from prism_agent import limits
 from prism_agent.linux import cgroup_discovery, cgroups
 from prism_agent.storage.journal import Journal
+from prism_client import AsyncPrism
+from tests.integration import harness
 from tests.integration.agent.conftest import running
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import MAIN, AgentProcess
@@ -66,6 +68,28 @@ async def test_execs_survive_a_kill_of_the_agent_and_none_runs_twice(
 
     assert (await failure(agent.run(sandbox, count, request_id="lost"))).reason == "NOT_FOUND"
     assert await agent.sh(sandbox, "cat runs") == "x"
+
+
+async def test_exec_of_a_client_goes_on_when_its_agent_is_killed(
+    needs_sandboxes: None, tmp_path: Path
+) -> None:
+    with harness.cluster(tmp_path / "control", 1) as cluster:
+        (control,) = cluster.nodes
+        agent = AgentProcess(tmp_path / "data", control.api, "--runtime=namespaces")
+        async with running(agent), AsyncPrism(control.api, timeout=harness.WAIT_S) as prism:
+            sandbox = await prism.create()
+            process = await sandbox.start("echo 1; until [ -e go ]; do sleep 0.1; done; seq 2 20")
+            lines = aiter(process.lines())
+            assert await anext(lines) == "1"
+            # A leader that stands still takes no node for lost, so the restart may be slow.
+            control.signal(signal.SIGSTOP)
+            try:
+                await agent.kill()
+                await agent.start()
+            finally:
+                control.signal(signal.SIGCONT)
+            await agent.run(sandbox.id, ["touch", "go"], wait_ready=True)
+            assert [line async for line in lines] == [str(i) for i in range(2, 21)]
 
 
 async def test_next_agent_reports_what_happened_while_none_was_running(

@@ -13,9 +13,9 @@ from prism_agent.purge import purge
 from prism_common.limits import MIB
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.recovery.random_kills import left_of, run_kills
 from tests.integration.agent.steps import (
     READY,
+    left_of,
     limited,
     mounted_disks,
     wait_until,
@@ -129,13 +129,3 @@ async def test_start_is_repeated_after_a_kill_at_each_step(
     finally:
         await agent.clear()
     assert "Traceback" not in agent.log.read_text()
-
-
-@pytest.mark.timeout(240)
-async def test_random_kills_leave_nothing(needs_sandboxes: None, tmp_path: Path) -> None:
-    """A short run of `random_kills.py`; `make kills` does long ones."""
-    figures = await run_kills(tmp_path, kills=16, seed=3)
-    assert figures.kills >= 16
-    assert figures.agent_kills
-    assert figures.supervisor_kills
-    assert figures.execs

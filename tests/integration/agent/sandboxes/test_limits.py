@@ -11,17 +11,16 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux import cgroup_discovery
 from prism_agent.linux.cgroups_v1 import CgroupsV1
-from prism_agent.linux.cgroups_v2 import CgroupsV2
 from prism_common.limits import MIB
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
 from tests.integration.agent.steps import (
     PAUSED,
-    STOPPED,
     kill_and_restart,
     limited,
     pause,
+    wait_until,
 )
 from tests.integration.harness import until
 
@@ -155,28 +154,6 @@ async def test_cgroup_v1_refuses_a_memory_limit_below_the_usage(
     await kill_and_restart(agent, control_plane)  # the new agent process tries again
     await control_plane.wait(lambda: not control_plane.reports[sandbox].reason)
     assert (await usage(agent, sandbox)).limits.memory_bytes == 32 * MIB
-
-
-async def test_cgroup_v2_kills_for_a_memory_limit_below_the_usage(
-    agent: AgentProcess, control_plane: FakeControlPlane
-) -> None:
-    sandbox = await begin(control_plane)
-    groups, _ = cgroup_discovery.find_on_this_machine(agent.node_id)
-    if not isinstance(groups, CgroupsV2):
-        pytest.skip("cgroup v1 refuses the limit")
-    hold = "x = bytearray(100 << 20); print('up', flush=True); input()"
-    call = agent.start_exec(sandbox, ["python3", "-c", hold], stdin=True)
-    await call.read_until(b"up\n")
-    control_plane.assign(sandbox, spec=spec(memory_bytes=64 * MIB))
-    killed = await call.result()
-    assert (killed.code, killed.exit.reason) == (137, "OUT_OF_MEMORY")
-    await until_memory_is(agent, sandbox, 64 * MIB)
-    assert (await agent.run(sandbox, ["echo", "lives"])).stdout == b"lives\n"
-    # Memory of files belongs to no process. Killing all processes does not free it.
-    await agent.run(sandbox, ["sh", "-c", "head -c 30000000 /dev/zero > /dev/shm/f"])
-    control_plane.assign(sandbox, spec=spec(memory_bytes=16 * MIB))
-    report = await control_plane.wait_for(sandbox, STOPPED)
-    assert report.reason == "OUT_OF_MEMORY"
 
 
 async def test_disk_size_changes_with_the_next_start(

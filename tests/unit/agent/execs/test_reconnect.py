@@ -11,11 +11,10 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.execs.manager import ExecManager
-from prism_agent.reconciler.model import Phase
 from prism_agent.supervisor.protocol import Event, Message, State
 from prism_common.errors import SandboxGoneError
 from tests.unit.agent.fakes import Supervisor
-from tests.unit.agent.sandboxes.test_manager import SANDBOX, Node, ProcessRuntime
+from tests.unit.agent.sandboxes.node import SANDBOX, Node, ProcessRuntime
 
 #: Number of an exec that an earlier agent started.
 OLD = 99
@@ -50,7 +49,7 @@ async def test_connect_fails_at_once_if_the_supervisor_disconnects_before_report
 async def test_agent_retries_until_the_supervisor_answers(
     tmp_path: Path, child: subprocess.Popen[bytes], supervisor: Supervisor
 ) -> None:
-    node = Node(tmp_path, child, Phase.READY, ProcessRuntime(supervisor.path))
+    node = Node(tmp_path, ProcessRuntime(supervisor.path)).add_record(child)
     async with node.running():
         supervisor.refusals = 2
         supervisor.drop()

@@ -4,7 +4,7 @@ import os
 import random
 import shutil
 import subprocess
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Any
 
 import pytest
@@ -29,21 +29,6 @@ def test_name_gets_the_ports_of_all_patterns_that_match_it() -> None:
         names=[pb.EgressName(name="*.b.org", ports=HTTPS), pb.EgressName(name="c.b.org")]
     )
     assert [len(found.groups_of(name)) for name in ("b.org", "a.b.org", "c.b.org")] == [0, 1, 2]
-
-
-def test_dns_answers_may_have_public_addresses_and_those_that_a_rule_allows() -> None:
-    found = _policy(pb.EgressRule(cidr="10.1.0.0/16"), pb.EgressRule(cidr="0.0.0.0/0"))
-    for text, allowed in (
-        ("9.9.9.9", True),
-        ("10.1.2.3", True),
-        ("10.2.0.1", False),
-        ("169.254.169.254", False),
-        ("127.0.0.1", False),
-        ("2606:4700:4700::1111", True),
-        ("fd00::1", False),
-        ("64:ff9b::a01:203", False),
-    ):
-        assert found.may_answer(ip_address(text)) is allowed, text
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

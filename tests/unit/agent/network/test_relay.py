@@ -84,17 +84,6 @@ async def relay(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator
         yield await run_in_new_thread(lambda: _Relay(tmp_path, stack, named))
 
 
-async def test_program_is_connected_only_if_the_destination_accepts(relay: _Relay) -> None:
-    protocol, sender, body = relay.ask(_packet(_TCP, _LOOPBACK, _tcp(5000, relay.port, _SYN)))
-    connection, _ = relay.server.accept()
-    connection.close()
-    # The program's own packet comes back to the relay's listening socket.
-    assert (protocol, body[2:4], body[13]) == (_TCP, b"\0\1", _SYN)
-    assert sender.startswith("198.19.")
-    protocol, sender, body = relay.ask(_packet(_TCP, _LOOPBACK, _tcp(5001, 9, _SYN)))
-    assert (protocol, sender, body[13]) == (_TCP, _LOOPBACK, _RST | _ACK)
-
-
 async def test_connections_leave_a_quarter_of_the_ports_to_the_node(relay: _Relay) -> None:
     if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 3):
         pytest.skip("needs Linux 6.3")

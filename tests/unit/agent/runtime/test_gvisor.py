@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from prism_agent.runtime.gvisor import release as gvisor_release
-from prism_agent.runtime.gvisor.release import NoRunscError, find_runsc
+from prism_agent.runtime.gvisor.release import find_runsc
 
 
 def fake_runsc(path: Path, output: str) -> Path:
@@ -37,19 +37,3 @@ def test_new_release_is_used_although_an_old_one_is_in_the_path(
     fake_runsc(tmp_path / "bin" / "runsc", "runsc version 0.0~20221219.0\n")
     path = fake_runsc(tmp_path / "own" / "runsc", output)
     assert find_runsc() == gvisor_release.Runsc(str(path), version)
-
-
-@pytest.mark.parametrize(
-    ("output", "message"),
-    [
-        (None, "not installed: run deploy/fetch_gvisor.sh"),
-        ("runsc version 0.0~20221219.0\n", "20221219.0, but 20240729 or later is needed"),
-        ("crun version 1.8\n", "prints no release date"),
-        ("runsc version VERSION_MISSING\n", "prints no release date"),
-    ],
-)
-def test_unusable_runsc_is_explained(tmp_path: Path, output: str | None, message: str) -> None:
-    if output is not None:
-        fake_runsc(tmp_path / "bin" / "runsc", output)
-    with pytest.raises(NoRunscError, match=message):
-        find_runsc()

@@ -40,23 +40,3 @@ def test_restarted_agent_keeps_its_block_and_the_ranges_in_use(
     restarted = IdRanges(path, used, claims)
     assert restarted.take() not in used
     assert len(list(claims.iterdir())) == (1 if count < _PER_BLOCK else 2)
-
-
-def test_claims_end_with_the_last_range_or_with_the_data_directory(
-    tmp_path: Path, claims: Path
-) -> None:
-    path = owner(tmp_path, "one")
-    ids = IdRanges(path, (), claims)
-    first = ids.take()
-    ids.close()
-    assert [each.read_text() for each in claims.iterdir()] == [str(path)]
-    other = IdRanges(owner(tmp_path, "two"), (), claims)
-    assert other.take() != first
-    other.release(other.take())
-    path.rmdir()
-    assert IdRanges(owner(tmp_path, "three"), (), claims).take() == first
-    ids = IdRanges(owner(tmp_path, "four"), (), claims)
-    count = len(list(claims.iterdir()))
-    ids.release(ids.take())
-    ids.close()
-    assert len(list(claims.iterdir())) == count

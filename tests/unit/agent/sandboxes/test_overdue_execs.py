@@ -12,11 +12,10 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.execs.manager import ExecManager
-from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes import monitor
 from tests.integration.agent.steps import wait_until
 from tests.unit.agent.fakes import Supervisor
-from tests.unit.agent.sandboxes.test_manager import SANDBOX, Node, ProcessRuntime
+from tests.unit.agent.sandboxes.node import SANDBOX, Node, ProcessRuntime
 
 
 @pytest.fixture
@@ -48,7 +47,7 @@ async def test_programs_are_killed_if_the_supervisor_does_not_answer(
     monkeypatch: pytest.MonkeyPatch,
     end: Callable[[ExecManager], "asyncio.Future[None]"],
 ) -> None:
-    node = Node(tmp_path, child, Phase.READY, ProcessRuntime(supervisor.path))
+    node = Node(tmp_path, ProcessRuntime(supervisor.path)).add_record(child)
     async with node.running():
         execs = node.sandboxes.execs(SANDBOX)
         await execs.connect(supervisor.running, None)
@@ -69,7 +68,7 @@ async def test_supervisor_need_not_answer_while_its_disk_is_copied(
     kills: Mock,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    node = Node(tmp_path, child, Phase.READY, ProcessRuntime(supervisor.path))
+    node = Node(tmp_path, ProcessRuntime(supervisor.path)).add_record(child)
     async with node.running():
         execs = node.sandboxes.execs(SANDBOX)
         await execs.connect(supervisor.running, None)

@@ -1,12 +1,10 @@
 """Tests of the order of journal writes, actions and reports, and of leases and deadlines."""
 
 import asyncio
-import contextlib
 import errno
 import os
 import threading
 import time
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -14,112 +12,22 @@ import pytest
 from msgspec.structs import replace
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
-from prometheus_client import CollectorRegistry
 
 from prism_agent import limits
 from prism_agent.images.image import Image
 from prism_agent.linux.mounts import mount_tmpfs, unmount
-from prism_agent.metrics import AgentMetrics
-from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import Assignment, Desired, Phase
 from prism_agent.runtime.base import RunningSandbox
 from prism_agent.runtime.fake import FakeRuntime
-from prism_agent.sandboxes.manager import SandboxManager
-from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.storage import journal as journal_module
-from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_control.scheduler.liveness import LivenessConfig
-from tests.integration.agent.steps import DELETED, FAILED, READY, STOPPED
+from tests.integration.agent.steps import DELETED, FAILED, READY
+from tests.unit.agent.sandboxes.node import Node
 from tests.unit.agent.storage.test_journal import read_journal
 
 STARTING = agent_pb2.OBSERVED_STATE_STARTING
 STOPPING = agent_pb2.OBSERVED_STATE_STOPPING
-
-
-class JournalCheckingRuntime(FakeRuntime):
-    """Records what the journal on disk says each time the agent calls the runtime."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self.seen: list[tuple[str, Phase]] = []
-
-    def _check(self, call: str, record: Record) -> None:
-        self.seen.append((call, read_journal(self._path)[0][record.sandbox_id].phase))
-
-    async def start(
-        self, record: Record, spec: sandbox_pb2.SandboxSpec, image: Image, *secrets: Any
-    ) -> RunningSandbox:
-        self._check("start", record)
-        return await super().start(record, spec, image, *secrets)
-
-    async def kill(self, record: Record) -> None:
-        self._check("kill", record)
-
-    async def delete(self, record: Record) -> None:
-        self._check("delete", record)
-
-
-class Node:
-    """The sandboxes of a node with the fake runtime, without a control session."""
-
-    def __init__(self, directory: Path, runtime: FakeRuntime | None = None) -> None:
-        self.path = directory / "sandboxes"
-        self.path.mkdir(exist_ok=True)
-        self.journal = Journal(self.path)
-        self.reports = ReportQueue()
-        runtimes = {"fake": runtime or FakeRuntime()}
-        self.sandboxes = SandboxManager(
-            self.journal,
-            runtimes,
-            runtimes,
-            Reconciler(1000),
-            self.reports,
-            AgentMetrics(CollectorRegistry()),
-        )
-
-    @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator["Node"]:
-        await self.sandboxes.adopt()
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self.sandboxes.run())
-            await self.sandboxes.started.wait()
-            yield self
-            self.sandboxes.close()
-        self.journal.close()
-
-    def assign(self, names: list[str], desired: Desired = Desired.RUNNING) -> None:
-        assignments = [Assignment(name, 1, desired, grace_s=0.0) for name in names]
-        self.sandboxes.assign(1, assignments, complete=False)
-
-    async def wait_for_reports(
-        self, count: int, state: int | None = None, acknowledge: bool = True
-    ) -> dict[str, agent_pb2.SandboxReport]:
-        """Return the reports after `count` sandboxes were reported, if given in this state."""
-        reports: dict[str, agent_pb2.SandboxReport] = {}
-        async with asyncio.timeout(60):
-            while sum(state in (None, each.state) for each in reports.values()) < count:
-                batch = await self.reports.next_batch()
-                reports.update({each.sandbox_id: each for each in batch.reports})
-                if acknowledge:
-                    self.sandboxes.acknowledge(batch.sequence)
-        return reports
-
-    def registered_states(self) -> dict[str, int]:
-        return {each.sandbox_id: each.state for each in self.sandboxes.reports()}
-
-
-async def test_the_journal_is_written_before_each_action(tmp_path: Path) -> None:
-    runtime = JournalCheckingRuntime(tmp_path / "sandboxes")
-    async with Node(tmp_path, runtime).running() as node:
-        node.assign(["sb-1"])
-        await node.wait_for_reports(1, READY)
-        assert runtime.seen == [("start", Phase.STARTING)]
-        node.assign(["sb-1"], Desired.STOPPED)
-        await node.wait_for_reports(1, STOPPED)
-        node.assign(["sb-1"], Desired.DELETED)
-        await node.wait_for_reports(1, DELETED)
-    assert runtime.seen[1:] == [("kill", Phase.STOPPING), ("delete", Phase.DELETING)]
 
 
 async def test_ready_is_reported_after_the_journal_is_synced(
@@ -253,9 +161,6 @@ async def test_a_full_disk_only_fails_sandboxes_that_are_starting(
     # The records that could not be written are written now.
     phases = {key: each.phase for key, each in read_journal(node.path)[0].items()}
     assert phases == {"sb-1": "ready", "sb-2": "failed", "sb-3": "failed", "sb-4": "ready"}
-
-
-# ── leases ──
 
 
 @pytest.mark.parametrize("agents", [1, 100, 1000, 100_000])

@@ -1,38 +1,42 @@
 """Kill an agent and its sandboxes' supervisors at random; check that nothing is left behind.
 
-Run `make kills KILLS=1000 SEED=7 RUNTIME=both`.
+For a long run: `make kills KILLS=1000 SEED=7 RUNTIME=both`.
 """
 
-import argparse
 import asyncio
 import contextlib
 import math
 import os
 import random
-import shutil
-import signal
-import sys
-import tempfile
 import time
-from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import NoReturn
 
 import grpc
 import grpc.aio
+import pytest
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.linux.mounts import mount_points_below
 from prism_agent.supervisor.processes import find_supervisors
 from prism_common.limits import MIB
 from prism_common.rpc.status import BROKEN_WRITE
-from tests.integration.agent.conftest import why_no_cgroups, why_no_gvisor, why_no_sandboxes
+from tests.integration.agent.conftest import why_no_cgroups, why_no_gvisor
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import DELETED, FAILED, PAUSED, READY, STOPPED, mounted_disks
+from tests.integration.agent.steps import (
+    DELETED,
+    FAILED,
+    PAUSED,
+    READY,
+    STOPPED,
+    left_of,
+    wait_until,
+)
 
+KILLS = int(os.environ.get("KILLS", "16"))
+SEED = int(os.environ.get("KILLS_SEED", "3"))
 #: Sandboxes that exist at the same time.
 SANDBOXES = 6
 #: Each change of state and each exec must end within this time, despite all kills.
@@ -44,11 +48,9 @@ PAUSE_S = 0.15
 KILLS_WITHOUT_PROGRESS_MAX = 3
 #: After a sandbox has waited this long for a state, the kills pause until it gets there.
 PATIENCE_S = 20.0
-#: Kills between two lines of progress.
-PROGRESS_KILLS = 10
-NAMESPACES, GVISOR = "namespaces", "gvisor"
-#: The runtimes to choose from, by the value of --runtime.
-RUNTIMES = {NAMESPACES: (NAMESPACES,), GVISOR: (GVISOR,), "both": (NAMESPACES, GVISOR)}
+_RUNTIME = os.environ.get("KILLS_RUNTIME", "namespaces")
+#: The runtimes that sandboxes can have.
+RUNTIMES = ("namespaces", "gvisor") if _RUNTIME == "both" else (_RUNTIME,)
 #: The share of agent starts that are killed again, and the latest moment after the start.
 EARLY_SHARE = 0.25
 EARLY_S = 0.8
@@ -58,72 +60,11 @@ AGENT_SHARE = 0.5
 KILLED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION)
 
 
-@dataclass
-class Figures:
-    """Counts of what happened in a run."""
-
-    seed: int = 0
-    agent_kills: int = 0
-    supervisor_kills: int = 0
-    sandboxes: int = 0
-    failed: int = 0
-    execs: int = 0
-    execs_lost: int = 0
-    #: Exit status of the agent at the end.
-    exit_status: int = 0
-    duration_s: float = 0.0
-    #: Leftovers of sandboxes at the end, by kind.
-    left: dict[str, list[str]] = field(default_factory=dict)
-
-    @property
-    def kills(self) -> int:
-        return self.agent_kills + self.supervisor_kills
-
-    def __str__(self) -> str:
-        counts = [f"{len(found)} {kind}" for kind, found in self.left.items()]
-        left = ", ".join(counts) or "not checked"
-        return (
-            f"seed {self.seed}: {self.kills} kills ({self.agent_kills} of the agent, "
-            f"{self.supervisor_kills} of supervisors) in {self.duration_s:.1f} s; "
-            f"{self.sandboxes} sandboxes, {self.failed} of them failed; {self.execs} execs ran "
-            f"once, {self.execs_lost} were lost with their sandbox; left: {left}"
-        )
-
-    def progress(self, kills: int) -> str:
-        """Return a line of progress."""
-        return (
-            f"{self.kills} of {kills} kills, {self.duration_s / max(1, self.kills):.2f} s each; "
-            f"{self.sandboxes} sandboxes, {self.failed} of them failed; {self.execs} execs"
-        )
-
-
-def left_of(agent: AgentProcess) -> dict[str, list[str]]:
-    """Return all that the host has of an agent's sandboxes, by kind."""
-    node_id = agent.node_id
-    groups = agent.cgroups("")
-    inside = {pid for group in groups for pid in group.split()[1:]}
-    return {
-        "processes": sorted(inside | {str(pid) for pid, _ in find_supervisors(f"{node_id}/")}),
-        "mounts": [str(path) for path in mount_points_below(agent.data_dir)],
-        "cgroups": groups,
-        "directories": [str(path) for path in (agent.data_dir / "sandboxes").iterdir()],
-        "disks": mounted_disks(agent.data_dir / "sandboxes"),
-    }
-
-
 def _lines_of(path: Path) -> list[str]:
     try:
         return path.read_text().split()
     except OSError:
         return []
-
-
-async def until_nothing_is_left(agent: AgentProcess, timeout_s: float) -> dict[str, list[str]]:
-    """Wait until nothing is left; return what is still left after the timeout."""
-    end_s = time.monotonic() + timeout_s
-    while any((found := left_of(agent)).values()) and time.monotonic() < end_s:  # noqa: ASYNC110
-        await asyncio.sleep(0.05)
-    return found
 
 
 @contextlib.asynccontextmanager
@@ -139,34 +80,14 @@ async def bounded(what: str) -> AsyncIterator[None]:
 
 
 class RandomKills:
-    """Kills one agent and its supervisors while a few sandboxes are started, used and deleted.
+    """Kills one agent and its supervisors while a few sandboxes are started, used and deleted."""
 
-    Args:
-        agent: The agent, not started yet.
-        control_plane: The control plane of the agent.
-        kills: The number of kills, of agent and supervisors together.
-        seed: Seed of the random choices.
-        runtimes: The runtimes of the sandboxes.
-        report: Called with the figures after every few kills.
-    """
-
-    def __init__(
-        self,
-        agent: AgentProcess,
-        control_plane: FakeControlPlane,
-        kills: int,
-        seed: int,
-        runtimes: tuple[str, ...],
-        report: Callable[[Figures], None],
-    ) -> None:
+    def __init__(self, agent: AgentProcess, control_plane: FakeControlPlane) -> None:
         self._agent = agent
         self._control_plane = control_plane
-        self._kills = kills
-        self._runtimes = runtimes
-        self._report = report
-        self._random = random.Random(seed)
-        self.figures = Figures(seed)
-        self._began_s = 0.0
+        self._random = random.Random(SEED)
+        #: What has happened, and how often.
+        self.counts = Counter[str]()
         #: Set while the agent serves.
         self._up = asyncio.Event()
         #: Set if a state was reached or an exec ended since the last kill.
@@ -177,31 +98,20 @@ class RandomKills:
         #: Without cgroups the agent cannot pause a sandbox.
         self._pauses = not why_no_cgroups()
 
-    async def run(self) -> Figures:
-        """Kill as often as asked, delete all sandboxes, and look for leftovers."""
-        self._began_s = time.monotonic()
+    async def run(self) -> None:
+        """Kill as often as asked, and delete all sandboxes."""
         await self._agent.start()
         self._up.set()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._kill())
             for _ in range(SANDBOXES):
                 group.create_task(self._use_sandboxes())
-        # The last agent process may still delete what an earlier one has left.
-        await until_nothing_is_left(self._agent, STEP_S)
-        self.figures.exit_status = await self._agent.end()
-        self.figures.left = await until_nothing_is_left(self._agent, STEP_S)
-        self.figures.duration_s = time.monotonic() - self._began_s
-        return self.figures
 
     # ── kills ──
 
     async def _kill(self) -> None:
-        next_report, without_progress = PROGRESS_KILLS, 0
-        while self.figures.kills < self._kills:
-            if self.figures.kills >= next_report:
-                next_report += PROGRESS_KILLS
-                self.figures.duration_s = time.monotonic() - self._began_s
-                self._report(self.figures)
+        without_progress = 0
+        while self.counts["agent_kills"] + self.counts["supervisor_kills"] < KILLS:
             await asyncio.sleep(self._random.uniform(0, PAUSE_S))
             if not self._agent.alive:
                 raise AssertionError(f"the agent ended by itself; see {self._agent.log}")
@@ -231,21 +141,21 @@ class RandomKills:
 
     async def _kill_and_start(self) -> None:
         await self._agent.kill()
-        self.figures.agent_kills += 1
+        self.counts["agent_kills"] += 1
         await self._agent.spawn()
         while self._random.random() < EARLY_SHARE:
             await asyncio.sleep(self._random.uniform(0, EARLY_S))
             if not self._agent.alive:
                 raise AssertionError(f"the agent ended by itself; see {self._agent.log}")
             await self._agent.kill()
-            self.figures.agent_kills += 1
+            self.counts["agent_kills"] += 1
             await self._agent.spawn()
         await self._agent.serving()
 
     def _kill_supervisor(self) -> None:
         """Kill the supervisor or gVisor kernel of a random sandbox."""
         found = [pid for pid, _ in find_supervisors(f"{self._agent.node_id}/")]
-        if GVISOR in self._runtimes:
+        if "gvisor" in RUNTIMES:
             # Of gVisor the host sees the kernel, not the supervisor inside.
             for path in (self._agent.data_dir / "sandboxes").glob("*/runsc/pid"):
                 found += [int(text) for text in _lines_of(path) if self._is_kernel(int(text))]
@@ -255,7 +165,7 @@ class RandomKills:
             os.kill(self._random.choice(found), 9)
         except ProcessLookupError:
             return
-        self.figures.supervisor_kills += 1
+        self.counts["supervisor_kills"] += 1
 
     @staticmethod
     def _is_kernel(pid: int) -> bool:
@@ -266,15 +176,14 @@ class RandomKills:
 
     async def _use_sandboxes(self) -> None:
         while not self._done:
-            self.figures.sandboxes += 1
-            sandbox = f"sb-{self.figures.sandboxes}"
+            self.counts["sandboxes"] += 1
+            sandbox = f"sb-{self.counts['sandboxes']}"
             limits = sandbox_pb2.Limits(memory_bytes=64 * MIB)
-            runtime = self._random.choice(self._runtimes)
+            runtime = self._random.choice(RUNTIMES)
             self._control_plane.assign(
                 sandbox, spec=sandbox_pb2.SandboxSpec(limits=limits, runtime=runtime)
             )
-            failed = not await self._use(sandbox)
-            self.figures.failed += failed
+            self.counts["failed"] += not await self._use(sandbox)
             self._control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
             await self._reach(sandbox, DELETED)
             del self._control_plane.assignments[sandbox]
@@ -357,81 +266,43 @@ class RandomKills:
                 if not killed or time.monotonic() > end_s:
                     raise
                 if self._is_dead(sandbox):
-                    self.figures.execs_lost += 1
+                    self.counts["execs_lost"] += 1
                     return False
                 await asyncio.sleep(0.02)
                 continue
             if result.code == 137:
                 # The supervisor reported the exit before it died.
                 await self._reach(sandbox, FAILED)
-                self.figures.execs_lost += 1
+                self.counts["execs_lost"] += 1
                 return False
             if (result.stdout, result.code) != (b"1\n", 0):
                 raise AssertionError(f"{sandbox} {request_id}: {result}")
-            self.figures.execs += 1
+            self.counts["execs"] += 1
             self._progress.set()
             return True
 
 
-async def run_kills(
-    directory: Path,
-    kills: int,
-    seed: int,
-    runtime: str = NAMESPACES,
-    report: Callable[[Figures], None] = lambda _: None,
-) -> Figures:
-    """Run RandomKills with a new control plane and agent.
-
-    Raises:
-        AssertionError: A sandbox left something, an exec ran twice, or the agent had an error.
-    """
-    control_plane = FakeControlPlane()
-    await control_plane.start()
-    runtimes = RUNTIMES[runtime]
+@pytest.mark.timeout(15 * KILLS)
+async def test_random_kills_leave_nothing(
+    needs_sandboxes: None, control_plane: FakeControlPlane, tmp_path: Path
+) -> None:
+    if "gvisor" in RUNTIMES and (reason := why_no_gvisor()):
+        pytest.fail(reason)
     # With one runtime the agent does not test the others at each start.
-    flags = [f"--runtime={runtimes[0]}"] if len(runtimes) == 1 else []
-    agent = AgentProcess(directory / "data", control_plane.address, *flags)
+    flags = [f"--runtime={_RUNTIME}"] if len(RUNTIMES) == 1 else []
+    agent = AgentProcess(tmp_path / "data", control_plane.address, *flags)
+    kills = RandomKills(agent, control_plane)
     try:
-        figures = await RandomKills(agent, control_plane, kills, seed, runtimes, report).run()
-        if any(figures.left.values()):
-            raise AssertionError(f"{figures}: {figures.left}")
-        if figures.exit_status != 0 or "Traceback" in agent.log.read_text():
-            raise AssertionError(f"the agent met an error; see {agent.log}")
+        await kills.run()
+        # The last agent process may still delete what an earlier one has left.
+        with contextlib.suppress(TimeoutError):
+            await wait_until(lambda: not any(left_of(agent).values()), STEP_S)
+        assert await agent.end() == 0
+        with contextlib.suppress(TimeoutError):
+            await wait_until(lambda: not any(left_of(agent).values()), STEP_S)
+        assert not any(left_of(agent).values()), left_of(agent)
     finally:
+        print(dict(kills.counts))
         await agent.clear()
-        await control_plane.stop()
-    return figures
-
-
-def main() -> int:
-    """Run from the command line; after a failure the agent's log is kept."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--kills", type=int, default=100, help="the number of kills")
-    parser.add_argument("--seed", type=int, default=1, help="the seed of the random choices")
-    parser.add_argument(
-        "--runtime", choices=list(RUNTIMES), default=NAMESPACES, help="the runtime of the sandboxes"
-    )
-    options = parser.parse_args()
-    problem = why_no_sandboxes()
-    if not problem and GVISOR in RUNTIMES[options.runtime]:
-        problem = why_no_gvisor()
-    if problem:
-        print(problem, file=sys.stderr)
-        return 1
-
-    def leave(number: int, _frame: object) -> NoReturn:
-        raise SystemExit(128 + number)
-
-    def report(figures: Figures) -> None:
-        print(figures.progress(options.kills), file=sys.stderr, flush=True)
-
-    # SystemExit runs the cleanup of an unfinished run.
-    signal.signal(signal.SIGTERM, leave)
-    directory = Path(tempfile.mkdtemp(prefix="prism-kills-"))
-    print(asyncio.run(run_kills(directory, options.kills, options.seed, options.runtime, report)))
-    shutil.rmtree(directory)
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    assert "Traceback" not in agent.log.read_text()
+    assert kills.counts["execs"]
