@@ -1,5 +1,6 @@
 """Tests of the command prism-agent and its flags."""
 
+import json
 import os
 from pathlib import Path
 
@@ -59,3 +60,11 @@ def test_purge_removes_mounts(tmp_path: Path) -> None:
         assert not directory.is_mount()
     finally:
         unmount(directory)
+
+
+def test_probe_prints_a_line_of_json_for_each_runtime(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    status = settings.run(command, ["--probe", "--runtime=fake"])
+    line = json.loads(capsys.readouterr().out)
+    assert (line["name"], line["ready"], status) == ("fake", True, 0)

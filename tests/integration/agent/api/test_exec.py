@@ -81,7 +81,7 @@ async def test_slow_client_slows_the_process_and_gets_all_output(
     previous = 0
     while (written := (await agent.stub.GetExec(request)).sequence) != previous:
         previous = written
-        await asyncio.sleep(0.3)  # the time in which a process that can write would go on
+        await asyncio.sleep(0.3)  # a slow client: it reads nothing until the process waits
     assert written < 60 << 20
     result = await call.result()
     assert (len(result.stdout), result.sequences[-1], result.code) == (size + 3, size + 3, 0)

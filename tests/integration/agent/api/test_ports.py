@@ -123,7 +123,7 @@ async def test_slow_client_blocks_the_sandbox_and_not_the_agent(
         before = -1
         while sent() != before or not before:
             before = sent()
-            await asyncio.sleep(0.5)  # long enough to send more, if anything still could
+            await asyncio.sleep(0.5)  # a slow client: it reads nothing until the server waits
         # The buffers of the kernel, gRPC and the agent together.
         assert sent() < 32 * 1024 * 1024
         taken = 0

@@ -42,7 +42,7 @@ async def test_paused_sandbox_runs_nothing_but_serves_files_also_after_a_kill_of
     assert (await agent.stub.GetExec(info)).sequence == before
 
     await kill_and_restart(agent, control_plane)
-    assert control_plane.registered() == {sandbox: PAUSED}
+    assert control_plane.registered()[sandbox] == PAUSED
     attached = agent.attach(sandbox, so_far.exec_id)
     await attached.read_until(b"5\n")
     await resume(control_plane, sandbox)

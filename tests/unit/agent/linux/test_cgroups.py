@@ -13,6 +13,7 @@ from prism_agent.linux.cgroup_mounts import (
     read_mounts,
 )
 from prism_agent.linux.cgroups import CgroupLimits
+from prism_agent.linux.cgroups_v1 import CgroupsV1
 from prism_agent.linux.cgroups_v2 import CgroupsV2
 
 LIMITS = CgroupLimits(memory_bytes=64 << 20, processes_max=10, cpu_millicores=500)
@@ -62,6 +63,28 @@ def test_v2_lets_a_sandbox_use_swap_only_while_its_memory_is_moved(tmp_path: Pat
     assert (group / "memory.swap.max").read_text() == "0"
 
 
+@pytest.mark.parametrize("version", ["v1", "v2"])
+def test_caches_of_files_are_no_needed_memory(tmp_path: Path, version: str) -> None:
+    if version == "v1":
+        groups, limit, usage = (
+            CgroupsV1({"memory": tmp_path}, "node"),
+            "memory.limit_in_bytes",
+            "memory.usage_in_bytes",
+        )
+        counters = "active_file 1\ninactive_file 1\ntotal_active_file 30\ntotal_inactive_file 20\n"
+    else:
+        groups, limit, usage = CgroupsV2(tmp_path / "prism/node"), "memory.max", "memory.current"
+        counters = "anon 5\nactive_file 30\ninactive_file 20\n"
+    for group, size in ((tmp_path / "prism", 1000), (tmp_path / "prism/node/sb", 200)):
+        group.mkdir(parents=True)
+        (group / usage).write_text(f"{size}\n")
+        (group / "memory.stat").write_text(counters)
+        (group / limit).write_text("5000\n")
+    assert groups.shared_memory() == (5000, 950)
+    assert groups.needed_memory("sb") == 150
+    assert groups.needed_memory("gone") == 0
+
+
 def test_process_that_got_the_pid_of_an_ended_one_is_not_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,3 +124,23 @@ def test_v2_thaws_after_a_freeze_timeout(tmp_path: Path, monkeypatch: pytest.Mon
     with pytest.raises(OSError, match="do not freeze"):
         groups.freeze("sb")
     assert (group / "cgroup.freeze").read_text() == "0"
+
+
+def test_v2_reads_usage(tmp_path: Path) -> None:
+    groups, _ = cgroup_discovery.find(tree_v2(tmp_path), "node")
+    assert groups is not None
+    group = tmp_path / "prism" / "node" / "sb"
+    group.mkdir()
+    (group / "memory.current").write_text("4096\n")
+    (group / "pids.current").write_text("3\n")
+    (group / "memory.events").write_text("low 0\nhigh 0\nmax 7\noom 2\noom_kill 1\n")
+    (group / "cpu.stat").write_text("usage_usec 25\nuser_usec 20\n")
+    (group / "memory.max").write_text("8192\n")
+    assert groups.usage("sb") == cgroups.CgroupUsage(4096, 3, 1, 25_000, 8192)
+    (group.parent / "memory.current").write_text("5000\n")
+    (group.parent / "memory.events").write_text("oom_kill 6\n")
+    (group.parent / "cpu.stat").write_text("usage_usec 30\n")
+    assert groups.total_usage() == cgroups.CgroupUsage(5000, 0, 6, 30_000)
+    assert groups.usage("none") == cgroups.CgroupUsage()
+    assert groups.names() == {"sb"}
+    assert list(groups.procs_files("sb")) == [f"{group}/cgroup.procs"]

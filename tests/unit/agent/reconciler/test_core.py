@@ -128,6 +128,20 @@ def test_sandbox_waits_for_its_image_without_delaying_others() -> None:
     assert (sandbox.reason, sandbox.message) == ("", "")
 
 
+def test_end_of_a_sandbox_cancels_its_pull() -> None:
+    reconciler = Reconciler(4)
+    for desired, actions in (
+        (Desired.DELETED, [CancelPull("a"), Delete("a", 5.0)]),
+        (Desired.STOPPED, [CancelPull("a"), Report("a")]),
+    ):
+        reconciler.assign(1, [assignment()], False)
+        reconciler.image_missing("a")
+        assert reconciler.assign(1, [assignment(desired=desired)], False) == actions
+        assert reconciler.pulled("a") == reconciler.pull_failed("a", "X", "x") == []
+        assert reconciler.sandboxes["a"].reason == ""
+        del reconciler.sandboxes["a"]
+
+
 class Convergence(RuleBasedStateMachine):
     """Assignments, outcomes and failures in random order: all desired states are reached."""
 

@@ -1,11 +1,13 @@
 """Which sandboxes are stopped when the memory of the node runs short."""
 
 import pytest
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.sandboxes.pressure import (
     IdleSandboxes,
     MemoryUser,
     choose_victim,
+    guaranteed_bytes,
 )
 from prism_common.limits import GIB, MIB
 
@@ -31,6 +33,12 @@ def test_victim_has_the_lowest_priority_and_is_furthest_above_its_guarantee(
     for order in (users, users[::-1]):
         chosen = choose_victim(order)
         assert (chosen.sandbox_id if chosen else None) == victim
+
+
+@pytest.mark.parametrize(("reserved_mib", "guaranteed_mib"), [(0, 16), (8, 16), (32, 32)])
+def test_reserved_memory_is_guaranteed(reserved_mib: int, guaranteed_mib: int) -> None:
+    limits = sandbox_pb2.Limits(reserved_memory_bytes=reserved_mib * MIB)
+    assert guaranteed_bytes(sandbox_pb2.SandboxSpec(limits=limits)) == guaranteed_mib * MIB
 
 
 def observe(idle: IdleSandboxes, now_s: float, **cpu_ms: int) -> list[str]:
