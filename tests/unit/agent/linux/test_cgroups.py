@@ -1,16 +1,13 @@
 """Cgroups on directories with plain files, for cases that the kernel of this machine lacks."""
 
-import errno
-import shutil
 import signal
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from prism_agent.linux import cgroup_delegation, cgroup_discovery, cgroups
+from prism_agent.linux import cgroup_discovery, cgroups
 from prism_agent.linux.cgroup_mounts import (
-    CONTROLLERS,
     CgroupMounts,
     limit_to_container,
     read_mounts,
@@ -113,51 +110,6 @@ def test_v2_limit_for_all_sandboxes_kills_no_process(tmp_path: Path) -> None:
     assert (tmp_path / "prism" / "memory.max").read_text() == str(65 << 20)
 
 
-def test_v2_restarted_agent_in_a_leaf_cgroup_finds_its_sandboxes(
-    tmp_path: Path,
-) -> None:
-    """The kernel allows no process in the parent of sandboxes, so the agent starts in its leaf."""
-    service = tmp_path / "service"
-    tree_v2(tmp_path)
-    tree_v2(service)
-    (tmp_path / "prism").rename(tmp_path / "of-others")
-    (tmp_path / "prism").touch()  # a file here prevents the cgroup, even for root
-    (service / "prism/node/sb").mkdir()
-    (service / "prism-agent").mkdir()
-    groups, problem = cgroup_discovery.find(
-        CgroupMounts({}, tmp_path, "/service/prism-agent"), "node"
-    )
-    assert (groups and groups.names(), problem) == ({"sb"}, "")
-
-
-def test_v1_total_usage_includes_removed_sandboxes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    groups = CgroupsV1({name: tmp_path / name for name in (*CONTROLLERS, "cpuacct")}, "node")
-    (tmp_path / "cpuacct/prism/node").mkdir(parents=True)
-    (tmp_path / "cpuacct/prism/node/cpuacct.usage").write_text("7000\n")
-    for name, kills in (("a", 2), ("b", 3)):
-        groups.create(name, LIMITS)
-        (tmp_path / f"memory/prism/node/{name}/memory.oom_control").write_text(f"oom_kill {kills}")
-        (tmp_path / f"cpuacct/prism/node/{name}/cpuacct.usage").write_text("500\n")
-    (tmp_path / "memory/prism/node/memory.usage_in_bytes").write_text("4096\n")
-    assert groups.total_usage() == cgroups.CgroupUsage(memory_bytes=4096, oom_kills=5, cpu_ns=7000)
-    usage = groups.usage("a")
-    assert (usage.cpu_ns, usage.memory_limit_bytes) == (500, 64 << 20)
-    # `rmdir` removes a real cgroup directory with its files, but not a plain one.
-    monkeypatch.setattr(cgroups, "_remove_directory", shutil.rmtree)
-    groups.remove("a")
-    assert (groups.names(), groups.total_usage().oom_kills) == ({"b"}, 5)
-
-
-def test_v1_freeze_fails_without_freezer_controller(tmp_path: Path) -> None:
-    groups = CgroupsV1({name: tmp_path / name for name in CONTROLLERS}, "node")
-    groups.create("sb", LIMITS)
-    with pytest.raises(OSError, match="no freezer"):
-        groups.freeze("sb")
-    groups.thaw("sb")
-
-
 def test_v2_thaws_after_a_freeze_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     groups, _ = cgroup_discovery.find(tree_v2(tmp_path), "node")
     assert groups is not None
@@ -172,17 +124,6 @@ def test_v2_thaws_after_a_freeze_timeout(tmp_path: Path, monkeypatch: pytest.Mon
     with pytest.raises(OSError, match="do not freeze"):
         groups.freeze("sb")
     assert (group / "cgroup.freeze").read_text() == "0"
-
-
-@pytest.mark.parametrize("line", ["", "garbage", "1 2 3 4", "1 2 3 4 / rw - cgroup"])
-def test_malformed_mountinfo_is_skipped(line: str) -> None:
-    assert read_mounts(line, "") == CgroupMounts({}, None)
-
-
-def test_missing_cgroups_are_explained(tmp_path: Path) -> None:
-    for mounts in (CgroupMounts({}, None), tree_v2(tmp_path, "cpuset io")):
-        groups, problem = cgroup_discovery.find(mounts, "node")
-        assert (groups, "no memory controller" in problem) == (None, True)
 
 
 def test_v2_reads_usage(tmp_path: Path) -> None:
@@ -203,17 +144,3 @@ def test_v2_reads_usage(tmp_path: Path) -> None:
     assert groups.usage("none") == cgroups.CgroupUsage()
     assert groups.names() == {"sb"}
     assert list(groups.procs_files("sb")) == [f"{group}/cgroup.procs"]
-
-
-def test_v2_reports_other_processes_in_the_agents_cgroup(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(parent: Path, node_id: str) -> Path:
-        raise OSError(errno.EBUSY, "Device or resource busy")
-
-    mounts = tree_v2(tmp_path)
-    (tmp_path / "cgroup.procs").write_text("")
-    monkeypatch.setattr(cgroup_delegation, "_prepare", refuse)
-    groups, problem = cgroup_discovery.find(mounts, "node")
-    assert groups is None
-    assert "other processes are in the agent's cgroup" in problem

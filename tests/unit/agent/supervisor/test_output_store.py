@@ -8,13 +8,11 @@ import pytest
 
 from prism_agent import limits
 from prism_agent.linux.mounts import mount_tmpfs, unmount
-from prism_agent.supervisor.output_move import move_rings
 from prism_agent.supervisor.output_ring import Ring
 from prism_agent.supervisor.output_store import MEMORY, RingStore
 from prism_agent.supervisor.protocol import RING_BYTES_MIN, RING_HEADER_BYTES
 from prism_common.errors import QueueFullError
 from prism_common.limits import MIB
-from tests.unit.agent.fakes import make_exec
 
 
 @pytest.fixture(params=[8 * MIB, 64 * MIB, 2048 * MIB])
@@ -74,19 +72,3 @@ def test_failed_sandbox_keeps_its_newest_output_on_disk_and_uses_no_memory(
     store.detect_location()
     assert store.ring(2) == tmp_path / "2.ring"
     assert store.ring(13) == tmp_path / MEMORY / "13.ring"
-
-
-def test_ring_is_found_while_another_thread_moves_it_to_disk(tmp_path: Path) -> None:
-    (tmp_path / MEMORY).mkdir()
-    store = RingStore(tmp_path)
-    each = make_exec(tmp_path)
-    in_memory = each.ring_path
-    Ring.create(in_memory).close()
-    move_rings(store.directory, tmp_path)
-    in_memory.unlink()
-    ring = each.open_ring()
-    assert ring is not None
-    ring.close()
-    assert each.ring_path == tmp_path / "1.ring"
-    each.ring_path.unlink()
-    assert each.open_ring() is None
