@@ -136,16 +136,15 @@ class AgentProcess:
         self._channel = open_channel(self.address)
 
     async def _read_address(self, offset: int) -> str:
+        def find() -> re.Match[str] | None:
+            return re.search(r"serving .*listen=(\S+)", self.log.read_bytes()[offset:].decode())
+
         async with asyncio.timeout(60):
-            while True:
-                was_alive = self.alive
-                text = self.log.read_bytes()[offset:].decode()
-                found = re.search(r"serving .*listen=(\S+)", text)
-                if found:
-                    return found[1]
-                if not was_alive:
-                    raise AssertionError(f"the agent did not start: {text}")
+            while self.alive and not find():  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
+        found = find()
+        assert found, f"the agent did not start: {self.log.read_bytes()[offset:].decode()}"
+        return found[1]
 
     @property
     def node_id(self) -> str:

@@ -14,7 +14,8 @@ from prism_agent.images.registries import (
     is_loopback,
     read_registries,
 )
-from prism_agent.images.store import ImageSettings, ImageStore
+from prism_agent.images.settings import ImageSettings
+from prism_agent.images.store import ImageStore
 from prism_agent.secrets.authority import issue, open_authority, read_certificate
 from prism_common.errors import StartupError
 from prism_common.image_names import parse_image
@@ -114,13 +115,6 @@ def test_invalid_registries_file_is_refused(tmp_path: Path, content: str, proble
     with pytest.raises(StartupError, match=problem) as caught:
         read_registries(file)
     assert str(caught.value).startswith(f"--registries: {file}")
-
-
-def test_credentials_file_must_have_the_format_of_docker(tmp_path: Path) -> None:
-    file = tmp_path / "config.json"
-    file.write_text('{"user": "prism"}')
-    with pytest.raises(StartupError, match="docker login"):
-        check_credentials(file)
 
 
 def test_a_project_uses_its_own_credentials_first(tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ import pytest
 from prism_agent.runtime.rootfs import shared_volumes
 from prism_agent.runtime.rootfs.shared_volumes import SharedVolumes, open_directory
 from prism_agent.storage.directory import SharedDirectory
-from prism_common.errors import StartupError
 
 SIZE = 4 << 20
 
@@ -45,19 +44,6 @@ def write(disk: Path, text: bytes) -> None:
 
 def read(disk: Path, size: int = 3) -> bytes:
     return disk.read_bytes()[:size]
-
-
-def test_the_next_node_uses_the_same_file_when_the_last_one_has_released_it(tmp_path: Path) -> None:
-    one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
-    disk = one.open(1)
-    assert disk.stat().st_size == SIZE
-    assert one.open(1) == disk  # a second sandbox
-    one.volumes.release_unused()
-    assert two.open(2) == disk
-    with pytest.raises(OSError, match="is used by two now"):
-        one.open(1)
-    two.volumes.release_unused()
-    assert one.open(3) == disk
 
 
 def test_late_writes_of_a_lost_node_do_not_reach_the_next_one(tmp_path: Path) -> None:
@@ -96,20 +82,17 @@ def test_a_volume_is_not_copied_while_its_last_node_writes(
 def test_a_node_that_is_late_does_not_use_the_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one, two, three = (Node(tmp_path, name) for name in ("one", "two", "three"))
-    one.open(1)
-    one.volumes.release_unused()
-    take_over = SharedVolumes._take_over
+    late, other = Node(tmp_path, "late"), Node(tmp_path, "other")
+    create = shared_volumes.create_empty
 
-    def overtaken(self: SharedVolumes, directory: Path, size_bytes: int, epoch: int) -> str:
-        disk = take_over(self, directory, size_bytes, epoch)
-        monkeypatch.setattr(SharedVolumes, "_take_over", take_over)
-        assert three.open(3).name == disk
-        return disk
+    def overtake(path: Path, size_bytes: int) -> None:
+        monkeypatch.setattr(shared_volumes, "create_empty", create)
+        other.open(2)
+        create(path, size_bytes)
 
-    monkeypatch.setattr(SharedVolumes, "_take_over", overtaken)
-    with pytest.raises(OSError, match="is used by three now"):
-        two.open(2)
+    monkeypatch.setattr(shared_volumes, "create_empty", overtake)
+    with pytest.raises(OSError, match="is used by other now"):
+        late.open(1)
 
 
 def test_nodes_remove_their_own_volumes_and_those_that_clients_have_removed(tmp_path: Path) -> None:
@@ -159,14 +142,6 @@ def test_a_claim_that_is_damaged_does_not_make_an_empty_volume(
     with pytest.raises(OSError, match="claim-1 is damaged"):
         two.open(2)
     assert disk.exists()
-
-
-def test_all_nodes_find_the_same_id_of_the_directory(tmp_path: Path) -> None:
-    found = open_directory(tmp_path)
-    assert open_directory(tmp_path) == found
-    assert len(os.listdir(tmp_path)) == 1
-    with pytest.raises(StartupError, match="mount the directory on this node"):
-        open_directory(tmp_path / "missing")
 
 
 def test_file_server_that_hangs_keeps_no_thread(

@@ -12,11 +12,10 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.execs.manager import ExecManager
-from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes import monitor
 from tests.integration.agent.steps import wait_until
 from tests.unit.agent.fakes import Supervisor
-from tests.unit.agent.sandboxes.test_manager import SANDBOX, Node, ProcessRuntime
+from tests.unit.agent.sandboxes.node import SANDBOX, Node, ProcessRuntime
 
 
 @pytest.fixture
@@ -48,7 +47,7 @@ async def test_programs_are_killed_if_the_supervisor_does_not_answer(
     monkeypatch: pytest.MonkeyPatch,
     end: Callable[[ExecManager], "asyncio.Future[None]"],
 ) -> None:
-    node = Node(tmp_path, child, Phase.READY, ProcessRuntime(supervisor.path))
+    node = Node(tmp_path, ProcessRuntime(supervisor.path)).add_record(child)
     async with node.running():
         execs = node.sandboxes.execs(SANDBOX)
         await execs.connect(supervisor.running, None)
@@ -62,26 +61,25 @@ async def test_programs_are_killed_if_the_supervisor_does_not_answer(
     assert kills.call_args.args[0].pid == child.pid
 
 
-async def test_supervisor_need_not_answer_while_the_sandbox_is_frozen(
+async def test_supervisor_need_not_answer_while_its_disk_is_copied(
     tmp_path: Path,
     child: subprocess.Popen[bytes],
     supervisor: Supervisor,
     kills: Mock,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    node = Node(tmp_path, child, Phase.READY, ProcessRuntime(supervisor.path))
+    node = Node(tmp_path, ProcessRuntime(supervisor.path)).add_record(child)
     async with node.running():
         execs = node.sandboxes.execs(SANDBOX)
         await execs.connect(supervisor.running, None)
-        freeze_lock = node.sandboxes._state.handles[SANDBOX].freeze_lock
-        async with freeze_lock:
-            supervisor.answers = False
-            # A start has the same time limit, and needs more than this on a busy machine.
-            exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["bomb"], detach=True))
+        exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["bomb"], detach=True))
+        (tmp_path / "sandboxes" / SANDBOX / "disk").touch()
+        async with node.sandboxes.hold_disk(SANDBOX):
             with monkeypatch.context() as short:
                 short.setattr(limits, "SUPERVISOR_TIMEOUT_S", 0.01)
+                supervisor.answers = False
                 execs.signal(exec_, signal.SIGKILL)
-                await wait_until(lambda: bool(freeze_lock._waiters))
+                await asyncio.sleep(0.1)  # the length of the copy
             supervisor.answers = True
         await supervisor.until(lambda: supervisor.asked >= 3)
     assert not kills.called

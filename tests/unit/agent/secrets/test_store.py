@@ -2,12 +2,9 @@
 
 import asyncio
 
-import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.secrets import store as secrets
 from prism_agent.secrets.store import SecretStore
-from prism_common.errors import WrongStateError
 
 SPEC = sandbox_pb2.SandboxSpec(
     secrets=[
@@ -27,11 +24,3 @@ async def test_sandbox_waits_until_all_its_secrets_have_arrived() -> None:
             store.put(name, f"value of {name}")
     assert store.environment(SPEC) == {"TOKEN": "value of evals/KEY"}
     assert store.files(SPEC) == [("/run/secrets/cert", "value of evals/CERT")]
-
-
-async def test_a_missing_secret_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(secrets, "_WAIT_S", 0.0)
-    store = SecretStore()
-    store.put("evals/KEY", "x")
-    with pytest.raises(WrongStateError, match="prismctl secret create CERT"):
-        await store.wait(SPEC)

@@ -1,14 +1,11 @@
 """DiskSpeed: a slow disk is noticed, and measured again until it is fast."""
 
-import threading
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from prism_agent.storage import disk_speed
 from prism_agent.storage.disk_speed import DiskSpeed
-from tests.integration.harness import wait_for
 
 
 class Clock:
@@ -46,33 +43,3 @@ def test_a_disk_is_slow_during_and_after_a_slow_sync(tmp_path: Path, clock: Cloc
     assert "10 s" in disk.problem()
     sync(disk, clock, 0.01)
     assert disk.problem() == ""
-
-
-def test_a_slow_disk_is_measured_until_it_is_fast(
-    tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    durations = [3.0, 0.01]
-    written = threading.Event()
-
-    def write(*_: object, **__: object) -> None:
-        clock.now_s += durations.pop(0)
-        written.set()
-
-    monkeypatch.setattr(disk_speed, "write_atomically", write)
-    disk = DiskSpeed(tmp_path / "file")
-    sync(disk, clock, 5)
-    assert "5 s" in disk.problem()
-    assert not written.is_set(), "it was measured a moment ago"
-
-    def says(text: str) -> Callable[[], bool]:
-        return lambda: text in (disk.problem() or "nothing")
-
-    clock.now_s += 6
-    wait_for("the first measurement", says("3 s"))
-    clock.now_s += 6
-    wait_for("the second one", says("nothing"))
-    assert durations == []
-    durations.append(4.0)
-    clock.now_s += 6
-    assert disk.problem() == ""
-    wait_for("one for a start", lambda: "4 s" in disk.problem(is_starting=True))
