@@ -11,7 +11,10 @@ from typing import Literal
 from typing_extensions import Unpack
 
 from prism_client.aio.models import RegionInfo, SandboxInfo
-from prism_client.aio.options import SandboxOptions, StageOptions
+from prism_client.aio.options import (
+    SandboxOptions,
+    StageOptions,
+)
 from prism_client.aio.prism import AsyncPrism
 from prism_client.sync.event_loop import enter, run
 from prism_client.sync.sandbox import Sandbox
