@@ -52,7 +52,7 @@ def test_a_copy_does_not_stall_while_this_machine_is_slow(
         archive.append(data)
 
     def read() -> Generator[Part, None, None]:
-        time.sleep(0.75 * slack)
+        time.sleep(0.75 * slack)  # a slow source
         yield from map(Part, archive)
 
     copier.download_archive("web", "big", write)

@@ -191,8 +191,7 @@ class RandomKills:
     async def _use(self, sandbox: str) -> bool:
         """Run execs in a sandbox, and pause or restart it; return False if it was killed."""
         if self._random.random() < 0.1:
-            # The caller deletes it while it starts.
-            await asyncio.sleep(self._random.uniform(0, 0.05))
+            await asyncio.sleep(self._random.uniform(0, 0.05))  # it is deleted while it starts
             return True
         if not await self._reach(sandbox, READY):
             return False
