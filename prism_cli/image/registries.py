@@ -78,15 +78,17 @@ def login(
             "cannot be combined with --username and --password-stdin", param_hint="'--file'"
         )
     if file is None:
-        requests = [_read_login(registry, username, password_stdin)]
-    else:
-        requests = read_logins(file, registry)
+        request = _read_login(registry, username, password_stdin)
+        done = call(settings, lambda stubs: stubs.registries.Login, request)
+        write_change(settings.format, done, done.registry)
+        return
+    requests, stored = read_logins(file, registry), []
     with Client(settings.client_config()) as client:
-        stored = [client.call(lambda stubs: stubs.registries.Login, each) for each in requests]
-    if file is None:
-        write_change(settings.format, stored[0], stored[0].registry)
-    else:
-        write_each(settings.format, stored, (each.registry for each in stored))
+        try:
+            for request in requests:
+                stored.append(client.call(lambda stubs: stubs.registries.Login, request))
+        finally:  # after an error, the user must know which passwords the cluster has
+            write_each(settings.format, stored, (each.registry for each in stored))
 
 
 def _read_login(registry: str, username: str, password_stdin: bool) -> image_pb2.LoginRequest:

@@ -92,6 +92,22 @@ def test_passwords_come_from_a_prompt_standard_input_or_the_file_of_docker(
     assert b"is not a config.json" in inline("image", "login", "-f", str(file)).stderr
 
 
+def test_login_lists_the_registries_that_it_stored_before_an_error(
+    inline: Run, fake: FakePrism, tmp_path: Path
+) -> None:
+    def login(request: image_pb2.LoginRequest) -> image_pb2.RegistryLogin:
+        if request.registry != REGISTRY:
+            raise NotFoundError("no")
+        return image_pb2.RegistryLogin(registry=REGISTRY)
+
+    vars(fake)["Login"] = login
+    auths = {name: {"username": "me", "password": "1"} for name in (REGISTRY, "127.0.0.1:8")}
+    file = tmp_path / "config.json"
+    file.write_text(json.dumps({"auths": auths}))
+    done = inline("image", "login", "-f", str(file))
+    assert (done.returncode, done.stdout) == (1, f"{REGISTRY}\n".encode())
+
+
 def test_create_starts_the_command_of_the_image(inline: Run, fake: FakePrism) -> None:
     for name, words in (("a", ()), ("b", ("--start-command",)), ("c", ("--", "-m", "x"))):
         inline("create", name, "--image", APP, *words)

@@ -20,11 +20,12 @@ _FIELDS_BYTES_MAX: Final = 1 * MIB
 
 
 async def read_files(
-    boundary: bytes, chunks: AsyncIterator[bytes]
+    boundary: bytes, chunks: AsyncIterator[bytes], path: str = ""
 ) -> AsyncIterator[tuple[str, AsyncIterator[bytes]]]:
     """Yield the name and the content of each file in a multipart body, as it arrives.
 
-    The caller must read all of a content before it asks for the next file.
+    The caller must read all of a content before it asks for the next file. A `path` replaces
+    the names in the body.
 
     Raises:
         InvalidArgumentError: The body is malformed or incomplete, or has too many files.
@@ -41,7 +42,7 @@ async def read_files(
         count += 1
         if count > _FILES_MAX:
             raise InvalidArgumentError(f"more than {_FILES_MAX} files; use several requests")
-        yield _decode(name), content()
+        yield path or _decode(name), content()
 
 
 async def _read_events(

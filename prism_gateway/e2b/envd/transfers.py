@@ -79,8 +79,8 @@ async def upload(
     if content_type != b"multipart/form-data":
         return [await _write(call, path, metadata, chunks)]
     return [
-        await _write(call, path or name, metadata, content)
-        async for name, content in bodies.read_files(options.get(b"boundary", b""), chunks)
+        await _write(call, name, metadata, content)
+        async for name, content in bodies.read_files(options.get(b"boundary", b""), chunks, path)
     ]
 
 

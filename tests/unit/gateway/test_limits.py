@@ -68,3 +68,13 @@ async def test_multipart_bodies_have_limits(part: bytes, message: str) -> None:
 
     with pytest.raises(InvalidArgumentError, match=message):
         await anext(bodies.read_files(b"x", chunks()))
+
+
+async def test_the_name_of_an_uploaded_file_does_not_matter_if_the_url_has_a_path() -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        yield b'--x\r\nContent-Disposition: form-data; filename="caf\xe9"\r\n\r\n\r\n--x--\r\n'
+
+    path, _ = await anext(bodies.read_files(b"x", chunks(), "/a"))
+    assert path == "/a"
+    with pytest.raises(InvalidArgumentError, match="not UTF-8"):
+        await anext(bodies.read_files(b"x", chunks()))
