@@ -16,7 +16,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 # With this variable, every new process compiles its code again: a third of the test time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: regions help up down status test check lint format cgroup2 proto docs console providers clouds sim mutants fuzz nemesis chaos kills attack bench gvisor install install-dev deb package-test image constraints clean
+.PHONY: regions help up down status test check lint format cgroup2 proto sync docs console providers clouds sim mutants fuzz nemesis chaos kills attack bench gvisor install install-dev deb package-test image constraints clean
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -68,6 +68,9 @@ cgroup2: install-dev ## Run the sandbox tests in a virtual machine with cgroup v
 
 proto: install-dev ## Generate the Python code of the protos.
 	deploy/generate_protos.sh
+
+sync: install-dev ## Generate the synchronous client from prism_client/aio.
+	$(BIN)/python deploy/generate_sync_client.py
 
 docs: install-dev ## Generate the CLI and configuration reference.
 	PYTHONPATH=.:proto $(BIN)/python docs/generate.py

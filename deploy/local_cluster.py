@@ -567,6 +567,11 @@ def run_demo(ports: Ports) -> None:
     if has_token(ports):
         console += f" ({ctl} console signs you in)"
         key = f"$({ctl} token create e2b --role user -o name)"
+    else:
+        print(
+            "\nWarning: this cluster needs no token, so each user of this machine can use it."
+            "\nTo change that, run the same command with PRISM_TOKENS=1."
+        )
     print(
         f"\nThe cluster is up. Try:\n{where}"
         f"  {ctl} info\n"

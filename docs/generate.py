@@ -33,7 +33,7 @@ Exit status: 0 success, 1 failure, 2 wrong usage or a wrong value.
 |---|---|
 | 125 | Prism failed, or the options are wrong |
 | 126 | the command cannot be run |
-| 127 | there is no such command |
+| 127 | there is no such command, or no such working directory |
 | 128 + N | signal N has ended the command |
 | any other | that of the command |
 

@@ -81,7 +81,7 @@ def parse_bytes(text: str, least: int = MIB) -> int:
     if not 1 <= size <= _INT64_MAX:
         raise InvalidArgumentError(f"{shorten(text)} is out of range: above 0, below 8Ei")
     if size < least and not match[2]:
-        raise InvalidArgumentError(f"{size} bytes is too small; did you mean {match[1]}M?")
+        raise InvalidArgumentError(f"{size} bytes is too small; add a unit, such as 256Mi or 2Gi")
     return size
 
 

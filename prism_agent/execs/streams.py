@@ -127,11 +127,11 @@ async def follow(
             )
         if status is None and execs.ended_out_of_memory:
             raise SandboxGoneError(
-                "the sandbox used up its memory, and ended before the command; give it more memory"
+                "the sandbox used up its memory, and ended during the command; give it more memory"
             )
         if status is None or status.reason == SANDBOX_ENDED:
             why = f": {execs.stop_reason}" if execs.stop_reason else ""
-            raise SandboxGoneError(f"the sandbox ended before the command{why}")
+            raise SandboxGoneError(f"the sandbox ended during the command{why}")
         yield sandbox_pb2.ExecResponse(exit=status)
     finally:
         execs.remove_reader(exec_, token)

@@ -155,7 +155,7 @@ Processes = Annotated[
     typer.Option(
         "--processes",
         metavar="N",
-        min=1,
+        min=2,
         max=2**31,
         help="Limit for processes and threads.  [default: 4096]",
     ),

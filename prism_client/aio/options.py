@@ -1,9 +1,9 @@
 """The options of new sandboxes."""
 
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from numbers import Integral, Real
-from typing import Final, Literal, TypedDict
+from typing import Final, Literal, TypedDict, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -18,6 +18,8 @@ from prism_client.quantities import (
 )
 from prism_client.spec_texts import parse_mounts, parse_network, parse_secret
 from prism_common.errors import InvalidArgumentError
+
+_Value = TypeVar("_Value")
 
 #: Long enough for a burst of a thousand sandboxes on a small cluster.
 START_TIMEOUT_S: Final = 120.0
@@ -244,7 +246,7 @@ def to_seconds(name: str, duration: float | str) -> float:
         TypeError: The duration is neither a number nor text.
     """
     if isinstance(duration, str):
-        return parse_duration(duration)
+        return _parse(name, parse_duration, duration)
     if not isinstance(duration, Real) or isinstance(duration, bool):
         raise TypeError(f'{name}: {duration!r} must be seconds, or text such as "10m"')
     if not duration <= DURATION_S_MAX:  # also "not a number"
@@ -287,21 +289,20 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
     """
     unknown = options.keys() - SandboxOptions.__annotations__.keys()
     if unknown:
-        raise TypeError(f"a sandbox has no option {', '.join(sorted(unknown))}")
+        hint = "; `timeout` is its time to live" if "ttl" in unknown else ""
+        raise TypeError(f"a sandbox has no option {', '.join(sorted(unknown))}{hint}")
     _check_types(options)
     allow, allow_dns = options.get("allow", ()), options.get("allow_dns", ())
     start_command = options.get("start_command", False)
     spec = pb.SandboxSpec(
         image="" if image == "host" else check_text("image", image),
         limits=pb.Limits(
-            cpu_millicores=parse_cpu(str(options["cpu"])) if "cpu" in options else 0,
+            cpu_millicores=to_millicores("cpu", options.get("cpu")),
             memory_bytes=to_bytes("memory", options.get("memory")),
             disk_bytes=to_bytes("disk", options.get("disk")),
             processes_max=options.get("processes", 0),
             output_bytes_per_second=to_bytes("output_rate", options.get("output_rate")),
-            reserved_cpu_millicores=(
-                parse_cpu(str(options["reserve_cpu"])) if "reserve_cpu" in options else 0
-            ),
+            reserved_cpu_millicores=to_millicores("reserve_cpu", options.get("reserve_cpu")),
             reserved_memory_bytes=to_bytes("reserve_memory", options.get("reserve_memory")),
         ),
         env=check_texts("env", options.get("env")),
@@ -369,10 +370,27 @@ def to_bytes(name: str, size: int | str | None) -> int:
         TypeError: The size is neither a whole number nor text. `name` is the argument that has it.
     """
     if isinstance(size, str):
-        return parse_bytes(size)
+        return _parse(name, parse_bytes, size)
     if not isinstance(size, Integral | None):
         raise TypeError(f'{name}: {size!r} must be a number of bytes, or text such as "512Mi"')
     return size or 0
+
+
+def to_millicores(name: str, cores: float | str | None) -> int:
+    """Return a number of cores such as 0.5 or "500m" in millicores; 0 for None.
+
+    Raises:
+        InvalidArgumentError: It is no such number. `name` is the argument that has it.
+    """
+    return 0 if cores is None else _parse(name, parse_cpu, str(cores))
+
+
+def _parse(name: str, parse: Callable[[str], _Value], text: str) -> _Value:
+    """Return the value of a text. An error names the argument."""
+    try:
+        return parse(text)
+    except InvalidArgumentError as error:
+        raise InvalidArgumentError(f"{name}: {error.message}", field=name) from None
 
 
 def start_timeout_s(options: SandboxOptions) -> float:

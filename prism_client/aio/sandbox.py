@@ -40,6 +40,7 @@ from prism_client.aio.options import (
     start_timeout_s,
     to_argv,
     to_bytes,
+    to_millicores,
     to_seconds,
 )
 from prism_client.aio.process import OUTPUT_LIMIT_BYTES, AsyncProcess
@@ -50,7 +51,6 @@ from prism_client.aio.watching import (
     wait_for_start,
     wait_until,
 )
-from prism_client.quantities import parse_cpu
 from prism_client.spec_texts import parse_network
 from prism_common.errors import InvalidArgumentError, PrismError
 
@@ -374,11 +374,11 @@ class AsyncSandbox:
             left = timedelta(seconds=to_seconds("timeout", timeout))
             expire_time.FromDatetime(datetime.now(timezone.utc) + left)
         limits = pb.Limits(
-            cpu_millicores=0 if cpu is None else parse_cpu(str(cpu)),
+            cpu_millicores=to_millicores("cpu", cpu),
             memory_bytes=to_bytes("memory", memory),
             disk_bytes=to_bytes("disk", disk),
             processes_max=processes or 0,
-            reserved_cpu_millicores=0 if reserve_cpu is None else parse_cpu(str(reserve_cpu)),
+            reserved_cpu_millicores=to_millicores("reserve_cpu", reserve_cpu),
             reserved_memory_bytes=to_bytes("reserve_memory", reserve_memory),
         )
         request = pb.UpdateSandboxRequest(

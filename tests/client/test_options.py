@@ -4,11 +4,13 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.create import request, spec_file
 from prism_client.aio import options
 from prism_client.compose.service import PRISM_OPTIONS
+from prism_common.errors import InvalidArgumentError
 
 #: Keys of a service in a compose file that have an option of the SDK.
 OF_COMPOSE = {
@@ -50,3 +52,6 @@ def test_errors_name_the_options_of_the_sdk() -> None:
             option = options.name_option(f"{place}.{field}: must be 1").removesuffix(": must be 1")
             assert option in options.SandboxOptions.__annotations__
     assert options.name_option("sandbox a: has no disk") == "sandbox a: has no disk"
+    for name in ("cpu", "reserve_cpu", "memory", "timeout"):
+        with pytest.raises(InvalidArgumentError, match=f"^{name}: "):
+            options.make_request("host", {name: "x"})

@@ -40,7 +40,7 @@ def _empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("ls --project A_B", "--project"),
         ("ls --state odd", "--state"),
         ("ls -o xml", "--output"),
-        ("create --memory 64", "did you mean 64M?"),
+        ("create --memory 64", "add a unit"),
         ("create --env A=1 --env A=2", "--env"),
         ("create --public-port 70000", "must be 65,535 or less, not 70,000"),
         ("create --device a/b=all", "--device"),

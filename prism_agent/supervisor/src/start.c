@@ -167,8 +167,12 @@ static void run_child(int input, int output, int errors, int exec_error, bool te
     prctl(PR_CAPBSET_DROP, CAP_SYS_PTRACE);
     if (become_sandbox_user(spec_user) != 0)
         _exit(125);
-    if (chdir(spec_strings[0]) != 0 && (!(flags & EXEC_ANY_DIRECTORY) || chdir("/") != 0))
-        fail_exec(spec_strings[0], errno);
+    if (chdir(spec_strings[0]) != 0 && (!(flags & EXEC_ANY_DIRECTORY) || chdir("/") != 0)) {
+        int error = errno;
+        char what[400];
+        snprintf(what, sizeof what, "working directory %.300s", spec_strings[0]);
+        fail_exec(what, error);
+    }
     execute(&spec_strings[1], &spec_strings[1 + argc + 1]);
 }
 

@@ -36,6 +36,7 @@ async def test_a_tilde_is_the_home_directory_of_the_user(agent: AgentProcess, sa
     await agent.sh(sandbox, "mkdir /root/a '~a'")
     for cwd, directory in (("~", "/root"), ("~/a", "/root/a"), ("~a", "/workspace/~a")):
         assert await agent.sh(sandbox, "pwd", cwd=cwd) == directory
+    assert b"working directory /nope: No" in (await agent.run(sandbox, ["pwd"], cwd="/nope")).stderr
 
 
 async def test_command_can_be_as_long_as_linux_allows(agent: AgentProcess, sandbox: str) -> None:

@@ -36,7 +36,7 @@ async def test_command_that_a_stop_ends_is_no_failed_program(
     call = agent.start_exec(sandbox, ["sh", "-c", "echo up; exec sleep 1000"])
     await call.read_until(b"up\n")
     control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED)
-    with pytest.raises(grpc.aio.AioRpcError, match="ended before the command: it was stopped"):
+    with pytest.raises(grpc.aio.AioRpcError, match="ended during the command: it was stopped"):
         await call.result()
     listed = await agent.stub.ListExecs(sandbox_pb2.ListExecsRequest(sandbox=sandbox))
     assert [each.exit.reason for each in listed.execs] == ["SANDBOX_ENDED"]
