@@ -202,14 +202,26 @@ class Scheduler:
         if held and priority > max(held):  # the more important ones can use what is kept for others
             priority = max(held)
             placements += self._place(now_ms, limit, projects, above=priority)
-        overdue = any(is_overdue(queue, now_ms) for queue in ready)
-        with hold(self.cluster, self._pending, Placed(projects, priority, now_ms, overdue)) as why:
+        with hold(self.cluster, self._pending, Placed(projects, priority, now_ms)) as why:
             placements += self._place(now_ms, limit - len(placements), projects)
+        overdue = [one for one in ready if one.parked and one.members and is_overdue(one, now_ms)]
+        placements += self._place_overdue(overdue, now_ms, limit - len(placements))
         for queue in ready:
             if why and queue.parked and queue.members and self.cluster.has_room(queue):
-                queue.keep_out(why, now_ms)
+                queue.keep_out(why, now_ms, len(shapes))
             elif queue.parked:
                 queue.kept_out = None
+        return placements
+
+    def _place_overdue(self, queues: list[ShapeQueue], now_ms: int, limit: int) -> list[Placement]:
+        """Let these parked shapes, and no others, use room that is kept for the first in line."""
+        placements: list[Placement] = []
+        projects = {queue.shape.project for queue in queues}
+        with hold(self.cluster, self._pending, Placed(projects, 0, now_ms, is_overdue=True)):
+            for queue in sorted(queues, key=self._pending.first_parked):
+                if placed := self._place_parked(queue, limit - len(placements)):
+                    queue.waits_since_ms, queue.kept_out = now_ms, None
+                    placements += placed
         return placements
 
     def _place(
@@ -231,7 +243,7 @@ class Scheduler:
                 continue
             if queue.is_group:
                 self._pending.park(queue, now_ms)
-                placed = self._place_group(queue)
+                placed = self._place_parked(queue, limit - len(placements))
                 placements += placed
                 tries -= not placed
                 project = turns.end()
@@ -247,12 +259,13 @@ class Scheduler:
             project = turns.end()
         return placements
 
-    def _place_group(self, queue: ShapeQueue) -> list[Placement]:
-        """Place all waiting sandboxes of a group, or none."""
+    def _place_parked(self, queue: ShapeQueue, limit: int) -> list[Placement]:
+        """Place up to `limit` sandboxes of a parked shape; of a group all of them, or none."""
         placements: list[Placement] = []
-        if not self.cluster.has_room(queue):
+        if limit <= 0 or not self.cluster.has_room(queue):
             return placements
-        while queue.members and (view := self.cluster.choose(queue.shape)) is not None:
+        count = queue.members if queue.is_group else min(queue.members, limit)
+        while len(placements) < count and (view := self.cluster.choose(queue.shape)) is not None:
             entry = self._pending.first_parked(queue)
             self._pending.pop_parked(queue)
             placements.append(self._reserve(entry[3], entry, queue, view))

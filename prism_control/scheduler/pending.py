@@ -23,6 +23,8 @@ _RETRY_MS_MIN: Final = 1000
 _RETRY_MS_MAX: Final = 30_000
 #: Retry interval of a shape whose room is kept for others. No event says when that ends.
 _KEPT_OUT_RETRY_MS: Final = 2000
+#: It is at least this time for each shape that waits, because each retry may examine all nodes.
+_KEPT_OUT_SHAPE_MS: Final = 10
 #: Maximum sandboxes of a shape that are updated when its explanation changes, because each update
 #: increases the revision.
 _REEXPLAINED_MAX: Final = 100
@@ -92,10 +94,11 @@ class ShapeQueue:
         self.retry_ms = now_ms + min(_RETRY_MS_MIN << min(self.attempts, 10), _RETRY_MS_MAX)
         self.attempts += 1
 
-    def keep_out(self, why: str, now_ms: int) -> None:
-        """Record that a parked shape would have room if that were not kept for others."""
+    def keep_out(self, why: str, now_ms: int, shapes: int) -> None:
+        """Record that a parked shape, one of `shapes`, would have room if that were not kept."""
         self.kept_out = KeptOut(why, now_ms if self.kept_out is None else self.kept_out.since_ms)
-        self.retry_ms = min(self.retry_ms, now_ms + _KEPT_OUT_RETRY_MS)
+        delay_ms = max(_KEPT_OUT_RETRY_MS, shapes * _KEPT_OUT_SHAPE_MS)
+        self.retry_ms = min(self.retry_ms, now_ms + delay_ms)
 
 
 class PendingSandboxes:

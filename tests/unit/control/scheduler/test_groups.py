@@ -1,8 +1,11 @@
 """Sandboxes that are created together, and large ones that get their turn."""
 
+from unittest.mock import patch
+
 import pytest
 from msgspec.structs import replace
 
+from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.holds import PATIENCE_MS
 from prism_control.state import commands as c
 from prism_control.state.model import Group, ObservedState, ResourceAmounts, SandboxState
@@ -144,6 +147,34 @@ def test_room_is_kept_for_two_minutes_however_many_large_sandboxes_wait(others):
     leader.step(PATIENCE_MS)
     leader.run(create("small"))
     assert 100 < seconds_until_placed(leader, "small") <= 123
+
+
+def test_only_a_sandbox_that_has_waited_for_two_minutes_gets_room_that_is_kept():
+    leader = half_full_node()
+    for number in range(3):
+        leader.run(create(f"large{number}", cpu_millicores=900 + number))
+        leader.step(60_000)
+    leader.step(PATIENCE_MS)
+    leader.run(create("old", priority=-1))
+    placed: dict[str, str] = {}
+    for second in range(125):
+        if second > 110:
+            leader.run(create(f"new{second}", cpu_millicores=second))
+        placed |= leader.placed(1000)
+    assert list(placed) == ["old"]
+    leader.check()
+
+
+def test_many_shapes_whose_room_is_kept_do_not_keep_the_leader_busy():
+    leader = half_full_node()
+    leader.step(PATIENCE_MS)
+    leader.run(*(create(f"s{k}", memory_bytes=10**8 + k) for k in range(1000)))
+    for _ in range(100):
+        leader.step(500)
+    with patch.object(ClusterView, "choose", autospec=True, side_effect=ClusterView.choose) as spy:
+        for _ in range(40):
+            leader.step(500)
+    assert 0 < spy.call_count <= 3 * 100 * 20  # three searches for a try, 100 tries in a second
 
 
 def test_a_sandbox_says_that_its_room_is_kept_for_another_project():
