@@ -1,6 +1,7 @@
 """`prismctl image`, and sandboxes with images."""
 
 import json
+import os
 from base64 import b64encode
 from pathlib import Path
 
@@ -64,6 +65,13 @@ def test_export_and_backup_write_a_complete_file_or_nothing(
         assert (inline(*words, str(file)).returncode, file.read_bytes()) == (0, b"onetwo")
         assert list(tmp_path.iterdir()) == [file]
     assert file.stat().st_mode & 0o777 == 0o600, "a backup has secrets"
+
+
+def test_export_does_not_replace_a_special_file(inline: Run, tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "null")  # not /dev/null itself, which a failure would destroy
+    result = inline("image", "export", APP, str(tmp_path / "null"))
+    assert (tmp_path / "null").is_fifo()
+    assert b"is not a regular file" in result.stderr
 
 
 def test_commit_sends_the_changes(inline: Run, fake: FakePrism) -> None:

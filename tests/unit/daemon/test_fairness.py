@@ -3,6 +3,7 @@
 import asyncio
 
 from prism_daemon.fairness import QuietOwners, SharedSlots
+from tests.unit.memory import items_in
 
 
 async def test_one_client_leaves_slots_for_others_and_gets_its_own_back() -> None:
@@ -25,3 +26,10 @@ def test_a_single_piece_of_work_beside_a_burst_is_quiet() -> None:
     assert not owners.record("quiet", 0.102), "it has just had work: this may be a burst"
     assert owners.record("quiet", 0.15)
     assert not owners.record("quiet", 2), "nobody else has work"
+
+
+def test_few_owners_are_remembered() -> None:
+    owners = QuietOwners()
+    for number in range(5000):
+        owners.record(f"project-{number}", 0)
+    assert items_in(owners) <= 1000

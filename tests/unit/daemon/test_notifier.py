@@ -1,6 +1,9 @@
 import asyncio
 
-from prism_daemon.notifier import Notifier
+import pytest
+
+from prism_daemon.notifier import KeyedNotifier, Notifier
+from tests.unit.memory import items_in
 
 
 async def test_crowd_is_woken_in_turns() -> None:
@@ -25,3 +28,12 @@ async def test_crowd_is_woken_in_turns() -> None:
         await asyncio.sleep(0)
         assert 0 < woken <= 100
     assert woken == 250
+
+
+async def test_cancelled_waiters_leave_nothing() -> None:
+    plain, keyed = Notifier(), KeyedNotifier()
+    for wait in (plain.wait(), plain.wait_in_crowd(), keyed.wait("a")):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await wait
+    assert items_in(plain) == items_in(keyed) == 0

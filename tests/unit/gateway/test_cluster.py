@@ -2,7 +2,10 @@
 
 import asyncio
 
+import pytest
+
 from prism_client.config import ClientConfig
+from prism_common.errors import UnauthenticatedError
 from prism_daemon.tokens import create_token
 from prism_gateway.cluster import Cluster, SharedCalls
 
@@ -36,3 +39,15 @@ async def test_a_call_goes_on_if_the_first_who_wanted_it_disconnects() -> None:
         answer.set_result(1)
     assert first.cancelled()
     assert second.result() == 1
+
+
+async def test_a_client_never_gets_the_rights_of_the_gateway() -> None:
+    own, token = create_token(), create_token()
+    cluster = Cluster(ClientConfig(token=own))
+    assert cluster.own.config.token == own
+    assert cluster.connect(token).config.token == token
+    assert cluster.connect(token) is cluster.connect(token)
+    for key in ("", "e2b_00", token[:-1]):
+        with pytest.raises(UnauthenticatedError, match="not a token"):
+            cluster.connect(key)
+    await cluster.close()

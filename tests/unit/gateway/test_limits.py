@@ -4,12 +4,13 @@ import json
 from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from prism_common.errors import InvalidArgumentError
 from prism_common.limits import MIB
-from prism_gateway.answers import BodyMemory
+from prism_gateway.answers import BodyMemory, RefusedError, read_body
 from prism_gateway.e2b.envd import bodies, connect, watchers
 from prism_gateway.json_limits import check_json
 
@@ -68,3 +69,15 @@ async def test_multipart_bodies_have_limits(part: bytes, message: str) -> None:
 
     with pytest.raises(InvalidArgumentError, match=message):
         await anext(bodies.read_files(b"x", chunks()))
+
+
+async def test_large_bodies_share_a_limit_and_small_ones_still_pass() -> None:
+    def body(size: int) -> AsyncMock:
+        return AsyncMock(return_value={"type": "http.request", "body": bytes(size)})
+
+    with BodyMemory() as others:
+        others.resize(128 * MIB)
+        with pytest.raises(RefusedError, match="too many large requests"):
+            await read_body(body(MIB), MIB)
+        assert len(await read_body(body(1000), MIB)) == 1000
+    assert len(await read_body(body(MIB), MIB)) == MIB

@@ -72,6 +72,17 @@ def test_answers_that_a_client_does_not_read_are_limited(http2: Http2Connection)
     assert 1 not in refused
 
 
+def test_answers_count_until_the_client_has_got_all_of_them(http2: Http2Connection) -> None:
+    http2.receive(client.frame(client.WINDOW_UPDATE, 0, 0, (2**30).to_bytes(4)))
+    refused = 0
+    for call in range(1, 41, 2):
+        http2.receive(client.request(call))
+        http2.write(call, bytes(100 * KIB))
+        # The client lets the server send 64 KiB of each answer.
+        refused += len(resets(http2))
+    assert refused == 10
+
+
 def test_call_with_too_long_headers_is_refused_with_a_status(http2: Http2Connection) -> None:
     http2.receive(client.request(1, (b"a", b"x" * 9000), (b"b", b"x" * 8000)))
     # Short headers need more memory and time than their text says.

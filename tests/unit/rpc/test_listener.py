@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import resource
 import socket
 import ssl
@@ -11,6 +12,7 @@ import uvloop
 
 from prism_rpc.connection import Clients
 from prism_rpc.listener import Listener
+from tests.integration.agent.steps import wait_until
 
 
 def test_clients_that_begin_no_tls_handshake_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,3 +37,20 @@ def test_clients_that_begin_no_tls_handshake_are_limited(monkeypatch: pytest.Mon
             await clients.stop(0)
 
     uvloop.run(connect_many())
+
+
+def test_a_failed_tls_handshake_leaves_no_connection(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+
+    async def connect() -> None:
+        clients, bound = Clients([], 1024), socket.create_server(("127.0.0.1", 0))
+        listener = Listener(bound, clients, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        listener.start()
+        with socket.create_connection(bound.getsockname()) as plain:
+            plain.sendall(b"GET / HTTP/1.1\r\n\r\n")
+            await wait_until(lambda: "the client does not use TLS" in caplog.text)
+        left = {**clients.strangers, **clients.connections}
+        listener.stop()
+        assert not left
+
+    uvloop.run(connect())

@@ -7,14 +7,16 @@ from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
 
+import psutil
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common.archive.entry import END, Entry, Kind, encode
 from prism_common.archive.unpack import Owners
+from tests.integration.agent import file_calls
 from tests.integration.agent.file_calls import names
-from tests.integration.agent.process import AgentProcess
+from tests.integration.agent.process import SPARE_FDS, AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import failure
+from tests.integration.agent.steps import failure, wait_until
 from tests.unit.common.archive.test_attributes import ACCESS, CAPABILITIES, CAPABILITY, acl
 from tests.unit.common.archive.trees import unpack
 
@@ -158,3 +160,20 @@ async def test_archive_of_a_whole_system_may_have_directories_for_the_kernel(
     assert response.failures == 0
     assert all(each.is_warning for each in response.problems)
     assert "/srv/system" in await names(agent, sandbox, "/srv")
+
+
+async def test_file_and_archive_calls_leak_no_descriptors(
+    agent: AgentProcess, sandbox: str
+) -> None:
+    await agent.run(sandbox, ["sh", "-c", "mkdir -p /srv/d/d/d && echo x > /srv/d/f"])
+    process = psutil.Process(agent.pid)
+    before = process.num_fds()
+    for _ in range(2 * SPARE_FDS):
+        await file_calls.read(agent, sandbox, "/srv/d/f")
+        await failure(file_calls.read(agent, sandbox, "/srv/d/none"))
+        data, _ = await read(agent, sandbox, "/srv")
+        await write(agent, sandbox, "/workspace", data)
+        call = agent.stub.ReadArchive(sandbox_pb2.ReadArchiveRequest(sandbox=sandbox, path=b"/usr"))
+        await call.read()
+        call.cancel()
+    await wait_until(lambda: process.num_fds() <= before + SPARE_FDS)

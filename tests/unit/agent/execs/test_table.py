@@ -119,3 +119,19 @@ def test_output_is_deleted_when_all_of_it_exceeds_the_limit(
     execs.append(end(start(table, tmp_path, 128 * 1024)))
     prune(table)
     assert [each.ring_path.exists() for each in execs] == [False, False, True, True]
+
+
+def test_half_written_record_leaves_the_previous_one_valid(tmp_path: Path) -> None:
+    table = ExecTable(RingStore(tmp_path))
+    each = end(start(table, tmp_path))
+    with each.record_path.open("ab") as file:
+        file.write(b'\n{"version":1,"exec_id":"ex-')
+    assert ExecTable(RingStore(tmp_path)).get("ex-1").record == each.record
+    each.record.settled = True
+    each.save()
+    assert ExecTable(RingStore(tmp_path)).get("ex-1").record.settled
+
+    # The exec of an unreadable record may run, so its number is not used again.
+    each.record_path.write_bytes(b'\n{"version":1')
+    again = ExecTable(RingStore(tmp_path))
+    assert (again.all(), again.next_number) == ([], 2)

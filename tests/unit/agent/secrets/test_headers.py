@@ -108,3 +108,9 @@ def test_compressed_answers_are_refused() -> None:
 
 def test_secrets_are_in_no_text_for_logs() -> None:
     assert "12345678" not in repr(KEY)
+
+
+def test_a_header_of_the_secret_replaces_that_of_the_program() -> None:
+    headers = sent([HOST, (b"AUTHORIZATION", b"Bearer guess")], TOKEN)
+    assert headers[b"Authorization"] == b"Bearer t-87654321"
+    assert b"Bearer guess" not in headers.values()

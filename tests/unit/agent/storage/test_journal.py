@@ -7,6 +7,7 @@ import random
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -219,3 +220,19 @@ def test_writes_during_a_sync_are_kept(path: Path, monkeypatch: pytest.MonkeyPat
     records = read_journal(path)[0]
     assert sorted(record.pid for record in records.values()) == list(range(950, 1000))
     journal.close()
+
+
+def test_records_that_a_full_disk_refuses_are_written_later(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with contextlib.closing(Journal(path)) as journal:
+        journal.save(make_record("sb-1"))
+        with monkeypatch.context() as disk:
+            disk.setattr(journal_module, "commit", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+            journal.put(make_record("sb-2"))
+            with pytest.raises(OSError, match="full"):
+                journal.flush()
+        assert (journal.failure("sb-1"), bool(journal.failure("sb-2"))) == (None, True)
+        journal.flush()
+        assert journal.failure("sb-2") is None
+        assert list(read_journal(path)[0]) == ["sb-1", "sb-2"]

@@ -33,13 +33,13 @@ class _HostileSupervisor:
         self._listener.setblocking(False)
         self._connection: socket.socket | None = None
 
-    async def hello(self) -> None:
+    async def hello(self, execs: int = 0) -> None:
         loop = asyncio.get_running_loop()
         if self._connection is not None:
             self._connection.close()
         self._connection, _ = await loop.sock_accept(self._listener)
         self._connection.setblocking(False)
-        await self.send(Message(Event.HELLO, 0, protocol.VERSION).encode())
+        await self.send(Message(Event.HELLO, 0, protocol.VERSION, execs).encode())
 
     async def send(self, packet: bytes) -> None:
         assert self._connection is not None
@@ -173,3 +173,18 @@ async def test_flood_of_messages_is_read_at_a_limited_rate_without_loss(
     # 64 messages are read at once, including HELLO, and the others at the limited rate.
     assert asyncio.get_running_loop().time() - began_s >= (102 - 64) / 100
     client.close()
+
+
+async def test_the_agent_remembers_no_more_execs_than_a_supervisor_can_have(
+    hostile: _HostileSupervisor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slack: float
+) -> None:
+    async def report(count: int) -> None:
+        await hostile.hello(count)
+        for number in range(count):
+            await hostile.send(Message(Event.UPDATE, number, 0, State.RUNNING).encode())
+
+    monkeypatch.setattr(protocol, "EXECS_MAX", 3)
+    monkeypatch.setattr(limits, "SUPERVISOR_TIMEOUT_S", 0.3 * slack)
+    connecting = make_execs(tmp_path).connect(RunningSandbox(None, hostile.path), 0.0)
+    with pytest.raises(SandboxGoneError, match="does not report its execs"):
+        await asyncio.gather(connecting, report(4))

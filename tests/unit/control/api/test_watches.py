@@ -12,8 +12,11 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_common.errors import CompactedError, NoLeaderError
 from prism_control.api.cluster import ClusterServicer
 from prism_control.api.nodes import NodeServicer
+from prism_control.batching.rates import WatchRates
 from prism_control.state.model import ObservedState, SandboxState
+from prism_daemon.caller import Caller, identity
 from tests.unit.control.api.leader import CALL, Leader
+from tests.unit.control.state.builders import register
 
 
 async def test_nodes_are_sent_again_when_their_sandboxes_change() -> None:
@@ -54,3 +57,20 @@ async def test_cluster_is_sent_when_it_has_changed_and_all_watches_share_one_que
     found = await asyncio.gather(*map(anext, watches))
     assert [each.peers[0].match_index for each in found] == [9] * 3
     assert (await anext(watches[0])).revision == 5
+
+
+async def test_watches_of_nodes_count_for_the_rate_of_their_project(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def spend(_rates: WatchRates, project: str | None, messages: int) -> None:
+        if messages:
+            raise TimeoutError(f"{project} waits after {messages}")
+
+    monkeypatch.setattr(WatchRates, "spend", spend)
+    identity.set(Caller(project="evals"))
+    leader = Leader()
+    leader.run(register("n1"), register("n2"))
+    watch = NodeServicer(leader.api, Mock()).WatchNodes(node_pb2.WatchNodesRequest(), CALL)
+    with pytest.raises(TimeoutError, match="evals waits after 2"):
+        async with asyncio.timeout(20):
+            _ = [each async for each in watch]

@@ -13,6 +13,7 @@ from prism_control.state.model import (
     SandboxState,
     Spec,
 )
+from tests.unit.memory import items_in
 
 _INT64_MAX = 2**63 - 1
 _UNLIMITED = 2**40
@@ -100,3 +101,10 @@ def test_events_are_split_at_the_size_limit() -> None:
     assert [each.revision for each in parsed] == [each.sandboxes[-1].revision for each in parsed]
     assert len(responses) == 3
     assert max(map(len, responses)) <= 1 << 20
+
+
+def test_the_cache_of_events_is_limited_in_bytes() -> None:
+    cache = WatchEventCache(bytes_max=50_000)
+    for number in range(1, 100):
+        list(cache.encode([row_of(number, "x" * 10_000)]))
+    assert items_in(cache) <= 10

@@ -83,3 +83,8 @@ def test_restart_refuses_a_log_that_does_not_fit_the_snapshot() -> None:
         restart(SnapshotMeta(2, 2, THREE), [entry(4, 2)])
     with pytest.raises(InvariantError, match="commit <= last"):
         restart(SnapshotMeta(2, 2, THREE), [entry(3, 2)], commit=4)
+
+
+def test_restart_drops_a_log_that_ends_before_the_snapshot() -> None:
+    core = restart(SnapshotMeta(9, 2, THREE), [entry(1, 1), entry(2, 1)])
+    assert (core.log.base_index, core.log.last_index, core.log.last_term) == (9, 9, 2)

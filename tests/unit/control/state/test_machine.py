@@ -344,3 +344,10 @@ def test_changes_can_be_read_from_a_revision_as_long_as_they_are_kept(driver):
     assert ring.since(5, 9) == ring.since(99, 9) == []
     with pytest.raises(CompactedError):
         ring.since(1, 9)
+
+
+def test_a_refusal_is_stored_for_its_request_id(driver):
+    driver.run(create("s1"))
+    refused = driver.run_one(create("s2", "r2", name="name-s1"))
+    driver.run(c.DeleteSandbox("", b"", "s1"))
+    assert driver.run_one(create("s2", "r2", name="name-s1")) == refused

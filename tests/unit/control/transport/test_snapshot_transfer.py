@@ -4,6 +4,7 @@ import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import google_crc32c
 import pytest
 from prism.raft.v1 import raft_pb2
 from prometheus_client import CollectorRegistry
@@ -13,7 +14,8 @@ from prism_control.metrics import SnapshotMetrics
 from prism_control.raft.types import Configuration, SnapshotMeta, SnapshotRequest
 from prism_control.storage.incoming import IncomingSnapshot
 from prism_control.storage.snapshots import SnapshotStore
-from prism_control.transport.snapshots import send_snapshot
+from prism_control.transport import wire
+from prism_control.transport.snapshots import receive_snapshot, send_snapshot
 from tests.unit.control.transport.peer import Peer
 
 META = SnapshotMeta(5, 2, Configuration((1, 2)))
@@ -87,3 +89,37 @@ async def test_full_disk_is_reported_and_leaves_no_file(
     monkeypatch.setattr(IncomingSnapshot, "write", full)
     assert not await send(file, receiver)
     assert list(receiver.snapshots.file(5).parent.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("order", "message"),
+    [
+        ((0, 2), "expected 100000"),
+        ((0, 1, 1), "expected 200000"),
+        ((0, 1), "received 200000 of"),
+        ((0, -1), "wrong checksum"),
+        ((), "no snapshot chunks"),
+    ],
+    ids=["lost", "repeated", "cut", "flipped", "empty"],
+)
+async def test_damaged_chunks_are_refused_and_a_restart_removes_the_others(
+    tmp_path: Path, order: tuple[int, ...], message: str
+) -> None:
+    content, directory = bytes(range(250)) * 2000, tmp_path / "receiver"
+
+    async def chunks() -> AsyncIterator[raft_pb2.InstallSnapshotRequest]:
+        for number in order:
+            offset = abs(number) * 100_000
+            data = content[offset : offset + 100_000]
+            yield raft_pb2.InstallSnapshotRequest(
+                meta=wire.encode_snapshot_meta(META),
+                size_bytes=len(content),
+                offset=offset,
+                data=data if number >= 0 else data[::-1],
+                crc32c=google_crc32c.value(data),
+            )
+
+    with pytest.raises(InvalidArgumentError, match=message):
+        await receive_snapshot(chunks(), SnapshotStore(directory), lambda _: 1, 2)
+    SnapshotStore(directory)
+    assert not list(directory.iterdir())

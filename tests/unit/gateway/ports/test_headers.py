@@ -11,6 +11,7 @@ from wsproto.utilities import generate_accept_token
 
 from prism_gateway.answers import RefusedError
 from prism_gateway.ports.headers import to_program
+from prism_gateway.ports.paths import enter_path
 from prism_gateway.ports.programs import Program
 from prism_gateway.ports.requests import forward_request
 from prism_gateway.ports.websocket import forward_websocket
@@ -77,3 +78,11 @@ def test_a_program_sees_no_secrets_of_the_gateway() -> None:
     got = to_program([(b"host", b"app"), cookie, *tokens, (b"x-forwarded-proto", b"https")], "http")
     forwarded = {b"x-forwarded-host": b"app", b"x-forwarded-proto": b"https"}
     assert dict(got) == {b"host": b"app", b"cookie": b"own=1", **forwarded}
+
+
+@pytest.mark.parametrize("kind", [b"script", b"style", b"iframe", b"worker", b"empty"])
+def test_the_console_loads_nothing_from_a_sandbox(kind: bytes) -> None:
+    headers = [(b"sec-fetch-site", b"same-origin"), (b"sec-fetch-dest", kind)]
+    with pytest.raises(RefusedError) as refused:
+        enter_path({"type": "http", "raw_path": b"/ports/sb-1/80/evil.js", "headers": headers})
+    assert refused.value.status == 403

@@ -11,10 +11,13 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_common.errors import QuotaExceededError
 from prism_common.image_names import add_owner, split_owner
+from prism_control.api.projects.expected_images import ExpectedImages
+from prism_control.state.commands import DeleteSandbox
 from prism_control.state.model import IMAGE_LABEL, SandboxState
 from prism_control.state.projects import CreateProject, Quota
 from tests.unit.control.api.leader import Leader
 from tests.unit.control.state.builders import create, register
+from tests.unit.memory import items_in
 
 
 class Node(Leader):
@@ -102,3 +105,23 @@ async def test_hundreds_of_new_images_do_not_stop_the_leader() -> None:
     assert await node.quota.check_creates(items) == items
     assert time.process_time() - start_s < 5  # takes 0.1 s; comparing all with all took minutes
     assert node.agents["ListImages"].call_count == 10  # each node is asked once
+
+
+def test_ended_creates_take_no_memory_while_another_one_waits_for_the_image() -> None:
+    node, expected = Node(Quota()), ExpectedImages()
+    expected.add("p", "new:1")
+    for number in range(20):
+        node.run(create(f"s{number}", image="new:1", project="p"))
+        if number:
+            node.run(DeleteSandbox("", b"", f"s{number}", project="p"))
+        expected.record_create("p", "new:1", f"s{number}")
+        assert expected.has(node.machine, "p", "new:1")
+    assert items_in(expected) < 10
+
+
+def test_removed_nodes_and_projects_without_creates_take_no_memory() -> None:
+    node, expected = Node(Quota()), ExpectedImages()
+    expected.add("p", "new:1")
+    assert not expected.is_on_node(node.machine, "new:1")
+    expected.update(Leader().machine, "p")
+    assert items_in(expected) == 0

@@ -1,0 +1,74 @@
+"""The runtime `namespaces` when a start fails or is cancelled."""
+
+import asyncio
+import errno
+import os
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent.errors import StartError
+from prism_agent.images.host import load_host_image
+from prism_agent.runtime import cgroup_runtime
+from prism_agent.runtime.namespaces.runtime import NamespaceRuntime
+from prism_agent.storage.directory import DataDirectory
+from prism_agent.storage.journal import Journal
+from prism_agent.storage.record import Record
+from tests.integration.agent.steps import open_files
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+
+Start = Callable[[], Coroutine[None, None, object]]
+
+
+@pytest.fixture
+async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Start]:
+    """Starts a sandbox, which fails at its last step because no descriptor is free."""
+    data = DataDirectory(tmp_path / "data")
+    image, journal = load_host_image(data.path / "image"), Journal(data.sandboxes)
+    runtime = NamespaceRuntime(data, journal, None)
+    fail = Mock(side_effect=OSError(errno.EMFILE, "none is free"))
+    with monkeypatch.context() as probing:  # it prepares the runtime, and needs no sandbox
+        probing.setattr(cgroup_runtime, "run_smoke_test", AsyncMock())
+        assert (await runtime.probe(image)).ready
+    monkeypatch.setattr(os, "memfd_create", fail)
+    record = Record.unassigned("sb-1", "sb-1", "namespaces")
+    journal.write(record)  # the journal keeps its file open
+    yield lambda: runtime.start(record, sandbox_pb2.SandboxSpec(), image)
+    await runtime.delete(record)
+    await runtime.close()
+    journal.close()
+    data.close()
+
+
+async def test_a_start_that_fails_leaks_no_descriptors(start: Start) -> None:
+    before = open_files()
+    with pytest.raises(StartError, match="none is free"):
+        await start()
+    assert open_files() <= before
+
+
+async def test_a_cancelled_start_waits_for_its_thread(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise its caller would delete the sandbox while it is being created."""
+    launching, may_continue = threading.Event(), threading.Event()
+
+    def block(*_: object) -> None:
+        launching.set()
+        may_continue.wait(60)
+        raise OSError(errno.EMFILE, "none is free")
+
+    monkeypatch.setattr(os, "memfd_create", block)
+    async with asyncio.TaskGroup() as tasks:
+        starting = tasks.create_task(start())
+        assert await asyncio.to_thread(launching.wait, 60)
+        starting.cancel()
+        ended_early, _ = await asyncio.wait({starting}, timeout=0.05)
+        may_continue.set()
+    assert not ended_early
+    assert starting.cancelled()

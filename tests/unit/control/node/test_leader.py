@@ -1,0 +1,57 @@
+"""The duties of a leader, with a log that commits at once."""
+
+import asyncio
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from prism_control.encoding.secret_cipher import SecretCipher
+from prism_control.metrics import LeaderMetrics
+from prism_control.node import leader
+from prism_control.scaling.provider import Providers
+from prism_control.state import commands as c
+from prism_control.state.model import ResourceAmounts, SandboxState
+from prism_control.state.results import Result
+from prism_daemon.notifier import Notifier
+from tests.integration.agent.steps import wait_until
+from tests.unit.control.state.builders import Driver, create, register
+
+
+async def test_the_leader_survives_a_preemption_that_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state, registry, refused = Driver(), CollectorRegistry(), []
+    state.run(register(capacity=ResourceAmounts(500, 10**12, 10**12, 100)))
+    state.create_in_state(SandboxState.READY)
+    state.run(create("winner", priority=1))
+
+    async def submit(command: c.Command, _size: int) -> Result:
+        if refused or not isinstance(command, c.AssignSandboxes):
+            await asyncio.Future()
+        _, result = state.run(c.DeleteSandbox("", b"", "winner"), command)
+        refused.extend(result.refused)
+        return result
+
+    monkeypatch.setattr(leader, "common_version", lambda _: 0)
+    batcher = Mock(submit=submit, submit_all=AsyncMock(side_effect=lambda items: items))
+    batcher.clock.now_ms.return_value = 0
+    duties = leader.LeaderDuties(
+        "cl",
+        Mock(api_address="127.0.0.1:1"),
+        Mock(changed=Notifier(), configuration=Mock(members=()), leader=None),
+        Mock(machine=state.machine, changed=Notifier()),
+        batcher,
+        Mock(),
+        LeaderMetrics(registry),
+        lambda: True,
+        SecretCipher(),
+        Providers(tmp_path),
+        Mock(),
+    )
+    async with asyncio.TaskGroup() as tasks:
+        leading = tasks.create_task(duties.run())
+        await wait_until(lambda: bool(refused))
+        leading.cancel()
+    assert refused == ["winner"]
