@@ -27,7 +27,7 @@ Start = Callable[[], Coroutine[None, None, object]]
 
 @pytest.fixture
 async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Start]:
-    """Starts a sandbox, which fails at its last step because no descriptor is free."""
+    """Starts a sandbox, which fails because no descriptor is free."""
     data = DataDirectory(tmp_path / "data")
     image, journal = load_host_image(data.path / "image"), Journal(data.sandboxes)
     runtime = NamespaceRuntime(data, journal, None)

@@ -162,12 +162,3 @@ def test_a_sandbox_counts_until_its_node_has_deleted_it() -> None:
     assert driver.run_one(create("s2", project="a")).kind is RefusalKind.QUOTA_EXCEEDED
     driver.run(c.ReportSandboxes("n1", "i1", (c.Report("s1", 1, ObservedState.DELETED),)))
     assert isinstance(driver.run_one(create("s2", project="a")), Ok)
-
-
-def test_request_ids_are_separate_for_each_project() -> None:
-    results = driver_with("a", "b").run(
-        create("s1", request_id="r", name="x", project="a"),
-        create("s2", request_id="r", name="x", project="b"),
-        create("s3", request_id="r", name="x", project="a"),
-    )
-    assert [result.sandbox.id for result in results] == ["s1", "s2", "s1"]

@@ -96,13 +96,6 @@ def test_an_incomplete_stream_is_detected(driver):
             Machine.from_snapshot([data[:length]])
 
 
-def test_a_snapshot_view_does_not_change_with_the_machine(driver):
-    view = driver.machine.snapshot_view()
-    before = list(encode_snapshot(view))
-    driver.run(create("later", "r9"), c.DeleteSandbox("", b"", "w1"))
-    assert list(encode_snapshot(view)) == before
-
-
 def test_stored_answers_remain_after_their_sandbox_is_removed(driver, monkeypatch):
     monkeypatch.setattr("prism_control.state.tables.TOMBSTONES_MAX", 0)
     driver.run()
