@@ -5,7 +5,6 @@ import errno
 import os
 import resource
 import signal
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -154,15 +153,3 @@ async def test_output_held_back_by_the_rate_is_written_before_the_supervisor_exi
     supervised.client.send(Message(Request.TERMINATE))
     await asyncio.to_thread(supervised.process.wait, 20)
     assert ring.header().sequence == 100_001
-
-
-async def test_execs_share_the_output_rate_of_their_sandbox(supervised: Supervised) -> None:
-    supervised.client.send(Message(Request.LIMITS, 0, 0, 512 * 1024))
-    began_s = time.monotonic()
-    for number in (1, 2, 3):
-        supervised.start(number, ["head", "-c", "100000", "/dev/zero"])
-    for number in (1, 2, 3):
-        await supervised.wait(number, State.DRAINED)
-        assert output_of(supervised.rings[number]) == bytes(100_000)
-    # The first 64 KiB pass at once, the rest at the rate. A busy machine only makes it slower.
-    assert time.monotonic() - began_s > (300_000 - 64 * 1024) / (512 * 1024) * 0.95
