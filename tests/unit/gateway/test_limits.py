@@ -81,3 +81,13 @@ async def test_large_bodies_share_a_limit_and_small_ones_still_pass() -> None:
             await read_body(body(MIB), MIB)
         assert len(await read_body(body(1000), MIB)) == 1000
     assert len(await read_body(body(MIB), MIB)) == MIB
+
+
+async def test_the_name_of_an_uploaded_file_does_not_matter_if_the_url_has_a_path() -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        yield b'--x\r\nContent-Disposition: form-data; filename="caf\xe9"\r\n\r\n\r\n--x--\r\n'
+
+    path, _ = await anext(bodies.read_files(b"x", chunks(), "/a"))
+    assert path == "/a"
+    with pytest.raises(InvalidArgumentError, match="not UTF-8"):
+        await anext(bodies.read_files(b"x", chunks()))
