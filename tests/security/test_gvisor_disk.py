@@ -27,6 +27,7 @@ from tests.integration.agent.shared_fixtures import (
     delete_sandboxes,
 )
 from tests.integration.agent.steps import (
+    READY,
     cgroup_pids,
     kill_and_restart,
     limited,
@@ -186,3 +187,30 @@ async def test_output_fits_into_the_bounded_memory_and_never_blocks(
     assert len((await agent.run(sandbox, argv)).stdout) == 3_000_004
     await control_plane.halt(sandbox, grace_s=0)
     assert any(each.suffix == ".ring" for each in memory.iterdir())
+
+
+async def test_directories_too_deep_to_remove_do_not_harm_the_agent(
+    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
+) -> None:
+    await control_plane.halt(sandbox, grace_s=0)
+    shared = agent.data_dir / "sandboxes" / sandbox / "execs" / "memory" / "shared"
+    directory = os.open(shared, os.O_PATH)
+    for _ in range(1100):
+        os.mkdir("d", dir_fd=directory)
+        below = os.open("d", os.O_PATH, dir_fd=directory)
+        os.close(directory)
+        directory = below
+    os.close(directory)
+    spec = limited(memory_bytes=_MEMORY)
+    control_plane.assign(sandbox, spec=spec, start_count=2)
+
+    def has_ended() -> bool:
+        # Newer versions of Python can remove such deep trees. Otherwise the sandbox stays stopped.
+        report = control_plane.reports[sandbox]
+        return report.state == READY or "recursion" in report.message
+
+    await control_plane.wait(has_ended)
+    await control_plane.create("sb-next")
+    await control_plane.delete(sandbox, grace_s=0)
+    # Its memory is free again.
+    await wait_until_removed(agent, sandbox)

@@ -9,7 +9,7 @@ import pytest
 
 from prism_agent.supervisor.processes import find_supervisors
 from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.file_calls import read, remove, write
+from tests.integration.agent.file_calls import names, read, remove, write
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
 from tests.integration.agent.steps import failure
@@ -165,3 +165,23 @@ async def test_answers_to_calls_reach_only_the_memory_of_their_program(
     result = await agent.python(sandbox, program, user="sandbox")
     fault = b"((-1, 'EFAULT'), 'EFAULT')"
     assert result.stdout.splitlines() == [fault] * 4 + [b"root:"], result.stderr
+
+
+_CHURN = """
+import itertools, os
+os.mkdir('/workspace/churn'); os.chdir('/workspace/churn')
+for i in itertools.count():
+    os.close(os.open(str(i), os.O_CREAT))
+    if i == 500: print('up', flush=True)
+    if i >= 500: os.unlink(str(i - 500))
+"""
+
+
+async def test_listing_ends_although_files_are_created_and_deleted(
+    agent: AgentProcess, sandbox: str
+) -> None:
+    call = agent.start_exec(sandbox, ["python3", "-c", _CHURN])
+    await call.read_until(b"up\n")
+    for _ in range(20):
+        await names(agent, sandbox, "/workspace/churn")
+    call.cancel()

@@ -64,3 +64,14 @@ async def test_file_call_searches_for_its_user_in_its_own_thread(
     call = FileCall(descriptor, 0, lambda _: None, contextlib.nullcontext(), "node")
     async with call:
         assert (await call.run(SandboxFiles.find_user, "node")).uid == 1000
+
+
+async def test_exec_of_root_does_not_wait_for_files_of_its_sandbox(root: Path) -> None:
+    contexts, running = ContextFinder(), SlowSandbox(root)
+    async with asyncio.TaskGroup() as group:
+        searching = group.create_task(contexts.find(running, "node", {}))
+        context = await contexts.find(running, "", {})
+        assert context.user == User(0, 0, (), "/root")
+        assert not searching.done()
+        running.unlocked.set()
+    contexts.close()
