@@ -70,6 +70,7 @@ async def test_exec_of_root_does_not_wait_for_files_of_its_sandbox(root: Path) -
     contexts, running = ContextFinder(), SlowSandbox(root)
     async with asyncio.TaskGroup() as group:
         searching = group.create_task(contexts.find(running, "node", {}))
+        await asyncio.sleep(0)  # the search begins
         context = await contexts.find(running, "", {})
         assert context.user == User(0, 0, (), "/root")
         assert not searching.done()
