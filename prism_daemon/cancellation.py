@@ -1,6 +1,10 @@
-"""Recognises cancelled tasks, and calls that their client has ended."""
+"""Helps tasks to end cleanly when they are cancelled."""
 
 import asyncio
+from collections.abc import Callable
+from typing import TypeVar
+
+Result = TypeVar("Result")
 
 
 def raise_if_cancelled() -> None:
@@ -26,3 +30,24 @@ def is_end_of_call(error: BaseException | None) -> bool:
     # export the class.
     ended = type(error).__name__ == "ExecuteBatchError"
     return ended or isinstance(error, asyncio.CancelledError | GeneratorExit)
+
+
+async def join_thread(
+    work: asyncio.Future[Result], stop: Callable[[], None] | None = None
+) -> Result:
+    """Return the result of work in a thread. A cancellation waits until that work has ended.
+
+    A thread cannot be cancelled, and the caller must not clean up while it still creates things.
+
+    Args:
+        work: From `run_in_executor`.
+        stop: Is called at a cancellation, to tell the thread to end soon.
+    """
+    try:
+        return await asyncio.shield(work)
+    except asyncio.CancelledError:
+        if stop is not None:
+            stop()
+        await asyncio.wait({work})
+        work.exception()  # otherwise asyncio would log it
+        raise

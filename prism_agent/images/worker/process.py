@@ -19,6 +19,7 @@ from typing import IO, Any, Final, ParamSpec, TypeVar
 
 from prism_common.errors import InvalidArgumentError
 from prism_common.limits import MIB
+from prism_daemon.cancellation import join_thread
 from prism_daemon.fairness import SharedSlots
 
 logger = logging.getLogger(__name__)
@@ -194,10 +195,4 @@ class WorkerTurns:
             running = asyncio.get_running_loop().run_in_executor(
                 self._threads, lambda: context.run(work, *arguments, **named)
             )
-            try:
-                return await asyncio.shield(running)
-            except asyncio.CancelledError:
-                stop.set()
-                await asyncio.wait({running})
-                running.exception()
-                raise
+            return await join_thread(running, stop.set)

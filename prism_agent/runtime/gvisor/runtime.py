@@ -54,6 +54,7 @@ from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
 from prism_agent.supervisor.output_store import MEMORY, memory_bytes
 from prism_common.limits import MIB
+from prism_daemon.cancellation import join_thread
 
 #: Limit of open files for runsc, which opens files on the host for the sandbox. Each exec has the
 #: sandbox's own limit.
@@ -157,8 +158,10 @@ class GvisorRuntime(CgroupRuntime):
         record.cgroup, record.boot_id = record.sandbox_id, boot_id()
         # Write the record first: a restarted agent needs it to find the cgroup and the mounts.
         self._journal.save(record)
+        loop = asyncio.get_running_loop()
+        launching = loop.run_in_executor(None, self._launch, record, spec, image, secrets)
         try:
-            launcher = await asyncio.to_thread(self._launch, record, spec, image, secrets)
+            launcher = await join_thread(launching)
             running = await self._wait_until_started(record, launcher)
         except (OSError, RecursionError) as error:
             # RecursionError: An attacker who controlled the sandbox's kernel may have created more

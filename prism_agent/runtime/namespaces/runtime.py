@@ -53,6 +53,7 @@ from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
 from prism_agent.supervisor import output_store
 from prism_agent.supervisor.processes import find_supervisors, kill_supervisor
+from prism_daemon.cancellation import join_thread
 
 logger = logging.getLogger(__name__)
 
@@ -164,15 +165,9 @@ class NamespaceRuntime(CgroupRuntime):
         loop = asyncio.get_running_loop()
         launching = loop.run_in_executor(None, self._launch, start)
         try:
-            pid = await asyncio.shield(launching)
+            pid = await join_thread(launching)
         except OSError as error:
             raise StartError(str(error)) from None
-        except asyncio.CancelledError:
-            # The thread cannot be cancelled. Wait for it, so that the caller removes the sandbox
-            # only after everything was created.
-            await asyncio.wait({launching})
-            launching.exception()
-            raise
         self._preallocated.refill()
         try:
             process = Process(pid)

@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 
 from prism_agent.storage.file_remover import remove_tree
 from prism_common.limits import GIB, MIB
+from prism_daemon.cancellation import join_thread
 
 _FICLONE: Final = 0x4004_9409
 #: After each part of this size, a copy can be stopped.
@@ -43,13 +44,7 @@ async def run_copy(copy: Callable[[], _Result], stop: threading.Event) -> _Resul
         stop: Set if the caller is cancelled. The function has ended when this call ends.
     """
     copying = asyncio.get_running_loop().run_in_executor(_threads, copy)
-    try:
-        return await asyncio.shield(copying)
-    except asyncio.CancelledError:
-        stop.set()
-        await asyncio.wait({copying})
-        copying.exception()
-        raise
+    return await join_thread(copying, stop.set)
 
 
 def copy_disk(source: Path, target: Path, on_part: Callable[[], None]) -> None:

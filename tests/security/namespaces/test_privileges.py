@@ -10,8 +10,9 @@ import psutil
 
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.security.attacks import DOCKER_CAPABILITIES
+from tests.security.attacks import DOCKER_CAPABILITIES, run_attacks
 from tests.security.namespaces.conftest import needs_root
+from tests.security.namespaces.root_attacks import ROOT_ATTACKS
 
 pytestmark = [SHARED_LOOP, needs_root]
 
@@ -68,12 +69,50 @@ async def test_set_uid_programs_and_file_capabilities_give_only_rights_of_the_sa
     call.cancel()
 
 
+_DROP: Final = """
+import ctypes, os, struct, sys
+libc = ctypes.CDLL(None, use_errno=True)
+chown, dac_override, setuid = 0, 1, 7
+for capability in (chown, dac_override): assert libc.prctl(24, capability, 0, 0, 0) == 0
+assert libc.capset(struct.pack('=Ii', 0x20080522, 0), bytes(24)) == 0
+for capability in (chown, dac_override, setuid):
+    assert libc.prctl(47, 2, capability, 0, 0) < 0  # PR_CAP_AMBIENT_RAISE
+try: os.setuid(7)
+except PermissionError: pass
+else: sys.exit('setuid')
+os.execv('/usr/local/bin/set-uid', ['set-uid', '-c', sys.argv[1]])
+"""
+
+
+async def test_dropped_capabilities_do_not_come_back(agent: AgentProcess, sandbox: str) -> None:
+    """A program of root regains them, but never those dropped from the bounding set."""
+    await agent.python(sandbox, _INSTALL)
+    result = await agent.run(sandbox, ["python3", "-c", _DROP, _WHO])
+    assert result.code == 0, result.stderr
+    found = json.loads(result.stdout)
+    assert found["CapEff"] == found["CapBnd"] == DOCKER_CAPABILITIES & ~0b11
+
+
 async def test_su_needs_a_password_that_nobody_has(agent: AgentProcess, sandbox: str) -> None:
     become = await agent.run(sandbox, ["su", "sandbox", "-c", "id -u"], user="root")
     assert become.stdout == b"1000\n"
     assert (await agent.run(sandbox, ["cat", "/etc/shadow"], user="sandbox")).stdout == b""
     refused = await agent.run(sandbox, ["su", "-c", "id -u"], stdin=b"\nroot\n", user="sandbox")
     assert (refused.code, refused.stdout) == (1, b"")
+
+
+async def test_attacks_fail_also_after_a_change_of_the_user(
+    agent: AgentProcess, sandbox: str
+) -> None:
+    """A user whom the sandbox has made, with groups of its choice."""
+    script = (
+        "echo mallory:x:4711:0:::/bin/sh >> /etc/passwd; echo disk2:x:6:mallory >> /etc/group; "
+        "echo docker:x:999:mallory >> /etc/group"
+    )
+    await agent.run(sandbox, ["sh", "-c", script])
+    groups = await agent.run(sandbox, ["id", "-G"], user="mallory")
+    assert groups.stdout == b"0 6 999\n"
+    assert await run_attacks(agent, sandbox, ROOT_ATTACKS, {}, "mallory") == {}
 
 
 async def test_processes_cannot_become_users_that_other_sandboxes_have_too(
