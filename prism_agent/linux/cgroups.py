@@ -183,8 +183,8 @@ class Cgroups(Protocol):
         """
 
 
-# The life of a sandbox uses some fifty files of cgroups. With `pathlib` for their names and
-# contents, that costs the agent 3 ms more.
+# The life of a sandbox uses some fifty files of cgroups. Their names are often plain strings,
+# because `pathlib` is slow (docs/adr/0121).
 
 
 def write_text(path: Path | str, text: str) -> None:
