@@ -67,7 +67,8 @@ def parse_bytes(text: str, least: int = MIB) -> int:
 
     Args:
         text: The size.
-        least: The smallest size that makes sense without a unit. Who writes `64` means 64M.
+        least: The smallest size that makes sense without a unit. A smaller number is refused,
+            because the user has probably forgotten the unit.
 
     Raises:
         InvalidArgumentError: The text is not a size, or it is out of range.

@@ -35,9 +35,9 @@ def is_end_of_call(error: BaseException | None) -> bool:
 async def join_thread(
     work: asyncio.Future[Result], stop: Callable[[], None] | None = None
 ) -> Result:
-    """Return the result of work in a thread. A cancellation waits until that work has ended.
+    """Return the result of a thread. If the caller is cancelled, first wait for the thread.
 
-    A thread cannot be cancelled, and the caller must not clean up while it still creates things.
+    A thread cannot be cancelled. The caller must not clean up while the thread still creates files.
 
     Args:
         work: From `run_in_executor`.

@@ -52,7 +52,7 @@ class CgroupsV1(CgroupsBase):
         self.description = f"cgroup v1: {', '.join(mounts)}"
 
     def _file(self, name: str, file: str) -> str:
-        """Return the path of a file of a cgroup. Its name begins with its controller."""
+        """Return the path of a cgroup's file, such as pids.max. "pids" is then the controller."""
         return f"{self._controllers[file.partition('.')[0]]}/{name}/{file}"
 
     def create_cpuset(self) -> None:

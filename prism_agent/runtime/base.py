@@ -176,7 +176,7 @@ class Runtime(Protocol):
         """
 
     async def kill(self, record: Record) -> None:
-        """Kill all processes of a sandbox, and wait until they have ended."""
+        """Kill all processes of a sandbox, wait until they have ended, and clear its pid."""
 
     async def prepare_delete(self, record: Record) -> None:
         """Note that a running sandbox will be deleted: its new files need not reach the disk."""

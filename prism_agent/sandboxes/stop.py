@@ -71,7 +71,6 @@ class StopHandler:
                 if runtime is not None:
                     usage.count_end(state, handle)
                     await (runtime.delete if delete else runtime.kill)(handle.record)
-                    handle.record.pid = 0
                 break
             except OSError as error:
                 log_warning("cannot end a sandbox yet", handle.record, error)

@@ -112,7 +112,7 @@ class AsyncProcess:
                 there is more, the beginning is missing.
 
         Raises:
-            SandboxGoneError: The sandbox ended before the command.
+            SandboxGoneError: The sandbox ended during the command.
             ClientError: The connection stayed broken; the reason is CONNECTION_LOST.
         """
         kept = {"stdout": bytearray(), "stderr": bytearray()}

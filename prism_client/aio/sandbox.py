@@ -174,7 +174,7 @@ class AsyncSandbox:
         Raises:
             CommandTimeoutError: The command took longer than `timeout`. The error has its output.
             CommandError: The exit status is not 0, and `check` is set.
-            SandboxGoneError: The sandbox ended before the command.
+            SandboxGoneError: The sandbox ended during the command.
         """
         timeout_s = None if timeout is None else to_seconds("timeout", timeout)
         process = await self.start(

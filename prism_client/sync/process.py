@@ -66,7 +66,7 @@ class Process:
                 there is more, the beginning is missing.
 
         Raises:
-            SandboxGoneError: The sandbox ended before the command.
+            SandboxGoneError: The sandbox ended during the command.
             ClientError: The connection stayed broken; the reason is CONNECTION_LOST.
         """
         return run(self._async.wait(output_limit=output_limit))

@@ -127,7 +127,7 @@ class Sandbox:
         Raises:
             CommandTimeoutError: The command took longer than `timeout`. The error has its output.
             CommandError: The exit status is not 0, and `check` is set.
-            SandboxGoneError: The sandbox ended before the command.
+            SandboxGoneError: The sandbox ended during the command.
         """
         return run(
             self._async.run(

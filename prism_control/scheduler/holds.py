@@ -116,7 +116,7 @@ def is_patient(queue: ShapeQueue, now_ms: int) -> bool:
 
 
 def is_overdue(queue: ShapeQueue, now_ms: int) -> bool:
-    """Whether room was kept from sandboxes for as long as one turn may last.
+    """Whether these sandboxes have waited for a whole turn while free room was kept for others.
 
     Otherwise, the turns of several large sandboxes could follow each other without an end.
     """
