@@ -330,6 +330,8 @@ def _find_namespace(data_dir: Path) -> int | None:
 @settings.common_options
 def command(log_level: str, log_format: log.Format, log_file: str | None, **flags: Any) -> int:
     """Run the agent until it is stopped, or perform --purge or --probe."""
+    # The agent runs tools such as mkfs.ext4. PATH often lacks their directories, also for root.
+    os.environ["PATH"] = f"{os.environ.get('PATH') or os.defpath}:/usr/sbin:/sbin"
     should_purge, should_probe = flags.pop("purge"), flags.pop("probe")
     tls_files = settings.configure_tls(flags, PeerRole.AGENT)
     audit, traces = settings.open_audit_log(flags), flags.pop("traces")

@@ -35,6 +35,7 @@ class LocalCluster:
         self.base = base
         self.run = run
         self.environment = os.environ | {
+            "PATH": "/usr/bin:/bin",  # without the system's tools, as after `su` or in cron
             "PRISM_PORT_BASE": str(base),
             "PRISM_RUN_DIR": str(run),
             "PRISM_AGENTS": str(AGENTS),
