@@ -125,6 +125,7 @@ def daemons(ports: Ports, agents: int, egress: int) -> list[Daemon]:
             f"--bootstrap-expect={CONTROL_NODES}",
             f"--join={join}",
             f"--secrets-key={RUN / SECRETS_KEY}",
+            "--agent=false",
         )
         taken = (
             ("Raft", ports.raft(i)),
@@ -453,15 +454,9 @@ def up() -> None:
     create_secrets_key()
     if not missing:
         print(f"The cluster already runs: {CONTROL_NODES} control nodes, {agents} agents.")
-    # The gateway needs the token that `log_in` stores.
+    # The gateway needs the token that a control node stores before it is ready.
     gateway = [daemon for daemon in all_daemons if daemon.name == "gateway"]
     start_all([daemon for daemon in all_daemons if daemon not in gateway], missing)
-    tokens = integer_variable("PRISM_TOKENS", int("PRISM_RUN_DIR" not in os.environ), 0, 1)
-    if tokens and log_in(ports) and running_pid("gateway") is not None:
-        # It has started without this token, so the cluster refuses its calls from now on.
-        if problems := stop_all(["gateway"]):
-            raise ClusterError("; ".join(problems))
-        missing += gateway
     start_all(gateway, missing)
     if integer_variable("PRISM_AUTOSCALE", 0, 0, 1):
         create_node_group(ports)
@@ -504,41 +499,6 @@ def api_addresses(ports: Ports) -> str:
     return ",".join(f"127.0.0.1:{ports.api(i)}" for i in range(CONTROL_NODES))
 
 
-def has_token(ports: Ports) -> bool:
-    """Return whether the cluster needs tokens, and this user has one."""
-    done = run("prismctl", f"--api={api_addresses(ports)}", "token", "ls", "-o", "name",
-               timeout_s=COMMAND_TIMEOUT_S)  # fmt: skip
-    return bool(done.stdout.strip())
-
-
-def log_in(ports: Ports) -> bool:
-    """Create a token for this user, if there is none, so that nobody else can use the cluster.
-
-    Returns:
-        Whether a token was created.
-
-    Raises:
-        ClusterError: The token cannot be created or stored.
-    """
-    if has_token(ports):
-        return False
-    # Whoever can open this socket needs no token.
-    socket_path = f"--api=unix:{RUN / 'control1' / 'api.sock'}"
-    name = f"local-{int(time.time())}"
-    create = ("token", "create", name, "--role=operator", "-o", "name")
-    ends = time.monotonic() + START_TIMEOUT_S
-    while (made := run("prismctl", socket_path, *create, timeout_s=COMMAND_TIMEOUT_S)).returncode:
-        # A new cluster needs a moment until all control nodes know that there can be tokens.
-        if time.monotonic() > ends:
-            raise ClusterError(f"cannot create a token: {made.stderr.strip()}")
-        time.sleep(0.2)
-    done = run("prismctl", f"--api={api_addresses(ports)}", "login", timeout_s=COMMAND_TIMEOUT_S,
-               text=made.stdout)  # fmt: skip
-    if done.returncode:
-        raise ClusterError(f"cannot store the token: {done.stderr.strip()}")
-    return True
-
-
 def run_demo(ports: Ports) -> None:
     """Create a sandbox, run code in it, and delete it, each through a different control node."""
     apis = [f"127.0.0.1:{ports.api(i)}" for i in range(CONTROL_NODES)]
@@ -563,15 +523,8 @@ def run_demo(ports: Ports) -> None:
         if ports.base is not None
         else ""
     )
-    console, key = f"http://localhost:{ports.gateway()}/", "any"
-    if has_token(ports):
-        console += f" ({ctl} console signs you in)"
-        key = f"$({ctl} token create e2b --role user -o name)"
-    else:
-        print(
-            "\nWarning: this cluster needs no token, so each user of this machine can use it."
-            "\nTo change that, run the same command with PRISM_TOKENS=1."
-        )
+    console = f"http://localhost:{ports.gateway()}/ ({ctl} console signs you in)"
+    key = f"$({ctl} token create e2b --role user -o name)"
     print(
         f"\nThe cluster is up. Try:\n{where}"
         f"  {ctl} info\n"
@@ -607,9 +560,6 @@ def down() -> None:
         problems.append(str(error))
     if problems:  # The files are kept, so that the next `down` can try again.
         raise ClusterError("; ".join(problems))
-    with contextlib.suppress(ClusterError):  # without it, only a useless token remains
-        ports = Ports(kept["base"])
-        run("prismctl", f"--api={api_addresses(ports)}", "logout", timeout_s=COMMAND_TIMEOUT_S)
     print("  deleting the files of the cluster")
     delete_files()
 

@@ -25,6 +25,7 @@ from prism_agent.api.resources import Resources
 from prism_agent.api.services import ControlNodeCheck, add_services
 from prism_agent.api.snapshots import SnapshotService
 from prism_agent.capacity import capacity, measure_total, protect_system, usable_memory_bytes
+from prism_agent.certificate import AgentCertificate
 from prism_agent.image_transfers import ClusterImages
 from prism_agent.images.host import remove_old_copies
 from prism_agent.images.pull import PullProgress
@@ -39,23 +40,23 @@ from prism_agent.ports.direct import DirectPorts
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.registry.client import RegistryClient
 from prism_agent.registry.images import ImageCopies
-from prism_agent.renewal import keep_certificate
 from prism_agent.runtime.rootfs.shared_volumes import SharedVolumes, open_directory
 from prism_agent.runtime.rootfs.volumes import Volumes, keep_releasing, release_last
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.session import Session
-from prism_agent.settings import Settings
+from prism_agent.settings import PORT, Settings
 from prism_agent.snapshots.fetch import SnapshotFetcher
 from prism_agent.snapshots.registry import SnapshotRegistry
 from prism_agent.snapshots.source import ImagesAndSnapshots
 from prism_agent.snapshots.store import SnapshotStore
 from prism_agent.storage.directory import DataDirectory, SharedDirectory
 from prism_common.addresses import Address, parse_address
+from prism_common.errors import StartupError
 from prism_common.image_names import SNAPSHOT
 from prism_common.rpc import tls
 from prism_daemon import tracing
-from prism_daemon.listening import require_loopback
+from prism_daemon.listening import own_host
 from prism_daemon.metrics_server import MetricsServer
 from prism_daemon.process import notify_ready
 from prism_rpc.call_guard import CallMetrics
@@ -100,10 +101,6 @@ class Agent:
         settings = self._settings
         threads = ThreadPoolExecutor(limits.THREADS_MAX, "agent")
         asyncio.get_running_loop().set_default_executor(threads)
-        for address, flag in ((settings.listen, "--listen"), (settings.metrics, "--metrics")):
-            require_loopback(address, flag, settings.insecure or tls.is_enabled())
-        if settings.insecure and not tls.is_enabled():
-            logger.warning("--insecure: anyone who reaches this port can run code in sandboxes")
         shared = settings.shared_volumes
         directory_id = await asyncio.to_thread(open_directory, shared) if shared else ""
         data = DataDirectory(settings.data_dir)
@@ -113,6 +110,7 @@ class Agent:
             tracing.name_instance(name)
             if shared:
                 data.shared_volumes = SharedDirectory(shared, directory_id, name)
+            await AgentCertificate(self._settings).obtain()
             await self._run(data)
         finally:
             data.close()
@@ -122,7 +120,7 @@ class Agent:
         registry = CollectorRegistry()
         check = ControlNodeCheck(settings.control)
         server = RpcServer(
-            settings.listen,
+            _listen_address(settings),
             "--listen",
             CallMetrics(registry),
             identify=check.identify,
@@ -130,6 +128,7 @@ class Agent:
         )
         # Bind first, so that a port that is in use is reported before anything else happens.
         self.listening = check.address = server.bind()
+        self._settings = replace(settings, advertise=_advertised(settings, self.listening))
         try:
             metrics_server = MetricsServer(settings.metrics, "--metrics", registry, self._ready)
             try:
@@ -181,7 +180,7 @@ class Agent:
             node_id, settings.data_dir, statuses, cgroup_status, machine.cgroups, machine.journal,
             machine.networks.status, machine.networks.private_networks.problem, self.session,
         )  # fmt: skip
-        direct = self._listen_for_gateways(sandboxes)
+        direct = self._listen_for_gateways(server.address, sandboxes)
         add_services(
             server,
             AgentService(sandboxes, direct),
@@ -277,8 +276,7 @@ class Agent:
             yield partial(
                 self.session.run, node, partial(names_to_report, store, snapshots.references)
             )
-            if self._settings.tls_files is not None:
-                yield partial(keep_certificate, self._settings.tls_files, self._leader_address)
+            yield partial(AgentCertificate(self._settings).keep, self.session)
         if self._registry is not None:
             yield self._registry.run
         if shared is not None:
@@ -323,7 +321,7 @@ class Agent:
         settings, networks = self._settings, machine.networks
         return agent_pb2.Register(
             name=settings.name,
-            address=settings.advertise or str(self.listening),
+            address=settings.advertise,
             capacity=capacity(settings.capacity, settings.data_dir),
             total=measure_total(settings.data_dir),
             runtimes=machine.runtimes.statuses,
@@ -380,9 +378,9 @@ class Agent:
             sandboxes.close()
             networks.dns_servers.stop()
 
-    def _listen_for_gateways(self, sandboxes: SandboxManager) -> DirectPorts:
-        settings, listening = self._settings, self.listening or self._settings.listen
-        advertised = parse_address(settings.advertise or str(listening), "--advertise")
+    def _listen_for_gateways(self, listening: Address, sandboxes: SandboxManager) -> DirectPorts:
+        settings = self._settings
+        advertised = parse_address(settings.advertise, "--advertise")
         listen = Address(listening.host, settings.direct_port)
         return DirectPorts(settings.name, listen, advertised.host, sandboxes.open_forward)
 
@@ -405,6 +403,39 @@ class Agent:
         if self.session is not None and not self.session.connected_to:
             return False, f"no control session: {self.session.last_error}"
         return True, "ok"
+
+
+def _listen_address(settings: Settings) -> Address:
+    """Return the address of the node's API.
+
+    Raises:
+        StartupError: Other machines would have to connect, without TLS or --insecure.
+    """
+    is_remote = any(not parse_address(each, "--control").is_loopback for each in settings.control)
+    is_public = tls.is_enabled() or is_remote
+    listen = settings.listen or Address("0.0.0.0" if is_public else "127.0.0.1", PORT)  # noqa: S104
+    if tls.is_enabled():
+        return listen
+    if settings.insecure:
+        logger.warning("--insecure: anyone who reaches %s can run code in sandboxes", listen)
+    elif not listen.is_loopback:
+        raise StartupError(
+            f"other machines could connect to {listen}, and this agent has no certificate: add the "
+            "--join-token that `prismctl invite agent` prints, or listen on 127.0.0.1, or give "
+            "--insecure if you trust the network"
+        )
+    return listen
+
+
+def _advertised(settings: Settings, listening: Address) -> str:
+    """Return the address at which control nodes reach this node."""
+    if settings.advertise:
+        given = parse_address(settings.advertise, "--advertise")
+        return str(Address(given.host, given.port or listening.port))
+    if not listening.is_wildcard:
+        return str(listening)
+    control = (parse_address(each, "--control") for each in settings.control)
+    return str(Address(own_host(control), listening.port))
 
 
 def _offer_devices(offered: node_pb2.ResourceAmounts, counts: Mapping[str, int]) -> None:

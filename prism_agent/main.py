@@ -20,6 +20,7 @@ from prism_agent.linux import user_namespace
 from prism_agent.machine import selftest
 from prism_agent.purge import purge
 from prism_agent.settings import (
+    PORT,
     Settings,
     check_range,
     parse_cpu,
@@ -42,6 +43,8 @@ _HELP = """Run sandboxes on this machine for a Prism control plane.
 
 SIGTERM and SIGINT end the agent, but its sandboxes keep running. The next prism-agent with the same
 --data-dir takes over the sandboxes and their execs. To remove them instead, use --on-exit=delete.
+
+To add this machine to a cluster, run the command that `prismctl invite agent` prints.
 """
 _SLOTS_MAX: Final = 100_000
 _STARTS_MAX: Final = 256
@@ -60,15 +63,14 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
     """
     control = [str(parse_address(each, "--control", 8008)) for each in split_list(flags["control"])]
     advertise = flags["advertise"]
-    listen = parse_address(flags["listen"], "--listen", 7117)
+    listen = parse_address(flags["listen"], "--listen", PORT) if flags["listen"] else None
     if advertise:
-        advertise = str(parse_address(advertise, "--advertise", listen.port))
-    elif listen.is_wildcard and control:
-        raise InvalidArgumentError(
-            f"--advertise: required with --listen={listen}: give the HOST:PORT at which control "
-            "nodes reach this node",
-            field="advertise",
-        )
+        advertise = str(parse_address(advertise, "--advertise", listen.port if listen else PORT))
+    if flags["join_token"] and not control:
+        raise InvalidArgumentError("--join-token: needs --control", field="--control")
+    if flags["join_token"] and flags["insecure"]:
+        raise InvalidArgumentError("--insecure: cannot be used with --join-token")
+    token_file = flags["join_token_file"]
     registry = parse_registry_prefix(flags["registry"], "--registry") if flags["registry"] else None
     return Settings(
         name=validate_name(flags["name"], "--name") if flags["name"] else "",
@@ -81,6 +83,8 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
         runtime=flags["runtime"],
         labels=parse_labels(flags["label"], "--label"),
         insecure=flags["insecure"],
+        join_token=settings.check_join_token(flags["join_token"]),
+        join_token_file=Path(token_file).absolute() if token_file else None,
         starts_max=check_range(flags["max_starts"], "--max-starts", 1, _STARTS_MAX),
         images=_to_image_settings(flags, registry),
         shared_volumes=Path(flags["shared_volumes"]).absolute()
@@ -176,7 +180,10 @@ def _find_namespace(data_dir: Path) -> int | None:
     help="Directory for the node's identity, the journal, sandbox files and exec output.",
 )
 @click.option(
-    "--listen", default="127.0.0.1:7117", show_default=True, help="Address of the node's API."
+    "--listen",
+    default="",
+    metavar="HOST:PORT",
+    help="Address of the node's API.  [default: 0.0.0.0:7117; without TLS, 127.0.0.1:7117]",
 )
 @click.option(
     "--metrics",
@@ -188,7 +195,8 @@ def _find_namespace(data_dir: Path) -> int | None:
     "--advertise",
     default="",
     metavar="HOST:PORT",
-    help="Address at which control nodes reach this node.  [default: that of --listen]",
+    help="Address at which control nodes reach this node.  "
+    "[default: that of --listen, or the IP address of this machine]",
 )
 @click.option(
     "--direct-port",
@@ -203,6 +211,20 @@ def _find_namespace(data_dir: Path) -> int | None:
     multiple=True,
     metavar="A,B,C",
     help="API addresses of control nodes; the default port is 8008.",
+)
+@click.option(
+    "--join-token",
+    default="",
+    metavar="TOKEN",
+    help="With it, the agent gets its certificate at the first start. `prismctl invite agent` "
+    "prints it.",
+)
+@click.option(
+    "--join-token-file",
+    default="",
+    metavar="FILE",
+    help="File with such a token, such as agent.token in the data directory of a control node. The "
+    "agent waits until the file exists.",
 )
 @click.option(
     "--runtime",
@@ -353,3 +375,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
 def main() -> None:
     """Run `prism-agent`."""
     sys.exit(settings.run(command))
+
+
+if __name__ == "__main__":
+    main()

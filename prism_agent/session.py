@@ -32,7 +32,8 @@ from prism_agent.storage.directory import DataDirectory
 from prism_common import __version__
 from prism_common import limits as common_limits
 from prism_common.addresses import parse_address
-from prism_common.errors import PrismError
+from prism_common.errors import NodeLockedOutError, PrismError
+from prism_common.rpc import tls
 from prism_common.rpc.channels import open_channel
 from prism_common.rpc.status import from_rpc_error
 from prism_daemon import tracing
@@ -42,7 +43,7 @@ logger = logging.getLogger(__name__)
 
 #: A control node that accepts the connection must send its welcome within this time.
 _WELCOME_TIMEOUT_S: Final = 5.0
-#: Maximum number of control node addresses that one welcome message can add.
+#: Maximum number of control node addresses that a leader can add.
 _ADDRESSES_MAX: Final = 32
 #: Heartbeats without an answer whose send times are kept.
 _HEARTBEATS_MAX: Final = 1000
@@ -58,8 +59,8 @@ class Session:
     """Keeps one session with the leader, and reconnects for as long as the agent runs.
 
     Args:
-        control: Addresses of control nodes, as host:port. The leader's welcome adds others.
-        data: The data directory, which stores the term, the cluster ID and the lease.
+        control: Addresses of control nodes, as host:port. The leader tells the others.
+        data: The data directory, which stores the term, the cluster ID, the lease and the members.
         sandboxes: Applies the assignments.
         reports: The reports to send.
         load: Returns the resources in use, the load per core, and why the node takes no new
@@ -81,6 +82,8 @@ class Session:
         volumes: Volumes,
     ) -> None:
         self._configured = list(control)
+        #: The addresses of all control nodes, as a leader has told them last.
+        self._members = [each for each in data.read_members() if _is_address(each)]
         self._node = agent_pb2.Register()
         self._images = ReportedImages(list)
         self._usage = ReportedUsage(sandboxes.ledger)
@@ -94,7 +97,7 @@ class Session:
         #: Tells the leader that this is a new agent process.
         self._incarnation = secrets.token_hex(8)
         #: Addresses to try next, the most likely leader first.
-        self._candidates = list(control)
+        self._candidates = self._all_addresses()
         self._heartbeat_interval_s = 1.0
         self._lease_s = 0.0
         #: Monotonic time until which the leader counts this node as alive; None: no lease yet.
@@ -108,6 +111,8 @@ class Session:
         self.connected_to = ""
         #: Why there is no session; empty: there is one.
         self.last_error = "no session yet"
+        #: Whether a control node has said that this node was removed.
+        self.is_locked_out = False
         #: The last error of each address since the last successful session, to log it only once.
         self._logged_errors: dict[str, str] = {}
 
@@ -134,7 +139,7 @@ class Session:
             raise_if_cancelled()
             address = self._candidates.pop(0) if self._candidates else ""
             if not address:
-                self._candidates = list(self._configured)
+                self._candidates = self._all_addresses()
                 delay_s = min(
                     common_limits.RECONNECT_MIN_S * 2 ** min(attempt, 10),
                     common_limits.RECONNECT_MAX_S,
@@ -145,6 +150,21 @@ class Session:
                 continue
             was_leader = await self._connect(address)
             attempt = 0 if was_leader else attempt
+
+    def _all_addresses(self, *first: str) -> list[str]:
+        # A dict removes duplicates and keeps the order.
+        return list(dict.fromkeys([*first, *self._members, *self._configured]))
+
+    def _remember_members(self, addresses: Iterable[str]) -> None:
+        """Store the addresses of the control nodes. Those in the flags may be gone by now."""
+        members = [each for each in addresses if _is_address(each)][:_ADDRESSES_MAX]
+        if not members or members == self._members:
+            return
+        self._members = members
+        try:
+            self._data.write_members(members)
+        except OSError as error:
+            logger.warning("cannot store the addresses of the control nodes: %s", error)
 
     async def _connect(self, address: str) -> bool:
         """Run a session with one control node; return whether it was the leader."""
@@ -170,6 +190,9 @@ class Session:
             remote = from_rpc_error(failure)
             text = remote.message or remote.reason
             leader = remote.metadata.get("leader", "")
+            self.is_locked_out |= remote.reason == NodeLockedOutError.reason
+            if remote.reason == "UNAVAILABLE" and "Socket closed" in text and not tls.is_enabled():
+                text += "; if the cluster uses TLS, use the command of `prismctl invite agent`"
         elif isinstance(failure, TimeoutError):
             text = "the control node did not answer in time"
         # A redirect to the leader is normal. Any other error is a warning the first time.
@@ -251,12 +274,9 @@ class Session:
         self._first_assignments = []
         self._lease_until_s = None
         self._renew_lease(sent_s)
-        known = [each for each in welcome.control_addresses if _is_address(each)]
-        # A dict removes duplicates and keeps the order.
-        self._candidates = list(
-            dict.fromkeys([address, *known[:_ADDRESSES_MAX], *self._configured])
-        )
-        self.connected_to, self.last_error = address, ""
+        self._remember_members(welcome.control_addresses)
+        self._candidates = self._all_addresses(address)
+        self.connected_to, self.last_error, self.is_locked_out = address, "", False
         self._logged_errors.clear()
         self._metrics.control_session.set(1)
         logger.info("session", extra={"control": address, "term": welcome.term})
@@ -303,6 +323,7 @@ class Session:
                     if sent_s is not None:
                         self._renew_lease(sent_s)
                     self._sandboxes.expiry.set_time(response.heartbeat_ack.time_ms)
+                    self._remember_members(response.heartbeat_ack.control_addresses)
                 case "report_ack":
                     self._sandboxes.acknowledge(response.report_ack.sequence)
                 case "registry_credentials":

@@ -16,6 +16,8 @@ from prism_common.names import shorten, validate_labels
 from prism_common.rpc.tls import CertificateFiles
 from prism_daemon.audit import AuditLog
 
+PORT: Final = 7117
+
 
 @dataclass(frozen=True, slots=True)
 class Settings:
@@ -24,7 +26,8 @@ class Settings:
     #: Empty: the name that the data directory has, or a generated one.
     name: str
     data_dir: Path
-    listen: Address
+    #: None: all addresses if other machines may have to connect, else loopback.
+    listen: Address | None
     metrics: Address
     advertise: str
     control: list[str]
@@ -49,8 +52,12 @@ class Settings:
     cdi_spec_dirs: tuple[Path, ...] = ()
     #: Port for direct connections to ports of sandboxes; 0: any free port.
     direct_port: int = 0
-    #: The files with the certificate of this agent; None: without TLS.
+    #: The files with the certificate of this agent; None: the cluster issues it, if it uses TLS.
     tls_files: CertificateFiles | None = None
+    #: With this token the agent gets its first certificate; empty: there is none.
+    join_token: str = field(default="", repr=False)
+    #: File with such a token. It is empty if the cluster does not use TLS.
+    join_token_file: Path | None = None
     #: Records the calls of this agent; None: they are not recorded.
     audit: AuditLog | None = None
 

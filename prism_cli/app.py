@@ -114,7 +114,7 @@ _NODE: Final = CommandGroup(
             "cordon": Entry("Place no new sandboxes on a node", "node.commands"),
             "uncordon": Entry("Place new sandboxes on a node again", "node.commands"),
             "drain": Entry("Move the sandboxes away from a node", "node.commands"),
-            "rm": Entry("Forget a lost node", "node.commands"),
+            "rm": Entry("Remove a node, and lock it out", "node.commands"),
         }
     },
 )
@@ -139,6 +139,17 @@ _REGION: Final = CommandGroup(
             "info": Entry("Show a region", "cluster.regions"),
             "leave": Entry("Let this cluster leave the regions", "cluster.regions"),
             "rm": Entry("Forget a region that is lost", "cluster.regions"),
+        }
+    },
+)
+_INVITE: Final = CommandGroup(
+    "Print the one command that adds a machine to the cluster.",
+    {
+        "Commands": {
+            "control-node": Entry("Add a control node", "cluster.invite"),
+            "agent": Entry("Add a node that runs sandboxes", "cluster.invite"),
+            "laptop": Entry("Let a person use the cluster", "cluster.invite"),
+            "revoke": Entry("Revoke the invitations for nodes", "cluster.invite"),
         }
     },
 )
@@ -169,8 +180,7 @@ _PROJECT: Final = CommandGroup(
     },
 )
 _TOKEN: Final = CommandGroup(
-    "Manage tokens, which say who may use the cluster. From the first token on, each call needs "
-    "one.",
+    "Manage tokens, which say who may use the cluster.",
     {
         "Commands": {
             "create": Entry("Create a token, and print it", "access.tokens"),
@@ -181,7 +191,7 @@ _TOKEN: Final = CommandGroup(
     },
 )
 _CERT: Final = CommandGroup(
-    "Create the certificates with which the processes of a cluster trust each other.",
+    "Create certificates for daemons, if the cluster is not to make its own.",
     {
         "Commands": {
             "init": Entry("Create a certificate authority", "access.certificates"),
@@ -229,6 +239,7 @@ app: Final = CommandGroup(
         },
         "Cluster": {
             "info": Entry("Show the state of the cluster", "cluster.info"),
+            "invite": _INVITE,
             "node": _NODE,
             "group": _GROUP,
             "peer": _PEER,

@@ -1,25 +1,29 @@
 """Where the cluster is and how to reach it.
 
 Each setting comes from the first of these that has it: an argument, the environment (PRISM_API,
-PRISM_PROJECT, PRISM_REGION, PRISM_GATEWAY, PRISM_TLS_CERT, PRISM_TLS_KEY, PRISM_TLS_CA), the
-context file ~/.config/prism/context.toml. The token comes from an argument, PRISM_TOKEN, or
-`prismctl login`.
+PRISM_PROJECT, PRISM_REGION, PRISM_GATEWAY, PRISM_TLS_CA), the context file
+~/.config/prism/context.toml. The token comes from an argument, PRISM_TOKEN, `prismctl login`, or a
+control node of this machine. It also says whether the cluster uses TLS, and with which authority.
 """
 
+import json
 import os
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from prism_client.credentials import config_directory, find_token
+from prism_client.credentials import find_token
 from prism_client.errors import ClientError
+from prism_common import operator_file
 from prism_common.addresses import parse_address
-from prism_common.errors import InvalidArgumentError, StartupError
+from prism_common.errors import InvalidArgumentError
 from prism_common.names import validate_name
+from prism_common.operator_file import config_directory
 from prism_common.regions import validate_patterns
+from prism_common.tokens import split_token
 
 if TYPE_CHECKING:
-    from prism_common.rpc import tls
+    from prism_common.rpc.trust import Authorities
 
 DEFAULT_API: Final = "127.0.0.1:8008"
 #: The control nodes of `make up`. Clients go on when the first one has ended.
@@ -33,8 +37,6 @@ TIMEOUT_S_DEFAULT: Final = 30.0
 CONNECT_TIMEOUT_S_DEFAULT: Final = 3.0
 
 AddressSource = Literal["argument", "PRISM_API", "context file", "default"]
-#: Settings of the context file; the environment variables are PRISM_TLS_CERT and so on.
-_TLS_SETTINGS: Final = ("tls-cert", "tls-key", "tls-ca")
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,9 +46,9 @@ class ClientConfig:
     Attributes:
         addresses: API addresses of control nodes as host:port. The client tries them in order.
         address_source: Where the addresses come from.
-        tls_cert: Path of the client's certificate in PEM; empty if TLS is not used.
-        tls_key: Path of the certificate's key.
-        tls_ca: Path of the certificates of the authorities to trust.
+        members: Further addresses of the same cluster, for the case that these do not answer.
+        tls_ca: Path of the certificates of the authorities to trust; empty: see `fingerprint`.
+        fingerprint: That of the authority to trust. If both are empty, TLS is not used.
         token: Who the client is; empty if the cluster needs no token.
         project: Project of all calls; empty: that of the token, or the default project.
         region: Region that serves all calls; empty: the cluster at the addresses. With `any`, or
@@ -58,9 +60,9 @@ class ClientConfig:
 
     addresses: tuple[str, ...] = _LOCAL_CLUSTER
     address_source: AddressSource = "default"
-    tls_cert: str = ""
-    tls_key: str = ""
+    members: tuple[str, ...] = ()
     tls_ca: str = ""
+    fingerprint: str = ""
     token: str = field(default="", repr=False)
     project: str = ""
     region: str = ""
@@ -78,25 +80,27 @@ class ClientConfig:
         )
         return tuple(pair for pair in pairs if pair[1])
 
-    def load_identity(self) -> "tls.Identity | None":
-        """Return the client's certificate with its key; None if TLS is not used.
+    @property
+    def uses_tls(self) -> bool:
+        """Whether the connections use TLS."""
+        return bool(self.tls_ca or self.fingerprint)
+
+    def load_authorities(self) -> "Authorities | None":
+        """Return the authorities in the file `tls_ca`; None if there is no such setting.
 
         Raises:
-            ClientError: A file is missing or invalid.
+            ClientError: The file is missing or invalid.
         """
-        from prism_common.rpc import tls
+        from prism_common.rpc.trust import Authorities
 
+        if not self.tls_ca:
+            return None
         try:
-            files = tls.certificate_files(self.tls_cert, self.tls_key, self.tls_ca)
-            if files is None:
-                return None
-            try:
-                return tls.Identity(tls.PeerRole.CLIENT, files)
-            except StartupError:
-                return tls.Identity(tls.PeerRole.GUEST, files)
-        except (InvalidArgumentError, StartupError) as error:
-            # The message names the flags of the daemons. The settings here have the same names.
-            raise ClientError(error.message.replace("--tls-", "tls-")) from None
+            return Authorities.read(self.tls_ca)
+        except OSError as error:
+            raise ClientError(
+                f"tls-ca: {self.tls_ca} has no certificates in PEM format: {error.strerror}"
+            ) from None
 
 
 def load_config(
@@ -128,14 +132,18 @@ def load_config(
             raise
         context = {}
     addresses, source = _find_addresses(api, context)
-    tls_cert, tls_key, tls_ca = _find_tls_files(context)
+    chosen = _choose_token(token, addresses)
+    is_open = not chosen and token is None and "PRISM_TOKEN" not in os.environ
+    local = operator_file.find(addresses) if is_open else None
+    chosen = local.token if local else chosen
+    tls_ca = os.environ.get("PRISM_TLS_CA")
     return ClientConfig(
         addresses,
         source,
-        tls_cert,
-        tls_key,
-        tls_ca,
-        token=_choose_token(token, addresses),
+        members=tuple(local.members) if local else (),
+        tls_ca=(_text_of(context, "tls-ca") or "") if tls_ca is None else tls_ca,
+        fingerprint=split_token(chosen)[1],
+        token=chosen,
         project=_choose_name("project", project, context),
         region=_choose_name("region", region, context),
         timeout_s=TIMEOUT_S_DEFAULT if timeout_s is None else timeout_s,
@@ -191,16 +199,21 @@ def _choose_name(setting: str, given: str | None, context: dict[str, Any]) -> st
     return given
 
 
-def _find_tls_files(context: dict[str, Any]) -> list[str]:
-    """Return the paths of certificate, key and authorities; empty strings if TLS is not used.
+def store_default_api(addresses: tuple[str, ...]) -> None:
+    """Write addresses into the context file, and keep its other settings.
 
-    If the environment has one of the three, even an empty one, the context file does not count.
-    So an empty PRISM_TLS_CERT turns TLS off.
+    Raises:
+        ClientError: The file cannot be read or written.
     """
-    paths = [os.environ.get(f"PRISM_{key.upper().replace('-', '_')}") for key in _TLS_SETTINGS]
-    if all(path is None for path in paths):
-        paths = [_text_of(context, key) for key in _TLS_SETTINGS]
-    return [path or "" for path in paths]
+    settings = _read_context_file() | {"api": ",".join(addresses)}
+    path = _context_path()
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # All settings are texts or lists of texts, which JSON and TOML write in the same way.
+        lines = (f"{json.dumps(key)[1:-1]} = {json.dumps(settings[key])}\n" for key in settings)
+        path.write_text("".join(lines), encoding="utf-8")
+    except OSError as error:
+        raise ClientError(f"{path}: {error.strerror}") from None
 
 
 def _context_path() -> Path:

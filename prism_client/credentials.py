@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from prism_client.errors import ClientError
+from prism_common.operator_file import config_directory
 
 #: In credentials.json, before the address to which a renewal belongs. No address has a space.
 _RENEWAL = "renewal "
@@ -30,12 +31,6 @@ class Renewal:
     expire_s: int
     refresh_token: str
     project: str
-
-
-def config_directory() -> Path:
-    """Return the directory of the user's settings, which need not exist."""
-    home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    return Path(home) / "prism"
 
 
 def credentials_path() -> Path:

@@ -1,6 +1,5 @@
 """Explains failed calls, and decides whether a retry can help."""
 
-import re
 import time
 from typing import Any, Final
 
@@ -8,6 +7,7 @@ import grpc
 from google.rpc import error_details_pb2, status_pb2
 
 from prism_common import errors, limits
+from prism_common.addresses import is_local
 from prism_common.errors import PrismError
 from prism_common.rpc.status import DOMAIN, RemoteError, from_rpc_error
 
@@ -23,7 +23,6 @@ NOT_CONNECTED: Final = "NOT_CONNECTED"
 _NOT_GRPC: Final = ("http1.x server", "http2 header with status", "Failed parsing HTTP/2")
 _HANDSHAKE_FAILED: Final = ("Ssl handshake failed", "is not in peer certificate")
 _CONNECT_FAILED: Final = "failed to connect"
-_LOCAL: Final = re.compile(r"(127(\.[0-9]+){3}|localhost|\[::1\]):[0-9]+")
 
 #: UNAVAILABLE with one of these reasons is final: the sandbox has ended, and a retry cannot help.
 SANDBOX_ENDED_REASONS: Final = frozenset({"SANDBOX_GONE", "SANDBOX_LOST", "NODE_LOST", "LOST"})
@@ -138,11 +137,6 @@ def error_of(result: Any) -> RemoteError:
     return to_typed(RemoteError(status))
 
 
-def is_local(address: str) -> bool:
-    """Return whether HOST:PORT is on this machine."""
-    return _LOCAL.fullmatch(address) is not None
-
-
 def explain(
     rpc_error: grpc.RpcError, address: str, timeout_s: float, *, uses_tls: bool
 ) -> RemoteError:
@@ -161,7 +155,7 @@ def explain(
         error.message = f"{address} answers, but is not a Prism API"
         error.reason = NOT_AN_API
     elif error.reason == "UNAUTHENTICATED" and is_local(address):
-        error.message += "; after `make up`, the user who ran it is the operator"
+        error.message += "; on the machine of a control node, its user is the operator"
     elif error.reason == "UNAVAILABLE":  # from gRPC itself, whose message helps few people
         grpc_message = error.message
         error.add_note(f"gRPC: {grpc_message}")
@@ -170,15 +164,15 @@ def explain(
             error.reason = NOT_TRUSTED
             error.message = (
                 f"{address} does not use TLS, or has no certificate for control.prism "
-                "that an authority in PRISM_TLS_CA signed; or one of the certificates has "
-                "expired"
+                "from the authority of your token or of PRISM_TLS_CA; or it has expired"
             )
         elif _CONNECT_FAILED in grpc_message:
             error.reason = NOT_CONNECTED
             if not uses_tls:
                 error.message += (
-                    "; if the cluster uses TLS, set PRISM_TLS_CERT, PRISM_TLS_KEY and "
-                    "PRISM_TLS_CA to the paths of your certificate, its key and the authority"
+                    "; if the cluster uses TLS, you need a token of it: on the machine of a "
+                    "control node, `prismctl invite laptop NAME` prints the command that logs you "
+                    "in"
                 )
     elif error.reason == "DEADLINE_EXCEEDED":
         error.message = f"{address} gave no answer within {timeout_s:g} s"

@@ -9,6 +9,7 @@ from prism_common.names import shorten
 
 _LABEL = r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}"
 _HOST_NAME = re.compile(rf"(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*\.?")
+_LOCAL = re.compile(r"(127(\.[0-9]+){3}|localhost|\[::1\]):[0-9]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +36,11 @@ class Address:
     def is_wildcard(self) -> bool:
         """Whether a server listens on all interfaces: true for 0.0.0.0 and ::."""
         return self.host in ("0.0.0.0", "::")  # noqa: S104
+
+
+def is_local(address: str) -> bool:
+    """Return whether HOST:PORT is a loopback address."""
+    return _LOCAL.fullmatch(address) is not None
 
 
 def parse_address(text: str, field: str, default_port: int | None = None) -> Address:

@@ -208,6 +208,12 @@ class PermissionDeniedError(PrismError):
     reason = "PERMISSION_DENIED"
 
 
+class NodeLockedOutError(PermissionDeniedError):
+    """The node was removed from the cluster, so its certificate is not valid any more."""
+
+    reason = "NODE_LOCKED_OUT"
+
+
 class NotServedError(PrismError):
     """This server does not support the call or field, in this release or configuration.
 

@@ -2,6 +2,7 @@
 
 import gc
 import logging
+import shlex
 import sys
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,6 @@ import uvloop
 from prism_common.addresses import parse_address
 from prism_common.errors import StartupError
 from prism_common.names import validate_name
-from prism_common.rpc import tls
 from prism_common.rpc.tls import PeerRole
 from prism_control.driver.compaction import SNAPSHOT_ENTRIES
 from prism_control.node import restore as restoring
@@ -41,10 +41,9 @@ _EPILOG = """\b
 Examples:
   prismd --bootstrap --name=dev-node
   prismd --bootstrap-expect=3 --join=node1:4200,node2:4200,node3:4200 --name=node1
-  prismd --join=node1:4200 --name=node4
 
-If the nodes run on different machines, each also needs --raft=0.0.0.0:4200, --api=0.0.0.0:8008 and
---advertise=HOST, and either --tls-cert, --tls-key and --tls-ca, or --insecure.
+The cluster uses TLS and tokens from the start. On the machine of each control node, prismctl has
+the token of an operator. To add a machine later, run `prismctl invite` there.
 
 You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in the --config file.
 """
@@ -69,27 +68,28 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 )
 @click.option(
     "--raft",
-    default="127.0.0.1:4200",
+    default="0.0.0.0:4200",
     show_default=True,
     help="Address to listen on for other control nodes.",
 )
 @click.option(
     "--api",
-    default="127.0.0.1:8008",
+    default="0.0.0.0:8008",
     show_default=True,
-    help="Address to listen on for API clients and agents.",
+    help="Address to listen on for API clients and agents. If this and --raft are on loopback, "
+    "there is no TLS.",
 )
 @click.option(
     "--metrics",
     default="127.0.0.1:9420",
     show_default=True,
-    help="Address to listen on for /metrics, /healthz and /readyz.",
+    help="Address to listen on for /metrics, /healthz and /readyz. They need no token.",
 )
 @click.option(
     "--advertise",
     default="",
     help="Host name or IP address at which other machines reach this control node "
-    "(default: the hosts of --raft and --api).",
+    "(default: the hosts of --raft and --api, or its own entry in --join, or its IP address).",
 )
 @click.option("--bootstrap", is_flag=True, help="Create a cluster with only this control node.")
 @click.option(
@@ -106,12 +106,42 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     help="Raft addresses of the control nodes to form a cluster with, or of a cluster to join.",
 )
 @click.option(
+    "--join-token",
+    default="",
+    metavar="TOKEN",
+    help="Admits this control node to a running cluster. `prismctl invite control-node` prints it.",
+)
+@click.option(
+    "--join-secret",
+    default="",
+    metavar="TEXT",
+    help="A long secret that all control nodes have. With it, new ones trust each other by this "
+    "secret, and not by their addresses. Prefer the variable PRISM_JOIN_SECRET.",
+)
+@click.option(
+    "--operator-token-file",
+    default="",
+    metavar="FILE",
+    help="File with a long secret that becomes an operator's token, for installations by programs. "
+    "The same for all control nodes.",
+)
+@settings.boolean_option("--agent", True, "Start an agent, so that this machine runs sandboxes.")
+@click.option(
+    "--agent-flags",
+    default="",
+    metavar="FLAGS",
+    help="Flags of `prism-agent` for that agent, such as '--egress --memory=8Gi'.",
+)
+@click.option(
     "--strict-join",
     is_flag=True,
     help="Exit with an error if this control node is not in a cluster after one minute.",
 )
 @settings.boolean_option(
-    "--insecure", False, "Allow connections from other machines without TLS or authentication."
+    "--insecure",
+    False,
+    "Use no TLS, and ask for no token until one is created: everybody who can connect can run "
+    "code.",
 )
 @settings.tls_options
 @settings.boolean_option(
@@ -186,8 +216,8 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     "--tls-ca-key",
     default="",
     metavar="FILE",
-    help="Key of the authority in --tls-ca. With it, this control node signs certificates for new "
-    "nodes of node groups, and renews those of all agents.",
+    help="Key of the authority in --tls-ca. With it, this control node signs and renews the "
+    "certificates of agents.",
 )
 @settings.audit_options
 @settings.trace_options
@@ -205,16 +235,20 @@ def command(
 
     The control nodes replicate the cluster's state with Raft (port 4200). Each serves the API for
     clients and agents (port 8008) and Prometheus metrics (port 9420). SIGTERM stops this
-    process; running sandboxes are not affected.
+    process and its agent; running sandboxes are not affected.
     """
     if click.get_current_context().invoked_subcommand is not None:
         log.configure(log_level, log_format, log_file)
         return 0
     settings.configure_tls(flags, PeerRole.CONTROL)
+    # The agent logs in the same way.
+    logs = [f"--log-level={log_level}", f"--log-format={log_format}"]
+    logs += [f"--log-file={log_file}.agent"] if log_file else []
+    flags["agent_flags"] = f"{shlex.join(logs)} {flags['agent_flags']}"
     node_settings = make_settings(flags, settings.open_audit_log(flags))
     log.configure(log_level, log_format, log_file)
     tracing.configure(flags["traces"], "prismd")
-    _warn(node_settings, flags["insecure"] and not tls.is_enabled())
+    _warn(node_settings)
     listening.warn_if_expiring()
     raise_priority()
     gc.set_threshold(*_GC_THRESHOLDS)
@@ -269,8 +303,7 @@ def restore(backup: str, name: str, data_dir: str, raft: str, api: str) -> int:
     )
     click.echo(
         f"Created cluster {made.cluster_id} with {made.sandboxes} sandboxes and {made.nodes} nodes "
-        f"from the backup. Start it with: prismd --name={name} --data-dir={data_dir} "
-        f"--raft={raft} --api={api}"
+        f"from the backup. Start it with: prismd --name={name} --data-dir={data_dir}"
     )
     return 0
 
@@ -305,22 +338,21 @@ def recover(member: str, data_dir: str, yes: bool) -> int:
     return 0
 
 
-def _warn(node_settings: NodeSettings, insecure: bool) -> None:
-    exposed = [a for a in (node_settings.raft, node_settings.api) if not a.is_loopback]
-    if insecure and exposed:
+def _warn(node_settings: NodeSettings) -> None:
+    if node_settings.insecure:
         logger.warning(
-            "--insecure: anyone who can reach %s can run code here without authentication",
-            " or ".join(str(address) for address in exposed),
+            "--insecure: nothing is encrypted, and anyone who can reach %s or %s controls this "
+            "cluster and can run code in it",
+            node_settings.raft,
+            node_settings.api,
         )
     others = [each for each in node_settings.join if not parse_address(each, "--join").is_loopback]
     if others and node_settings.raft.is_loopback and not node_settings.advertise:
         logger.warning(
             "--raft: %s can be reached only from this machine, but --join names %s; if that is "
-            "another machine, use --raft=0.0.0.0:%d --api=0.0.0.0:%d --advertise=HOST",
+            "another machine, leave out --raft and --api",
             node_settings.raft,
             others[0],
-            node_settings.raft.port,
-            node_settings.api.port,
         )
     expect = node_settings.bootstrap_expect
     if expect and expect % 2 == 0:

@@ -3,7 +3,7 @@
 A client is one connection. Queues are fair between clients, and limits apply per client. A caller
 that claims to be another client gains no more than it would by opening another connection.
 
-An identity is a token or a certificate. It decides what a call may do.
+An identity is a token, or a daemon. It decides what a call may do.
 """
 
 import enum
@@ -41,6 +41,8 @@ VALID_ADDRESSES: Final = re.compile(r"[0-9A-Za-z:., _-]{1,100}")
 
 #: Key of gRPC's authentication context for the names that the peer's certificate is valid for.
 _NAMES: Final = "x509_subject_alternative_name"
+#: The cluster issues certificates for ID.admission.prism, so that it can refuse them later.
+ADMISSIONS: Final = "admission.prism"
 
 
 class Role(enum.IntEnum):
@@ -62,7 +64,7 @@ class Caller:
     """The identity that makes a call.
 
     Attributes:
-        name: Name of the token or certificate, for people; empty if the cluster needs none.
+        name: Name of the token or the daemon, for people; empty if the cluster needs none.
         role: What the call may do in `project`; an OPERATOR may do everything.
         project: Name of the project to which the call applies; empty: the default project.
         only_port: The id of the sandbox and the port that the call may reach; None: any.
@@ -147,9 +149,10 @@ def is_local_socket(context: grpc.aio.ServicerContext[Any, Any]) -> bool:
     return str(context.peer()).startswith("unix:")
 
 
-def proves_role(context: grpc.aio.ServicerContext[Any, Any], role: PeerRole) -> bool:
-    """Return whether the caller's certificate proves a role. Without TLS there is none."""
-    return role.certified_name.encode() in context.auth_context().get(_NAMES, ())
+def proves_role(context: grpc.aio.ServicerContext[Any, Any], *roles: PeerRole) -> bool:
+    """Return whether the caller's certificate proves one of some roles. Only with TLS."""
+    names = context.auth_context().get(_NAMES, ())
+    return any(role.certified_name.encode() in names for role in roles)
 
 
 def require_role(context: grpc.aio.ServicerContext[Any, Any], roles: Collection[PeerRole]) -> None:
@@ -160,15 +163,23 @@ def require_role(context: grpc.aio.ServicerContext[Any, Any], roles: Collection[
     """
     if is_local_socket(context):
         return  # only root and the user of this process can open the socket
-    names = context.auth_context().get(_NAMES, ())
-    if not any(role.certified_name.encode() in names for role in roles):
+    if not proves_role(context, *roles):
         wanted = " or ".join(sorted(role.certified_name for role in roles))
-        raise PermissionDeniedError(f"this call needs a certificate that is valid for {wanted}")
+        raise PermissionDeniedError(f"this call needs a certificate of this cluster for {wanted}")
 
 
 def certified_nodes(context: grpc.aio.ServicerContext[Any, Any]) -> list[str]:
     """Return the names of the node for which the caller's certificate is valid."""
-    suffix = f".{PeerRole.AGENT.certified_name}"
+    return _names_below(context, PeerRole.AGENT.certified_name)
+
+
+def certified_admission(context: grpc.aio.ServicerContext[Any, Any]) -> str:
+    """Return the admission in the caller's certificate; empty if an operator has issued it."""
+    return next(iter(_names_below(context, ADMISSIONS)), "")
+
+
+def _names_below(context: grpc.aio.ServicerContext[Any, Any], domain: str) -> list[str]:
+    suffix = f".{domain}"
     # DNS names are equal regardless of case and of a final dot.
     certified = (
         each.decode().lower().rstrip(".") for each in context.auth_context().get(_NAMES, ())

@@ -1,5 +1,9 @@
 """Creates authorities, and the certificates that they sign."""
 
+import contextlib
+import ipaddress
+import re
+import secrets
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
@@ -12,6 +16,14 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 SERVER: Final = ExtendedKeyUsageOID.SERVER_AUTH
 CLIENT: Final = ExtendedKeyUsageOID.CLIENT_AUTH
+#: A certificate is valid from this time before now, for machines whose clocks are slow.
+CLOCK_SKEW: Final = timedelta(hours=1)
+#: A daemon replaces a certificate that has less time left.
+RENEW_S: Final = 30 * 86_400.0
+
+_HOST: Final = re.compile(r"(\*\.)?([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z0-9-]{1,63}", re.I)
+#: Names in this domain prove roles.
+_ROLES: Final = ".prism"
 
 
 class Pair(NamedTuple):
@@ -47,6 +59,10 @@ class Validity(NamedTuple):
     before: timedelta
 
 
+#: Of the certificates that a cluster issues itself.
+USUAL_VALIDITY: Final = Validity(timedelta(days=90), CLOCK_SKEW)
+
+
 def read_pair(key: bytes, certificate: bytes) -> Pair:
     """Return the pair in two texts.
 
@@ -71,6 +87,21 @@ def read_authority(key: bytes, certificates: bytes) -> Pair:
             if each.public_key() == parsed.public_key():
                 return Pair(parsed, each)
     raise ValueError("it is not the key of an authority that this process trusts")
+
+
+def host_name(host: str) -> x509.GeneralName:
+    """Return a host name or an IP address as a name for a certificate.
+
+    Raises:
+        ValueError: It is neither, or it would prove a role.
+    """
+    with contextlib.suppress(ValueError):
+        return x509.IPAddress(ipaddress.ip_address(host))
+    if not _HOST.fullmatch(host) or len(host) > 253:
+        raise ValueError(f"{host!r} is not a host name or an IP address")
+    if f".{host.lower()}".endswith(_ROLES):
+        raise ValueError(f"{host} would give the certificate another role")
+    return x509.DNSName(host)
 
 
 def create_request() -> tuple[bytes, bytes]:
@@ -98,6 +129,13 @@ def create_authority(common_name: str, validity: Validity, hosts: Sequence[str] 
         limits = x509.NameConstraints([x509.DNSName(host) for host in hosts], None)
         builder = builder.add_extension(limits, critical=True)
     return Pair(key, builder.sign(key, hashes.SHA256()))
+
+
+def create_cluster_authority(days: int) -> Pair:
+    """Return a new authority for the daemons of a cluster."""
+    # A name of its own, because processes tell authorities apart by their names.
+    name = f"Prism authority {secrets.token_hex(8)}"
+    return create_authority(name, Validity(timedelta(days=days), CLOCK_SKEW))
 
 
 def issue(

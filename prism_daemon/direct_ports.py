@@ -5,7 +5,7 @@ gateway connects to the agent and sends a greeting that follows from the secret.
 with a proof that it knows the secret and has connected to the program. All further data pass
 unchanged in both directions.
 
-In a cluster with TLS, both sides check the certificate of the other, as for calls with gRPC.
+In a cluster with TLS, the gateway checks the certificate of the agent, as for calls with gRPC.
 """
 
 import asyncio
@@ -21,8 +21,6 @@ from prism_common.rpc.tls import PeerRole
 _SECRET_BYTES: Final = 32
 GREETING_BYTES: Final = 32
 PROOF_BYTES: Final = 16
-#: Roles of clients, the same as for calls of `ForwardPort` to control nodes.
-_CLIENTS: Final = (PeerRole.CLIENT, PeerRole.CONTROL, PeerRole.GUEST)
 _AGENT: Final = PeerRole.AGENT.certified_name
 _AGENT_NAME: Final = re.compile(rf"([a-z0-9][-a-z0-9]{{0,62}}\.)?{re.escape(_AGENT)}")
 
@@ -66,12 +64,6 @@ def agent_name(node: str) -> str:
 def is_agent_name(name: str) -> bool:
     """Return whether a name is one that `agent_name` returns with TLS."""
     return _AGENT_NAME.fullmatch(name) is not None
-
-
-def is_client(connection: asyncio.BaseTransport) -> bool:
-    """Return whether the certificate of the other side allows it to use ports."""
-    names = tls.names_in(connection.get_extra_info("peercert"))
-    return any(role.certified_name in names for role in _CLIENTS)
 
 
 def is_cut_off(connection: asyncio.BaseTransport) -> bool:

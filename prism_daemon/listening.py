@@ -5,7 +5,10 @@ import logging
 import socket
 import ssl
 import time
+from collections.abc import Iterable
 from typing import Final
+
+import psutil
 
 from prism_common.addresses import Address
 from prism_common.errors import StartupError
@@ -15,6 +18,8 @@ logger = logging.getLogger(__name__)
 
 #: The process warns at startup if its certificate expires within this time.
 _EXPIRES_SOON_S: Final = 30 * 86_400.0
+#: An address for documentation (RFC 5737). The route to it is the default route.
+_FAR_AWAY: Final = "192.0.2.1"
 
 
 def listen(address: Address, flag: str) -> list[socket.socket]:
@@ -64,25 +69,34 @@ def check_port_free(address: Address, flag: str) -> None:
         each.close()
 
 
-def require_loopback(address: Address, flag: str, allow_remote: bool) -> None:
-    """Check that a server without access control cannot be reached from other machines.
+def is_this_machine(host: str) -> bool:
+    """Return whether a name or an IP address belongs to this machine. Blocking."""
+    try:
+        check_port_free(Address(host, 0), "")
+    except StartupError:
+        return False
+    return True
 
-    Everybody who can connect to it can run code on the cluster.
 
-    Args:
-        address: The address to listen on.
-        flag: The flag that gave the address, for the error message.
-        allow_remote: True if TLS is enabled or --insecure was given; then every address is allowed.
+def own_host(peers: Iterable[Address] = ()) -> str:
+    """Return the IP address at which other machines most likely reach this one. Blocking.
 
-    Raises:
-        StartupError: Other machines can reach the address.
+    It is the source address for packets to the first peer on another machine, or else that of the
+    default route, or else any other one than loopback. No packet is sent.
     """
-    if not address.is_loopback and not allow_remote:
-        raise StartupError(
-            f"{flag}: other machines can connect to {address}, and TLS is not enabled: give "
-            "--tls-cert, --tls-key and --tls-ca, or listen on 127.0.0.1, or give --insecure if you "
-            "trust the network"
-        )
+    for host in (*(each.host for each in peers), _FAR_AWAY):
+        try:
+            family, *_, target = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
+            with socket.socket(family, socket.SOCK_DGRAM) as probe:
+                probe.connect(target)
+                source = Address(probe.getsockname()[0], 0)
+        except OSError:
+            continue
+        if not source.is_loopback:
+            return source.host
+    found = (each for device in psutil.net_if_addrs().values() for each in device)
+    hosts = (each.address for each in found if each.family == socket.AF_INET)
+    return next((each for each in hosts if not Address(each, 0).is_loopback), "127.0.0.1")
 
 
 def warn_if_expiring() -> None:
@@ -100,9 +114,10 @@ def warn_if_expiring() -> None:
 
 
 def server_context() -> ssl.SSLContext | None:
-    """Return the TLS settings for a port, which requires client certificates; None without TLS.
+    """Return the TLS settings for a port; None without TLS.
 
-    Each handshake uses the certificate that is current then.
+    Daemons show a certificate, and clients none. Each handshake uses the certificate that is
+    current then.
     """
     identity = tls.current_identity()
     if identity is None:
@@ -112,6 +127,6 @@ def server_context() -> ssl.SSLContext | None:
         connection.context = identity.current().server
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_mode = ssl.CERT_OPTIONAL
     context.sni_callback = use_current
     return context

@@ -16,7 +16,8 @@ import click
 from prism_common import __version__
 from prism_common.errors import InvalidArgumentError, PrismError
 from prism_common.rpc import tls
-from prism_daemon import log, process
+from prism_common.tokens import split_token
+from prism_daemon import log, process, tokens
 from prism_daemon.audit import AuditLog
 
 ENV_PREFIX: Final = "PRISM"
@@ -162,7 +163,7 @@ def tls_options(command: Callable[..., Any]) -> Callable[..., Any]:
         ("--tls-key", "PEM file with the key of --tls-cert."),
         (
             "--tls-cert",
-            "PEM file with this process's certificate. Enables mutual TLS for all gRPC.",
+            "PEM file with this process's certificate, if you have an authority of your own.",
         ),
     ):
         command = click.option(flag, default="", metavar="FILE", help=text)(command)
@@ -183,6 +184,21 @@ def configure_tls(flags: dict[str, Any], role: tls.PeerRole) -> tls.CertificateF
     if files is not None:
         tls.set_identity(role, files)
     return files
+
+
+def check_join_token(text: str) -> str:
+    """Return the value of --join-token, which may be empty.
+
+    Raises:
+        InvalidArgumentError: It is no complete token.
+    """
+    text = text.strip()
+    if text and not (tokens.is_token(text) and split_token(text)[1]):
+        raise InvalidArgumentError(
+            "--join-token: is incomplete or misspelled: copy all that `prismctl invite` prints",
+            field="--join-token",
+        )
+    return text
 
 
 def run(command: click.Command, argv: Sequence[str] | None = None) -> int:

@@ -3,6 +3,9 @@
 The prefix and the checksum let scanners find tokens that somebody has published by mistake, without
 asking a cluster. The random part has 178 bits, so nobody can guess a token, and a digest without a
 salt protects it.
+
+With TLS, users get a token with a fingerprint at its end (`prism_common.tokens`). That part is
+for the client. Servers ignore it.
 """
 
 import hashlib
@@ -10,6 +13,8 @@ import secrets
 import string
 import zlib
 from typing import Final
+
+from prism_common.tokens import split_token
 
 PREFIX: Final = "prism_"
 #: Metadata key of a token. The value is `Bearer TOKEN`.
@@ -29,6 +34,7 @@ def create_token() -> str:
 
 def is_token(text: str) -> bool:
     """Return whether a text has the format of a token and the right checksum."""
+    text = split_token(text)[0]
     return (
         len(text) == _LENGTH
         and text.isascii()
@@ -39,7 +45,7 @@ def is_token(text: str) -> bool:
 
 def digest(token: str) -> bytes:
     """Return the SHA-256 under which the control plane knows a token."""
-    return hashlib.sha256(token.encode()).digest()
+    return hashlib.sha256(split_token(token)[0].encode()).digest()
 
 
 def to_metadata(token: str) -> tuple[str, str]:

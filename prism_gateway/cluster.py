@@ -92,8 +92,7 @@ class Cluster:
             region: Region that serves the calls; empty: this one.
 
         Raises:
-            UnauthenticatedError: The key is not a token, but the cluster needs one. Otherwise the
-                client would get the rights of the gateway's certificate.
+            UnauthenticatedError: The key is not a token, but the cluster needs one.
         """
         token = key if is_token(key) else ""
         if not token and self._needs_tokens:

@@ -31,7 +31,7 @@ For programs that use E2B:
   export E2B_API_URL=http://127.0.0.1:8080/e2b E2B_SANDBOX_URL=http://127.0.0.1:8080
   export E2B_API_KEY=$(prismctl token create e2b -o name)
 
-If the cluster needs tokens, the gateway takes its own from PRISM_TOKEN or `prismctl login`.
+The gateway needs an operator's token. It finds one as prismctl does, such as in PRISM_TOKEN.
 
 You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the --config file.
 """
@@ -66,8 +66,7 @@ You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the 
     default="",
     metavar="FILE",
     help="File with at least 32 random characters, from which the access tokens of E2B sandboxes "
-    "are derived. Several gateways need the same one (default: the gateway's own token, or the key "
-    "of its certificate).",
+    "are derived. Several gateways need the same one (default: the gateway's own token).",
 )
 @click.option(
     "--connections-max",
@@ -109,7 +108,12 @@ You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the 
 @settings.boolean_option(
     "--insecure", False, "Allow connections from other machines, although they are not encrypted."
 )
-@settings.tls_options
+@click.option(
+    "--tls-ca",
+    default="",
+    metavar="FILE",
+    help="PEM file with the authorities of the cluster (default: the one that its token names).",
+)
 @settings.trace_options
 @settings.common_options
 def command(log_level: str, log_format: log.Format, log_file: str | None, **flags: Any) -> int:
@@ -140,8 +144,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
         raise InvalidArgumentError(
             "--api: use HOST:PORT; through a socket, each client would be an operator"
         )
-    tls = {name: flags[name] for name in ("tls_cert", "tls_key", "tls_ca") if flags[name]}
-    cluster = dataclasses.replace(cluster, **tls)
+    cluster = dataclasses.replace(cluster, tls_ca=flags["tls_ca"] or cluster.tls_ca)
     gateway = GatewaySettings(
         listen=listen,
         cluster=cluster,

@@ -138,22 +138,19 @@ async def serve(settings: GatewaySettings) -> int:
 def read_secret(path: str, cluster: ClientConfig) -> bytes:
     """Return the secret from which the access tokens of sandboxes are derived.
 
-    Without a file, it follows from what gives the gateway its rights: its token, or else the key of
-    its certificate. If it has neither, everybody knows the secret. This is no loss, because then
-    everybody can use the cluster.
+    Without a file, it follows from what gives the gateway its rights: its token. If it has none,
+    everybody knows the secret. This is no loss, because then the gateway can do only what everybody
+    can.
 
     Args:
         path: File with the secret; empty: none.
-        cluster: The gateway's own token and certificate.
+        cluster: The gateway's own token.
 
     Raises:
         StartupError: A file cannot be read, or the secret is too short.
     """
     if not path:
-        own = cluster.token.encode()
-        if not own and cluster.tls_key:
-            own = _read_file(cluster.tls_key, "--tls-key")
-        return hashlib.sha256(b"prism-gateway:" + own).digest()
+        return hashlib.sha256(b"prism-gateway:" + cluster.token.encode()).digest()
     secret = _read_file(path, "--secret-file")
     if len(secret) < _SECRET_BYTES_MIN:
         raise StartupError(

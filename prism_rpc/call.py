@@ -40,9 +40,12 @@ class Connection(Protocol):
     """What a call needs of its client's connection. The numbers are those of calls."""
 
     peer: str
-    auth_context: Mapping[str, Sequence[bytes]]
     is_stranger: bool
     large_messages: LargeMessages
+
+    @property
+    def auth_context(self) -> Mapping[str, Sequence[bytes]]:
+        """What the client's certificate proves."""
 
     def admit(self) -> None:
         """Give the client more rights to store data, because it has proved who it is."""

@@ -36,7 +36,8 @@ logger = logging.getLogger(__name__)
 #: Services whose calls begin no trace: members, agents and monitoring call them all the time.
 _INTERNAL = ("/grpc.", "/prism.raft.", "/prism.agent.")
 
-
+#: Who can forward the calls of clients.
+_FORWARDERS: Final = (PeerRole.CONTROL, PeerRole.REGION)
 #: The identity before the caller is checked.
 _ANYBODY: Final = Caller()
 
@@ -351,7 +352,7 @@ def _client_of(context: grpc.aio.ServicerContext[Any, Any]) -> str:
     queues and for other addresses in the audit log.
     """
     client = caller.client.get()
-    if not client or (tls.is_enabled() and not caller.proves_role(context, PeerRole.CONTROL)):
+    if not client or (tls.is_enabled() and not caller.proves_role(context, *_FORWARDERS)):
         client = str(context.peer())
     caller.client.set(client)
     return client

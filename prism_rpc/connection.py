@@ -11,6 +11,8 @@ from typing import Any, Final
 import grpc
 
 from prism_common import limits
+from prism_common.rpc import tls
+from prism_common.rpc.trust import AUTHORITY_REQUEST
 from prism_daemon.notifier import wake
 from prism_rpc import headers
 from prism_rpc.call import ServerCall
@@ -55,6 +57,11 @@ _UNSUPPORTED_VERSION: Final = (
     b"HTTP/1.1 505 HTTP Version Not Supported\r\nContent-Type: text/plain\r\n"
     b"Content-Length: %d\r\nConnection: close\r\n\r\n%b"
 ) % (len(_NO_GRPC), _NO_GRPC)
+#: The answer to `AUTHORITY_REQUEST`.
+_AUTHORITY: Final = (
+    b"HTTP/1.1 200 OK\r\nContent-Type: application/x-pem-file\r\n"
+    b"Content-Length: %d\r\nConnection: close\r\n\r\n%b"
+)
 #: After this time, clients are asked to make their next calls over a new connection. So they use
 #: control nodes that joined later, also behind a load balancer. Calls in progress go on.
 _AGE_MAX_S: Final = 3600.0
@@ -182,7 +189,8 @@ class ClientConnection(CautiousProtocol):
 
     def __init__(self, server: Clients, peer: str) -> None:
         super().__init__(peer)
-        self.auth_context: Mapping[str, Sequence[bytes]] = {}
+        #: The issuer of the client's certificate, and its names; None without TLS.
+        self._certificate: tuple[str, Sequence[bytes]] | None = None
         #: Done when the connection is lost.
         self.lost: asyncio.Future[None] = self._loop.create_future()
         #: Done when no more calls are accepted.
@@ -213,7 +221,7 @@ class ClientConnection(CautiousProtocol):
         self._open(transport, http2)
         encryption = transport.get_extra_info("ssl_object")
         if encryption is not None:
-            self.auth_context = _read_certificate(encryption)
+            self._certificate = _read_certificate(encryption)
         self._server.connections[self] = None
         # Not all at the same time, if the server was restarted.
         age_s = random.uniform(0.9, 1.1) * _AGE_MAX_S  # noqa: S311
@@ -226,8 +234,20 @@ class ClientConnection(CautiousProtocol):
         if self._has_received or b" HTTP/1." not in data or self._transport is None:
             super()._refuse(data, error)
             return
-        self._transport.write(_UNSUPPORTED_VERSION)
+        own = tls.current_certificate()
+        if own is not None and data.startswith(AUTHORITY_REQUEST):
+            self._transport.write(_AUTHORITY % (len(own.authority), own.authority))
+        else:
+            self._transport.write(_UNSUPPORTED_VERSION)
         self._close_transport()
+
+    @property
+    def auth_context(self) -> Mapping[str, Sequence[bytes]]:
+        """What the client's certificate proves now, with gRPC's names; empty without TLS."""
+        own = tls.current_certificate()
+        if own is None or self._certificate is None:
+            return {}
+        return {"x509_subject_alternative_name": own.accepted_names(*self._certificate)}
 
     def connection_lost(self, _: Exception | None) -> None:
         """Cancel the calls of the client. Nothing happens if there is no connection any more."""
@@ -405,18 +425,7 @@ def peer_of(family: int, address: Any) -> str:
     return f"ipv6:[{host}]:{port}" if ":" in host else f"ipv4:{host}:{port}"
 
 
-def _read_certificate(encryption: ssl.SSLObject) -> Mapping[str, Sequence[bytes]]:
-    """Return what the client's certificate says, with gRPC's names."""
+def _read_certificate(encryption: ssl.SSLObject) -> tuple[str, Sequence[bytes]]:
+    """Return the issuer of the client's certificate, and its names. Without one, there are none."""
     certificate: Any = encryption.getpeercert() or {}
-    subject = dict(pair for part in certificate.get("subject", ()) for pair in part)
-    # The name of a directory is not a text, and proves no role.
-    names = [
-        value.encode()
-        for _, value in certificate.get("subjectAltName", ())
-        if isinstance(value, str)
-    ]
-    return {
-        "transport_security_type": [b"ssl"],
-        "x509_common_name": [subject.get("commonName", "").encode()],
-        "x509_subject_alternative_name": names,
-    }
+    return tls.issuer_of(certificate), sorted(name.encode() for name in tls.names_in(certificate))

@@ -97,7 +97,7 @@ class RpcServer:
             register: The generated function add_…Servicer_to_server.
             servicer: Implements the service.
             callers: Roles that may call the service if TLS is enabled; none allows every
-                certificate.
+                caller, also without a certificate.
             limiter: A limiter of its own, for a service that must answer even if clients have
                 reached the server's limits. None uses the server's limiter.
         """

@@ -12,7 +12,7 @@ def make(directory: Path, *names: str, days: int = DAYS) -> None:
     """Create a CA in the directory, and certificates for the names, or the default ones."""
     if not (directory / authority.KEY).exists():
         authority.create_authority(directory, 3650)
-    for name in names or ("control", "agent", "client"):
+    for name in names or ("control", "agent"):
         authority.issue(directory, name, (), days)
 
 

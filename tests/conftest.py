@@ -5,6 +5,7 @@ the tests in the background may ignore some signals, and processes that tests st
 that.
 """
 
+import atexit
 import gc
 import os
 import signal
@@ -23,6 +24,11 @@ from tests.registry import Registry, run_registry, write_settings
 collect_ignore = ["providers", "kubernetes", "clouds"]
 
 os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
+
+# Control nodes and clients write there, and must not use the tokens of whoever runs the tests.
+_SETTINGS = tempfile.TemporaryDirectory(prefix="prism-settings-")
+atexit.register(_SETTINGS.cleanup)
+os.environ["XDG_CONFIG_HOME"] = _SETTINGS.name
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGQUIT, signal.SIG_DFL)

@@ -40,7 +40,7 @@ def add_services(
     image_transfers: ImageTransferService,
     volumes: VolumeService,
 ) -> None:
-    """Serve the node's state to control nodes and clients, and all else only to control nodes."""
+    """Serve the services, only to control nodes."""
     server.add(image_pb2_grpc.add_ImageServiceServicer_to_server, images, PeerRole.CONTROL)
     server.add(
         image_pb2_grpc.add_ImageTransferServiceServicer_to_server, image_transfers, PeerRole.CONTROL
@@ -52,8 +52,7 @@ def add_services(
         snapshot_pb2_grpc.add_SnapshotTransferServiceServicer_to_server,
     ):
         server.add(add, snapshots, PeerRole.CONTROL)
-    node_callers = (PeerRole.CONTROL, PeerRole.CLIENT)
-    server.add(node_pb2_grpc.add_NodeServiceServicer_to_server, node, *node_callers)
+    server.add(node_pb2_grpc.add_NodeServiceServicer_to_server, node, PeerRole.CONTROL)
 
 
 class ControlNodeCheck:
@@ -82,11 +81,11 @@ class ControlNodeCheck:
         Raises:
             PermissionDeniedError: The call comes from another user of this machine.
         """
+        if method.startswith(_PUBLIC):
+            return caller.STRANGER
         # On other interfaces there is either TLS, or --insecure.
         if tls.is_enabled() or not self.address.is_loopback:
             return _original_caller()
-        if method.startswith(_PUBLIC):
-            return caller.STRANGER
         user = user_of_call(context, self.address)
         if user in (0, os.geteuid()) or (
             user is not None and any(user_of_listener(each) == user for each in self._control)

@@ -14,7 +14,6 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.execs.stdin import ExecInput
-from prism_agent.storage.directory import write_all, write_atomically
 from prism_agent.supervisor.output_ring import Ring
 from prism_agent.supervisor.output_store import RingStore
 from prism_agent.supervisor.protocol import (
@@ -24,6 +23,7 @@ from prism_agent.supervisor.protocol import (
     RingHeader,
     State,
 )
+from prism_daemon.files import write_all, write_atomically
 
 logger = logging.getLogger(__name__)
 

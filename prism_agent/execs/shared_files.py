@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from prism_agent.runtime.base import SharedDirectory
-from prism_agent.storage.directory import write_all
+from prism_daemon.files import write_all
 
 _NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 #: Most entries that `sweep` looks at. An agent that died leaves only a few files, but a kernel that

@@ -14,9 +14,10 @@ from prism_agent.images.disk import DiskLimit
 from prism_agent.images.errors import ImageDiskFullError, ImageError
 from prism_agent.images.skopeo import Skopeo
 from prism_agent.images.storage import Storage
-from prism_agent.storage.directory import sync_path, write_atomically
+from prism_agent.storage.directory import sync_path
 from prism_agent.storage.journal import boot_id
 from prism_common.image_names import BUILD_CACHE
+from prism_daemon.files import write_atomically
 
 logger = logging.getLogger(__name__)
 

@@ -27,9 +27,9 @@ from prism_agent.images.commits.layer_archive import NewLayer
 from prism_agent.images.errors import ImageError, ImageUnusableError
 from prism_agent.images.image import NEW, Image, ImageConfig, OwnedName, check_kernel_directories
 from prism_agent.linux.mounts import unmount_below
-from prism_agent.storage.directory import write_atomically
 from prism_agent.storage.file_remover import remove_tree
 from prism_common.dockerfile.config import CONFIG_BYTES_MAX
+from prism_daemon.files import write_atomically
 
 #: The name of this machine's architecture in images.
 ARCHITECTURE: Final = {"x86_64": "amd64", "aarch64": "arm64", "i686": "386", "armv7l": "arm"}.get(

@@ -17,7 +17,7 @@ from prism_agent.ports.forward import PortForward
 from prism_common.addresses import Address
 from prism_common.errors import PrismError, StartupError
 from prism_common.rpc import tls
-from prism_daemon.direct_ports import GREETING_BYTES, greet, is_client, new_secret, prove
+from prism_daemon.direct_ports import GREETING_BYTES, greet, new_secret, prove
 
 logger = logging.getLogger(__name__)
 
@@ -151,20 +151,16 @@ class DirectPorts:
 
 
 async def _accept_gateway(connection: socket.socket) -> Side:
-    """Take over the connection of a gateway. In a cluster with TLS, it needs a certificate.
+    """Take over the connection of a gateway.
 
     Raises:
-        OSError: It has no valid one, or has disconnected.
+        OSError: The TLS handshake has failed, or the gateway has disconnected.
     """
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
     certificate = tls.current_certificate()
-    client = await Side.accept(connection, certificate.server if certificate else None)
-    if certificate is not None and not is_client(client.transport):
-        client.interrupt()
-        raise PermissionError("the certificate is not valid for a client")
-    return client
+    return await Side.accept(connection, certificate.server if certificate else None)
 
 
 async def _accept(listener: socket.socket) -> socket.socket:

@@ -19,10 +19,10 @@ from prism_agent.snapshots.messages import from_proto
 from prism_agent.snapshots.registry import SnapshotRegistry
 from prism_agent.snapshots.snapshot import SnapshotError, plain_name
 from prism_agent.snapshots.store import DISK, SnapshotStore, explain
-from prism_agent.storage.directory import write_all
 from prism_common.errors import CopyInProgressError, NodeUnreachableError, PrismError
 from prism_common.rpc.channels import open_channel
 from prism_common.rpc.status import from_rpc_error, to_status
+from prism_daemon.files import write_all
 
 #: Attempts of a transfer whose connection breaks, and the time between them.
 _ATTEMPTS: Final = 4

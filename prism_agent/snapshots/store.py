@@ -28,11 +28,12 @@ from prism_agent.snapshots.snapshot import (
     SourceDisk,
     plain_name,
 )
-from prism_agent.storage.directory import sync_directory, sync_path, write_atomically
+from prism_agent.storage.directory import sync_path
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import boot_id
 from prism_common.errors import AlreadyExistsError, SandboxGoneError
 from prism_common.limits import MIB
+from prism_daemon.files import sync_directory, write_atomically
 
 logger = logging.getLogger(__name__)
 

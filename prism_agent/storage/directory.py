@@ -9,6 +9,7 @@ import msgspec
 from prism_agent.linux.libc import check, libc
 from prism_common.errors import StartupError
 from prism_common.names import generate_id, generate_name
+from prism_daemon.files import write_atomically
 from prism_daemon.process import take_lock
 
 VERSION = 1
@@ -33,48 +34,6 @@ class NodeState(msgspec.Struct, kw_only=True):
     def lease_is_over(self, now_s: float) -> bool:
         """Return whether the lease is over at a wall clock time."""
         return 0 < self.lease_until_s <= now_s
-
-
-def write_all(descriptor: int, content: bytes) -> None:
-    """Write all bytes to a file descriptor.
-
-    Raises:
-        OSError: The write failed; some of the bytes may be written.
-    """
-    view = memoryview(content)
-    while view:
-        view = view[os.write(descriptor, view) :]
-
-
-def write_atomically(path: Path, content: bytes, durable: bool) -> None:
-    """Replace the contents of a file. Readers see either the old or the new contents.
-
-    Args:
-        path: The file.
-        content: The new contents.
-        durable: Sync the file and its directory, so that the change survives a crash of the
-            machine.
-    """
-    temporary = path.with_name(f".{path.name}.new")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    try:
-        write_all(descriptor, content)
-        if durable:
-            os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-    os.replace(temporary, path)
-    if durable:
-        sync_directory(path.parent)
-
-
-def sync_directory(path: Path) -> None:
-    """Sync a directory, so that new and renamed files survive a crash of the machine."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 class SharedDirectory(NamedTuple):
@@ -160,6 +119,17 @@ class DataDirectory:
             os.pwrite(descriptor, content, 0)
         finally:
             os.close(descriptor)
+
+    def read_members(self) -> list[str]:
+        """Return the addresses of the control nodes that an earlier agent process has stored."""
+        try:
+            return (self.path / "members").read_text(encoding="ascii").split()
+        except (OSError, ValueError):
+            return []
+
+    def write_members(self, addresses: list[str]) -> None:
+        """Store the addresses of the control nodes."""
+        write_atomically(self.path / "members", "\n".join(addresses).encode(), durable=False)
 
     def choose_name(self, wanted: str) -> str:
         """Return the name of the node, which later agent processes use too.

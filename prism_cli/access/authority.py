@@ -1,8 +1,5 @@
-"""Creates the certificates that processes of a cluster use for mutual TLS (docs/adr/0031)."""
+"""Creates certificates for daemons, with an authority of your own (docs/adr/0031)."""
 
-import ipaddress
-import re
-import secrets
 from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
@@ -15,17 +12,11 @@ from prism_common.errors import InvalidArgumentError
 from prism_common.names import validate_name
 from prism_common.rpc.tls import PeerRole
 from prism_daemon import certificates
-from prism_daemon.certificates import Validity
+from prism_daemon.certificates import CLOCK_SKEW, Validity
 
 #: Files of an authority. The key can sign certificates, so it must not be on the nodes.
 CERTIFICATE: Final = "ca.pem"
 KEY: Final = "ca-key.pem"
-
-_HOST: Final = re.compile(r"(\*\.)?([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z0-9-]{1,63}", re.I)
-#: Names in this domain prove roles.
-_ROLES: Final = ".prism"
-#: A certificate is valid from this time before now, for machines whose clocks are slow.
-_CLOCK_SKEW: Final = timedelta(hours=1)
 
 
 def create_authority(directory: Path, days: int) -> Path:
@@ -40,10 +31,7 @@ def create_authority(directory: Path, days: int) -> Path:
             f"{directory} has a certificate authority already: use it, or choose a new directory"
         )
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # A name of its own, because processes trust two authorities while one replaces the other.
-    authority = certificates.create_authority(
-        f"Prism authority {secrets.token_hex(4)}", Validity(timedelta(days=days), _CLOCK_SKEW)
-    )
+    authority = certificates.create_cluster_authority(days)
     _write(directory / KEY, authority.key_pem())
     _write(directory / CERTIFICATE, authority.certificate_pem())
     return directory / CERTIFICATE
@@ -78,7 +66,7 @@ def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Path:
     except (ValueError, TypeError) as error:
         raise InvalidArgumentError(f"{directory}: the authority cannot be read: {error}") from None
     issued = certificates.issue(
-        authority, role.value, alternatives, Validity(timedelta(days=days), _CLOCK_SKEW),
+        authority, role.value, alternatives, Validity(timedelta(days=days), CLOCK_SKEW),
         [certificates.SERVER, certificates.CLIENT],
     )  # fmt: skip
     # Names of nodes cannot contain "_", so it separates two names without ambiguity.
@@ -92,25 +80,19 @@ def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Path:
 def _parse(name: str) -> tuple[PeerRole, list[str]]:
     """Return the role and the nodes in the name of a certificate."""
     word, *nodes = name.split("/")
-    if word not in [role.value for role in PeerRole] or (nodes and word != PeerRole.AGENT.value):
+    if word != PeerRole.AGENT.value and name != PeerRole.CONTROL.value:
         raise InvalidArgumentError(
-            f"NAME: {name!r} is not valid; use control, agent, agent/NODE, client or guest"
+            f"NAME: {name!r} is not valid; use control, agent or agent/NODE; clients need no "
+            "certificate"
         )
     return PeerRole(word), [validate_name(node, "NAME") for node in nodes]
 
 
 def _host(host: str) -> x509.GeneralName:
     try:
-        return x509.IPAddress(ipaddress.ip_address(host))
-    except ValueError:
-        pass
-    if not _HOST.fullmatch(host) or len(host) > 253:
-        raise InvalidArgumentError(f"--host: {host!r} is not a host name or an IP address")
-    if f".{host.lower()}".endswith(_ROLES):
-        raise InvalidArgumentError(
-            f"--host: {host} would give the certificate another role; choose the role with NAME"
-        )
-    return x509.DNSName(host)
+        return certificates.host_name(host)
+    except ValueError as error:
+        raise InvalidArgumentError(f"--host: {error}") from None
 
 
 def _write(path: Path, content: bytes) -> None:

@@ -26,8 +26,8 @@ def init(
 ) -> None:
     """Create a certificate authority, which signs the certificates of a cluster.
 
-    Keep the directory on your own machine: with ca-key.pem, anyone can create certificates. Only
-    ca.pem belongs on the nodes.
+    Usually this is not needed, because a cluster makes its own. Keep the directory on your own
+    machine: with ca-key.pem, anyone can create certificates. Only ca.pem belongs on the nodes.
     """
     from prism_cli.access import authority
 
@@ -40,8 +40,7 @@ def init(
     "issue",
     examples=[
         "prismctl cert issue control",
-        "prismctl cert issue agent/worker7",
-        "prismctl cert issue client --days 90",
+        "prismctl cert issue agent/worker7 --days 90",
     ],
 )
 def issue(
@@ -50,8 +49,7 @@ def issue(
         str,
         typer.Argument(
             metavar="NAME",
-            help="Who gets the certificate: control, agent/NODE, client, or guest for clients that "
-            "also need a token.",
+            help="Who gets the certificate: control, agent/NODE, or agent for any node.",
         ),
     ],
     hosts: Annotated[

@@ -13,11 +13,13 @@ from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError
 from prism_cli.terminal.local import has_desktop
 from prism_cli.terminal.output import Column, format_time, write_for_programs, write_one
-from prism_client.config import ClientConfig
+from prism_client.config import ClientConfig, load_config, store_default_api
 from prism_client.credentials import Renewal, find_token, redirect_path, store_token
 from prism_client.enums import enum_name
+from prism_client.failures import NOT_CONNECTED
 from prism_client.sync.client import Client
 from prism_common.errors import InvalidArgumentError, PrismError
+from prism_common.tokens import FINGERPRINT, split_token, with_fingerprint
 
 #: More than any token has.
 _TOKEN_CHARACTERS_MAX = 4096
@@ -33,7 +35,7 @@ Way = Literal["browser", "code", "token"]
     "login",
     examples=[
         "prismctl login",
-        "prismctl login --with code",
+        "prismctl login --with code --api node1:8008 --fingerprint 5f0c… --default",
         "prismctl login --api node1:8008,node2:8008 < token-file",
     ],
 )
@@ -49,27 +51,62 @@ def login(
             "standard input is not a terminal]",
         ),
     ] = None,
+    token: Annotated[
+        str,
+        typer.Option(
+            "--token",
+            metavar="TOKEN",
+            help="The token. Other users of this machine can see it for a moment, unlike one on "
+            "standard input.",
+        ),
+    ] = "",
+    fingerprint: Annotated[
+        str,
+        typer.Option(
+            "--fingerprint",
+            metavar="HEX",
+            help="That of the cluster's certificate authority, as `prismctl whoami` shows it. For "
+            "a login with an identity provider, or with a token of another region.",
+        ),
+    ] = "",
+    is_default: Annotated[
+        bool, typer.Option("--default", help="Use this cluster from now on, also without --api.")
+    ] = False,
 ) -> None:
     """Log in with your identity provider or a token, and store the result for this cluster.
 
     It is stored for the addresses in --api, or in PRISM_API or the context file, in
     ~/.config/prism/credentials.json. It is not sent to other addresses.
     """
-    if way is None and not sys.stdin.isatty():
+    if fingerprint and not FINGERPRINT.fullmatch(fingerprint):
+        raise InvalidArgumentError("--fingerprint: must be 32 hexadecimal digits")
+    if token or (way is None and not sys.stdin.isatty()):
         way = "token"
-    config = settings.client_config("")
-    if way != "token":
-        with Client(config) as client:
+    known = load_config(settings.api)  # an earlier login, or this machine, knows the authority
+    config = replace(settings.client_config(""), fingerprint=fingerprint or known.fingerprint)
+    if way == "token" or not _try_provider(settings, config, way):
+        _log_in_with_token(settings, token, fingerprint)
+    if is_default:
+        store_default_api(config.addresses)
+
+
+def _try_provider(settings: Settings, config: ClientConfig, way: Way | None) -> bool:
+    """Log in with the identity provider. Return False if there is none."""
+    with Client(config) as client:
+        try:
             provider = _find_provider(client)
-            if provider.name:
-                _log_in_with_provider(settings, client, provider, way)
-                return
-        if way is not None:
+        except PrismError as error:
+            if way is None and error.reason == NOT_CONNECTED and not config.uses_tls:
+                return False  # it may use TLS, and the token says with which authority
+            raise
+        if provider.name:
+            _log_in_with_provider(settings, client, provider, way)
+        elif way is not None:
             raise CliError(
                 "this cluster has no identity provider: get a token from an operator, and run "
                 "prismctl login --with token"
             )
-    _log_in_with_token(settings)
+    return bool(provider.name)
 
 
 @command("logout", examples=["prismctl logout"])
@@ -84,7 +121,7 @@ def logout(settings: Settings) -> None:
     store_token(config.addresses, "")
     redirect_path().unlink(missing_ok=True)
     if token:
-        _end_login(replace(config, token=token))
+        _end_login(replace(config, token=token, fingerprint=split_token(token)[1]))
     result = {"addresses": list(config.addresses), "had_token": bool(token)}
     write_for_programs(settings.format, result, ",".join(config.addresses))
 
@@ -98,6 +135,7 @@ def whoami(settings: Settings) -> None:
         Column("Role", lambda caller: _role_name(caller.role)),
         Column("Project", lambda caller: caller.project or "default"),
         Column("Expires", lambda caller: format_time(caller.expire_time)),
+        Column("Fingerprint", lambda _: settings.client_config().fingerprint or "-"),
     )
     write_one(settings.format, me, me.name, columns)
 
@@ -146,14 +184,14 @@ def _log_in_with_provider(
         )
 
 
-def _log_in_with_token(settings: Settings) -> None:
-    if sys.stdin.isatty():
+def _log_in_with_token(settings: Settings, text: str, fingerprint: str) -> None:
+    if not text and sys.stdin.isatty():
         text = typer.prompt("Token", hide_input=True, err=True)
-    else:
+    elif not text:
         text = sys.stdin.read(_TOKEN_CHARACTERS_MAX)
     if not text.strip():
         raise InvalidArgumentError("no token: write it to standard input")
-    config = settings.client_config(text)
+    config = settings.client_config(with_fingerprint(text.strip(), fingerprint))
     with Client(config) as client:
         me = client.call(lambda stubs: stubs.access.GetCaller, access_pb2.GetCallerRequest())
     if not me.tokens_required:

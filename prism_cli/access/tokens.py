@@ -22,9 +22,18 @@ from prism_cli.terminal.output import (
 from prism_client.enums import enum_name
 from prism_client.sync.client import Client
 
-_Ttl = Annotated[
+Ttl = Annotated[
     float | None,
     time_option("--ttl", "How long the token is valid, such as 30d or 8h.  [default: no limit]"),
+]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the new token.")]
+RoleOption = Annotated[
+    Literal["viewer", "user", "admin", "operator"],
+    typer.Option(
+        "--role",
+        help="viewer sees sandboxes and their output; user also creates and uses them; admin "
+        "also manages tokens and images; operator manages the cluster and all projects.",
+    ),
 ]
 _Token = Annotated[
     str, typer.Argument(metavar="TOKEN", help="Name or id.", autocompletion=complete_token)
@@ -38,38 +47,32 @@ _Token = Annotated[
         "PRISM_TOKEN=$(prismctl token create build --role user -o name) make build",
     ],
 )
-def create(
-    settings: Settings,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the new token.")],
-    role: Annotated[
-        Literal["viewer", "user", "admin", "operator"],
-        typer.Option(
-            "--role",
-            help="viewer sees sandboxes and their output; user also creates and uses them; admin "
-            "also manages tokens and images; operator manages the cluster and all projects.",
-        ),
-    ],
-    ttl: _Ttl = None,
-) -> None:
+def create(settings: Settings, name: Name, role: RoleOption, ttl: Ttl = None) -> None:
     """Create a token, and print it once.
 
-    The first token of a cluster must have the role operator. From then on, every call needs a
-    token, also yours: run `prismctl login`.
+    A program needs only this token and the address of a control node: PRISM_TOKEN and PRISM_API.
     """
-    request = access_pb2.CreateTokenRequest(
-        name=name, role=access_pb2.Role.Value(f"ROLE_{role.upper()}")
-    )
-    if ttl is not None:
-        request.ttl.FromMilliseconds(int(ttl * 1000))
     with Client(settings.client_config()) as client:
         me = client.call(lambda stubs: stubs.access.GetCaller, access_pb2.GetCallerRequest())
-        created = client.call(lambda stubs: stubs.access.CreateToken, request)
+        created = create_token(client, name, role, ttl)
     _write_secret(settings, created)
     if not me.tokens_required:
         sys.stderr.write(
             "This is the first token: from now on, every call to this cluster needs one. "
             "To use this token here: prismctl login\n"
         )
+
+
+def create_token(
+    client: Client, name: str, role: str, ttl: float | None
+) -> access_pb2.CreateTokenResponse:
+    """Create a token that is valid for `ttl` seconds; None: for ever."""
+    request = access_pb2.CreateTokenRequest(
+        name=name, role=access_pb2.Role.Value(f"ROLE_{role.upper()}")
+    )
+    if ttl is not None:
+        request.ttl.FromMilliseconds(int(ttl * 1000))
+    return client.call(lambda stubs: stubs.access.CreateToken, request)
 
 
 @command("ls", examples=["prismctl token ls", "prismctl --project evals token ls"])
@@ -105,7 +108,7 @@ def ls(settings: Settings) -> None:
 
 
 @command("rotate", examples=["prismctl token rotate ci", "prismctl token rotate ci --ttl 90d"])
-def rotate(settings: Settings, token: _Token, ttl: _Ttl = None) -> None:
+def rotate(settings: Settings, token: _Token, ttl: Ttl = None) -> None:
     """Replace the secret of a token, and print the new one once. The old one is refused."""
     request = access_pb2.RotateTokenRequest(token=token)
     if ttl is not None:

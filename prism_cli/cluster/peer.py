@@ -42,9 +42,9 @@ def add(
 ) -> None:
     """Add a control node to the cluster.
 
-    Usually this is not needed: a control node joins automatically if it is started with --join and
-    the address of a member. Use this command if the new control node waits because it cannot reach
-    that address. It first receives a copy of the state, and then becomes a voter.
+    Use this for a control node that was started with --join, but without the token of `prismctl
+    invite control-node`, and so waits. Whoever answers at this address gets the key of the
+    cluster's certificate authority and a copy of the state, and then becomes a voter.
     """
     request = cluster_pb2.AddPeerRequest(raft_address=address)
     peer = call(settings, lambda stubs: stubs.cluster.AddPeer, request)

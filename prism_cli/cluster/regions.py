@@ -40,7 +40,7 @@ def join(
         typer.Option(
             "--token",
             metavar="TOKEN",
-            help="Token of the other cluster with the role operator, if it needs one.",
+            help="Token of the other cluster with the role operator.",
         ),
     ] = "",
     here: Annotated[

@@ -186,13 +186,20 @@ def drain(
     write_change(settings.format, found, found.name)
 
 
-@command("rm", examples=["prismctl node rm agent-1"])
-def rm(settings: Settings, node: Node) -> None:
-    """Forget a LOST node that will not come back.
+@command("rm", examples=["prismctl node rm agent-1", "prismctl node rm agent-1 --force"])
+def rm(
+    settings: Settings,
+    node: Node,
+    force: Annotated[
+        bool, typer.Option("--force", "-f", help="Also remove a node whose agent still runs.")
+    ] = False,
+) -> None:
+    """Remove a LOST node from the cluster, and lock it out.
 
-    Its sandboxes stay LOST; to delete them: prismctl rm. If the node does come back, it registers
-    again, and its sandboxes continue.
+    Its certificate is refused from now on, and so is the invitation with which it has joined. To
+    add the machine again: prismctl invite agent. Its sandboxes stay LOST; to delete them: prismctl
+    rm.
     """
-    request = node_pb2.DeleteNodeRequest(node=node)
+    request = node_pb2.DeleteNodeRequest(node=node, force=force)
     call(settings, lambda stubs: stubs.nodes.DeleteNode, request)
     write_removed(settings.format, [node])

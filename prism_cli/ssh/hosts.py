@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from prism_cli.terminal.errors import CliError
-from prism_client.credentials import config_directory
 from prism_common.errors import InvalidArgumentError
 from prism_common.names import shorten
+from prism_common.operator_file import config_directory
 
 if TYPE_CHECKING:
     import asyncssh

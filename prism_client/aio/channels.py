@@ -4,16 +4,20 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import Coroutine
-from typing import Any
+from collections.abc import Coroutine, Sequence
+from typing import Any, Final
 
 import grpc.aio
 
 from prism_client.compat import wait_for
 from prism_client.config import SOCKET_PREFIX
 from prism_common.addresses import parse_address
-from prism_common.rpc import tls
-from prism_common.rpc.channels import CHANNEL_OPTIONS, ChannelWithMetadata
+from prism_common.rpc.channels import CHANNEL_OPTIONS, ChannelWithMetadata, open_without_certificate
+from prism_common.rpc.trust import Authorities, UntrustedError, fetch_authority
+
+_HEAD_START_S: Final = 0.25
+#: By their fingerprints.
+_authorities: dict[str, Authorities] = {}
 
 
 class _SpuriousErrorFilter(logging.Filter):
@@ -57,19 +61,71 @@ async def why_unreachable(address: str, timeout_s: float) -> str:
     return ""
 
 
+async def first_reachable(
+    addresses: Sequence[str], timeout_s: float, problems: dict[str, str]
+) -> str:
+    """Return the address that accepts a connection first; empty if none does.
+
+    Each gets a head start before the next one is tried too, as in RFC 8305. So machines that are
+    switched off do not use up the time.
+
+    Args:
+        addresses: The preferred ones come first.
+        timeout_s: Limit for each one.
+        problems: Gets the reason for each address that has failed.
+    """
+    loop, waiting = asyncio.get_running_loop(), list(addresses)
+    attempts: dict[asyncio.Task[str], str] = {}
+    try:
+        while waiting or attempts:
+            if waiting:
+                address = waiting.pop(0)
+                attempts[loop.create_task(why_unreachable(address, timeout_s))] = address
+            done, _ = await asyncio.wait(
+                attempts,
+                timeout=_HEAD_START_S if waiting else None,
+                return_when=asyncio.FIRST_COMPLETED,
+            )
+            for task in done:
+                address = attempts.pop(task)
+                if not task.result():
+                    return address
+                problems[address] = task.result()
+        return ""
+    finally:
+        for task in attempts:
+            task.cancel()
+        if attempts:
+            await asyncio.wait(attempts)
+
+
+async def find_authority(address: str, fingerprint: str, timeout_s: float) -> Authorities:
+    """Return the authority with a fingerprint. A process asks a server for it only once.
+
+    Raises:
+        UntrustedError: The server does not have it, or does not answer.
+    """
+    if fingerprint not in _authorities:
+        try:
+            _authorities[fingerprint] = await wait_for(
+                fetch_authority(address, fingerprint), timeout_s
+            )
+        except (OSError, asyncio.TimeoutError):
+            raise UntrustedError(f"{address} does not show its certificate") from None
+    return _authorities[fingerprint]
+
+
 def open_channel(
-    address: str, identity: tls.Identity | None, metadata: tuple[tuple[str, str], ...]
+    address: str, authorities: Authorities | None, metadata: tuple[tuple[str, str], ...]
 ) -> grpc.aio.Channel:
-    """Return a channel whose calls have some metadata; with TLS, if there is an identity."""
+    """Return a channel whose calls have some metadata; with TLS, if there are authorities."""
     # A pool of its own: a new channel does not share the broken connection of an old one.
     options: tuple[tuple[str, Any], ...] = (*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1))
     is_socket = address.startswith(SOCKET_PREFIX)
-    if identity is None or is_socket:
+    if authorities is None or is_socket:
         channel = grpc.aio.insecure_channel(address, options=options)
     else:
-        options = (*options, tls.target_name_option(tls.PeerRole.CONTROL))
-        credentials = identity.current().channel_credentials()
-        channel = grpc.aio.secure_channel(address, credentials, options=options)
+        channel = open_without_certificate(address, authorities, options)
     if is_socket:  # whoever can open the socket needs no token
         metadata = tuple(pair for pair in metadata if pair[0] != "authorization")
     return ChannelWithMetadata(channel, metadata)

@@ -6,12 +6,12 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import grpc
 import grpc.aio
 from prism.access.v1 import access_pb2_grpc, login_pb2_grpc
-from prism.cluster.v1 import cluster_pb2_grpc
+from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc, join_pb2_grpc
 from prism.image.v1 import image_pb2_grpc
 from prism.node.v1 import node_group_pb2_grpc, node_pb2_grpc
 from prism.project.v1 import project_pb2_grpc
@@ -21,7 +21,7 @@ from prism.secret.v1 import secret_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2_grpc
 from prism.volume.v1 import volume_pb2_grpc
 
-from prism_client.aio.channels import open_channel, why_unreachable
+from prism_client.aio.channels import find_authority, first_reachable, open_channel
 from prism_client.compat import wait_for
 from prism_client.config import SOCKET_PREFIX, AddressSource, ClientConfig, load_config
 from prism_client.errors import ClientError, UnreachableError
@@ -31,25 +31,28 @@ from prism_client.failures import (
     Backoff,
     Deadline,
     explain,
-    is_local,
     resume_delay_s,
     retry_delay_s,
 )
 from prism_client.forks import use_grpc
+from prism_client.members import ASK_INTERVAL_S, members_of
 from prism_common import limits
+from prism_common.addresses import is_local
 from prism_common.errors import PrismError
 from prism_common.regions import HERE, is_choice
-from prism_common.rpc import tls
 from prism_common.rpc.status import RemoteError
+from prism_common.rpc.trust import Authorities, UntrustedError
 
 Response = TypeVar("Response")
 
 #: The client tries the next address if one does not accept a connection in this time.
 _CONNECT_ATTEMPT_S: Final = limits.CONNECT_TIMEOUT_S
-#: Limit for the first call on a direct way to another region, with the handshakes.
+#: Limit for the first contact with a server that may be far away, with the handshakes.
 _DIRECT_TIMEOUT_S: Final = 5.0
 #: There is no notice about a stream that is back within this time.
 _NOTICE_AFTER_S: Final = 3.0
+#: How long a connection that is closed waits for the members, so that the next program has them.
+_LAST_ANSWER_S: Final = 0.1
 #: Connections to regions that are kept. In a gateway, clients choose the names.
 _REGIONS_MAX: Final = 128
 _SOURCES: Final[dict[AddressSource, str]] = {
@@ -74,6 +77,7 @@ class Stubs:
         self.secrets = secret_pb2_grpc.SecretServiceStub(channel)
         self.registries = image_pb2_grpc.RegistryServiceStub(channel)
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(channel)
+        self.joining = join_pb2_grpc.JoinServiceStub(channel)
         self.projects = project_pb2_grpc.ProjectServiceStub(channel)
         self.access = access_pb2_grpc.AccessServiceStub(channel)
         self.logins = login_pb2_grpc.LoginServiceStub(channel)
@@ -85,11 +89,15 @@ class Link:
 
     Whoever uses the link keeps a reference to it. gRPC closes a channel that nobody refers to, so
     an old link lasts until its last call has ended.
+
+    Attributes:
+        authorities: Those that vouch for the daemons of its cluster; None without TLS.
     """
 
     address: str
     channel: grpc.aio.Channel
     stubs: Stubs
+    authorities: Authorities | None = None
 
 
 class Connection:
@@ -111,8 +119,13 @@ class Connection:
     def __init__(self, config: ClientConfig) -> None:
         self.config = config
         self.timeout_s = config.timeout_s
-        self._identity = config.load_identity()
-        self._addresses = list(config.addresses)
+        self._authorities = config.load_authorities()
+        #: The one to try next comes first.
+        self._addresses = list(dict.fromkeys((*config.addresses, *config.members)))
+        self._members = members_of(config.addresses, config.tls_ca or config.fingerprint)
+        #: Starts the next question for the members, and the one that is in progress.
+        self._timer: asyncio.TimerHandle | None = None
+        self._asking: asyncio.Task[None] | None = None
         self._address_source: AddressSource = config.address_source
         self._connect_timeout_s = config.connect_timeout_s
         self._link: Link | None = None
@@ -169,11 +182,6 @@ class Connection:
     def address(self) -> str:
         """The address that is in use, or is tried next."""
         return self._addresses[0] if self._link is None else self._link.address
-
-    @property
-    def certificate(self) -> "tls.Certificate | None":
-        """The certificate for new connections; None without TLS."""
-        return None if self._identity is None else self._identity.current()
 
     async def call(
         self,
@@ -295,11 +303,44 @@ class Connection:
         async with self._connecting:
             if self._link is None:
                 self._link = await self._open(deadline)
+                # Without TLS the answer is not stored, so a short program has no use for it.
+                self._ask_later(0.0 if self.config.uses_tls else 1.0)
                 if self.region and self._search is None:
                     self._search = asyncio.get_running_loop().create_task(
                         self._go_direct(self._link)
                     )
             return self._link
+
+    def _ask_later(self, delay_s: float) -> None:
+        """Ask the cluster for its members after a time. That does not keep this object alive."""
+        loop, me = asyncio.get_running_loop(), ref(self)
+
+        def ask() -> None:
+            if (alive := me()) is not None and alive._link is not None:
+                alive._asking = loop.create_task(alive._learn_members(alive._link))
+
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = loop.call_later(delay_s, ask)
+
+    async def _learn_members(self, link: Link) -> None:
+        if link.address.startswith(SOCKET_PREFIX):
+            return
+        self._ask_later(ASK_INTERVAL_S)
+        if not self._members.are_old or link.address not in self._addresses:
+            return
+        # With metadata of its own, the call names no region.
+        token = self.config.token
+        metadata = (("authorization", f"Bearer {token}") if token else ("prism-region", HERE),)
+        request = cluster_pb2.ListPeersRequest()
+        with suppress(grpc.RpcError):
+            answer = await link.stubs.cluster.ListPeers(
+                request, timeout=ASK_INTERVAL_S, metadata=metadata
+            )
+            addresses = [peer.api_address for peer in answer.peers]
+            # Behind a tunnel or a proxy, these addresses may lead to strangers.
+            if link.authorities is not None or link.address in addresses:
+                self._members.update(addresses)
 
     async def _go_direct(self, link: Link) -> None:
         """Send later calls straight to the region, if this machine can reach it.
@@ -309,14 +350,15 @@ class Connection:
         request = region_pb2.ListRegionsRequest()
         with suppress(grpc.RpcError):
             answer = await link.stubs.regions.ListRegions(request, timeout=self.timeout_s)
-            addresses = [a for each in answer.regions if each.is_here for a in each.api_addresses]
-            if link.address in addresses or link.address.startswith(SOCKET_PREFIX):
+            region = next((each for each in answer.regions if each.is_here), region_pb2.Region())
+            if link.address in region.api_addresses or link.address.startswith(SOCKET_PREFIX):
                 return
-            for address in addresses:
+            authority = Authorities(region.authority.encode()) if region.authority else None
+            for address in region.api_addresses:
                 # From here, the address may lead to a stranger, who must not get the token.
-                if self._identity is None and not (is_local(address) and is_local(link.address)):
+                if authority is None and not (is_local(address) and is_local(link.address)):
                     continue
-                direct = self._new_link(address)
+                direct = self._new_link(address, authority)
                 with suppress(grpc.RpcError):
                     await direct.stubs.regions.ListRegions(request, timeout=_DIRECT_TIMEOUT_S)
                     self._former_link, self._link = self._link, direct
@@ -335,7 +377,7 @@ class Connection:
                 reason="OTHER_EVENT_LOOP",
             )
         self._loop, self._link, self._connecting = loop, None, asyncio.Lock()
-        self._search = self._former_link = None
+        self._search = self._former_link = self._timer = self._asking = None
         # An event loop closes its asynchronous generators before it ends. gRPC would print errors
         # if its channels were still open then.
         self._closing = self._close_at_end()
@@ -353,13 +395,19 @@ class Connection:
         backoff = Backoff()
         problems: dict[str, str] = {}
         while True:
-            for _ in self._addresses:
-                timeout_s = min(_CONNECT_ATTEMPT_S, max(connect_deadline.left_s, 0.05))
-                problem = await why_unreachable(self.address, timeout_s)
-                if not problem:
-                    return self._new_link(self.address)
-                problems[self.address] = problem
-                self._addresses.append(self._addresses.pop(0))
+            self._addresses += (a for a in self._members.addresses if a not in self._addresses)
+            timeout_s = min(_CONNECT_ATTEMPT_S, max(connect_deadline.left_s, 0.05))
+            left = list(self._addresses)
+            while address := await first_reachable(left, timeout_s, problems):
+                try:
+                    authorities = await self._authorities_at(address)
+                except UntrustedError as error:
+                    problems[address] = f"it {error.message.removeprefix(f'{address} ')}"
+                    left.remove(address)
+                    continue
+                first = self._addresses.index(address)
+                self._addresses = self._addresses[first:] + self._addresses[:first]
+                return self._new_link(address, authorities)
             delay_s = backoff.next_s()
             if delay_s >= connect_deadline.left_s:
                 attempts = ", ".join(f"{address} ({why})" for address, why in problems.items())
@@ -367,9 +415,20 @@ class Connection:
                 raise UnreachableError(f"no answer from {attempts}{source}")
             await asyncio.sleep(delay_s)
 
-    def _new_link(self, address: str) -> Link:
-        channel = open_channel(address, self._identity, self.config.metadata)
-        return Link(address, channel, Stubs(channel))
+    async def _authorities_at(self, address: str) -> Authorities | None:
+        """Return whom to trust at an address; None without TLS.
+
+        Raises:
+            UntrustedError: The server does not have the authority that the token names.
+        """
+        fingerprint = self.config.fingerprint
+        if self._authorities or not fingerprint or address.startswith(SOCKET_PREFIX):
+            return self._authorities
+        return await find_authority(address, fingerprint, _DIRECT_TIMEOUT_S)
+
+    def _new_link(self, address: str, authorities: Authorities | None) -> Link:
+        channel = open_channel(address, authorities, self.config.metadata)
+        return Link(address, channel, Stubs(channel), authorities)
 
     def leave(self, link: Link) -> None:
         """Use the next address for new calls, because this link has failed.
@@ -388,6 +447,11 @@ class Connection:
         """Close the connection and cancel its calls. A later call opens a new one."""
         if self._search is not None:
             self._search.cancel()
+        if self._asking is not None and not self._asking.done():
+            await asyncio.wait((self._asking,), timeout=_LAST_ANSWER_S)
+            self._asking.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         links, self._link, self._former_link = (self._link, self._former_link), None, None
         for link in filter(None, links):
             await link.channel.close()
@@ -396,7 +460,7 @@ class Connection:
 
     def to_error(self, rpc_error: grpc.RpcError, link: Link) -> RemoteError:
         """Return the error of a failed call, with a message for people and the server's address."""
-        return explain(rpc_error, link.address, self.timeout_s, uses_tls=self._identity is not None)
+        return explain(rpc_error, link.address, self.timeout_s, uses_tls=self.config.uses_tls)
 
 
 #: The shared connection of each event loop.

@@ -10,6 +10,7 @@ import grpc.aio
 from prism_common import limits, trace_context
 from prism_common.rpc import tls
 from prism_common.rpc.tls import PeerRole
+from prism_common.rpc.trust import Authorities
 
 #: Options of every channel.
 CHANNEL_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
@@ -109,11 +110,19 @@ def open_channel(
         options: gRPC channel options.
         node: Name of the node whose agent must answer; empty accepts the agent of any node.
     """
-    credentials = tls.channel_credentials()
+    credentials = tls.channel_credentials(role)
     if credentials is None:
         return grpc.aio.insecure_channel(address, options=options)
     secured = (*options, tls.target_name_option(role, node))
     return grpc.aio.secure_channel(address, credentials, options=secured)
+
+
+def open_without_certificate(
+    address: str, authorities: Authorities, options: Sequence[tuple[str, Any]] = CHANNEL_OPTIONS
+) -> grpc.aio.Channel:
+    """Return a channel to a control node that one of some authorities vouches for."""
+    secured = (*options, tls.target_name_option(PeerRole.CONTROL))
+    return grpc.aio.secure_channel(address, authorities.channel_credentials(), options=secured)
 
 
 class ChannelPool:

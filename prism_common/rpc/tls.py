@@ -1,8 +1,8 @@
-"""Mutual TLS. Each process proves its role with a certificate and checks the role of its peer.
+"""TLS of the daemons. Each proves its role with a certificate, and checks the role of its peer.
 
-A certificate proves a role by a DNS name that it is valid for: control.prism, agent.prism,
-client.prism or guest.prism (docs/adr/0031). A certificate that is also valid for NAME.agent.prism
-belongs to the node NAME only.
+A certificate proves a role by a DNS name that it is valid for: control.prism or agent.prism
+(docs/adr/0031). A certificate that is also valid for NAME.agent.prism belongs to the node NAME
+only. Clients have no certificates. They have tokens; see `trust`.
 
 A process has one identity. It must call `set_identity` before it opens a channel or a port; from
 then on all its gRPC channels and ports use TLS. If the files change, new connections use the new
@@ -15,7 +15,7 @@ import os
 import ssl
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -24,6 +24,7 @@ import grpc
 import grpc.aio
 
 from prism_common.errors import InvalidArgumentError, StartupError
+from prism_common.rpc.trust import certificates_in, fingerprint_of
 
 logger = logging.getLogger(__name__)
 
@@ -36,9 +37,9 @@ class PeerRole(enum.Enum):
 
     CONTROL = "control"
     AGENT = "agent"
-    CLIENT = "client"
-    #: May connect to the API, but is nobody without a token.
-    GUEST = "guest"
+    #: A control node of another region. Its certificate is for control.prism, but has another
+    #: authority.
+    REGION = "region"
 
     @property
     def certified_name(self) -> str:
@@ -60,25 +61,46 @@ class Certificate:
     """A certificate with its key, and the authorities to trust, all in PEM.
 
     Attributes:
-        server: For connections that this process accepts. Clients must have a certificate, too.
-        client: For connections without gRPC that this process opens.
+        authorities: Those of this cluster.
+        authority: The one of them that vouches for this certificate.
+        regions: The authorities of other regions.
+        server: For connections that this process accepts. Clients may have a certificate, too.
         grpc_client: For gRPC connections that this process opens without grpcio.
         expire_time_s: When the certificate expires, in seconds since 1970.
         names: DNS names that the certificate is valid for.
+        own_issuers: Who issues the certificates of this cluster; see `issuer_of`.
     """
 
     certificate: bytes
     key: bytes
     authorities: bytes
+    authority: bytes
+    regions: bytes
     server: ssl.SSLContext
-    client: ssl.SSLContext
     grpc_client: ssl.SSLContext
     expire_time_s: float
     names: frozenset[str]
+    own_issuers: frozenset[str]
 
-    def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Return credentials for a channel."""
-        return grpc.ssl_channel_credentials(self.authorities, self.key, self.certificate)
+    @property
+    def fingerprint(self) -> str:
+        """The fingerprint of `authority`."""
+        return fingerprint_of(self.authority)
+
+    def channel_credentials(self, role: PeerRole) -> grpc.ChannelCredentials:
+        """Return credentials for a channel to a server with a role."""
+        trusted = self.authorities + b"\n" + (self.regions if role is PeerRole.CONTROL else b"")
+        return grpc.ssl_channel_credentials(trusted, self.key, self.certificate)
+
+    def accepted_names(self, issuer: str, names: Sequence[bytes]) -> Sequence[bytes]:
+        """Return what the verified certificate of a client proves in this cluster.
+
+        That of another region proves no role here, except that it is a control node there.
+        """
+        if issuer in self.own_issuers:
+            return names
+        is_control = PeerRole.CONTROL.certified_name.encode() in names
+        return (PeerRole.REGION.certified_name.encode(),) if is_control else ()
 
 
 class Identity:
@@ -101,7 +123,8 @@ class Identity:
         # Before the files are read, so that a change during the reading is noticed later.
         self._version = _version(files)
         self._next_check_s = time.monotonic() + _CHECK_INTERVAL_S
-        self._certificate = _load(role, files)
+        self._regions = b""
+        self._certificate = _load(role, files, b"")
 
     def current(self) -> Certificate:
         """Return the certificate. If the files have changed, read them again first.
@@ -112,16 +135,31 @@ class Identity:
         if time.monotonic() >= self._next_check_s and self._lock.acquire(blocking=False):
             try:
                 self._next_check_s = time.monotonic() + _CHECK_INTERVAL_S
-                version = _version(self._files)
-                if version != self._version:
-                    self._version = version
-                    self._certificate = _load(self._role, self._files)
+                if _version(self._files) != self._version and self._read():
                     logger.info("using the new certificate in %s", self._files.certificate)
-            except StartupError as error:
-                logger.warning("the previous certificate remains in use: %s", error.message)
             finally:
                 self._lock.release()
         return self._certificate
+
+    def reload(self) -> None:
+        """Read the files now, because this process has changed them."""
+        with self._lock:
+            self._read()
+
+    def trust_regions(self, authorities: bytes) -> None:
+        """Replace the authorities of other regions, in PEM."""
+        if authorities != self._regions:
+            self._regions = authorities
+            self.reload()
+
+    def _read(self) -> bool:
+        self._version = _version(self._files)
+        try:
+            self._certificate = _load(self._role, self._files, self._regions)
+        except StartupError as error:
+            logger.warning("the previous certificate remains in use: %s", error.message)
+            return False
+        return True
 
 
 _identity: Identity | None = None
@@ -146,7 +184,7 @@ def certificate_files(certificate: str, key: str, authorities: str) -> Certifica
     return CertificateFiles(certificate, key, authorities)
 
 
-def set_identity(role: PeerRole, files: CertificateFiles) -> None:
+def set_identity(role: PeerRole, files: CertificateFiles) -> Identity:
     """Check the certificate, and enable TLS for this process.
 
     Raises:
@@ -154,6 +192,7 @@ def set_identity(role: PeerRole, files: CertificateFiles) -> None:
     """
     global _identity
     _identity = Identity(role, files)
+    return _identity
 
 
 def current_identity() -> Identity | None:
@@ -176,10 +215,15 @@ def current_certificate() -> Certificate | None:
     return None if _identity is None else _identity.current()
 
 
-def channel_credentials() -> grpc.ChannelCredentials | None:
-    """Return credentials for a channel; None without TLS."""
+def fingerprint() -> str:
+    """Return the fingerprint of this process's authority; empty without TLS."""
+    return "" if _identity is None else _identity.current().fingerprint
+
+
+def channel_credentials(role: PeerRole) -> grpc.ChannelCredentials | None:
+    """Return credentials for a channel to a server with a role; None without TLS."""
     certificate = current_certificate()
-    return None if certificate is None else certificate.channel_credentials()
+    return None if certificate is None else certificate.channel_credentials(role)
 
 
 def target_name_option(role: PeerRole, node: str = "") -> tuple[str, str]:
@@ -207,7 +251,7 @@ def _file_version(path: str) -> tuple[int, int, int] | None:
     return status.st_mtime_ns, status.st_ino, status.st_size
 
 
-def _load(role: PeerRole, files: CertificateFiles) -> Certificate:
+def _load(role: PeerRole, files: CertificateFiles, regions: bytes) -> Certificate:
     """Read the files, and check that peers will accept the certificate.
 
     Raises:
@@ -221,7 +265,21 @@ def _load(role: PeerRole, files: CertificateFiles) -> Certificate:
             ("--tls-ca", files.authorities),
         )
     )
-    return Certificate(certificate, key, authorities, *_check(role, files))
+    server, client = (
+        _context(ssl.PROTOCOL_TLS_SERVER, files),
+        _context(ssl.PROTOCOL_TLS_CLIENT, files),
+    )
+    server.verify_mode = ssl.CERT_OPTIONAL
+    own = _check(role, files, server, client)
+    each_one = certificates_in(authorities)
+    authority = next((each for each in each_one if _vouches(each, server, role)), each_one[0])
+    issuers = _subjects(authorities) - _subjects(regions) | {issuer_of(own)}
+    if regions:
+        server.load_verify_locations(cadata=regions.decode())
+    return Certificate(
+        certificate, key, authorities, authority, regions, server, client,
+        float(ssl.cert_time_to_seconds(str(own["notAfter"]))), names_in(own), frozenset(issuers),
+    )  # fmt: skip
 
 
 def _read(flag: str, path: str) -> bytes:
@@ -231,44 +289,42 @@ def _read(flag: str, path: str) -> bytes:
         raise StartupError(f"{flag}: {path} cannot be read: {error.strerror}") from None
 
 
-def _check(
-    role: PeerRole, files: CertificateFiles
-) -> tuple[ssl.SSLContext, ssl.SSLContext, ssl.SSLContext, float, frozenset[str]]:
-    """Check that peers will accept the certificate, by a TLS handshake of this process with itself.
-
-    Returns:
-        The contexts for servers, clients and gRPC clients, when the certificate expires, in seconds
-        since 1970, and the names that it is valid for.
+def _context(protocol: Any, files: CertificateFiles) -> ssl.SSLContext:
+    """Return settings of TLS with the contents of the files.
 
     Raises:
-        StartupError: The key does not fit the certificate, or peers would refuse the certificate.
+        StartupError: The key does not fit the certificate, or there is no authority.
     """
-    server, client, grpc_client = (
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-    )
-    server.verify_mode = ssl.CERT_REQUIRED
-    server.set_alpn_protocols(["h2"])  # for gRPC; other clients name no protocol
-    grpc_client.set_alpn_protocols(["h2"])
-    for context in (server, client, grpc_client):
-        try:
-            # An empty passphrase keeps OpenSSL from asking for one on the terminal.
-            context.load_cert_chain(files.certificate, files.key, password=lambda: "")
-        except ssl.SSLError as error:
-            raise StartupError(
-                f"--tls-key: {files.key} is not the key of the certificate {files.certificate}, "
-                f"in PEM format and without a passphrase: {error.reason or error}"
-            ) from None
-        try:
-            context.load_verify_locations(files.authorities)
-        except ssl.SSLError as error:
-            raise StartupError(
-                f"--tls-ca: {files.authorities} holds no certificates in PEM format: "
-                f"{error.reason or error}"
-            ) from None
+    context = ssl.SSLContext(protocol)
+    context.set_alpn_protocols(["h2"])  # for gRPC; other clients name no protocol
     try:
-        certificate = _handshake(server, client, role.certified_name)
+        # An empty passphrase keeps OpenSSL from asking for one on the terminal.
+        context.load_cert_chain(files.certificate, files.key, password=lambda: "")
+    except OSError as error:
+        raise StartupError(
+            f"--tls-key: {files.key} is not the key of the certificate {files.certificate}, "
+            f"in PEM format and without a passphrase: {getattr(error, 'reason', '') or error}"
+        ) from None
+    try:
+        context.load_verify_locations(files.authorities)
+    except OSError as error:
+        raise StartupError(
+            f"--tls-ca: {files.authorities} holds no certificates in PEM format: "
+            f"{getattr(error, 'reason', '') or error}"
+        ) from None
+    return context
+
+
+def _check(
+    role: PeerRole, files: CertificateFiles, server: ssl.SSLContext, client: ssl.SSLContext
+) -> Mapping[str, Any]:
+    """Return the certificate, after a TLS handshake of this process with itself.
+
+    Raises:
+        StartupError: Peers would refuse the certificate.
+    """
+    try:
+        return _handshake(server, client, role.certified_name)
     except ssl.SSLCertVerificationError as error:
         raise StartupError(
             f"--tls-cert: other processes would refuse {files.certificate}: "
@@ -277,8 +333,31 @@ def _check(
         ) from None
     except ssl.SSLError as error:
         raise StartupError(f"--tls-cert: {files.certificate}: {error.reason or error}") from None
-    expire_time_s = float(ssl.cert_time_to_seconds(str(certificate["notAfter"])))
-    return server, client, grpc_client, expire_time_s, names_in(certificate)
+
+
+def _trusting(authorities: bytes) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(cadata=b"".join(certificates_in(authorities)).decode())
+    return context
+
+
+def _vouches(authority: bytes, server: ssl.SSLContext, role: PeerRole) -> bool:
+    """Return whether a client that trusts only one authority accepts a server."""
+    try:
+        _handshake(server, _trusting(authority), role.certified_name)
+    except ssl.SSLError:
+        return False
+    return True
+
+
+def _subjects(authorities: bytes) -> set[str]:
+    found = _trusting(authorities).get_ca_certs() if authorities else ()
+    return {repr(each["subject"]) for each in found}
+
+
+def issuer_of(certificate: Mapping[str, Any]) -> str:
+    """Return the name of the authority that has signed a certificate, for comparisons."""
+    return repr(certificate.get("issuer"))
 
 
 def names_in(certificate: Mapping[str, Any]) -> frozenset[str]:

@@ -92,10 +92,8 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
             raise NotServedError("signing certificates without prismd --tls-ca-key")
         if not any(self._machine().node(name) is not None for name in nodes):
             raise PermissionDeniedError("this certificate names no node of the cluster")
-        try:
-            certificate = self._authority.renew(request.request, nodes)
-        except ValueError as error:
-            raise InvalidArgumentError(f"request: {error}", field="request") from None
+        admission = caller.certified_admission(context)
+        certificate = self._authority.sign(request.request, nodes, admission)
         return agent_pb2.RenewCertificateResponse(certificate=certificate)
 
     def _authenticate(self, register: agent_pb2.Register, context: Context) -> None:
@@ -119,10 +117,15 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
                     f"node {known.name} has a certificate of its own, but this certificate names "
                     f"no node: create one with prismctl cert issue agent/{known.name}"
                 )
+        if tls.is_enabled() and not is_named and register.name in machine.joining.admissions:
+            raise PermissionDeniedError(
+                f"the name {register.name} belongs to a node that has, or had, a certificate of "
+                "its own: use another --name"
+            )
         # The label is set here only; one that the agent sent is removed.
         register.labels.pop(CERTIFIED_LABEL, None)
         if is_named:
-            register.labels[CERTIFIED_LABEL] = ""
+            register.labels[CERTIFIED_LABEL] = caller.certified_admission(context)
 
     def _check_leads(self) -> None:
         if not self._view.leads:

@@ -51,6 +51,7 @@ class ClusterView:
         read_barrier: Returns when this node has applied all writes that were acknowledged before.
         backup: Returns the current state as records. Iterate over them in another thread, because
             each step encodes a record.
+        expect: Returns when the control node at a Raft address has got the authority.
     """
 
     cluster: Callable[[], cluster_pb2.Cluster]
@@ -59,6 +60,7 @@ class ClusterView:
     forwarder: Forwarder
     read_barrier: Callable[[], Awaitable[None]]
     backup: Callable[[], Iterable[bytes]]
+    expect: Callable[[str], Awaitable[None]]
 
 
 class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
@@ -135,6 +137,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         return await self._view.forwarder.call(request, context, self._add)
 
     async def _add(self, request: cluster_pb2.AddPeerRequest, left_s: float) -> cluster_pb2.Peer:
+        await self._view.expect(request.raft_address)
         member = await self._members().add(request.raft_address)
         added = f"{member.id:016x}"
         return next(peer for peer in self._view.peers() if peer.id == added)

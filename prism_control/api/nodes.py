@@ -172,11 +172,12 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
     async def DeleteNode(
         self, request: node_pb2.DeleteNodeRequest, context: Context
     ) -> empty_pb2.Empty:
-        """Forget a lost node."""
+        """Remove a node, and lock its agent out."""
         validation.check_reference(request.node, "node")
 
         async def remove(request: node_pb2.DeleteNodeRequest, left_s: float) -> empty_pb2.Empty:
-            await commit(self._api, commands.RemoveNode(request.node), request.ByteSize())
+            command = commands.RemoveNode(request.node, request.force)
+            await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 
         return await self._api.forwarder.call(request, context, remove)

@@ -30,6 +30,7 @@ from prism_control.scheduler.assignments import AgentDispatch, Assignment, Dispa
 from prism_control.state import commands
 from prism_control.state.events import (
     Event,
+    NodeRemoved,
     RegistryLoginsChanged,
     SecretChanged,
     VolumeRemoved,
@@ -119,7 +120,9 @@ class Dispatcher:
                 session.changed_secrets |= changed_secrets & session.secrets
                 session.wake.notify()
         for event in events:
-            if isinstance(event, VolumeRemoved) and event.row.directory:
+            if isinstance(event, NodeRemoved) and event.row.id in self._sessions:
+                self._sessions[event.row.id].end(WrongStateError("the node was removed"))
+            elif isinstance(event, VolumeRemoved) and event.row.directory:
                 for session in self._sessions.values():
                     session.has_removed_volumes = True
                     session.removed_shared.append(event.row.id)
@@ -175,6 +178,7 @@ class Dispatcher:
         heartbeat_ms, lease_ms = context.liveness.intervals()
         await self._register(context, register, heartbeat_ms, lease_ms)
         session = self._open_session(context, register)
+        session.control_addresses = context.control_addresses()
         write = LockedWriter(write)
         try:
             await write(welcome(context, heartbeat_ms, lease_ms))
@@ -439,6 +443,9 @@ class Dispatcher:
         if heartbeat.HasField("usage"):
             context.record_usage(heartbeat.usage)
         ack = agent_pb2.HeartbeatAck(sequence=heartbeat.sequence, time_ms=context.now_ms())
+        if (addresses := context.control_addresses()) != session.control_addresses:
+            session.control_addresses = addresses
+            ack.control_addresses.extend(addresses)
         await write(agent_pb2.SessionResponse(heartbeat_ack=ack))
 
     async def _record_images(

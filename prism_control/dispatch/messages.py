@@ -28,7 +28,7 @@ def welcome(context: LeaderContext, heartbeat_ms: int, lease_ms: int) -> agent_p
             heartbeat_interval=duration(heartbeat_ms),
             lease=duration(lease_ms),
             cluster_id=context.cluster_id,
-            control_addresses=context.control_addresses,
+            control_addresses=context.control_addresses(),
         )
     )
 

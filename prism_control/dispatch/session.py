@@ -39,7 +39,7 @@ class LeaderContext:
         record_usage: Takes from each heartbeat what the sandboxes of the node have used.
         record_load: Takes from each heartbeat a node id, the node's load per CPU core, and why the
             node takes no new sandboxes now (empty: it takes them).
-        control_addresses: API addresses of all members; agents reconnect to one of them.
+        control_addresses: Returns the API addresses of all members, which agents remember.
         now_ms: Returns the time of the cluster in milliseconds since 1970.
     """
 
@@ -50,7 +50,7 @@ class LeaderContext:
     submit: Callable[[Command, int], Awaitable[Result]]
     record_usage: Callable[[agent_pb2.NodeUsage], None]
     record_load: Callable[[str, float, str], None]
-    control_addresses: Sequence[str]
+    control_addresses: Callable[[], Sequence[str]]
     now_ms: Callable[[], int]
 
 
@@ -85,6 +85,8 @@ class Session:
         #: Ids of shared volumes that were removed since then. A session whose agent reads nothing
         #: ends with the lease, so there are never many.
         self.removed_shared: list[str] = []
+        #: The addresses of control nodes that the agent knows.
+        self.control_addresses: Sequence[str] = ()
         #: What the machine has.
         self.total = total
         #: Why the node takes no new sandboxes now; empty: it takes them.

@@ -200,6 +200,12 @@ class ClusterFormation:
                 return True
             case formation.Propose():
                 return await self._propose(pool, decision.configuration)
+            case formation.Join():
+                try:
+                    return await self._try_to_join(pool)
+                except StartupError as error:
+                    # It has lost its disk. It joins as soon as the old member is removed.
+                    self._report_waiting(error.message)
             case formation.Wait():
                 self._report_waiting(decision.reason)
         return False

@@ -34,8 +34,10 @@ from prism_control.scheduler.drains import DrainPlanner
 from prism_control.scheduler.liveness import Liveness
 from prism_control.state.commands import AssignSandboxes, Command, CreateSandbox, RaiseVersion
 from prism_control.state.events import Event, SandboxChanged
+from prism_control.state.joining import RemoveJoinTokens
 from prism_control.state.model import SandboxState
 from prism_control.state.results import Assigned, Result
+from prism_control.state.tokens import MACHINE_PREFIX, RemoveToken
 from prism_control.state.usage import RecordUsage
 from prism_daemon.notifier import Notifier
 
@@ -43,6 +45,7 @@ logger = logging.getLogger(__name__)
 
 #: How often to check nodes, deadlines, drains and the disk.
 _CHECK_INTERVAL_S: Final = 0.25
+_FORMER_MEMBERS_INTERVAL_S: Final = 2.0
 #: Approximate size in the log of a command that the leader proposes itself.
 _COMMAND_BYTES: Final = 256
 #: A leader transfers leadership when its disk has been full for this time.
@@ -211,7 +214,7 @@ class LeaderDuties:
                 submit=self._batcher.submit,
                 record_usage=usage.put,
                 record_load=self._scheduler.cluster.record_load,
-                control_addresses=[m.api_address for m in self._driver.configuration.members],
+                control_addresses=self._api_addresses,
                 now_ms=self._batcher.clock.now_ms,
             )
         )
@@ -236,6 +239,7 @@ class LeaderDuties:
                     duties.create_task(self._check_regularly(self._liveness, self._deadlines)),
                     duties.create_task(self._transfer_when_disk_full()),
                     duties.create_task(self._record_usage(usage)),
+                    duties.create_task(self._revoke_for_former_members()),
                     duties.create_task(keep_encrypted(self._cipher, self._replica, self._batcher)),
                     duties.create_task(self._node_groups(self._scheduler).run()),
                     duties.create_task(self.regions.run()),
@@ -386,6 +390,26 @@ class LeaderDuties:
         failed = [outcome for outcome in outcomes if isinstance(outcome, PrismError)]
         if failed:
             await _pause(failed[0])
+
+    async def _revoke_for_former_members(self) -> None:
+        """Revoke the tokens that removed control nodes have made for their machines."""
+        while True:
+            await asyncio.sleep(_FORMER_MEMBERS_INTERVAL_S)
+            machine = self._replica.machine
+            names = {member.name for member in self._driver.configuration.members}
+            due: list[Command] = [
+                RemoveToken(row.id)
+                for row in machine.tokens.rows.values()
+                if row.name.startswith(MACHINE_PREFIX)
+                and not row.is_login
+                and row.name.removeprefix(MACHINE_PREFIX) not in names
+            ]
+            due += (
+                RemoveJoinTokens((token.digest,))
+                for token in machine.joining.tokens.values()
+                if token.member and token.member not in names
+            )
+            await self._propose(due)
 
     async def _record_usage(self, usage: UsageQueue) -> None:
         """Propose what sandboxes have used, once a minute."""

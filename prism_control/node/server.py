@@ -2,16 +2,12 @@
 
 import asyncio
 import logging
-import secrets
 import signal
 from typing import Final
 
 from prism.cluster.v1 import cluster_pb2
-from prism.raft.v1 import raft_pb2_grpc
 
-from prism_common.addresses import Address
 from prism_common.errors import PrismError, StartupError
-from prism_common.names import generate_name
 from prism_common.rpc.channels import ChannelPool
 from prism_common.rpc.tls import PeerRole
 from prism_control.api.access.authority import Authority
@@ -21,6 +17,7 @@ from prism_control.api.agent_gateway import GatewayServicer
 from prism_control.api.cluster import ClusterView
 from prism_control.api.context import ApiContext
 from prism_control.api.forward import Forwarder
+from prism_control.api.joining import JoinServicer
 from prism_control.api.login.service import LoginServicer
 from prism_control.api.nodes import NodeServicer
 from prism_control.api.regions.calls import RegionCalls
@@ -35,10 +32,14 @@ from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import ControlMetrics
 from prism_control.node.formation import ClusterFormation, new_cluster_id
 from prism_control.node.gauges import Gauges
+from prism_control.node.identity import as_member, load_identity
+from prism_control.node.local_agent import LocalAgent
+from prism_control.node.machine_tokens import MachineTokens
 from prism_control.node.member import ClusterMember, load_core
 from prism_control.node.restore import open_data
+from prism_control.node.security import Security
 from prism_control.node.services import add_services
-from prism_control.node.settings import NodeSettings
+from prism_control.node.settings import SOCKET_NAME, NodeSettings
 from prism_control.raft.errors import CorruptEntryError, InvariantError
 from prism_control.raft.membership.configuration import bootstrap
 from prism_control.raft.types import Configuration, Member
@@ -48,7 +49,6 @@ from prism_control.scaling.provider import Providers
 from prism_control.storage.directory import DataDirectory
 from prism_control.storage.errors import StorageError
 from prism_control.storage.log import LogStore
-from prism_control.storage.records import Identity
 from prism_control.storage.snapshots import SnapshotStore, encode_records
 from prism_control.transport.peers import RAFT_MESSAGE_BYTES_MAX
 from prism_control.transport.service import RaftServicer
@@ -60,8 +60,6 @@ from prism_rpc.server import RpcServer
 
 logger = logging.getLogger(__name__)
 
-#: Socket in the data directory. Whoever can open it has the role of an operator.
-SOCKET_NAME: Final = "api.sock"
 #: How long calls in progress may take to finish after SIGTERM.
 _DRAIN_S: Final = 2.0
 #: A control node that hangs still accepts packets. gRPC would wait a minute for its answer to a
@@ -94,6 +92,8 @@ class ControlNode:
         self._member: ClusterMember | None = None
         self._stopping = asyncio.Event()
         self._me = Member(0, "", "", "")
+        self._security: Security | None = None
+        self._machine_tokens: MachineTokens | None = None
 
     # ── LeaderView, for forwarding calls ─────────────────────────────────────────────────────
 
@@ -137,6 +137,12 @@ class ControlNode:
             lambda: self._replica.machine.ticket_key,
             WrongTokens(self._metrics.access),
             lambda sandbox_id: is_elsewhere(self._replica.machine, self._region(), sandbox_id),
+            lambda name, admission: self._replica.machine.admits(name, admission),
+            insecure=settings.insecure,
+        )
+        identity = load_identity(settings, store)
+        self._security = security = Security(
+            settings, identity, store, self._replica, authority.confirmed
         )
         api_server = RpcServer(
             settings.api, "--api", self._metrics.calls, identify=authority.identify,
@@ -146,13 +152,14 @@ class ControlNode:
             ).route,
         )  # fmt: skip
         raft_server = RpcServer(
-            settings.raft, "--raft", self._metrics.calls, RAFT_MESSAGE_BYTES_MAX
-        )
+            settings.raft, "--raft", self._metrics.calls, RAFT_MESSAGE_BYTES_MAX,
+            identify=security.identify_peer,
+        )  # fmt: skip
         metrics_server = MetricsServer(
             settings.metrics, "--metrics", self._metrics.registry, self._readiness
         )
         try:
-            self._me = self._load_identity(store, raft_server.bind(), api_server.bind())
+            self._me = as_member(settings, identity, raft_server.bind(), api_server.bind())
             tracing.name_instance(self._me.name)
             api_server.bind_socket(directory.path / SOCKET_NAME)
             authority.address = api_server.address
@@ -160,21 +167,25 @@ class ControlNode:
                 self._me, settings.bootstrap_expect, settings.join, store
             )
             raft_service = RaftServicer(formation.handle_discover, formation.handle_form)
-            register = raft_pb2_grpc.add_RaftServiceServicer_to_server
-            raft_server.add(register, raft_service, PeerRole.CONTROL)
+            security.add_services(raft_server, raft_service)
             await raft_server.start()
-            await self._start_api(api_server, batcher, dispatcher, authority)
+            await self._start_api(api_server, batcher, dispatcher, authority, security)
             metrics_server.start()
             logger.info(
                 "%s: Raft on %s, API on %s, metrics on %s",
                 self._me.name, raft_server.address, api_server.address, metrics_server.address,
             )  # fmt: skip
             notify_ready()
-            if not await self._run_unless_stopped(self._enter_cluster(store, formation)):
+            entering = security.during(self._enter_cluster(store, formation), self._me)
+            if not await self._run_unless_stopped(entering):
                 return 0
-            member = await self._create_member(directory, store, batcher, dispatcher, formation)
+            member = await self._create_member(
+                directory, store, batcher, dispatcher, formation, security
+            )
             raft_service.start(member.raft_handlers())
-            return await self._run_member(member, batcher, dispatcher, api_server, authority)
+            return await self._run_member(
+                member, batcher, dispatcher, api_server, authority, security
+            )
         finally:
             batcher.close()
             dispatcher.close()
@@ -190,6 +201,7 @@ class ControlNode:
         batcher: Batcher,
         dispatcher: Dispatcher,
         formation: ClusterFormation,
+        security: Security,
     ) -> ClusterMember:
         """Load the state from disk, and create the components of a cluster member."""
         identity = store.identity
@@ -212,9 +224,7 @@ class ControlNode:
             has_free_space=directory.has_free_space,
             changed=self.changed,
             cipher=self._cipher,
-            providers=Providers(
-                self._settings.providers, self._settings.node_authority, self._settings.cost_max
-            ),
+            providers=Providers(self._settings.providers, security.signer, self._settings.cost_max),
             region_api=self._settings.region_api,
         )
         self.changed.notify()
@@ -231,8 +241,13 @@ class ControlNode:
         dispatcher: Dispatcher,
         api_server: RpcServer,
         authority: Authority,
+        security: Security,
     ) -> int:
         """Run the member until SIGTERM or a fatal error; return the exit code."""
+        self._machine_tokens = tokens = MachineTokens(
+            self._settings, self._me, authority.confirmed, self._apis
+        )
+        agent = None if self._settings.agent_flags is None else LocalAgent(self._settings, self._me)
         try:
             async with asyncio.TaskGroup() as tasks:
                 running = (
@@ -240,9 +255,15 @@ class ControlNode:
                     tasks.create_task(self._report_serving(api_server)),
                     tasks.create_task(authority.run()),
                     tasks.create_task(authority.last_uses.keep_saved()),
+                    tasks.create_task(security.run(member.cluster_id)),
+                    tasks.create_task(tokens.run()),
                 )
+                keeper = agent and tasks.create_task(agent.run(tokens.are_stored))
                 await self._stopping.wait()
                 logger.info("stopping")
+                if agent and keeper:  # first, so that it can still report
+                    keeper.cancel()
+                    await agent.stop()
                 # The member keeps running while the calls in progress finish: they may need it.
                 batcher.close()
                 dispatcher.close()
@@ -282,29 +303,7 @@ class ControlNode:
             except TimeoutError:
                 continue
 
-    # ── Identity and cluster ─────────────────────────────────────────────────────────────────
-
-    def _load_identity(self, store: LogStore, raft: Address, api: Address) -> Member:
-        """Return this member's name, id and addresses; create an identity at the first start."""
-        settings = self._settings
-        identity = store.identity
-        if identity is None:
-            name = settings.name or generate_name(digits=0)
-            identity = Identity(secrets.randbits(63) or 1, name)
-            store.set_identity(identity)
-        elif settings.name and settings.name != identity.name:
-            raise StartupError(
-                f"--name: --data-dir {settings.data_dir} belongs to node {identity.name!r}; use "
-                "that name, or choose another --data-dir"
-            )
-        raft_host = settings.advertise or raft.host
-        api_host = settings.advertise or api.host
-        return Member(
-            identity.member_id,
-            identity.name,
-            str(Address(raft_host, raft.port)),
-            str(Address(api_host, api.port)),
-        )
+    # ── Entering a cluster ───────────────────────────────────────────────────────────────────
 
     async def _enter_cluster(self, store: LogStore, formation: ClusterFormation) -> None:
         """Form or join a cluster, unless this node already belongs to one.
@@ -342,7 +341,12 @@ class ControlNode:
     # ── The API ──────────────────────────────────────────────────────────────────────────────
 
     async def _start_api(
-        self, server: RpcServer, batcher: Batcher, dispatcher: Dispatcher, authority: Authority
+        self,
+        server: RpcServer,
+        batcher: Batcher,
+        dispatcher: Dispatcher,
+        authority: Authority,
+        security: Security,
     ) -> None:
         context = ApiContext(
             machine=lambda: self._replica.machine,
@@ -358,6 +362,7 @@ class ControlNode:
             cipher=self._cipher,
             region=self._region,
         )
+        joining = JoinServicer(context, security.signer, authority.confirmed)
         view = ClusterView(
             cluster=self._cluster,
             peers=self._peer_protos,
@@ -365,6 +370,7 @@ class ControlNode:
             forwarder=context.forwarder,
             read_barrier=self._read_barrier,
             backup=lambda: encode_records(self._replica.backup()),
+            expect=joining.expect,
         )
         own = OwnRegion(context.machine, self._cluster_id)
         add_services(
@@ -373,8 +379,9 @@ class ControlNode:
             view,
             AccessServicer(context, authority, self._peers, self._other_apis),
             LoginServicer(context, self._settings.login),
+            joining,
             NodeServicer(context, dispatcher.add_reported),
-            GatewayServicer(self, dispatcher, context.machine, self._settings.node_authority),
+            GatewayServicer(self, dispatcher, context.machine, security.signer),
             RegionServicer(context, own, self._cluster_id, self._regions, self._peers),
             RegionPlacer(context, own, self._regions, self._region_calls),
             self._peers,
@@ -392,10 +399,11 @@ class ControlNode:
         return self._member.leader_duties.regions if self._member is not None else None
 
     def _other_apis(self) -> list[str]:
-        if self._member is None:
-            return []
-        members = self._member.driver.configuration.members
-        return [each.api_address for each in members if each.id != self._me.id]
+        return [each for each in self._apis() if each != self._me.api_address]
+
+    def _apis(self) -> list[str]:
+        members = self._member.driver.configuration.members if self._member is not None else ()
+        return [each.api_address for each in members]
 
     async def _read_barrier(self) -> None:
         while self._member is None:
@@ -430,8 +438,13 @@ class ControlNode:
         if self._stopping.is_set():
             return False, "stopping"
         if self._member is not None:
-            return self._member.status.readiness()
-        waiting_for = self._formation.waiting_for if self._formation is not None else ""
+            is_ready, text = self._member.status.readiness()
+            if is_ready and not (self._machine_tokens and self._machine_tokens.are_stored.is_set()):
+                return False, "the tokens for this machine are not stored yet"
+            return is_ready, text
+        waiting_for = self._security.problem if self._security is not None else ""
+        if not waiting_for and self._formation is not None:
+            waiting_for = self._formation.waiting_for
         return False, f"no cluster yet: {waiting_for or 'starting'}"
 
 

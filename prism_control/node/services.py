@@ -2,7 +2,7 @@
 
 from prism.access.v1 import access_pb2_grpc, login_pb2_grpc
 from prism.agent.v1 import agent_pb2_grpc
-from prism.cluster.v1 import cluster_pb2_grpc
+from prism.cluster.v1 import cluster_pb2_grpc, join_pb2_grpc
 from prism.image.v1 import image_pb2_grpc
 from prism.node.v1 import node_group_pb2_grpc, node_pb2_grpc
 from prism.project.v1 import project_pb2_grpc
@@ -23,6 +23,7 @@ from prism_control.api.copies.table import CopyTable
 from prism_control.api.images.registries import RegistryServicer
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.images.transfers import ImageTransferServicer
+from prism_control.api.joining import JoinServicer
 from prism_control.api.login.service import LoginServicer
 from prism_control.api.node_groups import NodeGroupServicer
 from prism_control.api.nodes import NodeServicer
@@ -46,6 +47,7 @@ def add_services(
     view: ClusterView,
     access: AccessServicer,
     login: LoginServicer,
+    joining: JoinServicer,
     nodes: NodeServicer,
     gateway: GatewayServicer,
     regions: RegionServicer,
@@ -60,6 +62,7 @@ def add_services(
         view: What this member knows about the cluster.
         access: Creates and checks tokens.
         login: Logs people in with an identity provider.
+        joining: Lets new machines in.
         nodes: Shows and changes nodes.
         gateway: Serves the sessions of the agents.
         regions: Connects this cluster with others.
@@ -90,9 +93,9 @@ def add_services(
         (access_pb2_grpc.add_AccessServiceServicer_to_server, access),
         (login_pb2_grpc.add_LoginServiceServicer_to_server, login),
         (region_pb2_grpc.add_RegionServiceServicer_to_server, regions),
+        (join_pb2_grpc.add_JoinServiceServicer_to_server, joining),
     ):
-        # Control nodes too, because they forward calls of their clients.
-        server.add(register, servicer, PeerRole.CLIENT, PeerRole.CONTROL, PeerRole.GUEST)
+        server.add(register, servicer)  # the token decides
     _add_services_for_daemons(server, context, copies, gateway, regions)
 
 
@@ -104,17 +107,17 @@ def _add_services_for_daemons(
     regions: RegionServicer,
 ) -> None:
     """Add the services that only agents and other regions may call."""
+    # It needs a token, but no certificate: a region that joins has none that is known here.
     server.add(
         region_pb2_grpc.add_RegionExchangeServiceServicer_to_server,
         regions,
-        PeerRole.CONTROL,
         # If these calls were refused, other regions would not learn that a token was revoked.
         limiter=CallLimiter(),
     )
     server.add(
         transfer_pb2_grpc.add_RegionTransferServiceServicer_to_server,
         RegionTransferServicer(context),
-        PeerRole.CONTROL,
+        PeerRole.REGION,
     )
     server.add(
         snapshot_pb2_grpc.add_SnapshotTransferServiceServicer_to_server,

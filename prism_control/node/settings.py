@@ -1,25 +1,29 @@
 """The command-line settings of `prismd`, parsed and validated."""
 
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 from prism_common.addresses import Address, parse_address
-from prism_common.errors import InvalidArgumentError
+from prism_common.errors import InvalidArgumentError, StartupError
 from prism_common.names import validate_name
 from prism_common.rpc import tls
 from prism_control.api.login.config import LoginConfigFile
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.driver.compaction import TRAILING_ENTRIES, SnapshotPolicy
 from prism_control.encoding.secret_cipher import read_keys
-from prism_control.scaling.authority import NodeAuthority
+from prism_daemon import settings
 from prism_daemon.audit import AuditLog
-from prism_daemon.listening import require_loopback
 
 RAFT_PORT: Final = 4200
 API_PORT: Final = 8008
 METRICS_PORT: Final = 9420
+#: Socket in the data directory. Whoever can open it has the role of an operator.
+SOCKET_NAME: Final = "api.sock"
+#: Whoever answers at an address in --join can try secrets without limit, so it must be long.
+_SECRET_LENGTH_MIN: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +36,7 @@ class NodeSettings:
         raft: Listen address for the other control nodes.
         api: Listen address for clients and agents.
         metrics: Listen address for metrics and health checks.
-        advertise: Host at which others reach this node; empty to use the hosts of `raft` and `api`.
+        advertise: Host at which others reach this node; empty to find it out.
         bootstrap: Whether to start a new cluster with this node as its only member.
         bootstrap_expect: Number of members that form a new cluster together; 0 to form none.
         join: Raft addresses of the other members.
@@ -44,7 +48,12 @@ class NodeSettings:
         providers: Directory with the programs that start and stop nodes.
         region_api: Where other regions reach this cluster; none: at its control nodes.
         cost_max: Most that the nodes of all node groups may cost in an hour; 0: no limit.
-        node_authority: Signs certificates for agents; None: this control node cannot.
+        authority_key: Key of the authority in --tls-ca; None: there is none.
+        insecure: Whether to work without TLS, and without tokens until there is one.
+        join_token: Admits this node to a running cluster; empty: it has none.
+        join_secret: Admits the control nodes that have the same one; empty: there is none.
+        operator_token: A token that is to have the role of an operator; empty: there is none.
+        agent_flags: Further flags for the agent beside this node; None: it starts no agent.
         secrets_keys: The keys that encrypt secrets; none: secrets are not encrypted.
     """
 
@@ -66,7 +75,19 @@ class NodeSettings:
     providers: Path
     cost_max: int
     region_api: tuple[str, ...]
-    node_authority: NodeAuthority | None
+    authority_key: Path | None
+    insecure: bool
+    join_token: str = field(repr=False)
+    join_secret: str = field(repr=False)
+    operator_token: str = field(repr=False)
+    agent_flags: tuple[str, ...] | None
+
+    @property
+    def makes_authority(self) -> bool:
+        """Whether this node needs TLS, and has no certificate from its flags."""
+        is_local = self.raft.is_loopback and self.api.is_loopback
+        is_asked = bool(self.join_token or self.join_secret)
+        return not (self.insecure or tls.is_enabled()) and (is_asked or not is_local)
 
 
 def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSettings:
@@ -74,19 +95,20 @@ def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSetti
 
     Raises:
         InvalidArgumentError: A flag is invalid, or cannot be combined with another one.
-        StartupError: Other machines can reach a listen address, without TLS or --insecure.
+        StartupError: A file cannot be read.
     """
     if flags["name"]:
         validate_name(flags["name"], "--name")
     join, expect = _addresses(flags["join"], "--join", RAFT_PORT), flags["bootstrap_expect"]
     _check_bootstrap(flags["bootstrap"], expect, join)
+    _check_security(flags)
     entries = flags["snapshot_entries"]
     return NodeSettings(
         name=flags["name"],
         data_dir=Path(flags["data_dir"]),
-        raft=_listen_address(flags, "raft", RAFT_PORT),
-        api=_listen_address(flags, "api", API_PORT),
-        metrics=_listen_address(flags, "metrics", METRICS_PORT),
+        raft=parse_address(flags["raft"], "--raft", RAFT_PORT),
+        api=parse_address(flags["api"], "--api", API_PORT),
+        metrics=parse_address(flags["metrics"], "--metrics", METRICS_PORT),
         advertise=_advertised_host(flags["advertise"]) if flags["advertise"] else "",
         bootstrap=flags["bootstrap"] or expect == 1,
         bootstrap_expect=expect or 0,
@@ -106,20 +128,63 @@ def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSetti
         providers=Path(flags["providers"]),
         cost_max=flags["cost_max"],
         region_api=_addresses(flags["region_api"], "--region-api", API_PORT),
-        node_authority=NodeAuthority(Path(flags["tls_ca_key"])) if flags["tls_ca_key"] else None,
+        authority_key=Path(flags["tls_ca_key"]) if flags["tls_ca_key"] else None,
+        insecure=flags["insecure"],
+        join_token=settings.check_join_token(flags["join_token"]),
+        join_secret=flags["join_secret"],
+        operator_token=_read_operator_token(flags["operator_token_file"]),
+        agent_flags=_agent_flags(flags),
     )
 
 
-def _listen_address(flags: Mapping[str, Any], name: str, port: int) -> Address:
-    flag = f"--{name}"
-    address = parse_address(flags[name], flag, port)
-    require_loopback(address, flag, flags["insecure"] or tls.is_enabled())
-    if address.is_wildcard and not flags["advertise"] and name != "metrics":
+def _check_security(flags: Mapping[str, Any]) -> None:
+    names = ("join_token", "join_secret", "operator_token_file")
+    given = [f"--{name.replace('_', '-')}" for name in names if flags[name]]
+    if flags["insecure"] and (given or tls.is_enabled()):
+        other = given[0] if given else "--tls-cert"
+        raise InvalidArgumentError(f"--insecure: cannot be used with {other}", field="--insecure")
+    if flags["tls_ca_key"] and not tls.is_enabled():
+        raise InvalidArgumentError("--tls-ca-key: needs --tls-ca, --tls-cert and --tls-key")
+    if flags["join_token"] and not flags["join"]:
+        raise InvalidArgumentError("--join-token: needs --join", field="--join")
+    if 0 < len(flags["join_secret"]) < _SECRET_LENGTH_MIN:
         raise InvalidArgumentError(
-            f"--advertise: required, because other nodes cannot connect to {flag}={address}",
-            field="--advertise",
+            f"--join-secret: use at least {_SECRET_LENGTH_MIN} random characters, such as the "
+            "output of `openssl rand -hex 16`",
+            field="--join-secret",
         )
-    return address
+
+
+def _read_operator_token(path: str) -> str:
+    if not path:
+        return ""
+    try:
+        token = Path(path).read_text(encoding="ascii").strip()
+    except (OSError, ValueError) as error:
+        raise StartupError(f"--operator-token-file: {error}") from None
+    if len(token) < _SECRET_LENGTH_MIN or not token.isprintable():
+        raise StartupError(
+            f"--operator-token-file: {path} must have one line with at least {_SECRET_LENGTH_MIN} "
+            "random characters"
+        )
+    return token
+
+
+def _agent_flags(flags: Mapping[str, Any]) -> tuple[str, ...] | None:
+    if not flags["agent"]:
+        return None
+    try:
+        own = shlex.split(flags["agent_flags"])
+    except ValueError as error:
+        raise InvalidArgumentError(f"--agent-flags: {error}", field="--agent-flags") from None
+    has_certificate = any(each.startswith(("--tls-cert", "--config")) for each in own)
+    if tls.is_enabled() and not flags["tls_ca_key"] and not has_certificate:
+        raise InvalidArgumentError(
+            "--agent: the agent of this machine needs a certificate: add --tls-ca-key, or its own "
+            "--tls-… flags in --agent-flags; or use --agent=false",
+            field="--agent",
+        )
+    return tuple(own)
 
 
 def _advertised_host(text: str) -> str:

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec import Struct
 from msgspec.structs import astuple
 
@@ -19,6 +21,7 @@ from prism_common.addresses import parse_address
 from prism_common.errors import InvalidArgumentError, WrongStateError
 from prism_common.names import validate_name
 from prism_common.regions import validate_patterns, validate_region_name
+from prism_common.rpc import tls
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.scheduler.regions import OFFERS_MAX, Offer, summarize
 from prism_control.state.machine import Machine
@@ -180,7 +183,16 @@ def read_regions(content: bytes) -> tuple[RegionRow, ...]:
             raise InvalidArgumentError(f"region {row.name} has no address", field="regions")
         for address in row.api:
             parse_address(address, "regions")
+        if row.authority and not _is_certificate(row.authority):
+            raise InvalidArgumentError(f"region {row.name} has no authority", field="regions")
     return rows
+
+
+def _is_certificate(text: bytes) -> bool:
+    try:
+        return x509.load_pem_x509_certificate(text).public_bytes(Encoding.PEM) == text
+    except (ValueError, x509.InvalidVersion):
+        return False
 
 
 def _decode(content: bytes, kind: type[T]) -> T:
@@ -196,6 +208,12 @@ def _check_numbers(numbers: Iterable[Any], maximum: int = _AMOUNT_MAX) -> None:
 
 
 # ── How a region proves who it is ────────────────────────────────────────────────────────────────
+
+
+def own_authority() -> bytes:
+    """Return the certificate of this region's authority in PEM; empty without TLS."""
+    own = tls.current_certificate()
+    return x509.load_pem_x509_certificate(own.authority).public_bytes(Encoding.PEM) if own else b""
 
 
 def new_secret(cipher: SecretCipher) -> tuple[PutSecret, bytes]:

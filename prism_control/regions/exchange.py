@@ -22,6 +22,7 @@ from prism_common.rpc.status import from_rpc_error
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.regions.directory import (
     Summary,
+    own_authority,
     proof,
     read_directory,
     read_regions,
@@ -130,9 +131,10 @@ class RegionExchange:
                 for key in keepers.keys() - others:
                     keepers.pop(key).cancel()
                     del self.contacts[key]
-                if own is not None and own.api != tuple(self.addresses()):
+                api, authority = tuple(self.addresses()), own_authority()
+                if own is not None and (own.api, own.authority) != (api, authority):
                     now_ms = max(self._now_ms(), own.change_ms + 1)
-                    new = replace(own, api=tuple(self.addresses()), change_ms=now_ms)
+                    new = replace(own, api=api, authority=authority, change_ms=now_ms)
                     await self._propose(PutRegions((new,)))
                 await asyncio.sleep(_LOOK_S)
 
@@ -165,7 +167,7 @@ class RegionExchange:
         """Ask a region once, and return the pause before the next time."""
         began_s = time.monotonic()
         metadata = proof(self._machine(), self._cipher)
-        answer = await exchange(self._peers, address, contact.request, metadata)
+        answer = await exchange(self._peers.get(address), contact.request, metadata)
         took_s = max(0.0, time.monotonic() - began_s - answer.waited_us / 1e6)
         # A busy moment makes an answer late, never early.
         contact.round_trip_s = min(took_s, 1.25 * contact.round_trip_s or took_s)
@@ -239,8 +241,7 @@ class RegionExchange:
 
 
 async def exchange(
-    peers: ChannelPool,
-    address: str,
+    channel: grpc.aio.Channel,
     request: pb.ExchangeRegionRequest,
     metadata: tuple[tuple[str, str], ...],
 ) -> pb.ExchangeRegionResponse:
@@ -249,7 +250,6 @@ async def exchange(
     Raises:
         RemoteError: It refused the call, or does not answer.
     """
-    channel = peers.get(address)
     stub: region_pb2_grpc.RegionExchangeServiceAsyncStub
     stub = region_pb2_grpc.RegionExchangeServiceStub(channel)
     try:

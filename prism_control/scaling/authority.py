@@ -1,87 +1,123 @@
 """Issues certificates to the agents of a cluster (docs/adr/0116).
 
 A new machine of a node group gets one for an hour. With it, its agent asks for a longer one, whose
-key never leaves the machine. All agents renew theirs in the same way before it expires.
+key never leaves the machine. Other agents get their first one with a join token. All agents renew
+theirs before it expires.
 """
 
+import hashlib
 from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import Final
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from prism_common.errors import StartupError
+from prism_common.errors import InvalidArgumentError, StartupError
 from prism_common.rpc import tls
 from prism_common.rpc.tls import PeerRole
+from prism_control.state.joining import GROUP_ADMISSION
 from prism_daemon import certificates
-from prism_daemon.certificates import CLIENT, SERVER, Validity
+from prism_daemon.caller import ADMISSIONS
+from prism_daemon.certificates import CLIENT, CLOCK_SKEW, SERVER, USUAL_VALIDITY, Pair, Validity
 
-_SKEW: Final = timedelta(hours=1)
 _FIRST: Final = timedelta(hours=1)
-_RENEWED: Final = Validity(timedelta(days=90), _SKEW)
+_USAGES: Final = (SERVER, CLIENT)
 
 
 class NodeAuthority:
-    """Signs with the key of the authority that this process trusts.
+    """Signs with the key of the authority that this process trusts. It follows changes of the key.
 
     Args:
-        key_file: The key, as `prismctl cert init` creates it.
+        key_file: Has the key in PEM.
+        is_own: The control nodes have made the authority themselves.
 
     Raises:
-        StartupError: TLS is off, the file cannot be read, or --tls-ca has no certificate for it.
+        StartupError: The file cannot be read, or --tls-ca has no certificate for it.
     """
 
-    def __init__(self, key_file: Path) -> None:
+    def __init__(self, key_file: Path, *, is_own: bool = False) -> None:
+        self._key_file = key_file
+        self.is_own = is_own
+        self._read()
+
+    @property
+    def trusted(self) -> bytes:
+        """The certificates of the authorities that agents must trust, in PEM."""
         own = tls.current_certificate()
-        if own is None:
-            raise StartupError("--tls-ca-key: needs --tls-ca, --tls-cert and --tls-key")
-        self._trusted = own.authorities
+        return b"" if own is None else own.authorities
+
+    def _read(self) -> Pair:
         try:
-            self._authority = certificates.read_authority(key_file.read_bytes(), own.authorities)
+            return certificates.read_authority(self._key_file.read_bytes(), self.trusted)
         except (OSError, ValueError, TypeError) as error:
-            raise StartupError(f"--tls-ca-key: {key_file}: {error}") from None
+            raise StartupError(f"--tls-ca-key: {self._key_file}: {error}") from None
 
     def new_certificate(self, node: str, start_ms: int) -> dict[str, str]:
-        """Return the texts of the files that a new agent needs, for `--tls-ca` and so on.
+        """Return the texts of the files that a machine of a group needs, for `--tls-ca` and so on.
 
         Args:
             node: The name of the node.
             start_ms: In this time its machine has to start.
         """
-        validity = Validity(max(_FIRST, timedelta(milliseconds=start_ms)), _SKEW)
-        issued = certificates.issue(self._authority, "agent", _names([node]), validity, _USAGES)
+        validity = Validity(max(_FIRST, timedelta(milliseconds=start_ms)), CLOCK_SKEW)
+        names = _names([node], GROUP_ADMISSION)
+        issued = certificates.issue(self._read(), "agent", names, validity, _USAGES)
         return {
-            "ca": self._trusted.decode(),
+            "ca": self.trusted.decode(),
             "cert": issued.certificate_pem().decode(),
             "key": issued.key_pem().decode(),
         }
 
-    def renew(self, request: bytes, nodes: Sequence[str]) -> bytes:
+    def sign(self, request: bytes, nodes: Sequence[str], admission: str) -> bytes:
         """Return a certificate for the key of a signing request.
 
         Args:
             request: The request in PEM. Only its key counts.
-            nodes: The names of the node in the certificate that the agent has now.
+            nodes: The names of the node.
+            admission: See `JoinTable.admits`.
 
         Raises:
-            ValueError: The request is not valid.
+            InvalidArgumentError: The request is not valid.
         """
-        parsed = x509.load_pem_x509_csr(request)
-        if not parsed.is_signature_valid:
-            raise ValueError("the request is not signed with its key")
-        key = parsed.public_key()
-        if not isinstance(key, ec.EllipticCurvePublicKey):
-            raise ValueError("the key is of another kind than those of Prism")
-        issued = certificates.sign(self._authority, key, "agent", _names(nodes), _RENEWED, _USAGES)
+        names = _names(nodes, admission)
+        issued = certificates.sign(
+            self._read(), _key_of(request), "agent", names, USUAL_VALIDITY, _USAGES
+        )
         return issued.public_bytes(serialization.Encoding.PEM)
 
 
-_USAGES: Final = (SERVER, CLIENT)
+def admission_of(request: bytes) -> str:
+    """Return an id that only the owner of the key in a signing request can get.
+
+    Raises:
+        InvalidArgumentError: The request is not valid.
+    """
+    key = _key_of(request).public_bytes(
+        serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
+    return hashlib.sha256(key).hexdigest()[:32]
 
 
-def _names(nodes: Sequence[str]) -> list[x509.GeneralName]:
+def _key_of(request: bytes) -> ec.EllipticCurvePublicKey:
+    try:
+        parsed = x509.load_pem_x509_csr(request)
+        key = parsed.public_key()
+        if not isinstance(key, ec.EllipticCurvePublicKey):
+            raise ValueError("the key is of another kind than those of Prism")
+        if not parsed.is_signature_valid:
+            raise ValueError("the request is not signed with its key")
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion) as error:
+        raise InvalidArgumentError(f"request: {error}", field="request") from None
+    return key
+
+
+def _names(nodes: Sequence[str], admission: str) -> list[x509.GeneralName]:
     role = PeerRole.AGENT.certified_name
-    return [x509.DNSName(role), *(x509.DNSName(f"{node}.{role}") for node in nodes)]
+    names = [role, *(f"{node}.{role}" for node in nodes)]
+    if admission:
+        names.append(f"{admission}.{ADMISSIONS}")
+    return list(map(x509.DNSName, names))

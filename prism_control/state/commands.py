@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from prism_common.errors import PrismError
+from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.model import (
     Egress,
     ObservedState,
@@ -350,9 +351,14 @@ class DrainNode(Struct, frozen=True, array_like=True, gc=False, tag=16):
 
 
 class RemoveNode(Struct, frozen=True, array_like=True, gc=False, tag=55):
-    """Forgets a LOST node. Result: Applied, or Refused (NOT_FOUND, WRONG_STATE)."""
+    """Forgets a node, and locks its agent out. Result: Applied, or Refused.
+
+    Attributes:
+        force: Also if the node is not LOST.
+    """
 
     node: str
+    force: bool = False
 
 
 class MoveSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=17):
@@ -447,6 +453,9 @@ Command: TypeAlias = (
     | RemoveSecret
     | ReencryptSecret
     | RecordUsage
+    | PutJoinToken
+    | RemoveJoinTokens
+    | AdmitAgent
 )
 
 #: Commands of the leader and the agents, not of users. They are small, and most important when

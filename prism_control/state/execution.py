@@ -18,6 +18,7 @@ from prism_control.state import (
     volume_handlers,
 )
 from prism_control.state.commands import Command
+from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.node_groups import (
     ChangeInstances,
     PutNodeGroup,
@@ -85,6 +86,9 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     commands.CordonNode: node_handlers.cordon,
     commands.DrainNode: node_handlers.drain,
     commands.RemoveNode: node_handlers.forget,
+    AdmitAgent: node_handlers.admit,
+    PutJoinToken: lambda tables, item: tables.joining.put(item, tables.now_ms),
+    RemoveJoinTokens: lambda tables, item: tables.joining.remove(item),
     commands.MoveSandboxes: node_handlers.move,
     commands.RaiseVersion: node_handlers.raise_version,
     commands.SetNodeImages: node_handlers.set_images,

@@ -22,6 +22,7 @@ from prism_control.state import (
 from prism_control.state.commands import Proposal
 from prism_control.state.events import Event
 from prism_control.state.execution import LISTS, execute, find_request
+from prism_control.state.joining import JoinTable
 from prism_control.state.model import (
     NodeRow,
     RegistryLogin,
@@ -381,6 +382,15 @@ class Machine:
     def tokens(self) -> TokenTable:
         """The tokens. Only commands may change them."""
         return self._tables.tokens
+
+    @property
+    def joining(self) -> JoinTable:
+        """The join tokens and the admissions of agents. Only commands may change them."""
+        return self._tables.joining
+
+    def admits(self, name: str, admission: str) -> bool:
+        """Return whether a certificate for a node is still valid; see `JoinTable.admits`."""
+        return self._tables.joining.admits(name, admission, self._tables.instances)
 
     def node_groups(self) -> list[NodeGroupRow]:
         """Return all node groups, ordered by name."""

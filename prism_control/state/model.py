@@ -158,7 +158,7 @@ VOLUMES_LABEL: Final = "prism/volumes"
 #: Node label: the id of the directory with shared volumes that the node has.
 SHARED_VOLUMES_LABEL: Final = "prism/shared-volumes"
 #: Node label: the agent has a certificate with the name of this node, so only an agent with such a
-#: certificate may register under this name.
+#: certificate may register under this name. The value is the admission in the certificate.
 CERTIFIED_LABEL: Final = "prism/certified"
 
 

@@ -26,7 +26,9 @@ from prism_control.state.commands import (
     SuspectNode,
     UnknownCommandError,
 )
+from prism_control.state.joining import AdmitAgent, locked_out_message
 from prism_control.state.model import (
+    CERTIFIED_LABEL,
     IMAGE_LABEL,
     NODE_DRAINED,
     DesiredState,
@@ -41,6 +43,7 @@ from prism_control.state.model import (
     is_moving,
     is_placed,
 )
+from prism_control.state.node_groups import InstanceState
 from prism_control.state.report_handlers import apply_registration, lose_sandbox, reschedule
 from prism_control.state.results import Applied, NodeOk, RefusalKind, Refused
 from prism_control.state.sandbox_handlers import GRACE_MS_DEFAULT, remove
@@ -48,30 +51,39 @@ from prism_control.state.tables import Tables
 from prism_control.state.transitions import Cause, next_state
 
 NODE_LOST: Final = "NODE_LOST"
-#: A LOST node is kept for this time, so that operators notice it; then it is removed.
+#: A LOST node is kept for this time, so that operators notice it; then it is removed. A cordoned
+#: one stays, because it must not come back without its cordon.
 LOST_NODE_KEPT_MS: Final = 24 * 3600 * 1000
 
 
 def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
     """Add a node, or update it when its agent returns, and apply the agent's reports."""
-    holder_id = tables.node_names.get(command.name, command.node_id)
-    if holder_id != command.node_id:
-        holder = tables.nodes[holder_id]
-        if holder.state is not NodeState.LOST:
-            return Refused(
-                RefusalKind.ALREADY_EXISTS,
-                f"the name {command.name!r} belongs to node {holder.id} at {holder.address}, which "
-                "is alive: give this agent another --name",
-                "name",
-            )
-        tables.drop_node(holder)
+    admission = dict(command.labels).get(CERTIFIED_LABEL)
+    if admission is not None and not tables.joining.admits(
+        command.name, admission, tables.instances
+    ):
+        return Refused(RefusalKind.WRONG_STATE, locked_out_message(command.name), "name")
+    previous = tables.nodes.get(command.node_id)
+    holder = tables.nodes.get(tables.node_names.get(command.name, ""))
+    if holder is not None and holder is not previous and holder.state is not NodeState.LOST:
+        return Refused(
+            RefusalKind.ALREADY_EXISTS,
+            f"the name {command.name!r} belongs to node {holder.id} at {holder.address}, which "
+            "is alive: give this agent another --name",
+            "name",
+        )
     for group in tables.node_groups.values():
         is_named_so = re.fullmatch(f"{re.escape(group.name)}-[0-9a-f]{{8}}", command.name)
         if is_named_so and command.name not in tables.instances:
             text = f"{command.name} does not belong to node group {group.name!r} any more"
             return Refused(RefusalKind.WRONG_STATE, text, "name")
+    if holder is not None and holder is not previous:
+        tables.drop_node(holder)
     _drop_old_lost_nodes(tables, command.node_id)
-    previous = tables.nodes.get(command.node_id)
+    # An agent chooses its id, and perhaps its name. A new one of either does not end a cordon.
+    before = [each for each in (previous, holder) if each is not None]
+    instance = tables.instances.get(command.name)
+    is_leaving = instance is not None and instance.state is not InstanceState.WANTED
     node = tables.put_node(
         NodeRow(
             id=command.node_id,
@@ -88,8 +100,8 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             revision=0,
             create_ms=tables.now_ms if previous is None else previous.create_ms,
             last_seen_ms=tables.now_ms,
-            cordoned=previous is not None and previous.cordoned,
-            drain_ms=0 if previous is None else previous.drain_ms,
+            cordoned=is_leaving or any(each.cordoned for each in before),
+            drain_ms=max((each.drain_ms for each in before), default=0),
         )
     )
     if previous is None or _offer(previous) != _offer(node):
@@ -180,15 +192,28 @@ def cordon(tables: Tables, command: CordonNode) -> NodeOk | Refused:
 
 
 def forget(tables: Tables, command: RemoveNode) -> Applied | Refused:
-    """Forget a LOST node. Its sandboxes stay LOST, until it comes back or they are deleted."""
-    node = tables.node(command.node)
+    """Forget a node, and refuse its certificates from now on. Its sandboxes are LOST."""
+    node, known = tables.node(command.node), tables.joining.admissions.get(command.node)
     if node is None:
-        return Refused(RefusalKind.NOT_FOUND, f"no node {command.node!r}", "node")
-    if node.state is not NodeState.LOST:
-        text = f"node {node.name} is {node.state.name}, not LOST: first stop its agent"
+        if known is None or not known.id:
+            return Refused(RefusalKind.NOT_FOUND, f"no node {command.node!r}", "node")
+        tables.joining.lock_out(known.name)  # it was LOST for long, or has never registered
+        return Applied()
+    if node.state is not NodeState.LOST and not command.force:
+        text = f"node {node.name} is {node.state.name}, not LOST: stop its agent, or use --force"
         return Refused(RefusalKind.WRONG_STATE, text)
-    tables.drop_node(node)
+    lose(tables, LoseNode(node.id, node.incarnation, tables.now_ms))
+    tables.drop_node(tables.nodes[node.id])
+    if node.is_certified:
+        tables.joining.lock_out(node.name)
     return Applied()
+
+
+def admit(tables: Tables, command: AdmitAgent) -> Applied | Refused:
+    """Give a name to an agent that has a join token."""
+    name = command.admission.name
+    is_taken = name in tables.node_names or name in tables.instances
+    return tables.joining.admit(command, tables.now_ms, is_taken=is_taken)
 
 
 def drain(tables: Tables, command: DrainNode) -> NodeOk | Refused:
@@ -275,5 +300,6 @@ def _drop_old_lost_nodes(tables: Tables, node_id: str) -> None:
     """Remove nodes that have been LOST for a long time, except the one that registers now."""
     horizon = tables.now_ms - LOST_NODE_KEPT_MS
     for node in list(tables.nodes.values()):
-        if node.state is NodeState.LOST and node.last_seen_ms < horizon and node.id != node_id:
+        is_old = node.state is NodeState.LOST and node.last_seen_ms < horizon
+        if is_old and not node.cordoned and node.id != node_id:
             tables.drop_node(node)

@@ -30,6 +30,7 @@ class RegionRow(Struct, frozen=True, array_like=True, gc=False):
         digest: SHA-256 of the secret with which it proves who it is.
         change_ms: When the row was changed, by the clock of the region that has changed it.
         is_gone: It has left. The row stays, so that no region brings it back.
+        authority: The certificate of its authority in PEM; empty: it does not use TLS.
     """
 
     name: str
@@ -38,6 +39,7 @@ class RegionRow(Struct, frozen=True, array_like=True, gc=False):
     digest: bytes
     change_ms: int
     is_gone: bool = False
+    authority: bytes = b""
 
 
 class SharedProject(Struct, frozen=True, array_like=True, gc=False):

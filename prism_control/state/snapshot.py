@@ -21,6 +21,7 @@ from msgspec.structs import force_setattr, replace
 
 from prism_common.errors import PrismError
 from prism_control.state.commands import VERSION
+from prism_control.state.joining import Admission, JoinToken
 from prism_control.state.model import (
     NodeRow,
     PlacementRefusal,
@@ -76,6 +77,8 @@ class SnapshotView(Struct, frozen=True):
     instances: Sequence[InstanceRow] = ()
     regions: Sequence[RegionRow] = ()
     region_access: Sequence[RegionAccess] = ()
+    join_tokens: Sequence[JoinToken] = ()
+    admissions: Sequence[Admission] = ()
 
 
 class Header(Struct, frozen=True, array_like=True):
@@ -110,6 +113,8 @@ _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {
     15: ("instances", InstanceRow),
     16: ("regions", RegionRow),
     17: ("region_access", RegionAccess),
+    20: ("join_tokens", JoinToken),
+    21: ("admissions", Admission),
 }
 
 

@@ -27,6 +27,7 @@ from prism_control.state.events import (
     VolumeChanged,
     VolumeRemoved,
 )
+from prism_control.state.joining import JoinTable
 from prism_control.state.model import (
     HOLDS_ALL_RESOURCES,
     NodeRow,
@@ -79,6 +80,7 @@ class Tables:
         #: By project and address of the registry, in the order of the first login.
         self.registry_logins: dict[tuple[str, str], RegistryLogin] = {}
         self.tokens = TokenTable()
+        self.joining = JoinTable()
         #: By name. The default project has a row only if it was changed.
         self.projects: dict[str, ProjectRow] = {}
         #: By name, in the order of creation.
@@ -396,12 +398,16 @@ class Tables:
             instances=tuple(self.instances.values()),
             regions=tuple(self.regions.values()),
             region_access=tuple(self.region_access.values()),
+            join_tokens=tuple(self.joining.tokens.values()),
+            admissions=tuple(self.joining.admissions.values()),
         )
 
     def load(self, view: SnapshotView) -> None:
         """Fill empty tables from a snapshot. Its rows already share equal specs."""
         for saved in view.access:
             self.tokens.load(saved.tokens)
+        self.joining.tokens.update((token.digest, token) for token in view.join_tokens)
+        self.joining.admissions.update((each.name, each) for each in view.admissions)
         self.usage.load(view.usage, view.node_totals)
         for project in view.projects:
             self._load_project(project)

@@ -16,6 +16,9 @@ from prism_control.state.results import Applied, RefusalKind, Refused
 
 #: Comes after the person in the name of a token that a login has created. No other token has it.
 LOGIN_MARK: Final = "#"
+#: Comes before the name of a control node in the name of the token that it has made for its
+#: machine.
+MACHINE_PREFIX: Final = "root@"
 
 #: All tokens together are one frame of a snapshot.
 TOKENS_MAX: Final = 5000

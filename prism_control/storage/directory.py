@@ -57,12 +57,3 @@ class DataDirectory:
     def close(self) -> None:
         """Release the lock."""
         os.close(self._lock)
-
-
-def sync_directory(path: Path) -> None:
-    """Flush a directory, so that new and renamed files in it survive a power failure."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

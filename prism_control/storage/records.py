@@ -16,12 +16,14 @@ class Identity(msgspec.Struct, frozen=True):
         cluster_id: Empty until the member belongs to a cluster.
         given_up: Members that were lost when this one was recovered. Their logs may differ from
             this member's log, so their messages must be refused.
+        host: Where others have reached this member, if no flag has said it.
     """
 
     member_id: MemberId
     name: str
     cluster_id: str = ""
     given_up: tuple[MemberId, ...] = ()
+    host: str = ""
 
 
 class Formation(msgspec.Struct, frozen=True):

@@ -17,9 +17,9 @@ from typing import BinaryIO, Final
 
 import google_crc32c
 
-from prism_control.storage.directory import sync_directory
 from prism_control.storage.errors import CorruptStoreError
 from prism_control.storage.incoming import IncomingSnapshot, SnapshotIdentity
+from prism_daemon.files import sync_directory
 
 _MAGIC: Final = b"PRISMSN1"
 _RECORD: Final = struct.Struct("<II")

@@ -10,6 +10,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.failures import Deadline
 from prism_common.errors import DeadlineError
+from prism_common.rpc.trust import Authorities
 from prism_gateway.answers import RefusedError
 from prism_gateway.cluster import check_id, get_sandbox
 from prism_gateway.hosts import SandboxPort
@@ -57,6 +58,8 @@ class Tunnel:
         self._idle_timeout_s = idle_timeout_s
         #: The timeout of `read`.
         self._idle: asyncio.Timeout | None = None
+        #: Those that vouch for agents; None without TLS.
+        self._authorities: Authorities | None = None
         #: Reads the next data before somebody wants them.
         self._ahead: asyncio.Task[bytes] | None = None
 
@@ -90,8 +93,8 @@ class Tunnel:
             if port is None:  # the agent has opened a connection instead
                 return
             stream, self._stream = self._opened, None
-            certificate = self._connection.certificate
-            permission = Permission(stream, port, certificate.client if certificate else None)
+            trusted = self._authorities
+            permission = Permission(stream, port, trusted.context if trusted else None)
             sandbox = self._target.sandbox
             self.direct = await permissions.connect_first(self.key, sandbox, permission)
         if self.direct is None:
@@ -104,6 +107,7 @@ class Tunnel:
             How to connect directly; None if the connection is open.
         """
         link = await self._connection.connect(Deadline(_CONNECT_TIMEOUT_S))
+        self._authorities = link.authorities
         stream = RequestStream(
             self._connection, link, link.stubs.sandboxes.ForwardPort(**self._options)
         )

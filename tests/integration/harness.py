@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import signal
@@ -41,6 +42,9 @@ from tests.ports import free_port
 ROOT: Final = Path(__file__).parents[2]
 #: The default timeout, long enough for two elections on a busy machine.
 WAIT_S: Final = 60.0
+#: Flags of a control node: with tokens, but without TLS; with an authority that it makes itself.
+CLOSED: Final = "--insecure=false"
+OWN_TLS: Final = "--join-secret=a-secret-that-all-control-nodes-have"
 STALE: Final = sandbox_pb2.CONSISTENCY_STALE
 T = TypeVar("T")
 #: The methods of the API for clients, by their names.
@@ -115,7 +119,7 @@ def _decoded(done: subprocess.CompletedProcess[bytes]) -> subprocess.CompletedPr
 
 def open_blocking_channel(address: str, options: Sequence[tuple[str, Any]]) -> grpc.Channel:
     """Return a channel to a control node, with TLS if the tests use it."""
-    credentials = tls.channel_credentials()
+    credentials = tls.channel_credentials(tls.PeerRole.CONTROL)
     if credentials is None:
         return grpc.insecure_channel(address, options=options)
     secured = (*options, tls.target_name_option(tls.PeerRole.CONTROL))
@@ -126,6 +130,9 @@ class ControlNode:
     """One `prismd`: its directory, its ports, and its process while it runs.
 
     The ports stay the same over restarts. `data` may be moved before the first start.
+
+    It starts no agent. Most tests are not about access, so it has --insecure, unless its flags have
+    `CLOSED` or a certificate. Then the calls of this class go to its socket.
     """
 
     def __init__(self, directory: Path, name: str, flags: Sequence[str] = ()) -> None:
@@ -147,7 +154,18 @@ class ControlNode:
         return [
             f"--name={self.name}", f"--data-dir={self.data}",
             f"--raft={self.raft}", f"--api={self.api}", f"--metrics={self.metrics}",
+            "--agent=false", f"--insecure={not self.is_closed}",
         ]  # fmt: skip
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether calls need a token from the start."""
+        return any(flag.startswith((CLOSED, "--tls-cert", "--join-")) for flag in self.flags)
+
+    @property
+    def token(self) -> str:
+        """The token that a closed node has made for the operator of its machine."""
+        return json.loads((self.data / "operator.json").read_text())["token"]
 
     # ── process ──
 
@@ -251,6 +269,8 @@ class ControlNode:
     @property
     def channel(self) -> grpc.Channel:
         """The channel to the API, opened on first use."""
+        if self._channel is None and self.is_closed:
+            self._channel = grpc.insecure_channel(f"unix:{self.data / 'api.sock'}")
         if self._channel is None:
             self._channel = open_blocking_channel(
                 self.api,

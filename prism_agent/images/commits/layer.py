@@ -18,12 +18,12 @@ from prism_agent.images.commits.layer_archive import LayerArchive, NewLayer
 from prism_agent.images.commits.tar_split import DRAFT
 from prism_agent.images.errors import ImageError
 from prism_agent.linux.user_namespace import owner_in_sandboxes
-from prism_agent.storage.directory import write_all
 from prism_common.archive.attributes import read_attributes, write_attributes
 from prism_common.archive.directories import DirectoryWalk
 from prism_common.archive.entry import Entry, Kind, encode, padding
 from prism_common.limits import CHUNK_BYTES_MAX
 from prism_common.names import shorten
+from prism_daemon.files import write_all
 
 _REMOVED: Final = b".wh."
 _REPLACED: Final = b".wh..wh..opq"

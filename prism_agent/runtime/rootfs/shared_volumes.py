@@ -32,11 +32,12 @@ import msgspec
 from prism_agent.linux import loop_device
 from prism_agent.runtime.rootfs.disk import create_empty
 from prism_agent.runtime.rootfs.disk_copy import data_ranges, disk_data_bytes, share_blocks
-from prism_agent.storage.directory import DataDirectory, SharedDirectory, sync_directory, write_all
+from prism_agent.storage.directory import DataDirectory, SharedDirectory
 from prism_agent.storage.journal import is_safe_id
 from prism_common.errors import StartupError
 from prism_common.limits import MIB
 from prism_common.names import generate_id
+from prism_daemon.files import sync_directory, write_all
 
 logger = logging.getLogger(__name__)
 

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from prism_common.addresses import Address
 from prism_common.errors import (
+    NodeLockedOutError,
     NoLeaderError,
     PermissionDeniedError,
     PrismError,
@@ -21,6 +22,7 @@ from prism_control.api.access import rules
 from prism_control.api.access.hidden import value_remover
 from prism_control.api.access.last_uses import LastUses
 from prism_control.api.access.wrong_tokens import WrongTokens
+from prism_control.state.joining import locked_out_message
 from prism_control.state.model import plain_name
 from prism_control.state.tokens import TokenRow, TokenTable
 from prism_daemon import tickets, tokens
@@ -30,6 +32,8 @@ from prism_daemon.caller import (
     STRANGER,
     Caller,
     Role,
+    certified_admission,
+    certified_nodes,
     identity,
     is_local_socket,
     metadata,
@@ -80,6 +84,9 @@ class Authority:
         ticket_key: Returns the key with which tickets are signed; empty if there is none.
         wrong_tokens: Slows down clients that guess tokens.
         is_elsewhere: Returns whether an id is that of a sandbox in another region.
+        admits: Takes the name of a node and an admission, and returns whether a certificate with
+            them is still valid.
+        insecure: Calls need no token, as long as the cluster has never had one.
     """
 
     def __init__(
@@ -90,7 +97,12 @@ class Authority:
         ticket_key: Callable[[], bytes],
         wrong_tokens: WrongTokens,
         is_elsewhere: Callable[[str], bool] = lambda _: False,
+        admits: Callable[[str, str], bool] = lambda _name, _admission: True,
+        *,
+        insecure: bool = False,
     ) -> None:
+        self._admits = admits
+        self._insecure = insecure
         self._is_elsewhere = is_elsewhere
         self._table = table
         self._wrong_tokens = wrong_tokens
@@ -99,7 +111,7 @@ class Authority:
         self._open_file = directory / _OPEN_FILE
         #: Whether the cluster needed no tokens when this node last had contact with a leader. Its
         #: copy of the state can be older after a restart, or empty.
-        self._is_open = self._open_file.exists()
+        self._is_open = insecure and self._open_file.exists()
         #: Monotonic time before which all acknowledged writes are in the copy.
         self._confirmed_s = float("-inf")
         self._confirming: asyncio.Task[None] | None = None
@@ -136,15 +148,16 @@ class Authority:
             return Caller("(local socket)", Role.OPERATOR, project)
         table = self._table()
         if table is None:
-            # This node has no cluster, so there is nothing to protect.
-            return Caller(project=project)
+            if self._insecure:
+                return Caller(project=project)
+            raise NoLeaderError(
+                "this control node has not joined a cluster yet: its log says why",
+                retry_after_s=_CONFIRM_INTERVAL_S,
+            )
         is_old = time.monotonic() - self._confirmed_s > TRUST_S
-        is_unknown = not self._is_open and method not in rules.DIAGNOSTIC
-        if is_old and (table.required or is_unknown):
+        if is_old and method not in rules.DIAGNOSTIC and (table.required or not self._is_open):
             table = await self._wait_confirmed()
-        if not table.required:
-            if tls.is_enabled() and proves_role(context, PeerRole.GUEST):
-                raise _refused("this certificate allows nothing without a token")
+        if not self._needs_tokens(table):
             return Caller(project=project) if project else _ANYBODY
         proof = None
         if token := tokens.from_metadata(authorization):
@@ -175,14 +188,30 @@ class Authority:
             raise PermissionDeniedError(
                 f"{method} is not in the table of permissions (prism_control/api/access/rules.py)"
             )
-        # With TLS, the certificate of the agent was checked already.
-        table = self._table()
-        if table is None or not table.required or tls.is_enabled() or self._is_daemon(context):
+        if tls.is_enabled():  # that the certificate is one of an agent was checked already
+            await self._check_admission(context)
+            return Caller("(agent)")
+        if not self._needs_tokens(self._table()) or self._is_daemon(context):
             return Caller("(agent)")
         raise UnauthenticatedError(
-            "this cluster has tokens, so an agent without TLS must run on the same machine as the "
-            "control node, as root or as the same user; otherwise use TLS"
+            "an agent without TLS must run on the same machine as the "
+            "control node, as root or as the same user; on other machines, use `prismctl invite "
+            "agent`"
         )
+
+    async def _check_admission(self, context: ServerCall) -> None:
+        """Check that the node in an agent's certificate was not removed."""
+        admission = certified_admission(context)
+        for name in certified_nodes(context):
+            if time.monotonic() - self._confirmed_s > TRUST_S:
+                await self._wait_confirmed()
+            if not self._admits(name, admission):
+                await self.confirmed()  # it may have joined a moment ago
+                if not self._admits(name, admission):
+                    raise NodeLockedOutError(locked_out_message(name))
+
+    def _needs_tokens(self, table: TokenTable | None) -> bool:
+        return not self._insecure or (table is not None and table.required)
 
     async def _prove(self, table: TokenTable, token: str, project: str, method: str) -> _Proof:
         """Return what a token or a ticket proves.
@@ -197,7 +226,7 @@ class Authority:
         except UnauthenticatedError:
             if not is_ticket and not tokens.is_token(token):
                 raise
-        return check(await self._wait_confirmed(time.monotonic()), token, project, method)
+        return check(await self.confirmed(), token, project, method)
 
     def _find(self, table: TokenTable, token: str, project: str, method: str) -> _Proof:
         """Return what a token proves."""
@@ -241,12 +270,10 @@ class Authority:
 
     def _certified(self, project: str, context: ServerCall) -> Caller:
         """Return the identity of a caller without a token."""
-        if proves_role(context, PeerRole.CLIENT):
-            return Caller("(certificate)", Role.OPERATOR, project)
-        # Another control node has checked the caller, who needed no token there.
+        # Another control node has checked the caller, who has used its socket.
         is_forwarded = any(key == ORIGIN for key, _ in metadata.get())
-        if proves_role(context, PeerRole.CONTROL) or (
-            is_forwarded and not tls.is_enabled() and self._is_daemon(context)
+        if is_forwarded and (
+            proves_role(context, PeerRole.CONTROL) if tls.is_enabled() else self._is_daemon(context)
         ):
             return Caller("(control node)", Role.OPERATOR, project)
         raise _refused("this call needs a token")
@@ -297,7 +324,15 @@ class Authority:
         table = self._table()
         if table is not None:
             self._confirmed_s = started_s
-            self._set_open(is_open=not table.required)
+            self._set_open(is_open=not self._needs_tokens(table))
+
+    async def confirmed(self) -> TokenTable:
+        """Return the tokens when this node has all writes that were acknowledged before.
+
+        Raises:
+            NoLeaderError: No leader has answered for some seconds.
+        """
+        return await self._wait_confirmed(time.monotonic())
 
     async def _wait_confirmed(self, after_s: float = float("-inf")) -> TokenTable:
         """Return the tokens after a leader has confirmed them.

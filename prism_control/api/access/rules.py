@@ -128,6 +128,11 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "UpdateNodeGroup": _OPERATOR,
         "DeleteNodeGroup": _OPERATOR,
     },
+    "prism.cluster.v1.JoinService": {
+        "CreateJoinToken": _OPERATOR,
+        "RevokeJoinTokens": _OPERATOR,
+        "SetMachineTokens": _OPERATOR,
+    },
     "prism.cluster.v1.ClusterService": {
         "GetCluster": _VIEWER,
         "WatchCluster": _VIEWER,
@@ -145,8 +150,8 @@ ROLES: Final[dict[str, Role]] = {
     for service, methods in _ROLES.items()
     for method, role in methods.items()
 }
-#: Calls that show the state of the control plane, and so must work without a leader. They do not
-#: wait until this node knows whether the cluster needs tokens.
+#: Calls that show the state of the control plane, and so must work without a leader. Their tokens
+#: are checked against the copy that this node has, however old it is.
 DIAGNOSTIC: Final = frozenset(
     {
         "/prism.cluster.v1.ClusterService/GetCluster",
@@ -186,6 +191,7 @@ AGENTS: Final = frozenset(
 #: with which identity provider people log in.
 PUBLIC: Final = frozenset(
     {
+        "/prism.cluster.v1.JoinService/JoinAgent",  # it checks the join token in its request
         "/prism.access.v1.LoginService/GetLoginProvider",
         "/prism.access.v1.LoginService/StartLogin",
         "/prism.access.v1.LoginService/FinishLogin",

@@ -23,7 +23,9 @@ from prism_common.errors import (
     WrongStateError,
 )
 from prism_common.names import generate_id, validate_name
+from prism_common.rpc import tls
 from prism_common.rpc.channels import ChannelPool
+from prism_common.tokens import with_fingerprint
 from prism_control.api import validation
 from prism_control.api.access.authority import Authority
 from prism_control.api.context import (
@@ -284,6 +286,7 @@ def new_token(key: str, name: str, role: int, project: str, valid_ms: int) -> tu
     secret, now_ms = tokens.create_token(), time.time_ns() // 1_000_000
     name = f"{project}/{name}" if project else name
     expire_ms = now_ms + valid_ms if valid_ms else 0
+    secret = with_fingerprint(secret, tls.fingerprint())
     return TokenRow(key, name, role, project, tokens.digest(secret), now_ms, expire_ms), secret
 
 

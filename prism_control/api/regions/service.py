@@ -22,7 +22,9 @@ from prism_common.errors import (
 from prism_common.limits import MEMORY_BYTES_DEFAULT, RESERVED_MEMORY_DIVISOR
 from prism_common.names import shorten
 from prism_common.regions import tag_of_region, validate_region_name
-from prism_common.rpc.channels import ChannelPool
+from prism_common.rpc import tls, trust
+from prism_common.rpc.channels import ChannelPool, open_without_certificate
+from prism_common.tokens import split_token
 from prism_control.api.context import ApiContext, commit
 from prism_control.api.forward import Context, accept_missing
 from prism_control.regions.directory import (
@@ -30,6 +32,7 @@ from prism_control.regions.directory import (
     Summary,
     encode_regions,
     new_secret,
+    own_authority,
     proof,
     read_regions,
     regions_version,
@@ -46,7 +49,9 @@ _REFUSALS: Final = {
     "PERMISSION_DENIED": "the token in `--token` needs the role operator",
     "UNIMPLEMENTED": "this is not the API port of a control node, which is usually 8008",
     "ALREADY_EXISTS": "",
+    "INVALID_ARGUMENT": "",
 }
+_CONNECT_TIMEOUT_S: Final = 3.0
 _WAIT_MAX_S: Final = 60.0
 _USUAL_SANDBOX: Final = Needs(
     frozenset(), {"memory": MEMORY_BYTES_DEFAULT // RESERVED_MEMORY_DIVISOR, "slots": 1}
@@ -103,7 +108,7 @@ class RegionServicer(
 
     def _proto(self, row: RegionRow, contact: Contact | None) -> pb.Region:
         machine = self._api.machine()
-        region = pb.Region(name=row.name, api_addresses=row.api)
+        region = pb.Region(name=row.name, api_addresses=row.api, authority=row.authority.decode())
         summary, access = Summary(), machine.region_access(row.cluster_id)
         if row.cluster_id == self._cluster_id():
             region.is_here, summary = True, self._own.summary()[0]
@@ -146,12 +151,13 @@ class RegionServicer(
                     f"name: {request.name} is the name of this cluster: use another one",
                     field="name",
                 )
+            authority = await _authority_of(addresses, request.token)
             await self._name_this(request.here)
             rows = encode_regions(self._api.machine().all_regions())
             hello = pb.ExchangeRegionRequest(regions=rows, name=request.name, wants_regions=True)
             metadata = (tokens.to_metadata(request.token),) if request.token else ()
             try:
-                answer = await self._call_first(addresses, hello, metadata)
+                answer = await self._call_first(addresses, hello, metadata, authority)
             except PrismError as error:
                 # If the answer was lost, the other cluster may have this region's secret already.
                 if not was_region and error.reason in _REFUSALS:
@@ -177,15 +183,31 @@ class RegionServicer(
         addresses: list[str],
         request: pb.ExchangeRegionRequest,
         metadata: tuple[tuple[str, str], ...],
+        authority: trust.Authorities | None = None,
     ) -> pb.ExchangeRegionResponse:
-        """Return the answer of the first control node that gives one."""
+        """Return the answer of the first control node that gives one.
+
+        Args:
+            addresses: Its API addresses.
+            request: The request.
+            metadata: Proves who calls.
+            authority: That of a cluster that is no region yet, and would refuse this node's
+                certificate; None: it is a region, or does not use TLS.
+        """
+
+        async def call(address: str) -> pb.ExchangeRegionResponse:
+            if authority is None:
+                return await exchange(self._peers.get(address), request, metadata)
+            async with open_without_certificate(address, authority) as channel:
+                return await exchange(channel, request, metadata)
+
         for address in addresses[:-1]:
             try:
-                return await exchange(self._peers, address, request, metadata)
+                return await call(address)
             except PrismError as error:
                 if error.reason != "UNAVAILABLE":
                     raise
-        return await exchange(self._peers, addresses[-1], request, metadata)
+        return await call(addresses[-1])
 
     async def _name_this(self, name: str, known: Iterable[RegionRow] = ()) -> None:
         """Make this cluster a region with this name, or renew its row for a join.
@@ -208,7 +230,8 @@ class RegionServicer(
             own = RegionRow(name, cluster_id, tuple(self._leader().addresses()), digest, 0)
         rows = (*known, *self._api.machine().all_regions())
         times_ms = [row.change_ms + 1 for row in rows if row.cluster_id == cluster_id]
-        own = replace(own, change_ms=max(time.time_ns() // 1_000_000, *times_ms, 0))
+        change_ms = max(time.time_ns() // 1_000_000, *times_ms, 0)
+        own = replace(own, change_ms=change_ms, authority=own_authority())
         await commit(self._api, PutRegions((own,)), 500)
 
     async def RemoveRegion(
@@ -260,6 +283,7 @@ class RegionServicer(
                 _check_names(
                     [*self._api.machine().all_regions(), *rows], request.name, self._cluster_id()
                 )
+                _check_authorities([*self._api.machine().all_regions(), *rows], self._cluster_id())
                 await self._name_this(validate_region_name(request.name, "name"), rows)
             await commit(self._api, PutRegions(rows), request.ByteSize())
             return self._answer(request)
@@ -290,6 +314,50 @@ class RegionServicer(
         if request.wants_regions:
             answer.regions = encode_regions(machine.all_regions())
         return answer
+
+
+async def _authority_of(addresses: Iterable[str], token: str) -> trust.Authorities | None:
+    """Return the authority of the cluster that has made a token; None without TLS.
+
+    Raises:
+        WrongStateError: Only one of the clusters uses TLS, or no control node has this authority.
+    """
+    fingerprint = split_token(token)[1]
+    if not tls.is_enabled():
+        if fingerprint:
+            raise WrongStateError("the other cluster uses TLS, and this one does not")
+        return None
+    if not fingerprint:
+        raise WrongStateError(
+            "this cluster uses TLS, so the other one must too: add `--token` with all that "
+            "`prismctl token create NAME --role operator` prints there"
+        )
+    problem = ""
+    for address in addresses:
+        try:
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+                return await trust.fetch_authority(address, fingerprint)
+        except OSError as error:
+            problem = f"{address} does not answer: {error.strerror or 'timed out'}"
+        except trust.UntrustedError as error:
+            problem = error.message
+    raise WrongStateError(problem)
+
+
+def _check_authorities(rows: Iterable[RegionRow], cluster_id: str) -> None:
+    """Check that no two regions have the same authority. Their agents could register in both.
+
+    Raises:
+        InvalidArgumentError: Two have.
+    """
+    latest = {row.cluster_id: row for row in sorted(rows, key=lambda row: row.change_ms)}
+    found = [row.authority for key, row in latest.items() if not row.is_gone and key != cluster_id]
+    found = [each for each in (*found, own_authority()) if each]
+    if len(set(found)) < len(found):
+        raise InvalidArgumentError(
+            "two of the regions have the same certificate authority, so the agents of one could "
+            "register in the other: give each region an authority of its own"
+        )
 
 
 def _check_names(rows: Iterable[RegionRow], name: str, cluster_id: str) -> None:

@@ -73,9 +73,14 @@ class Start:
     configuration: Configuration
 
 
+@dataclass(frozen=True, slots=True)
+class Join:
+    """A cluster runs already, and this member is not one of its first members: ask to be added."""
+
+
 def decide(
     me: Member, expected: int, peers: Iterable[PeerView], accepted: Configuration = _NOTHING
-) -> Wait | Propose | Start:
+) -> Wait | Propose | Start | Join:
     """Return the next step of a member that has not started.
 
     Args:
@@ -88,12 +93,13 @@ def decide(
     others = {peer.member.id: peer for peer in peers if peer.member.id != me.id}
     for _, peer in sorted(others.items()):
         if peer.cluster_id:
+            if not accepted.voters:
+                return Join()
             if me.id in peer.configuration.ids():
                 return Start(peer.cluster_id, peer.configuration)
             return Wait(
                 f"{peer.member.name} belongs to cluster {peer.cluster_id}, which was formed "
-                "without this member; if this member has lost its data directory, remove the old "
-                "member from the cluster and add this one"
+                f"without this member, and {_promise_reason(accepted)}"
             )
     disagreeing = [p.member.name for p in others.values() if p.expected != expected]
     if disagreeing:

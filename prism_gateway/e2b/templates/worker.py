@@ -7,7 +7,6 @@ line of the build's output.
 import asyncio
 import concurrent.futures.thread  # noqa: F401 - too late when asyncio does it
 import encodings.idna  # noqa: F401 - too late when a socket does it
-import logging
 import os
 import re
 import resource
@@ -21,7 +20,6 @@ import msgspec
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.connection import Connection
 from prism_common.errors import PrismError
-from prism_common.rpc import tls
 from prism_daemon.process import end_with_parent, forbid_core_files, give_up_rights
 from prism_gateway.e2b.templates import records
 from prism_gateway.e2b.templates.catalog import copy_image
@@ -158,8 +156,6 @@ def main() -> None:
     setup = msgspec.json.decode(sys.stdin.buffer.readline(), type=Setup)
     connection = Connection(setup.cluster)  # reads the files for TLS
     _restrict(setup.gateway)
-    # A renewed certificate is out of reach. The old one is valid for longer than a build takes.
-    logging.getLogger(tls.__name__).disabled = True
     # Everything from the client comes after this.
     order = msgspec.json.decode(sys.stdin.buffer.readline(), type=Order)
     asyncio.run(_run(connection, order, Output(order.recipe, sys.stdout.buffer)))

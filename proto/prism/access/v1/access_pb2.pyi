@@ -3,8 +3,8 @@
 isort:skip_file
 The API for tokens, which say who may use a cluster.
 
-As long as a cluster has never had a token, everybody who can connect may do everything. From the
-first token on, each call needs one, in the metadata `authorization: Bearer TOKEN`.
+Each call needs a token, in the metadata `authorization: Bearer TOKEN`. Only control nodes with the
+flag --insecure accept calls without one, as long as their cluster has never had a token.
 
 A call applies to the project in the metadata `prism-project`, or to the project of its token.
 """
@@ -162,7 +162,9 @@ class CreateTokenResponse(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     secret: _builtins.str
-    """The text that callers send. No other call returns it."""
+    """The text that callers send. No other call returns it. With TLS it ends with the fingerprint of
+    the cluster's authority, so that a client needs nothing else to trust the cluster.
+    """
     @_builtins.property
     def token(self) -> Global___Token:
         """The token."""
@@ -328,7 +330,7 @@ class Caller(_message.Message):
     EXPIRE_TIME_FIELD_NUMBER: _builtins.int
     TOKEN_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """Name of the token. Other identities have a name in parentheses, such as "(certificate)"."""
+    """Name of the token. Other identities have a name in parentheses, such as "(local socket)"."""
     role: Global___Role.ValueType
     """What the caller may do."""
     project: _builtins.str

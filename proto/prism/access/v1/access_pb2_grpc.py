@@ -59,7 +59,7 @@ class AccessServiceServicer(object):
     """
 
     def CreateToken(self, request, context):
-        """Creates a token. The first token of a cluster must have the role OPERATOR.
+        """Creates a token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -3,8 +3,8 @@
 isort:skip_file
 The API for tokens, which say who may use a cluster.
 
-As long as a cluster has never had a token, everybody who can connect may do everything. From the
-first token on, each call needs one, in the metadata `authorization: Bearer TOKEN`.
+Each call needs a token, in the metadata `authorization: Bearer TOKEN`. Only control nodes with the
+flag --insecure accept calls without one, as long as their cluster has never had a token.
 
 A call applies to the project in the metadata `prism-project`, or to the project of its token.
 """
@@ -41,7 +41,7 @@ class AccessServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AccessServiceAsyncStub: ...
     CreateToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.CreateTokenRequest, _access_pb2.CreateTokenResponse]
-    """Creates a token. The first token of a cluster must have the role OPERATOR."""
+    """Creates a token."""
     ListTokens: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListTokensRequest, _access_pb2.ListTokensResponse]
     """Lists tokens in order of their names, without their secrets."""
     RotateToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.RotateTokenRequest, _access_pb2.CreateTokenResponse]
@@ -65,7 +65,7 @@ class AccessServiceAsyncStub(AccessServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateToken: _aio.UnaryUnaryMultiCallable[_access_pb2.CreateTokenRequest, _access_pb2.CreateTokenResponse]  # type: ignore[assignment]
-    """Creates a token. The first token of a cluster must have the role OPERATOR."""
+    """Creates a token."""
     ListTokens: _aio.UnaryUnaryMultiCallable[_access_pb2.ListTokensRequest, _access_pb2.ListTokensResponse]  # type: ignore[assignment]
     """Lists tokens in order of their names, without their secrets."""
     RotateToken: _aio.UnaryUnaryMultiCallable[_access_pb2.RotateTokenRequest, _access_pb2.CreateTokenResponse]  # type: ignore[assignment]
@@ -92,7 +92,7 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.CreateTokenRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.CreateTokenResponse, _abc.Awaitable[_access_pb2.CreateTokenResponse]]:
-        """Creates a token. The first token of a cluster must have the role OPERATOR."""
+        """Creates a token."""
 
     @_abc_1.abstractmethod
     def ListTokens(

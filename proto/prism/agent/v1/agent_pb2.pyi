@@ -767,19 +767,25 @@ class HeartbeatAck(_message.Message):
 
     SEQUENCE_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
+    CONTROL_ADDRESSES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Number of the heartbeat."""
     time_ms: _builtins.int
     """Time of the cluster in milliseconds since 1970, by which sandboxes expire."""
+    @_builtins.property
+    def control_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """API addresses of all control nodes. Only set if they have changed since the last message."""
+
     def __init__(
         self,
         *,
         sequence: _builtins.int = ...,
         time_ms: _builtins.int = ...,
+        control_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["sequence", b"sequence", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["control_addresses", b"control_addresses", "sequence", b"sequence", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -127,8 +127,9 @@ class NodeServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteNode(self, request, context):
-        """Forgets a LOST node that will not come back. Its sandboxes stay LOST. If it does come back, it
-        registers again. Fails with FAILED_PRECONDITION for other nodes.
+        """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
+        and so is the join token that it has used. Fails with FAILED_PRECONDITION if the node is not
+        LOST, unless `force` is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -59,8 +59,9 @@ class NodeServiceStub:
     the `sandboxes` field of the node is 0.
     """
     DeleteNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.DeleteNodeRequest, _empty_pb2.Empty]
-    """Forgets a LOST node that will not come back. Its sandboxes stay LOST. If it does come back, it
-    registers again. Fails with FAILED_PRECONDITION for other nodes.
+    """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
+    and so is the join token that it has used. Fails with FAILED_PRECONDITION if the node is not
+    LOST, unless `force` is set.
     """
 
 @_typing.type_check_only
@@ -89,8 +90,9 @@ class NodeServiceAsyncStub(NodeServiceStub):
     the `sandboxes` field of the node is 0.
     """
     DeleteNode: _aio.UnaryUnaryMultiCallable[_node_pb2.DeleteNodeRequest, _empty_pb2.Empty]  # type: ignore[assignment]
-    """Forgets a LOST node that will not come back. Its sandboxes stay LOST. If it does come back, it
-    registers again. Fails with FAILED_PRECONDITION for other nodes.
+    """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
+    and so is the join token that it has used. Fails with FAILED_PRECONDITION if the node is not
+    LOST, unless `force` is set.
     """
 
 class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -170,8 +172,9 @@ class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.DeleteNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
-        """Forgets a LOST node that will not come back. Its sandboxes stay LOST. If it does come back, it
-        registers again. Fails with FAILED_PRECONDITION for other nodes.
+        """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
+        and so is the join token that it has used. Fails with FAILED_PRECONDITION if the node is not
+        LOST, unless `force` is set.
         """
 
 def add_NodeServiceServicer_to_server(servicer: NodeServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

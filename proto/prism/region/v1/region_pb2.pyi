@@ -38,6 +38,7 @@ class Region(_message.Message):
     LEASE_END_TIME_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     PROJECTS_FIELD_NUMBER: _builtins.int
+    AUTHORITY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     is_here: _builtins.bool
@@ -54,6 +55,8 @@ class Region(_message.Message):
     """Number of its tokens and of its projects, which work here too."""
     projects: _builtins.int
     """See `tokens`."""
+    authority: _builtins.str
+    """The certificate of its authority in PEM. Empty if it does not use TLS."""
     @_builtins.property
     def api_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The API addresses of its control nodes."""
@@ -85,10 +88,11 @@ class Region(_message.Message):
         lease_end_time: _timestamp_pb2.Timestamp | None = ...,
         tokens: _builtins.int = ...,
         projects: _builtins.int = ...,
+        authority: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["last_contact_time", b"last_contact_time", "lease_end_time", b"lease_end_time", "round_trip", b"round_trip"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_addresses", b"api_addresses", "is_here", b"is_here", "last_contact_time", b"last_contact_time", "lease_end_time", b"lease_end_time", "name", b"name", "nodes", b"nodes", "problem", b"problem", "projects", b"projects", "room", b"room", "round_trip", b"round_trip", "sandboxes", b"sandboxes", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_addresses", b"api_addresses", "authority", b"authority", "is_here", b"is_here", "last_contact_time", b"last_contact_time", "lease_end_time", b"lease_end_time", "name", b"name", "nodes", b"nodes", "problem", b"problem", "projects", b"projects", "room", b"room", "round_trip", b"round_trip", "sandboxes", b"sandboxes", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,189 @@
+"""The certificate of this agent: gets the first one with a join token, and renews it.
+
+See docs/adr/0116 and docs/adr/0122.
+"""
+
+import asyncio
+import logging
+import time
+from pathlib import Path
+from typing import Final
+
+import grpc.aio
+from prism.agent.v1 import agent_pb2, agent_pb2_grpc
+from prism.cluster.v1 import join_pb2, join_pb2_grpc
+
+from prism_agent.session import Session
+from prism_agent.settings import Settings
+from prism_common.errors import PrismError, StartupError
+from prism_common.rpc import tls, trust
+from prism_common.rpc.channels import open_channel, open_without_certificate
+from prism_common.rpc.status import from_rpc_error
+from prism_common.rpc.tls import CertificateFiles, PeerRole
+from prism_common.tokens import split_token
+from prism_daemon.certificates import RENEW_S, create_request
+from prism_daemon.files import write_atomically
+from prism_daemon.settings import check_join_token
+
+logger = logging.getLogger(__name__)
+
+_CHECK_S: Final = 1.0
+_RETRY_S: Final = 3600.0
+_TIMEOUT_S: Final = 10.0
+_CONNECT_TIMEOUT_S: Final = 3.0
+#: Another attempt with the same token would get the same answer.
+_REFUSALS: Final = ("UNAUTHENTICATED", "ALREADY_EXISTS", "WRONG_STATE", "INVALID_ARGUMENT")
+
+
+class AgentCertificate:
+    """The certificate in the files of the flags, or else in the directory `tls` of the agent.
+
+    Args:
+        settings: The settings, with the name of the node.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._directory = settings.data_dir / "tls"
+        # One file has the key and the certificate, so that they always fit together.
+        self._file = self._directory / "agent.pem"
+        own = str(self._file)
+        self._files = settings.tls_files or CertificateFiles(
+            own, own, str(self._directory / "ca.pem")
+        )
+
+    async def obtain(self) -> None:
+        """Enable TLS if the agent has a certificate or a join token. This can wait for the cluster.
+
+        Raises:
+            StartupError: The cluster refuses the token, or the certificate has expired.
+        """
+        if self._settings.tls_files is not None or self._settings.insecure:
+            return
+        has_joined = self._file.exists()
+        token = self._token()
+        if token is None and self._settings.join_token_file and not has_joined:
+            logger.info("waiting until a control node writes %s", self._settings.join_token_file)
+            while (token := self._token()) is None:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+        if token == "" or (token is None and not has_joined):
+            return
+        try:
+            tls.set_identity(PeerRole.AGENT, self._files)
+        except StartupError as error:
+            if token is None:
+                raise StartupError(
+                    f"{error.message}; to get a new one, add the --join-token that `prismctl "
+                    "invite agent` prints"
+                ) from None
+        if token is not None and not self._fits(token):
+            await self._join(token)
+
+    def _token(self) -> str | None:
+        """Return the join token; empty: the cluster does not use TLS; None: there is none."""
+        if self._settings.join_token or self._settings.join_token_file is None:
+            return self._settings.join_token or None
+        try:
+            return check_join_token(self._settings.join_token_file.read_text(errors="replace"))
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise StartupError(f"--join-token-file: {error}") from None
+
+    def _fits(self, token: str) -> bool:
+        """Return whether the certificate is one for this node in the cluster of a token."""
+        own, name = tls.current_certificate(), self._settings.name
+        return (
+            own is not None
+            and own.fingerprint == split_token(token)[1]
+            and f"{name}.{PeerRole.AGENT.certified_name}" in own.names
+        )
+
+    async def _join(self, token: str) -> None:
+        """Get a certificate from the first control node that answers.
+
+        Raises:
+            StartupError: The cluster refuses.
+        """
+        key, signing = create_request()
+        request = join_pb2.JoinAgentRequest(token=token, name=self._settings.name, request=signing)
+        logged: set[str] = set()
+        while True:
+            for address in self._settings.control:
+                try:
+                    answer = await _ask(address, request)
+                except (OSError, PrismError) as error:
+                    if getattr(error, "reason", "") in _REFUSALS:
+                        raise StartupError(f"cannot join: {error}") from None
+                    if (text := f"{address}: {error or 'timed out'}") not in logged:
+                        logged.add(text)
+                        logger.warning("cannot join yet: %s", text)
+                    continue
+                try:
+                    self._directory.mkdir(mode=0o700, exist_ok=True)
+                    write_atomically(Path(self._files.authorities), answer.authorities, True)
+                    self._store(key, answer.certificate)
+                except OSError as error:
+                    raise StartupError(f"--data-dir: {error}") from None
+                logger.info("got a certificate from %s", address)
+                return
+            await asyncio.sleep(_CHECK_S)
+
+    def _store(self, key: bytes, certificate: bytes) -> None:
+        files = self._files
+        contents = {files.key: key}
+        contents[files.certificate] = certificate + contents.get(files.certificate, b"")
+        for path, content in contents.items():
+            write_atomically(Path(path), content, durable=True)
+        if (identity := tls.current_identity()) is None:
+            tls.set_identity(PeerRole.AGENT, files)
+        else:
+            identity.reload()
+
+    async def keep(self, session: Session) -> None:
+        """Renew the certificate before it expires, and join again with a new token, for ever."""
+        refused, next_renewal_s = "", 0.0
+        while tls.is_enabled():
+            left_s = (tls.expire_time_s() or 0.0) - time.time()
+            if left_s <= RENEW_S and session.connected_to and time.monotonic() >= next_renewal_s:
+                await self._renew(session.connected_to, left_s)
+                next_renewal_s = time.monotonic() + min(_RETRY_S, left_s / 10)
+            elif not session.connected_to and self._settings.tls_files is None:
+                token = ""
+                try:
+                    token = self._token() or refused
+                    if token != refused and (session.is_locked_out or not self._fits(token)):
+                        await self._join(token)
+                        refused = token  # a token that has worked ends with a removal
+                except PrismError as error:
+                    if token:
+                        logger.warning("%s", error.message)
+                        refused = token
+            await asyncio.sleep(_CHECK_S)
+
+    async def _renew(self, address: str, left_s: float) -> None:
+        key, request = create_request()
+        try:
+            async with open_channel(address) as channel:
+                answer = await agent_pb2_grpc.AgentGatewayStub(channel).RenewCertificate(
+                    agent_pb2.RenewCertificateRequest(request=request), timeout=_TIMEOUT_S
+                )
+            self._store(key, answer.certificate)
+        except (grpc.aio.AioRpcError, OSError) as error:
+            why = from_rpc_error(error) if isinstance(error, grpc.aio.AioRpcError) else error
+            days = left_s / 86400
+            logger.warning("the certificate expires in %.1f days: cannot renew it: %s", days, why)
+        else:
+            logger.info("the certificate of this agent was renewed")
+
+
+async def _ask(address: str, request: join_pb2.JoinAgentRequest) -> join_pb2.JoinAgentResponse:
+    """Send a token to a control node, after it has shown the authority that the token names."""
+    async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+        authority = await trust.fetch_authority(address, split_token(request.token)[1])
+    async with open_without_certificate(address, authority) as channel:
+        stub: join_pb2_grpc.JoinServiceAsyncStub = join_pb2_grpc.JoinServiceStub(channel)
+        try:
+            return await stub.JoinAgent(request, timeout=_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            raise from_rpc_error(error) from None

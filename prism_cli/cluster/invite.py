@@ -1,0 +1,106 @@
+"""The commands of `prismctl invite`. Each prints the one command that adds a machine."""
+
+import shlex
+import sys
+from collections.abc import Sequence
+from typing import Annotated
+
+from prism.access.v1 import access_pb2
+from prism.cluster.v1 import cluster_pb2, join_pb2
+
+from prism_cli.access.tokens import Name, RoleOption, Ttl, create_token
+from prism_cli.command import command
+from prism_cli.option_kinds import time_option
+from prism_cli.settings import Format, Settings
+from prism_cli.terminal.errors import CliError
+from prism_cli.terminal.output import format_time, write_change, write_for_programs
+from prism_client.sync.client import Client
+from prism_common.addresses import is_local
+
+_JoinTtl = Annotated[
+    float | None,
+    time_option("--ttl", "How long machines can join with this command.  [default: 1h]"),
+]
+
+
+@command("control-node", examples=["prismctl invite control-node"])
+def control_node(settings: Settings, ttl: _JoinTtl = None) -> None:
+    """Print the command that adds a control node. Run it on each new machine.
+
+    Use 3, 5 or 7 control nodes. Each one gets the key of the cluster's certificate authority, so
+    whoever has this command can take over the cluster.
+    """
+    _invite(settings, ttl, for_control_nodes=True)
+
+
+@command("agent", examples=["prismctl invite agent", "prismctl invite agent --ttl 7d"])
+def agent(settings: Settings, ttl: _JoinTtl = None) -> None:
+    """Print the command that adds a node for sandboxes. Run it on each new machine, as root.
+
+    The agent gets a certificate of its own, and renews it. It needs the token only at its first
+    start.
+    """
+    _invite(settings, ttl, for_control_nodes=False)
+
+
+@command(
+    "laptop",
+    examples=["prismctl invite laptop ada", "prismctl invite laptop me --role operator --ttl 90d"],
+)
+def laptop(settings: Settings, name: Name, role: RoleOption = "user", ttl: Ttl = None) -> None:
+    """Create a token, and print the command that lets prismctl and the SDK on a machine use it."""
+    with Client(settings.client_config()) as client:
+        peers = _peers(client)
+        me = client.call(lambda stubs: stubs.access.GetCaller, access_pb2.GetCallerRequest())
+        api = ",".join(peer.api_address for peer in peers)
+        if not me.tokens_required:
+            raise CliError(f"this cluster needs no tokens; on the laptop: export PRISM_API={api}")
+        secret = create_token(client, name, role, ttl).secret
+    words = ("prismctl", "login", f"--api={api}", "--default", f"--token={secret}")
+    _write(settings, words, secret, f"To take it back: prismctl token rm {name}")
+
+
+@command("revoke", examples=["prismctl invite revoke"])
+def revoke(settings: Settings) -> None:
+    """Revoke all invitations for control nodes and agents. Machines that have joined stay."""
+    with Client(settings.client_config()) as client:
+        request = join_pb2.RevokeJoinTokensRequest()
+        client.call(lambda stubs: stubs.joining.RevokeJoinTokens, request)
+    write_for_programs(settings.format, {}, "")
+
+
+def _invite(settings: Settings, ttl: float | None, *, for_control_nodes: bool) -> None:
+    request = join_pb2.CreateJoinTokenRequest(for_control_nodes=for_control_nodes)
+    if ttl is not None:
+        request.ttl.FromMilliseconds(int(ttl * 1000))
+    with Client(settings.client_config()) as client:
+        peers = _peers(client)
+        made = client.call(lambda stubs: stubs.joining.CreateJoinToken, request)
+    if for_control_nodes:
+        words = ["prismd", f"--join={','.join(peer.raft_address for peer in peers)}"]
+    else:
+        words = ["prism-agent", f"--control={','.join(peer.api_address for peer in peers)}"]
+    if made.secret:
+        end = format_time(made.expire_time)
+        advice = f"Keep it secret. It works until {end}. To name the machine, add --name=NAME."
+        _write(settings, [*words, f"--join-token={made.secret}"], made.secret, advice)
+    else:
+        _write(settings, [*words, "--insecure"], "", "This cluster does not use TLS.")
+
+
+def _peers(client: Client) -> list[cluster_pb2.Peer]:
+    """Return the control nodes, if other machines can reach them."""
+    peers = client.call(lambda stubs: stubs.cluster.ListPeers, cluster_pb2.ListPeersRequest()).peers
+    if all(is_local(peer.api_address) for peer in peers):
+        raise CliError(
+            "other machines cannot reach this cluster, because its addresses are on loopback: "
+            "start prismd without --raft and --api, or with --advertise=HOST"
+        )
+    return sorted(peers, key=lambda peer: peer.name)
+
+
+def _write(settings: Settings, words: Sequence[str], token: str, advice: str) -> None:
+    line = shlex.join(words)
+    write_change(settings.format, {"command": line, "token": token}, line)
+    if settings.format is Format.TABLE:
+        sys.stderr.write(f"Run this command on the other machine. {advice}\n")

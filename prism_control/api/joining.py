@@ -1,0 +1,190 @@
+"""JoinService: join tokens, and the first certificates of agents (docs/adr/0122)."""
+
+import asyncio
+import secrets
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from google.protobuf import empty_pb2
+from prism.cluster.v1 import join_pb2 as pb
+from prism.cluster.v1 import join_pb2_grpc
+
+from prism_common.errors import UnauthenticatedError, WrongStateError
+from prism_common.names import generate_id, validate_name
+from prism_common.rpc import tls
+from prism_common.rpc.trust import UntrustedError, ask_server, fingerprint_of
+from prism_common.tokens import with_fingerprint
+from prism_control.api.context import ApiContext, commit
+from prism_control.api.forward import Context
+from prism_control.api.validation import parse_duration_ms
+from prism_control.encoding.rows import timestamp
+from prism_control.scaling.authority import NodeAuthority, admission_of
+from prism_control.state.joining import (
+    Admission,
+    AdmitAgent,
+    JoinToken,
+    PutJoinToken,
+    RemoveJoinTokens,
+)
+from prism_control.state.tokens import MACHINE_PREFIX, OPERATOR, PutToken, TokenRow
+from prism_daemon import tokens
+
+_TTL_S: Final = 3600.0
+_TTL_S_MAX: Final = 366 * 86_400.0
+#: For so long `prismctl peer add` waits until the new control node has the authority.
+_EXPECT_S: Final = 10.0
+_COMMAND_BYTES: Final = 200
+
+
+class JoinServicer(join_pb2_grpc.JoinServiceServicer):
+    """Implements JoinService on a control node.
+
+    Args:
+        api: The replicated state and the leader.
+        authority: Signs certificates of agents; None: this control node cannot.
+        confirm: Returns when the state has all writes that were acknowledged before. Strangers can
+            cause calls of it, so all callers must share one question to the leader.
+    """
+
+    def __init__(
+        self,
+        api: ApiContext,
+        authority: NodeAuthority | None,
+        confirm: Callable[[], Awaitable[object]],
+    ) -> None:
+        self._api = api
+        self._authority = authority
+        self._confirm = confirm
+
+    async def CreateJoinToken(
+        self, request: pb.CreateJoinTokenRequest, context: Context
+    ) -> pb.CreateJoinTokenResponse:
+        """Create a join token."""
+        ttl = request.ttl if request.HasField("ttl") else None
+        ttl_ms = parse_duration_ms(ttl, "ttl", _TTL_S, _TTL_S_MAX)
+        if not tls.is_enabled():
+            return pb.CreateJoinTokenResponse()
+
+        async def create(
+            request: pb.CreateJoinTokenRequest, left_s: float
+        ) -> pb.CreateJoinTokenResponse:
+            if not self._signer().is_own and request.for_control_nodes:
+                raise WrongStateError(
+                    "this cluster has an authority of your own: start the new control node with "
+                    "--tls-cert, --tls-key and --tls-ca, and it needs no join token"
+                )
+            secret, expire_ms = tokens.create_token(), time.time_ns() // 1_000_000 + ttl_ms
+            token = JoinToken(tokens.digest(secret), request.for_control_nodes, expire_ms)
+            await commit(self._api, PutJoinToken(token), _COMMAND_BYTES)
+            return pb.CreateJoinTokenResponse(
+                secret=with_fingerprint(secret, tls.fingerprint()), expire_time=timestamp(expire_ms)
+            )
+
+        return await self._api.forwarder.call(request, context, create)
+
+    async def RevokeJoinTokens(
+        self, request: pb.RevokeJoinTokensRequest, context: Context
+    ) -> empty_pb2.Empty:
+        """Revoke the join tokens that operators have created."""
+
+        async def revoke(request: pb.RevokeJoinTokensRequest, left_s: float) -> empty_pb2.Empty:
+            rows = self._api.machine().joining.tokens.values()
+            digests = tuple(each.digest for each in rows if not each.member)
+            await commit(self._api, RemoveJoinTokens(digests), 40 * len(digests))
+            return empty_pb2.Empty()
+
+        return await self._api.forwarder.call(request, context, revoke)
+
+    async def JoinAgent(
+        self, request: pb.JoinAgentRequest, context: Context
+    ) -> pb.JoinAgentResponse:
+        """Give a name and a certificate to an agent that has a join token."""
+        digest = await self._check_token(request.token)
+        validate_name(request.name, "name")
+
+        async def join(request: pb.JoinAgentRequest, left_s: float) -> pb.JoinAgentResponse:
+            signer, admission = self._signer(), admission_of(request.request)
+            row = Admission(request.name, admission, digest, tls.fingerprint())
+            await commit(self._api, AdmitAgent(row), _COMMAND_BYTES)
+            return pb.JoinAgentResponse(
+                certificate=signer.sign(request.request, [request.name], admission),
+                authorities=signer.trusted,
+            )
+
+        return await self._api.forwarder.call(request, context, join)
+
+    async def _check_token(self, token: str) -> bytes:
+        """Return the digest of a valid join token for agents."""
+        if tokens.is_token(token):
+            await self._confirm()
+            digest, joining = tokens.digest(token), self._api.machine().joining
+            if joining.find(digest, time.time() * 1000, is_for_control=False):
+                return digest
+        raise UnauthenticatedError(
+            "the token has expired, was revoked, or is not for agents: get another one with "
+            "`prismctl invite agent`"
+        )
+
+    async def expect(self, raft_address: str) -> None:
+        """Let the control node at an address get the authority, and wait until it has it."""
+        if self._authority is None or not self._authority.is_own:
+            return
+        expire_ms = time.time_ns() // 1_000_000 + int(_EXPECT_S * 1000)
+        token = JoinToken(secrets.token_bytes(32), True, expire_ms, address=raft_address)
+        await commit(self._api, PutJoinToken(token), _COMMAND_BYTES)
+        try:
+            async with asyncio.timeout(_EXPECT_S):
+                await _wait_for_authority(raft_address)
+        except TimeoutError:
+            raise WrongStateError(
+                f"raft_address: the control node at {raft_address} has not asked for the "
+                "certificate authority: its --join must name a member that it can reach"
+            ) from None
+        finally:
+            await commit(self._api, RemoveJoinTokens((token.digest,)), _COMMAND_BYTES)
+
+    def _signer(self) -> NodeAuthority:
+        if self._authority is None:
+            raise WrongStateError(
+                "this cluster has an authority of your own, and cannot sign certificates: issue "
+                "one for the new machine yourself, or start the control nodes with --tls-ca-key"
+            )
+        return self._authority
+
+    async def SetMachineTokens(
+        self, request: pb.SetMachineTokensRequest, context: Context
+    ) -> empty_pb2.Empty:
+        """Store the tokens that a control node has made for its own machine."""
+        validate_name(request.member, "member")
+
+        async def store(request: pb.SetMachineTokensRequest, left_s: float) -> empty_pb2.Empty:
+            await self._put_operator(MACHINE_PREFIX + request.member, request.operator_digest)
+            # All control nodes have the same one. No user can choose this name.
+            await self._put_operator("@given", request.given_digest)
+            if request.agent_digest:
+                token = JoinToken(request.agent_digest, member=request.member)
+                await commit(self._api, PutJoinToken(token), _COMMAND_BYTES)
+            return empty_pb2.Empty()
+
+        return await self._api.forwarder.call(request, context, store)
+
+    async def _put_operator(self, name: str, digest: bytes) -> None:
+        """Add an operator's token, or replace the secret of the one with this name."""
+        table = self._api.machine().tokens
+        if digest and digest not in table.by_digest:
+            known = (row.id for row in table.rows.values() if row.name == name)
+            row = TokenRow(next(known, generate_id("tk")), name, OPERATOR, "", digest)
+            await commit(self._api, PutToken(row), _COMMAND_BYTES)
+
+
+async def _wait_for_authority(address: str) -> None:
+    """Return when the control node at an address has this cluster's authority."""
+    try:
+        while fingerprint_of((await ask_server(address)).authority) != tls.fingerprint():  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+    except (OSError, UntrustedError) as error:
+        raise WrongStateError(
+            f"raft_address: no control node answers at {address} ({error}); start it first: "
+            "prismd --join=… --name=…"
+        ) from None

@@ -1,0 +1,268 @@
+"""How a new control node gets the authority of its cluster (docs/adr/0122).
+
+Each new control node begins with an authority of its own. It asks the addresses in --join for
+theirs, and proves in one of three ways that it may have it:
+
+- With a join token. Its fingerprint also tells which server to believe.
+- With the secret in --join-secret. The server proves that it has the secret too.
+- By its address. The server connects to the addresses that it expects, and looks for the caller's
+  certificate there. While it has no cluster, it expects those in its own --join. After that it
+  expects only those of `prismctl peer add`.
+
+Among control nodes without a cluster, the authority with the smallest fingerprint wins.
+"""
+
+import asyncio
+import hmac
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import grpc.aio
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from prism.cluster.v1 import join_pb2 as pb
+from prism.cluster.v1 import join_pb2_grpc
+
+from prism_common.errors import (
+    PermissionDeniedError,
+    PrismError,
+    StartupError,
+    UnauthenticatedError,
+)
+from prism_common.rpc import tls, trust
+from prism_common.rpc.channels import open_without_certificate
+from prism_common.rpc.status import from_rpc_error
+from prism_common.tokens import split_token
+from prism_control.api.forward import Context
+from prism_control.node.own_authority import OwnAuthority
+from prism_control.node.settings import NodeSettings
+from prism_control.state.machine import Machine
+from prism_daemon import certificates, tokens
+
+logger = logging.getLogger(__name__)
+
+_RETRY_S: Final = 0.3
+_CONNECT_TIMEOUT_S: Final = 2.0
+#: The server may have to connect to others, or to wait for a leader.
+_CALL_TIMEOUT_S: Final = 5.0
+#: Strangers can make a server look at the expected addresses, but only once in this time.
+_LOOK_AGAIN_S: Final = 0.2
+_SIGNATURE: Final = ec.ECDSA(hashes.SHA256())
+
+
+class FirstContact(join_pb2_grpc.AuthorityServiceServicer):
+    """Gets the authority from other control nodes, and gives it to those that may have it.
+
+    Args:
+        own: The authority of this control node.
+        settings: Has the addresses of the others, and the proofs.
+        has_cluster: Returns whether this control node belongs to a cluster.
+        machine: Returns the replicated state.
+        confirm: Returns when the state has all writes that were acknowledged before.
+
+    Attributes:
+        problem: Why this control node does not get the authority of the others; empty: it has it,
+            or they do not answer.
+    """
+
+    def __init__(
+        self,
+        own: OwnAuthority,
+        settings: NodeSettings,
+        has_cluster: Callable[[], bool],
+        machine: Callable[[], Machine],
+        confirm: Callable[[], Awaitable[object]],
+    ) -> None:
+        self._own = own
+        self._settings = settings
+        self._has_cluster = has_cluster
+        self._machine = machine
+        self._confirm = confirm
+        self.problem = ""
+        self._looking = asyncio.Lock()
+        #: The certificates at the expected addresses, and the monotonic time of that look.
+        self._shown: list[bytes] = []
+        self._shown_s = float("-inf")
+
+    @property
+    def _is_final(self) -> bool:
+        return self._has_cluster() or self._own.is_final
+
+    @property
+    def _is_founder(self) -> bool:
+        """Whether this control node may still agree on an authority with others like itself."""
+        settings = self._settings
+        return bool(settings.bootstrap_expect) and not settings.join_token and not self._is_final
+
+    # ── Asking ───────────────────────────────────────────────────────────────────────────────
+
+    async def run(self, own_address: str) -> None:
+        """Ask the others, until this control node has the authority of a cluster.
+
+        Args:
+            own_address: Its Raft address, for the advice to operators.
+
+        Raises:
+            StartupError: The cluster refuses the join token.
+        """
+        while not self._is_final:
+            found = await asyncio.gather(*map(self._ask, self._settings.join))
+            problem = next(filter(None, found), "").replace("{address}", own_address)
+            if problem and problem != self.problem and not self._is_final:
+                logger.warning("no certificate of the cluster yet: %s", problem)
+            self.problem = problem
+            await asyncio.sleep(_RETRY_S)
+        self.problem = ""
+
+    async def _ask(self, address: str) -> str:
+        """Adopt the authority of a control node, if it should win. Return what prevents that."""
+        try:
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+                authority = (await trust.ask_server(address)).authority
+        except OSError:
+            return ""
+        except trust.UntrustedError as error:
+            return f"{error.message}: use --insecure on all control nodes, or on none"
+        theirs, mine = trust.fingerprint_of(authority), tls.fingerprint()
+        if theirs == mine:
+            return ""
+        if split_token(self._settings.join_token)[1] not in ("", theirs):
+            return f"{address} does not belong to the cluster of --join-token"
+        try:
+            async with open_without_certificate(address, trust.Authorities(authority)) as channel:
+                answer = await join_pb2_grpc.AuthorityServiceStub(channel).GetAuthority(
+                    self._request(theirs, mine), timeout=_CALL_TIMEOUT_S
+                )
+        except grpc.aio.AioRpcError as error:
+            return self._explain(address, from_rpc_error(error))
+        if self._settings.join_secret and not hmac.compare_digest(
+            answer.secret_mac, self._mac("answer", theirs, mine)
+        ):
+            return f"{address} does not have the same --join-secret"
+        # Another answer may have come meanwhile.
+        is_better = answer.is_final or (self._is_founder and theirs < tls.fingerprint())
+        if answer.authority and is_better and not self._is_final:
+            try:
+                self._own.adopt(answer.authority, is_final=answer.is_final)
+            except (OSError, ValueError, TypeError) as error:
+                return f"the authority of {address} cannot be used: {error}"
+            logger.info("took the certificate authority %s from %s", theirs, address)
+        return ""
+
+    def _request(self, theirs: str, mine: str) -> pb.GetAuthorityRequest:
+        request = pb.GetAuthorityRequest(fingerprint=mine)
+        if self._settings.join_token:
+            request.token = self._settings.join_token
+        elif self._settings.join_secret:
+            request.secret_mac = self._mac("request", theirs, mine)
+        elif own := tls.current_certificate():
+            key = certificates.read_pair(own.key, own.certificate).key
+            request.signature = key.sign(_message("request", theirs, mine), _SIGNATURE)
+        return request
+
+    def _explain(self, address: str, error: PrismError) -> str:
+        if error.reason == UnauthenticatedError.reason and self._settings.join_token:
+            raise StartupError(f"--join-token: {error.message}")
+        if error.reason == "UNIMPLEMENTED":
+            return f"{address} has its certificate from --tls-cert, so this one needs that flag too"
+        return "" if error.reason == "UNAVAILABLE" else f"{address}: {error.message}"
+
+    def _mac(self, kind: str, server: str, caller: str) -> bytes:
+        secret = self._settings.join_secret.encode()
+        return hmac.digest(secret, _message(kind, server, caller), "sha256")
+
+    # ── Answering ────────────────────────────────────────────────────────────────────────────
+
+    async def GetAuthority(  # noqa: N802
+        self, request: pb.GetAuthorityRequest, context: Context
+    ) -> pb.GetAuthorityResponse:
+        """Return the authority to a control node that may have it."""
+        mine, theirs = tls.fingerprint(), request.fingerprint
+        answer, was_founder = pb.GetAuthorityResponse(), self._is_founder
+        if not was_founder and not self._has_cluster():
+            return answer  # it waits to join, so it has nothing to give
+        match request.WhichOneof("proof"):
+            case "token":
+                await self._check_token(request.token)
+            case "secret_mac":
+                expected = self._mac("request", mine, theirs)
+                if not (
+                    self._settings.join_secret and hmac.compare_digest(request.secret_mac, expected)
+                ):
+                    raise UnauthenticatedError("it does not have the same --join-secret")
+                answer.secret_mac = self._mac("answer", mine, theirs)
+            case _:
+                await self._check_address(request.signature, _message("request", mine, theirs))
+        # The proof holds only for the authority and the rules with which the call has begun.
+        if (tls.fingerprint(), self._is_founder) != (mine, was_founder):
+            return answer
+        answer.is_final = self._has_cluster()
+        if answer.is_final or mine < theirs:
+            answer.authority = self._own.export()
+            logger.info("gave the certificate authority to %s", context.peer())
+        return answer
+
+    async def _check_token(self, token: str) -> None:
+        if self._has_cluster() and tokens.is_token(token):
+            await self._confirm()
+            joining, now_ms = self._machine().joining, time.time() * 1000
+            if joining.find(tokens.digest(token), now_ms, is_for_control=True):
+                return
+        raise UnauthenticatedError(
+            "the token has expired, was revoked, or is not for control nodes: get another one with "
+            "`prismctl invite control-node`"
+        )
+
+    async def _check_address(self, signature: bytes, message: bytes) -> None:
+        async with self._looking:
+            if time.monotonic() - self._shown_s > _LOOK_AGAIN_S:
+                self._shown = await asyncio.gather(*map(_certificate_at, self._expected()))
+                self._shown_s = time.monotonic()
+        if any(_has_signed(each, signature, message) for each in self._shown):
+            return
+        if self._has_cluster():
+            raise PermissionDeniedError(
+                "its cluster does not expect this control node: on the machine of a member, run "
+                "`prismctl peer add {address}`; or add the flag --join-token that `prismctl invite "
+                "control-node` prints"
+            )
+        if self._settings.join_secret:
+            raise PermissionDeniedError("it has --join-secret, so this one needs the same")
+        raise PermissionDeniedError(
+            "it does not reach this control node at an address in its --join"
+        )
+
+    def _expected(self) -> list[str]:
+        """Return the Raft addresses of the control nodes that need no other proof."""
+        if not self._has_cluster():
+            return [] if self._settings.join_secret else list(self._settings.join)
+        now_ms, rows = time.time() * 1000, self._machine().joining.tokens.values()
+        return [each.address for each in rows if each.address and not each.is_expired(now_ms)]
+
+
+def _message(kind: str, server: str, caller: str) -> bytes:
+    """Return what a proof signs. It names the server's authority, so no other server accepts it."""
+    return f"prism authority {kind} {server} {caller}".encode()
+
+
+async def _certificate_at(address: str) -> bytes:
+    try:
+        async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+            return (await trust.ask_server(address)).certificate
+    except (OSError, PrismError):
+        return b""
+
+
+def _has_signed(certificate: bytes, signature: bytes, message: bytes) -> bool:
+    try:
+        key = x509.load_der_x509_certificate(certificate).public_key()
+        if not isinstance(key, ec.EllipticCurvePublicKey):
+            return False
+        key.verify(signature, message, _SIGNATURE)
+    except (ValueError, InvalidSignature):
+        return False
+    return True

@@ -1,0 +1,136 @@
+"""The agent that a control node starts beside itself, as a process of its own.
+
+It ends when the control node is stopped. If the control node crashes, the agent goes on with the
+other control nodes, and the next `prismd` takes it over.
+"""
+
+import asyncio
+import logging
+import os
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from typing import Final
+
+import psutil
+
+from prism_common.addresses import Address, parse_address
+from prism_control.node.machine_tokens import AGENT_TOKEN_FILE
+from prism_control.node.settings import API_PORT, NodeSettings
+from prism_control.raft.types import Member
+from prism_daemon.settings import ENV_PREFIX
+
+logger = logging.getLogger(__name__)
+
+#: With -P, Python does not import modules from the working directory.
+_PROGRAM: Final = (sys.executable, "-P", "-m", "prism_agent.main")
+_LOOK_S: Final = 0.5
+#: An agent that cannot work on this machine is started less and less often.
+_PAUSE_MIN_S, _PAUSE_MAX_S = 1.0, 300.0
+#: With --on-exit=delete, an agent needs up to 30 s.
+_STOP_S: Final = 40.0
+
+
+class LocalAgent:
+    """Keeps one agent running, with the name of the control node.
+
+    Args:
+        settings: The flags of the control node.
+        me: The control node.
+    """
+
+    def __init__(self, settings: NodeSettings, me: Member) -> None:
+        self._data_dir = settings.data_dir.absolute() / "agent"
+        self._pid_file = settings.data_dir / "agent.pid"
+        self._command = (*_PROGRAM, f"--data-dir={self._data_dir}", *_flags(settings, me))
+        #: None if an earlier process has started the agent.
+        self._child: subprocess.Popen[bytes] | None = None
+
+    async def run(self, has_token: asyncio.Event) -> None:
+        """Start the agent, and again whenever it ends, until cancelled.
+
+        Args:
+            has_token: Set when its join token is there. An agent that has run before does not wait
+                for this, because its sandboxes need it also while there is no leader.
+        """
+        if not self._data_dir.exists():
+            await has_token.wait()
+        pause_s = _PAUSE_MIN_S
+        while True:
+            started_s = time.monotonic()
+            try:
+                if self._find() is None:
+                    self._start()
+            except OSError as error:
+                logger.error("cannot start an agent: %s", error)
+            while self._find() is not None:  # noqa: ASYNC110 - it may be no child
+                await asyncio.sleep(_LOOK_S)
+            if time.monotonic() - started_s > _PAUSE_MAX_S:
+                pause_s = _PAUSE_MIN_S
+            logger.warning(
+                "the agent of this machine has ended, and starts again in %.0f s; if this machine "
+                "is not to run sandboxes, use --agent=false",
+                pause_s,
+            )
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+
+    async def stop(self) -> None:
+        """End the agent. Its sandboxes keep running, unless it has --on-exit=delete."""
+        process = self._find()
+        if process is None:
+            return
+        end_s = time.monotonic() + _STOP_S
+        with suppress(psutil.Error):
+            process.terminate()
+            while self._find() is not None:
+                if time.monotonic() > end_s:
+                    process.kill()
+                    break
+                await asyncio.sleep(0.02)
+        logger.info(
+            "the agent has ended; to remove sandboxes that still run: prism-agent --purge "
+            "--data-dir=%s",
+            self._data_dir,
+        )
+
+    def _start(self) -> None:
+        # The two programs have flags of the same names, and so the same variables.
+        environment = {k: v for k, v in os.environ.items() if not k.startswith(f"{ENV_PREFIX}_")}
+        # In a session of its own, Ctrl-C does not reach it before the control node.
+        self._child = child = subprocess.Popen(  # noqa: S603
+            self._command, stdin=subprocess.DEVNULL, env=environment, start_new_session=True
+        )
+        with suppress(OSError):  # sandboxes must not inherit the priority of a control node
+            os.setpriority(os.PRIO_PROCESS, child.pid, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
+        self._pid_file.write_text(str(child.pid), encoding="ascii")
+
+    def _find(self) -> psutil.Process | None:
+        """Return the agent; None if it does not run."""
+        with suppress(OSError, ValueError, psutil.Error):
+            if self._child is not None:
+                return psutil.Process(self._child.pid) if self._child.poll() is None else None
+            process = psutil.Process(int(self._pid_file.read_text(encoding="ascii")))
+            is_own = process.uids().real == os.getuid()
+            if is_own and f"--data-dir={self._data_dir}" in process.cmdline():
+                return process
+        return None
+
+
+def _flags(settings: NodeSettings, me: Member) -> list[str]:
+    """Return the flags with which an agent is reachable wherever its control node is."""
+    api, listen = parse_address(me.api_address, "--api"), settings.api
+    # Several control nodes on one machine have other ports than the usual ones.
+    port, metrics_port = (7117, 9421) if api.port == API_PORT else (0, 0)
+    control = Address("127.0.0.1", api.port) if listen.host == "0.0.0.0" else api  # noqa: S104
+    return [
+        f"--name={me.name}",
+        f"--control={control}",
+        f"--listen={Address(listen.host, port)}",
+        f"--advertise={Address(api.host, port)}",
+        f"--metrics={Address(settings.metrics.host, metrics_port)}",
+        f"--join-token-file={settings.data_dir.absolute() / AGENT_TOKEN_FILE}",
+        f"--insecure={settings.insecure}",
+        *(settings.agent_flags or ()),
+    ]

@@ -1,0 +1,116 @@
+"""The certificate authority that the control nodes make for themselves (docs/adr/0122).
+
+Each control node has its key in the data directory, and signs its own certificate with it.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+
+from prism_common.errors import StartupError
+from prism_common.rpc import tls
+from prism_common.rpc.tls import CertificateFiles, PeerRole
+from prism_daemon import certificates
+from prism_daemon.certificates import CLIENT, RENEW_S, SERVER, USUAL_VALIDITY
+from prism_daemon.files import write_atomically
+
+logger = logging.getLogger(__name__)
+
+#: All tokens contain the fingerprint of the authority, so it must outlive the cluster.
+_AUTHORITY_DAYS: Final = 30 * 365
+#: Begins the file of an authority that a running cluster has given to this control node.
+_FINAL: Final = b"# of a cluster\n"
+_CHECK_S: Final = 3600.0
+
+
+class OwnAuthority:
+    """The files in the directory `tls`. Creates an authority if there is none, and enables TLS.
+
+    Args:
+        data_dir: The data directory.
+        hosts: Names and addresses of this machine. Only other gRPC clients than Prism's need them.
+
+    Attributes:
+        file: Has the key and the certificate of the authority. The other files follow from it.
+
+    Raises:
+        StartupError: The files cannot be read or written.
+    """
+
+    def __init__(self, data_dir: Path, hosts: Iterable[str]) -> None:
+        directory = data_dir / "tls"
+        self.file = directory / "authority.pem"
+        self._files = CertificateFiles(
+            *(str(directory / name) for name in ("control.pem", "control-key.pem", "ca.pem"))
+        )
+        self._names: list[x509.GeneralName] = [x509.DNSName(PeerRole.CONTROL.certified_name)]
+        for host in dict.fromkeys((*hosts, "localhost", "127.0.0.1")):
+            with suppress(ValueError):
+                self._names.append(certificates.host_name(host))
+        try:
+            directory.mkdir(mode=0o700, exist_ok=True)
+            if not self.file.exists():
+                new = certificates.create_cluster_authority(_AUTHORITY_DAYS)
+                write_atomically(self.file, new.key_pem() + new.certificate_pem(), durable=True)
+            self._issue()
+        except (OSError, ValueError, TypeError) as error:
+            raise StartupError(f"--data-dir: {self.file}: {error}") from None
+        self._identity = tls.set_identity(PeerRole.CONTROL, self._files)
+
+    @property
+    def is_final(self) -> bool:
+        """Whether a running cluster has given this authority to this control node."""
+        return self.file.read_bytes().startswith(_FINAL)
+
+    def export(self) -> bytes:
+        """Return the key and the certificate, for another control node."""
+        return self.file.read_bytes().removeprefix(_FINAL)
+
+    def adopt(self, exported: bytes, *, is_final: bool) -> None:
+        """Replace the authority by that of another control node.
+
+        Raises:
+            ValueError: The text is not a key with its certificate.
+            OSError: A file cannot be written.
+        """
+        pair = certificates.read_authority(exported, exported)
+        content = pair.key_pem() + pair.certificate_pem()
+        write_atomically(self.file, _FINAL + content if is_final else content, durable=True)
+        self._issue()
+        self._identity.reload()
+
+    async def keep_renewed(self) -> None:
+        """Replace the certificate of this control node before it expires, until cancelled."""
+        while True:
+            await asyncio.sleep(_CHECK_S)
+            self.renew_if_due()
+
+    def renew_if_due(self) -> None:
+        """Replace the certificate of this control node if it expires soon."""
+        if self._identity.current().expire_time_s - time.time() > RENEW_S:
+            return
+        try:
+            self._issue()
+        except (OSError, ValueError) as error:
+            logger.warning("the certificate expires soon, and cannot be renewed: %s", error)
+        else:
+            self._identity.reload()
+
+    def _issue(self) -> None:
+        content = self.file.read_bytes()
+        authority = certificates.read_authority(content, content)
+        own = certificates.issue(
+            authority, "control", self._names, USUAL_VALIDITY, (SERVER, CLIENT)
+        )
+        for path, text in (
+            (self._files.authorities, authority.certificate_pem()),
+            (self._files.key, own.key_pem()),
+            (self._files.certificate, own.certificate_pem()),
+        ):
+            write_atomically(Path(path), text, durable=False)  # each start writes them again

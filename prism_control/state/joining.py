@@ -1,0 +1,170 @@
+"""Which machines may enter the cluster: join tokens, and the agents that have used them.
+
+See `state.commands` before you change a command, and `state.model` before you change a row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from prism_control.state.results import Applied, RefusalKind, Refused
+
+#: The admission in the certificates of the machines of node groups. It holds as long as the group
+#: has the machine, so these machines need no rows.
+GROUP_ADMISSION: Final = "group"
+#: Join tokens that are valid at the same time.
+JOIN_TOKENS_MAX: Final = 1000
+
+
+class JoinToken(Struct, frozen=True, array_like=True, gc=False):
+    """The permission to join.
+
+    Attributes:
+        digest: SHA-256 of the secret.
+        is_for_control: It admits control nodes instead of agents.
+        expire_ms: When it expires; 0: never.
+        member: Name of the control node that has made it for its own machine. Then it admits only
+            one agent.
+        address: It has no secret, and admits the control node at this Raft address.
+        used_by: With `member`: the admission of the agent that has used it.
+    """
+
+    digest: bytes
+    is_for_control: bool = False
+    expire_ms: int = 0
+    member: str = ""
+    address: str = ""
+    used_by: str = ""
+
+    def is_expired(self, now_ms: float) -> bool:
+        """Return whether its time is over."""
+        return 0 < self.expire_ms <= now_ms
+
+
+class Admission(Struct, frozen=True, array_like=True, gc=False):
+    """Which certificates are valid for the name of a node.
+
+    Attributes:
+        name: Name of the node.
+        id: The certificates must contain it. Empty: the node was removed, and none is valid.
+        token: Digest of the token with which the agent has joined.
+        authority: Fingerprint of the authority that has signed its certificate.
+    """
+
+    name: str
+    id: str = ""
+    token: bytes = b""
+    authority: str = ""
+
+
+class PutJoinToken(Struct, frozen=True, array_like=True, gc=False, tag=70):
+    """Adds a join token, and removes the one of the same member. Result: Applied, or Refused."""
+
+    token: JoinToken
+
+
+class RemoveJoinTokens(Struct, frozen=True, array_like=True, gc=False, tag=71):
+    """Removes join tokens by their digests. Result: Applied."""
+
+    digests: tuple[bytes, ...]
+
+
+class AdmitAgent(Struct, frozen=True, array_like=True, gc=False, tag=72):
+    """Gives the name of a node to an agent with a join token. Result: Applied, or Refused."""
+
+    admission: Admission
+
+
+class JoinTable:
+    """The join tokens by digest, and the admissions by name. Only commands may change them."""
+
+    def __init__(self) -> None:
+        self.tokens: dict[bytes, JoinToken] = {}
+        self.admissions: dict[str, Admission] = {}
+
+    def find(self, digest: bytes, now_ms: float, *, is_for_control: bool) -> JoinToken | None:
+        """Return a valid token for a kind of machine."""
+        token = self.tokens.get(digest)
+        if token is None or token.is_expired(now_ms) or token.is_for_control != is_for_control:
+            return None
+        return token
+
+    def admits(self, name: str, admission: str, instances: Container[str]) -> bool:
+        """Return whether a certificate for the name of a node is still valid.
+
+        Args:
+            name: The name.
+            admission: The one in the certificate; empty if an operator has issued the certificate.
+            instances: Names of the machines of node groups.
+        """
+        known = self.admissions.get(name)
+        if known is not None:
+            return bool(known.id) and known.id == admission
+        return not admission or (admission == GROUP_ADMISSION and name in instances)
+
+    def put(self, command: PutJoinToken, now_ms: int) -> Applied | Refused:
+        """Add a token, and remove those that have expired or that it replaces."""
+        new = command.token
+        if new.digest in self.tokens:
+            return Applied()
+        for old in list(self.tokens.values()):
+            if old.is_expired(now_ms) or (new.member and old.member == new.member):
+                del self.tokens[old.digest]
+        if len(self.tokens) >= JOIN_TOKENS_MAX and not new.member:
+            text = f"there are {JOIN_TOKENS_MAX} join tokens: run `prismctl invite revoke`"
+            return Refused(RefusalKind.WRONG_STATE, text)
+        self.tokens[new.digest] = new
+        return Applied()
+
+    def remove(self, command: RemoveJoinTokens) -> Applied:
+        """Remove tokens."""
+        for digest in command.digests:
+            self.tokens.pop(digest, None)
+        return Applied()
+
+    def admit(self, command: AdmitAgent, now_ms: int, *, is_taken: bool) -> Applied | Refused:
+        """Give a name to an agent.
+
+        Args:
+            command: The command.
+            now_ms: The time of the cluster.
+            is_taken: The cluster has a node or a machine of this name.
+        """
+        new = command.admission
+        token = self.find(new.token, now_ms, is_for_control=False)
+        if token is None or token.used_by not in ("", new.id):
+            text = "the join token is not valid any more: get another one with `prismctl invite`"
+            return Refused(RefusalKind.WRONG_STATE, text, "token")
+        known = self.admissions.get(new.name)
+        # The certificate of an earlier authority is worthless, so its node may get another one.
+        is_free = known is not None and (known.id == new.id or known.authority != new.authority)
+        if is_taken and not is_free:
+            return Refused(
+                RefusalKind.ALREADY_EXISTS,
+                f"the cluster has a node {new.name} already: use another --name, or remove it "
+                f"first with `prismctl node rm {new.name}`",
+                "name",
+            )
+        if token.member:
+            self.tokens[token.digest] = replace(token, used_by=new.id)
+        self.admissions[new.name] = new
+        return Applied()
+
+    def lock_out(self, name: str) -> None:
+        """Refuse all certificates for a name, and the token with which its agent has joined."""
+        known = self.admissions.get(name)
+        if known is not None:
+            self.tokens.pop(known.token, None)
+        self.admissions[name] = Admission(name)
+
+
+def locked_out_message(name: str) -> str:
+    """Return what an agent is told whose certificate is not valid any more."""
+    return (
+        f"the node {name} was removed from this cluster, so its certificate is not valid any more: "
+        "to add the machine again, get a command with `prismctl invite agent`"
+    )

@@ -1,0 +1,44 @@
+"""Calls all that a machine serves, without a token. Prints which calls were not refused."""
+
+import asyncio
+import json
+import socket
+import sys
+
+import grpc
+
+from prism_common.rpc import tls, trust
+from prism_common.rpc.tls import PeerRole
+from tests.integration.control.tokens import call, methods
+
+_PORTS = {8008: PeerRole.CONTROL, 4200: PeerRole.CONTROL, 7117: PeerRole.AGENT}
+_REFUSED = ("UNAUTHENTICATED", "PERMISSION_DENIED")
+#: They serve people who have no token yet, if the cluster has an identity provider.
+_LOGIN = ("/StartLogin", "/FinishLogin")
+#: What control nodes send. A stranger can send it too.
+_FORWARDED = (("prism-origin", "ipv4:127.0.0.1:1"), ("prism-forwarded", "1"))
+
+
+def allowed_calls(address: str, role: PeerRole) -> list[str]:
+    authority = asyncio.run(trust.ask_server(address)).authority
+    options = (tls.target_name_option(role), ("grpc.enable_http_proxy", 0))
+    with grpc.secure_channel(address, grpc.ssl_channel_credentials(authority), options) as channel:
+        found = list(methods(channel))
+        assert found, "reflection works on every port"
+        errors = {each.path: call(channel, each, _FORWARDED) for each in found}
+    return [
+        path
+        for path, error in errors.items()
+        if error is None or not (error.reason in _REFUSED or path.endswith(_LOGIN))
+    ]
+
+
+def is_open(host: str, port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((host, port)) == 0
+
+
+if __name__ == "__main__":
+    _host = sys.argv[1]
+    _result = {port: allowed_calls(f"{_host}:{port}", role) for port, role in _PORTS.items()}
+    print(json.dumps({**_result, "metrics": is_open(_host, 9420) or is_open(_host, 9421)}))
