@@ -17,7 +17,7 @@ from prism.node.v1 import node_pb2
 
 from prism_agent.linux.cgroup_mounts import read_mounts
 from prism_agent.linux.cgroups import Cgroups
-from prism_common.limits import GIB, MIB
+from prism_common.limits import AMOUNT_MAX, GIB, MIB
 
 logger = logging.getLogger(__name__)
 
@@ -53,10 +53,12 @@ class CapacityFlags:
 def capacity(flags: CapacityFlags, data_dir: Path) -> node_pb2.ResourceAmounts:
     """Return the resources that the node offers to sandboxes."""
     memory_bytes = sandbox_memory_bytes(usable_memory_bytes())
+    # Some network file systems say that they have exbibytes.
+    disk_bytes = min(psutil.disk_usage(str(data_dir)).free * DISK_OVERCOMMIT, AMOUNT_MAX)
     return node_pb2.ResourceAmounts(
         cpu_millicores=flags.cpu_millicores or cores() * 1000,
         memory_bytes=flags.memory_bytes or memory_bytes,
-        disk_bytes=flags.disk_bytes or psutil.disk_usage(str(data_dir)).free * DISK_OVERCOMMIT,
+        disk_bytes=flags.disk_bytes or disk_bytes,
         slots=flags.slots or max(1, min(memory_bytes // _IDLE_BYTES, _SLOTS_DEFAULT_MAX)),
     )
 

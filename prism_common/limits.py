@@ -38,6 +38,9 @@ PATH_LENGTH_MAX: Final = 4096
 #: row of the node contains them.
 NODE_IMAGES_MAX: Final = 256
 NODE_IMAGES_BYTES_MAX: Final = 32 * KIB
+#: Any size or count that an agent or a region reports. It is far above the resources of any
+#: cluster, and the sum over all regions fits into 64 bits.
+AMOUNT_MAX: Final = 1 << 55
 
 PAGE_SIZE_DEFAULT: Final = 50
 PAGE_SIZE_MAX: Final = 1000

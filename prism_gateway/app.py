@@ -76,6 +76,7 @@ class GatewayApp:
         self._mcp = McpService(cluster, e2b.domain)
         self._cluster = cluster
         self._domain = domain
+        self._keys = e2b.keys
         self._console = ConsolePages(domain)
         guard = Guard(e2b.access, e2b.keys)
         self._envd = Envd(cluster, e2b, guard)
@@ -94,7 +95,7 @@ class GatewayApp:
     async def run(self) -> AsyncIterator[None]:
         """Do the work that is not part of a request, until the end of the block."""
         async with asyncio.TaskGroup() as tasks:
-            workers = (self._mcp, self._builds, Pauser(self._cluster), self._ports)
+            workers = (self._mcp, self._builds, Pauser(self._cluster), self._ports, self._keys)
             work = [tasks.create_task(each.run()) for each in workers]
             yield
             for task in work:
@@ -134,7 +135,8 @@ class GatewayApp:
             if name == "e2b" and not self._cluster.needs_tokens:
                 check_host(Headers(scope["headers"]), self._domain)
             with self.metrics.open_requests.labels(name).track_inprogress():
-                await service(scope, receive, watched_send)
+                async with self._keys.request():
+                    await service(scope, receive, watched_send)
         except DisconnectedError:
             pass
         except PrismError as error:

@@ -95,7 +95,8 @@ async def serve(settings: GatewaySettings) -> int:
     domain = settings.domain if settings.domain != "localhost" else f"localhost:{port}"
     scheme = "http" if settings.domain == "localhost" else "https"
     cluster = Cluster(replace(settings.cluster, gateway=f"{scheme}://{domain}"))
-    access, keys = Access(settings.secret), Keys(cluster)
+    keys = Keys(cluster)
+    access = Access(settings.secret, keys)
     e2b = Settings(access, keys, settings.e2b_image, domain, settings.e2b_internet)
     app = GatewayApp(
         cluster, settings.domain, e2b, settings.port_idle_timeout_s, settings.e2b_builds

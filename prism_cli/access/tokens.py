@@ -76,7 +76,8 @@ def create(
 def ls(settings: Settings) -> None:
     """List the tokens with their roles and their last use, without the secrets.
 
-    An operator sees those of all projects, or with `--project` those of one.
+    An operator sees those of all projects, or with `--project` those of one. Tokens of other
+    regions are listed too, because they work here.
     """
     config = settings.client_config()
     with Client(config) as client:
@@ -84,6 +85,9 @@ def ls(settings: Settings) -> None:
         tokens = [token for token in found.tokens if _is_in_project(config.project, token)]
         if not tokens:
             check_project(client)
+    region = Column(
+        "REGION", lambda token: token.region + (" (suspended)" if token.suspended else "")
+    )
     write_list(
         settings.format,
         tokens,
@@ -94,6 +98,7 @@ def ls(settings: Settings) -> None:
                 lambda token: enum_name(access_pb2.Role.DESCRIPTOR, token.role).lower(),
             ),
             Column("PROJECT", lambda token: token.project or "-"),
+            *([region] if any(token.region for token in tokens) else []),
             Column("AGE", lambda token: format_age(token.create_time), is_minor=True),
             Column("LAST USE", lambda token: format_age(token.last_use_time)),
             Column("EXPIRES", lambda token: format_time(token.expire_time)),
@@ -116,7 +121,11 @@ def rotate(settings: Settings, token: _Token, ttl: _Ttl = None) -> None:
 
 @command("rm", examples=["prismctl token rm ci"])
 def rm(settings: Settings, token: _Token) -> None:
-    """Revoke a token. All control nodes refuse it within a second."""
+    """Revoke a token. All control nodes refuse it within a second, and end its calls.
+
+    It can be a token of another region. If that region is away, it removes the token when it is
+    back.
+    """
     request = access_pb2.RevokeTokenRequest(token=token)
     call(settings, lambda stubs: stubs.access.RevokeToken, request)
     write_removed(settings.format, [token])

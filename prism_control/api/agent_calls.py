@@ -3,7 +3,7 @@
 import asyncio
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import grpc.aio
 from google.protobuf import descriptor_pool
@@ -15,6 +15,7 @@ from prism_common.errors import InvalidArgumentError, NodeUnreachableError, Pris
 from prism_common.rpc.call_end import CallEnd
 from prism_common.rpc.status import RemoteError, failure_from_metadata, from_rpc_error, to_status
 from prism_control.api import validation
+from prism_control.api.agent_answers import check_answer
 from prism_control.api.forward import Context, time_left_s
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState
@@ -44,11 +45,14 @@ async def call_agent(call: Awaitable[Response], node_name: str) -> Response:
     Raises:
         RemoteError: The agent reported an error.
         NodeUnreachableError: The agent does not answer.
+        WrongAnswerError: The response is not valid.
     """
     try:
-        return await call
+        response: Any = await call
     except grpc.aio.AioRpcError as error:
         raise agent_error(error, node_name) from None
+    await check_answer(response, node_name)
+    return cast("Response", response)
 
 
 def open_call(

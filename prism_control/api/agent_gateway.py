@@ -1,18 +1,21 @@
 """AgentGateway: checks and authenticates agents, and hands their sessions to the dispatcher."""
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final, Protocol
 
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
+from prism.node.v1 import node_pb2
 
 from prism_common import limits
+from prism_common.addresses import parse_address
 from prism_common.errors import (
     InvalidArgumentError,
     NotServedError,
     PermissionDeniedError,
 )
-from prism_common.names import validate_id, validate_labels, validate_name
+from prism_common.names import validate_device_kind, validate_id, validate_labels, validate_name
 from prism_common.rpc import tls
 from prism_control.api.forward import Context, LeaderView, not_leader, wait_for_leader
 from prism_control.scaling.authority import NodeAuthority
@@ -21,7 +24,10 @@ from prism_control.state.model import CERTIFIED_LABEL
 from prism_daemon import caller
 
 _ID_LENGTH_MAX: Final = 64
-_ADDRESS_LENGTH_MAX: Final = 260
+#: Runtimes of a node, and kinds of its devices. The summary for other regions has their names.
+_KINDS_MAX: Final = 32
+#: gRPC would take the port of these hosts for the name of a socket on the control node's machine.
+_SOCKET_HOSTS: Final = frozenset({"unix", "unix-abstract"})
 #: Bytes of version, images, runtimes and devices together. Each response that lists nodes contains
 #: them.
 _NODE_BYTES_MAX: Final = 64 * 1024
@@ -164,8 +170,13 @@ async def _read_register(
 
 
 def _validate(register: agent_pb2.Register) -> None:
+    counts = len(register.runtimes), len(register.capacity.devices)
+    if max(counts) > _KINDS_MAX or len(register.images) > _NODE_BYTES_MAX:
+        text = f"has more than {_KINDS_MAX} runtimes or kinds of devices, or too many images"
+        raise _invalid("register", text)
     size = sum(map(len, (register.version, *register.images)))
-    size += sum(each.ByteSize() for each in (register.capacity, *register.runtimes))
+    size += sum(each.ByteSize() for each in (register.capacity, register.total))
+    size += sum(each.ByteSize() for each in register.runtimes)
     if size > _NODE_BYTES_MAX:
         raise InvalidArgumentError(
             "register: version, images, runtimes and devices must have at most "
@@ -175,12 +186,29 @@ def _validate(register: agent_pb2.Register) -> None:
     validate_id(register.node_id, "nd", "register.node_id")
     validate_name(register.name, "register.name")
     validate_labels(dict(register.labels), "register.labels")
-    for field, value, length_max in (
-        ("incarnation", register.incarnation, _ID_LENGTH_MAX),
-        ("address", register.address, _ADDRESS_LENGTH_MAX),
-    ):
-        if not value or len(value) > length_max:
-            raise InvalidArgumentError(
-                f"register.{field}: must have 1 to {length_max} characters, not {len(value)}",
-                field=f"register.{field}",
-            )
+    if parse_address(register.address, "register.address").host in _SOCKET_HOSTS:
+        raise _invalid("register.address", "gRPC cannot reach a host with this name")
+    if not register.incarnation:
+        raise _invalid("register.incarnation", "is missing")
+    for field in ("incarnation", "version", "shared_volumes"):
+        text = getattr(register, field)
+        if len(text) > _ID_LENGTH_MAX or not text.isprintable():
+            raise _invalid(f"register.{field}", f"use up to {_ID_LENGTH_MAX} printable characters")
+    for runtime in register.runtimes:
+        validate_name(runtime.name, "register.runtimes")
+    _validate_amounts(register.capacity, "register.capacity", limits.AMOUNT_MAX)
+    # This one is only shown.
+    _validate_amounts(register.total, "register.total", math.inf)
+
+
+def _validate_amounts(amounts: node_pb2.ResourceAmounts, field: str, maximum: float) -> None:
+    for kind in amounts.devices:
+        validate_device_kind(kind, f"{field}.devices")
+    usual = ("cpu_millicores", "memory_bytes", "disk_bytes", "slots")
+    for name, amount in (*((e, getattr(amounts, e)) for e in usual), *amounts.devices.items()):
+        if not 0 <= amount <= maximum:
+            raise _invalid(field, f"no machine has {amount} {name}")
+
+
+def _invalid(field: str, problem: str) -> InvalidArgumentError:
+    return InvalidArgumentError(f"{field}: {problem}", field=field)

@@ -7,7 +7,7 @@ from typing import Final
 
 import grpc.aio
 
-from prism_common.errors import NoLeaderError, NotFoundError, PrismError
+from prism_common.errors import NoLeaderError, NotFoundError, PrismError, UnauthenticatedError
 from prism_common.names import shorten
 from prism_common.rpc.channels import ChannelPool
 from prism_control.api.forward import Context, Forwarder, time_left_s
@@ -72,9 +72,14 @@ async def latest_machine(api: ApiContext, context: Context) -> Machine:
 
     Raises:
         NoLeaderError: No leader confirmed the read in time.
+        UnauthenticatedError: The token of the call was revoked meanwhile.
     """
     await wait_for_writes(api.read_barrier, time_left_s(context))
-    return api.machine()
+    machine, token_id = api.machine(), caller.identity.get().token_id
+    # It was checked with an older state. By now, the name of its project can belong to a new one.
+    if token_id and machine.tokens.find(token_id) is None:
+        raise UnauthenticatedError("the token was revoked")
+    return machine
 
 
 async def wait_for_writes(read_barrier: Callable[[], Awaitable[None]], left_s: float) -> None:

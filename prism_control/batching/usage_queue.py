@@ -5,19 +5,15 @@ from typing import Final
 
 from prism.agent.v1 import agent_pb2
 
-from prism_control.state.usage import NodeTotals, UsedAmounts
+from prism_control.state.usage import USED_MAX, NodeTotals, UsedAmounts
 
 #: How often the leader records the usage. Each time costs one log entry, if anything was used.
 USAGE_INTERVAL_S: Final = 60.0
 #: Totals in one command, which then has about 50 KB. The others follow with the next command.
 _TOTALS_MAX: Final = 1000
-#: Projects that one node reports at once.
-_PROJECTS_MAX: Final = 10_000
 _TEXT_LENGTH_MAX: Final = 64
 #: Totals that wait, about 40 MB. Further ones are ignored: a later total includes them.
 _WAITING_MAX: Final = 100_000
-#: Above any sum that a node can reach. Larger numbers are errors, and could overflow.
-_AMOUNT_MAX: Final = 1 << 60
 
 
 class UsageQueue:
@@ -30,9 +26,9 @@ class UsageQueue:
     def __init__(self) -> None:
         self._waiting: dict[tuple[str, str], NodeTotals] = {}
 
-    def put(self, usage: agent_pb2.NodeUsage) -> None:
+    def put(self, node_id: str, ledger_id: str, totals: Iterable[agent_pb2.UsageTotal]) -> None:
         """Add the totals that a node has reported. Invalid ones are ignored."""
-        for total in usage.totals[:_PROJECTS_MAX]:
+        for total in totals:
             used = UsedAmounts(
                 total.starts,
                 total.run_ms,
@@ -42,10 +38,10 @@ class UsageQueue:
                 total.cpu_limit_ms,
                 total.memory_limit_mib_seconds,
             )
-            key = usage.ledger_id, total.project
+            key = node_id, total.project
             has_room = key in self._waiting or len(self._waiting) < _WAITING_MAX
-            if has_room and max(map(len, key)) <= _TEXT_LENGTH_MAX and _is_valid(used):
-                self._waiting[key] = NodeTotals(*key, used)
+            if has_room and len(ledger_id) <= _TEXT_LENGTH_MAX and _is_valid(used):
+                self._waiting[key] = NodeTotals(*key, ledger_id, used)
 
     def take(self) -> tuple[NodeTotals, ...]:
         """Return the next totals to record; empty if there are none."""
@@ -55,8 +51,8 @@ class UsageQueue:
     def put_back(self, totals: Iterable[NodeTotals]) -> None:
         """Add totals again that were not recorded, unless there are newer ones."""
         for each in totals:
-            self._waiting.setdefault((each.ledger_id, each.project), each)
+            self._waiting.setdefault((each.node_id, each.project), each)
 
 
 def _is_valid(used: UsedAmounts) -> bool:
-    return all(0 <= getattr(used, name) < _AMOUNT_MAX for name in used.__struct_fields__)
+    return all(0 <= getattr(used, name) < USED_MAX for name in used.__struct_fields__)

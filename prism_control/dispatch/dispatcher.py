@@ -13,17 +13,30 @@ from typing import Final
 from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 
-from prism_common.errors import InvalidArgumentError, NotLeaderError, PrismError, WrongStateError
+from prism_common.errors import (
+    InvalidArgumentError,
+    NotLeaderError,
+    PrismError,
+    QueueFullError,
+    WrongStateError,
+)
 from prism_control.dispatch.messages import parse_images, parse_reports, welcome
 from prism_control.dispatch.session import (
     LeaderContext,
     LockedWriter,
+    NodePace,
     Session,
     TokenBucket,
     Write,
     pause,
 )
-from prism_control.encoding.rows import amounts_of, assignment_proto, node_labels, runtime_of
+from prism_control.encoding.rows import (
+    agent_text,
+    amounts_of,
+    assignment_proto,
+    node_labels,
+    runtime_of,
+)
 from prism_control.encoding.secret_cipher import SecretCipher, login_name
 from prism_control.metrics import LeaderMetrics
 from prism_control.scheduler.assignments import AgentDispatch, Assignment, Dispatch
@@ -35,6 +48,7 @@ from prism_control.state.events import (
     VolumeRemoved,
 )
 from prism_control.state.model import RegistryLogin
+from prism_control.state.project_handlers import PROJECTS_MAX
 from prism_control.state.results import Refused
 from prism_daemon import tracing
 
@@ -80,6 +94,7 @@ class Dispatcher:
         #: Node id → session.
         self._sessions: dict[str, Session] = {}
         self._unpaced = TokenBucket()
+        self._pace = NodePace()
 
     # ── Leadership ───────────────────────────────────────────────────────────────────────────
 
@@ -156,6 +171,7 @@ class Dispatcher:
             WrongStateError: The agent has seen a leader of a higher term, has opened another
                 session, or must register again because its node is LOST.
             AlreadyExistsError: Another live node has the same name.
+            QueueFullError: The node has sent too much.
             PrismError: A batch of reports was not committed.
         """
         context = self._context
@@ -172,6 +188,9 @@ class Dispatcher:
                 f"the agent has seen a leader of term {register.term}, and this leader's term is "
                 f"{context.term}"
             )
+        if wait_s := self._pace.wait_s(register.name):
+            raise QueueFullError(f"node {register.name} sends too much", retry_after_s=wait_s)
+        self._pace.count(register.name, "register", len(register.sandboxes), register.ByteSize())
         heartbeat_ms, lease_ms = context.liveness.intervals()
         await self._register(context, register, heartbeat_ms, lease_ms)
         session = self._open_session(context, register)
@@ -221,7 +240,7 @@ class Dispatcher:
         reported = {report.sandbox_id for report in register.sandboxes}
         agent = AgentDispatch(node_id, rows, reported, weight_of=context.machine.weight)
         logins = context.machine.logins_by_project()
-        session = Session(agent, register.incarnation, register.total, logins)
+        session = Session(agent, register.name, register.incarnation, register.total, logins)
         self._sessions[node_id] = session
         self._dispatch.open(session.agent)
         logger.info(
@@ -344,6 +363,7 @@ class Dispatcher:
     ) -> None:
         """Send assignments, after the secrets that they need and the agent does not know."""
         for one in assignments:
+            session.projects.add(one.project)
             for use in () if one.spec is None else one.spec.secrets:
                 if use.name not in session.secrets:
                     session.secrets.add(use.name)
@@ -406,7 +426,7 @@ class Dispatcher:
         slots: asyncio.Semaphore,
     ) -> None:
         async for request in requests:
-            match request.WhichOneof("request"):
+            match kind := request.WhichOneof("request"):
                 case "heartbeat":
                     await self._on_heartbeat(context, session, request.heartbeat, write)
                     if request.heartbeat.HasField("images"):
@@ -420,6 +440,10 @@ class Dispatcher:
                     raise InvalidArgumentError(
                         "after its registration an agent may send only heartbeats and reports"
                     )
+            items = len(request.reports.reports) + len(request.heartbeat.usage.totals)
+            self._pace.count(session.name, kind, items, request.ByteSize())
+            if wait_s := self._pace.wait_s(session.name):
+                await asyncio.sleep(wait_s)
 
     async def _on_heartbeat(
         self,
@@ -434,10 +458,18 @@ class Dispatcher:
                 WrongStateError("this node is LOST or has registered again: register again")
             )
             return
-        session.shortage = heartbeat.shortage[:_SHORTAGE_LENGTH_MAX]
-        context.record_load(node_id, heartbeat.load_per_core, session.shortage)
+        session.shortage = agent_text(heartbeat.shortage, _SHORTAGE_LENGTH_MAX)
+        # A negative load would attract all sandboxes. NaN is not >= 0 either.
+        load = heartbeat.load_per_core if heartbeat.load_per_core >= 0 else 1.0
+        context.record_load(node_id, load, session.shortage)
         if heartbeat.HasField("usage"):
-            context.record_usage(heartbeat.usage)
+            # Invented projects would fill the table of the usage.
+            totals = (
+                each
+                for each in heartbeat.usage.totals[:PROJECTS_MAX]
+                if each.project in session.projects or context.machine.has_project(each.project)
+            )
+            context.record_usage(node_id, heartbeat.usage.ledger_id, totals)
         ack = agent_pb2.HeartbeatAck(sequence=heartbeat.sequence, time_ms=context.now_ms())
         await write(agent_pb2.SessionResponse(heartbeat_ack=ack))
 

@@ -8,7 +8,7 @@ from prism.agent.v1 import agent_pb2
 
 from prism_common import limits
 from prism_control.dispatch.session import LeaderContext
-from prism_control.encoding.rows import duration
+from prism_control.encoding.rows import agent_text, duration
 from prism_control.state.commands import Report
 from prism_control.state.model import ObservedState
 
@@ -40,25 +40,25 @@ def parse_images(message: agent_pb2.NodeImages) -> tuple[str, ...]:
     return tuple(
         image
         for image, end in zip(images, ends, strict=True)
-        if end <= limits.NODE_IMAGES_BYTES_MAX
+        if end <= limits.NODE_IMAGES_BYTES_MAX and image.isprintable()
     )
 
 
 def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ...]:
-    """Convert reports, cut to the length limits. Reports with an unknown state are left out."""
+    """Convert reports, cut to the limits. Those with an unknown state or no id are left out."""
     reports: list[Report] = []
     for proto in protos:
         state = _OBSERVED_STATES.get(proto.state)
-        if state is not None:
+        if state is not None and len(proto.sandbox_id) <= _REASON_LENGTH_MAX:
             time_ = proto.time
             reports.append(
                 Report(
                     proto.sandbox_id,
                     proto.generation,
                     state,
-                    proto.reason[:_REASON_LENGTH_MAX],
-                    proto.message[:_MESSAGE_LENGTH_MAX],
-                    proto.runtime[:_REASON_LENGTH_MAX],
+                    agent_text(proto.reason, _REASON_LENGTH_MAX),
+                    agent_text(proto.message, _MESSAGE_LENGTH_MAX),
+                    agent_text(proto.runtime, _REASON_LENGTH_MAX),
                     proto.start_count,
                     min(max(time_.seconds, 0), _TIME_S_MAX) * 1000 + time_.nanos // 1_000_000,
                 )

@@ -1,4 +1,4 @@
-"""The state of an agent's session, and how fast the leader sends messages to agents."""
+"""The state of an agent's session, and how fast the leader and agents may send messages."""
 
 import asyncio
 import contextlib
@@ -10,6 +10,7 @@ from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 
 from prism_common.errors import PrismError
+from prism_common.limits import MIB
 from prism_control.scheduler.assignments import AgentDispatch
 from prism_control.scheduler.liveness import Liveness
 from prism_control.state.commands import Command
@@ -21,6 +22,13 @@ from prism_daemon.notifier import Notifier
 #: second, and up to this many in a burst.
 _UNPACED_MESSAGES_PER_S: Final = 200.0
 _UNPACED_MESSAGES_BURST: Final = 64.0
+#: The pace at which one node may send, as seconds for each thing. It is far above what an agent
+#: needs, and takes the leader a small part of its time.
+_MESSAGE_S: Final = {"register": 0.2, "heartbeat": 0.02, "reports": 0.0005}
+_ITEM_S: Final = 0.00005
+_BYTE_S: Final = 1 / (4 * MIB)
+#: A node may be so far ahead of this pace. That is enough to register with 100,000 sandboxes.
+_AHEAD_MAX_S: Final = 10.0
 
 #: Writes a response to a session's stream.
 Write = Callable[[agent_pb2.SessionResponse], Awaitable[None]]
@@ -36,7 +44,7 @@ class LeaderContext:
         machine: The replicated state.
         liveness: Decides from heartbeats which nodes are alive.
         submit: Proposes a command with its approximate size in bytes, and returns its result.
-        record_usage: Takes from each heartbeat what the sandboxes of the node have used.
+        record_usage: Takes from each heartbeat a node id, the id of its ledger, and the totals.
         record_load: Takes from each heartbeat a node id, the node's load per CPU core, and why the
             node takes no new sandboxes now (empty: it takes them).
         control_addresses: API addresses of all members; agents reconnect to one of them.
@@ -48,7 +56,7 @@ class LeaderContext:
     machine: Machine
     liveness: Liveness
     submit: Callable[[Command, int], Awaitable[Result]]
-    record_usage: Callable[[agent_pb2.NodeUsage], None]
+    record_usage: Callable[[str, str, Iterable[agent_pb2.UsageTotal]], None]
     record_load: Callable[[str, float, str], None]
     control_addresses: Sequence[str]
     now_ms: Callable[[], int]
@@ -60,12 +68,16 @@ class Session:
     def __init__(
         self,
         agent: AgentDispatch,
+        name: str,
         incarnation: str,
         total: node_pb2.ResourceAmounts,
         projects_with_logins: Iterable[str],
     ) -> None:
         self.agent = agent
+        self.name = name
         self.incarnation = incarnation
+        #: The projects whose sandboxes the agent has got. Some may be deleted by now.
+        self.projects: set[str] = set()
         #: Wakes the sender.
         self.wake = Notifier()
         #: Wakes the sender from its pause between two messages.
@@ -134,6 +146,29 @@ class TokenBucket:
             return False
         self._tokens -= 1
         return True
+
+
+class NodePace:
+    """Limits how fast each node sends, so that none can keep the leader busy or flood the log."""
+
+    def __init__(self) -> None:
+        #: By the name of a node, so that a new session does not help it: the loop time at which
+        #: its messages would have arrived at the allowed pace.
+        self._due_s: dict[str, float] = {}
+
+    def wait_s(self, name: str) -> float:
+        """Return for how long a node must wait before its next message; 0: it need not."""
+        now_s = asyncio.get_running_loop().time()
+        return max(0.0, self._due_s.get(name, now_s) - now_s - _AHEAD_MAX_S)
+
+    def count(self, name: str, kind: str, items: int, size: int) -> None:
+        """Count a message, with the number of its reports or totals, and its size in bytes."""
+        now_s = asyncio.get_running_loop().time()
+        begin_s = max(self._due_s.pop(name, now_s), now_s)
+        self._due_s[name] = begin_s + _MESSAGE_S[kind] + items * _ITEM_S + size * _BYTE_S
+        oldest = next(iter(self._due_s))
+        if self._due_s[oldest] < now_s:  # so nodes that are gone are forgotten
+            del self._due_s[oldest]
 
 
 async def pause(session: Session, pause_s: float) -> None:

@@ -1,6 +1,7 @@
 """Converts rows of the replicated state to protobuf messages, and some messages back."""
 
 import functools
+import re
 from typing import Final
 
 from google.protobuf import duration_pb2, timestamp_pb2
@@ -54,6 +55,15 @@ _INTERNAL_LABELS: Final = frozenset(
 )
 #: Length limit for the reason why a node supports no egress rules.
 _EGRESS_MESSAGE_LENGTH_MAX: Final = 200
+#: The same for the message and the version of a runtime.
+_RUNTIME_TEXT_LENGTH_MAX: Final = 2000
+#: Characters with which a text could control the terminal that shows it.
+_CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+
+
+def agent_text(text: str, length_max: int) -> str:
+    """Return a text of an agent as users may see it: short, and without control characters."""
+    return text and _CONTROL.sub(" ", text[:length_max])
 
 
 def timestamp(ms: int) -> timestamp_pb2.Timestamp | None:
@@ -249,7 +259,10 @@ def amounts_of(proto: node_pb2.ResourceAmounts) -> ResourceAmounts:
 def runtime_of(proto: node_pb2.RuntimeStatus) -> RuntimeRow:
     """Convert the status of a runtime from a message."""
     return RuntimeRow(
-        name=proto.name, ready=proto.ready, message=proto.message, version=proto.version
+        name=proto.name,
+        ready=proto.ready,
+        message=agent_text(proto.message, _RUNTIME_TEXT_LENGTH_MAX),
+        version=agent_text(proto.version, _RUNTIME_TEXT_LENGTH_MAX),
     )
 
 
@@ -260,11 +273,11 @@ def node_labels(register: agent_pb2.Register) -> Pairs:
     and volumes, and support egress rules and private networks.
     """
     egress = register.egress
-    status = egress.message[:_EGRESS_MESSAGE_LENGTH_MAX]
+    status = agent_text(egress.message, _EGRESS_MESSAGE_LENGTH_MAX)
     return pairs(
         dict(register.labels)
         | {EGRESS_LABEL: EGRESS_READY if egress.ready else status}
-        | {IMAGE_LABEL + image: "" for image in register.images}
+        | {IMAGE_LABEL + image: "" for image in register.images if image.isprintable()}
         | ({PULLS_IMAGES_LABEL: ""} if register.pulls_images else {})
         | ({SNAPSHOTS_LABEL: ""} if register.fetches_snapshots else {})
         | ({PRIVATE_NETWORKS_LABEL: ""} if register.has_private_networks else {})

@@ -70,12 +70,13 @@ def add_services(
     copies = CopyTable(context, quota, OtherRegions(context, peers))
     images = ImageServicer(context, quota, copies)
     sandboxes = SandboxServicer(context, quota, placer)
+    projects = ProjectServicer(context, quota, login.has_roles_in)
     for register, servicer in (
         (sandbox_pb2_grpc.add_SandboxServiceServicer_to_server, sandboxes),
         (node_pb2_grpc.add_NodeServiceServicer_to_server, nodes),
         (image_pb2_grpc.add_ImageServiceServicer_to_server, images),
         (image_pb2_grpc.add_RegistryServiceServicer_to_server, RegistryServicer(context)),
-        (project_pb2_grpc.add_ProjectServiceServicer_to_server, ProjectServicer(context, quota)),
+        (project_pb2_grpc.add_ProjectServiceServicer_to_server, projects),
         (
             snapshot_pb2_grpc.add_SnapshotServiceServicer_to_server,
             SnapshotServicer(context, quota, copies.regions),

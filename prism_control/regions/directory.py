@@ -17,6 +17,7 @@ from msgspec.structs import astuple
 
 from prism_common.addresses import parse_address
 from prism_common.errors import InvalidArgumentError, WrongStateError
+from prism_common.limits import AMOUNT_MAX
 from prism_common.names import validate_name
 from prism_common.regions import validate_patterns, validate_region_name
 from prism_control.encoding.secret_cipher import SecretCipher
@@ -32,19 +33,22 @@ T = TypeVar("T")
 
 #: A summary is used for this time, because it takes 20 ms to make one for 1,000 nodes.
 _SUMMARY_AGE_MAX_S: Final = 0.5
-#: Far above the resources of any cluster, so that sums over all regions fit into 64 bits.
-_AMOUNT_MAX: Final = 1 << 55
 #: In the year 6429. The API cannot show times after the year 9999.
 _TIME_MAX_MS: Final = 1 << 47
 
 
 class Directory(Struct, frozen=True, array_like=True):
-    """The tokens and projects that were created in the region with this id."""
+    """The tokens and projects that were created in the region with this id.
+
+    Attributes:
+        revoked: Ids of the tokens of other regions that it refuses.
+    """
 
     cluster_id: str
     tokens: tuple[TokenRow, ...]
     projects: tuple[SharedProject, ...]
     needs_tokens: bool = False
+    revoked: tuple[str, ...] = ()
 
 
 class Summary(Struct, frozen=True, array_like=True):
@@ -52,7 +56,7 @@ class Summary(Struct, frozen=True, array_like=True):
 
     Attributes:
         offers: Its room. Whoever sends a sandbox there takes the room from its own copy.
-        used: What the projects use there, by their names.
+        used: What the projects use there, by their ids.
     """
 
     nodes: int = 0
@@ -100,12 +104,14 @@ class OwnRegion:
                     row.placement,
                     row.create_ms,
                     row.request_id,
+                    row.id,
                 )
                 for row in machine.projects()
                 if row.name and not row.region
             )
-            rows = tuple(machine.tokens.rows.values())
-            directory = Directory(self._cluster_id(), rows, projects, machine.tokens.required)
+            table = machine.tokens
+            rows, revoked = tuple(table.rows.values()), tuple(table.revoked)
+            directory = Directory(self._cluster_id(), rows, projects, table.required, revoked)
             self._directory = stamp, _part(directory)
         return self._directory[1]
 
@@ -116,11 +122,14 @@ class OwnRegion:
         if known is None or (known[1] != state and now_s - known[0] > _SUMMARY_AGE_MAX_S):
             used = {
                 # Sandboxes that wait can ask for more than any cluster has.
-                row.name: ProjectAmounts(*(min(each, _AMOUNT_MAX) for each in astuple(amounts)))
+                row.id: ProjectAmounts(*(min(each, AMOUNT_MAX) for each in astuple(amounts)))
                 for row in machine.projects()
                 if row.name and (amounts := machine.used_by_project(row.name)) != ProjectAmounts()
             }
-            summary = Summary(len(machine.nodes()), machine.sandbox_count, summarize(machine), used)
+            offers = summarize(machine)
+            for offer in offers:  # the sum of what many agents say can exceed 64 bits
+                offer.free = {key: min(amount, AMOUNT_MAX) for key, amount in offer.free.items()}
+            summary = Summary(len(machine.nodes()), machine.sandbox_count, offers, used)
             known = self._summary = now_s, state, summary, _part(summary)
         return known[2:]
 
@@ -190,7 +199,7 @@ def _decode(content: bytes, kind: type[T]) -> T:
         raise InvalidArgumentError(f"the region has sent something else: {error}") from None
 
 
-def _check_numbers(numbers: Iterable[Any], maximum: int = _AMOUNT_MAX) -> None:
+def _check_numbers(numbers: Iterable[Any], maximum: int = AMOUNT_MAX) -> None:
     if not all(0 <= number <= maximum for number in numbers):
         raise InvalidArgumentError("the region has sent a number that is out of range")
 

@@ -202,16 +202,23 @@ class RegionExchange:
         if directory is not None:
             access = RegionAccess(
                 cluster_id, directory.tokens, directory.projects, self._now_ms(),
-                needs_tokens=directory.needs_tokens,
+                needs_tokens=directory.needs_tokens, revoked=directory.revoked,
             )  # fmt: skip
             await self._submit(access, len(answer.directory))
             contact.request.directory_version = answer.directory_version
-        await self._accept_summary(cluster_id, contact, answer)
+        try:
+            await self._accept_summary(cluster_id, contact, answer)
+        except PrismError as error:
+            # It has answered, so its tokens stay valid, and the next call waits for changes.
+            logger.warning("the summary of a region is ignored: %s", error)
+            contact.summary = Summary()
         contact.seen_ms = time.time_ns() // 1_000_000
 
     async def _accept_summary(
         self, cluster_id: str, contact: Contact, answer: pb.ExchangeRegionResponse
     ) -> None:
+        if not (answer.summary or contact.encoded_summary):
+            return  # the region could not make one
         # An old one is read again, which gives back the room of sandboxes that have not come.
         contact.summary = read_summary(answer.summary or contact.encoded_summary)
         access, used = (
@@ -226,10 +233,10 @@ class RegionExchange:
 
     async def _end_lease(self, cluster_id: str) -> None:
         access = self._machine().region_access(cluster_id)
-        if access and access.tokens and self._now_ms() - access.confirm_ms > LEASE_MS:
+        if access and not access.is_suspended and self._now_ms() - access.confirm_ms > LEASE_MS:
             logger.warning("the tokens of a region are refused, because it does not answer")
             self.contacts[cluster_id].request.directory_version = b""
-            await self._propose(replace(access, tokens=()))
+            await self._propose(replace(access, is_suspended=True))
 
     async def _propose(self, command: Command) -> None:
         try:

@@ -183,6 +183,10 @@ class Machine:
         """Whether there is a project with this name; always true for the default project."""
         return name in self._tables.project_indexes
 
+    def project_id(self, name: str) -> str:
+        """Return the id of a project; empty for the default project, and for an unknown one."""
+        return self._tables.project_id(name) or ""
+
     def project_revision(self, name: str) -> int:
         """Return the revision at which a project was created; 0 for the default project."""
         row = self._tables.projects.get(name)
@@ -243,7 +247,7 @@ class Machine:
 
     def used_elsewhere(self, name: str) -> ProjectAmounts:
         """Return what a project uses of its quota in the other regions."""
-        return self._tables.used_elsewhere.get(name, ProjectAmounts())
+        return self._tables.used_elsewhere.get(self.project_id(name), ProjectAmounts())
 
     def node(self, reference: str) -> NodeRow | None:
         """Return a node by id or exact name."""
@@ -402,14 +406,23 @@ class Machine:
 
     def namesakes(self, project: str) -> list[str]:
         """Return the other regions that have settings of their own for a project."""
-        row, copies = self._tables.projects.get(project), self._tables.region_access
+        row = self._tables.projects.get(project)
         return [
             region.name
             for region in self.regions()
-            if region.cluster_id in copies
+            if region.cluster_id in self._tables.region_access
             and (row is None or region.cluster_id != row.region)
-            and (not project or any(p.name == project for p in copies[region.cluster_id].projects))
+            and (not project or self._id_in(region, project) == self.project_id(project))
         ]
+
+    def has_other_project(self, region: RegionRow, name: str) -> bool:
+        """Return whether the name of a project belongs to another project in a region."""
+        return bool(name) and self._id_in(region, name) not in (None, self.project_id(name))
+
+    def _id_in(self, region: RegionRow, project: str) -> str | None:
+        """Return the id of a project that belongs to another region; None if it has none."""
+        access = self._tables.region_access.get(region.cluster_id)
+        return next((p.id for p in access.projects if p.name == project), None) if access else None
 
     def may_be_in(self, project: str, region: str) -> bool:
         """Return whether the sandboxes and the data of a project may be in a region."""

@@ -43,7 +43,7 @@ def create_project(tables: Tables, command: CreateProject) -> ProjectOk | Refuse
             f"there are {PROJECTS_MAX} projects, which is the maximum: delete some first",
         )
     row = _new_row(tables, command.name, command.quota, command.weight, command.request_id)
-    row = replace(row, regions=command.regions, placement=command.placement)
+    row = replace(row, regions=command.regions, placement=command.placement, id=command.project_id)
     return ProjectOk(tables.put_project(row))
 
 
@@ -92,25 +92,19 @@ def delete_project(tables: Tables, command: DeleteProject) -> Applied | Refused:
             f"{'them' if volumes > 1 else 'it'} first",
             "name",
         )
-    if command.name in tables.used_elsewhere:
+    if tables.project_id(command.name) in tables.used_elsewhere:
         return Refused(
             RefusalKind.WRONG_STATE,
             f"project {command.name!r} has sandboxes or volumes in other regions: delete them",
             "name",
         )
     tables.drop_project(command.name)
-    # A later project of the same name may belong to other people.
-    tables.tokens.remove_project(command.name)
     return Applied()
 
 
 def put_token(tables: Tables, command: PutToken) -> Applied | Refused:
-    """Add a token, or replace its secret.
-
-    Its project may have been deleted in the meantime. Then it is refused, because it would be valid
-    for a later project of the same name.
-    """
-    if command.token.project not in tables.project_indexes:
+    """Add a token, or replace its secret, unless its project was deleted in the meantime."""
+    if tables.project_id(command.token.project) != command.token.project_id:
         return no_project(command.token.project)
     return tables.tokens.put(command, tables.now_ms)
 

@@ -90,6 +90,8 @@ class ProjectRow(Struct, frozen=True, array_like=True, gc=False):
         region: Id of the cluster in which it was created; empty: this one.
         regions: Patterns of the regions in which its sandboxes and data may be; empty: all.
         placement: For sandboxes whose request leaves the choice of the region to the cluster.
+        id: Random, and the same in all regions; empty for the default project. Rights belong to
+            the id, because a later project of the same name may belong to other people.
     """
 
     name: str
@@ -102,6 +104,7 @@ class ProjectRow(Struct, frozen=True, array_like=True, gc=False):
     region: str = ""
     regions: str = ""
     placement: Placement = Placement.HERE
+    id: str = ""
 
 
 class CreateProject(Struct, frozen=True, array_like=True, gc=False, tag=30):
@@ -113,6 +116,7 @@ class CreateProject(Struct, frozen=True, array_like=True, gc=False, tag=30):
     weight: int
     regions: str = ""
     placement: Placement = Placement.HERE
+    project_id: str = ""
 
 
 class UpdateProject(Struct, frozen=True, array_like=True, gc=False, tag=31):

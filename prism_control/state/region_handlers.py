@@ -15,6 +15,7 @@ from prism_control.state.regions import (
 )
 from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.tables import Tables
+from prism_control.state.tokens import RemoveToken
 
 
 def put(tables: Tables, command: PutRegions) -> Applied:
@@ -44,6 +45,12 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
     tables.put_region_access(replace(command, used=used))
     # Otherwise everybody could create a token here, and use it there.
     tables.tokens.required |= command.needs_tokens
+    if not region.is_gone:  # it may join again, with the tokens that it had
+        tables.tokens.forget_revoked(command.cluster_id)
+    # Those of all regions, because a revocation can arrive before its token.
+    for access in tables.region_access.values():
+        for token_id in access.revoked:
+            tables.tokens.remove(RemoveToken(token_id))
     _release_projects(tables, command)
     for shared in command.projects:
         known = tables.projects.get(shared.name)
@@ -51,9 +58,9 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
             revision = tables.revision + 1
             known = ProjectRow(
                 shared.name, Quota(), WEIGHT_DEFAULT, "", tables.now_ms, revision, revision,
-                command.cluster_id,
+                command.cluster_id, id=shared.id,
             )  # fmt: skip
-        elif shared.request_id and not known.request_id and known.create_ms == shared.create_ms:
+        elif shared.request_id and not known.request_id and known.id == shared.id:
             known = replace(known, region=command.cluster_id)  # its region has joined again
         elif known.region != command.cluster_id:
             continue  # this region has one of the same name
@@ -85,16 +92,15 @@ def _release_projects(tables: Tables, command: RegionAccess) -> None:
     One that has sandboxes or volumes here now belongs to this region.
     """
     # A later project of the same name may belong to other people.
-    existing = {(shared.name, shared.create_ms) for shared in command.projects}
+    existing = {(shared.name, shared.id) for shared in command.projects}
     for row in list(tables.projects.values()):
-        if row.region != command.cluster_id or (row.name, row.create_ms) in existing:
+        if row.region != command.cluster_id or (row.name, row.id) in existing:
             continue
         index = tables.project_indexes[row.name]
         if index.names or index.volume_count:
             tables.put_project(replace(row, region=""))
         else:
             tables.drop_project(row.name)
-            tables.tokens.remove_project(row.name)
 
 
 def leave(tables: Tables, command: LeaveRegions) -> Applied:

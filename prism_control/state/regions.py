@@ -2,7 +2,8 @@
 
 Each region has its own state and works alone. It keeps a copy of the tokens and projects of each
 other region, as that region has them. So nothing has to be agreed on, and only the region in which
-a token or a project was created can change it (docs/adr/0117).
+a token or a project was created can change it (docs/adr/0117). But each region can revoke each
+token (docs/adr/0128).
 
 See `state.commands` before you change a command, and `state.model` before you change a row.
 """
@@ -52,6 +53,7 @@ class SharedProject(Struct, frozen=True, array_like=True, gc=False):
     create_ms: int = 0
     #: Empty if the region has only kept the project of one that is gone.
     request_id: str = ""
+    id: str = ""
 
 
 class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):
@@ -62,6 +64,8 @@ class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):
         confirm_ms: When the region has sent them, by the clock of this cluster.
         used: See `SetRegionUse`. This command does not change it.
         needs_tokens: Whether calls need a token there. Then they do here too, for good.
+        revoked: Ids of the tokens of other regions that were revoked there.
+        is_suspended: Its tokens are refused, because it has not answered for a long time.
     """
 
     cluster_id: str
@@ -70,10 +74,12 @@ class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):
     confirm_ms: int = 0
     used: tuple[tuple[str, ProjectAmounts], ...] = ()
     needs_tokens: bool = False
+    revoked: tuple[str, ...] = ()
+    is_suspended: bool = False
 
 
 class SetRegionUse(Struct, frozen=True, array_like=True, gc=False, tag=59):
-    """Replaces what projects use in another region, by their names. Result: Applied."""
+    """Replaces what projects use in another region, by their ids. Result: Applied."""
 
     cluster_id: str
     used: tuple[tuple[str, ProjectAmounts], ...]

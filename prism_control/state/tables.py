@@ -97,7 +97,7 @@ class Tables:
         # Derived from the rows.
         #: By name of the project; always has the default project.
         self.project_indexes: dict[str, ProjectIndex] = {"": ProjectIndex()}
-        #: By name of the project: the sum of what it uses in the other regions, if anything.
+        #: By id of the project: the sum of what it uses in the other regions, if anything.
         self.used_elsewhere: dict[str, ProjectAmounts] = {}
         #: Ids of the sandboxes in each state.
         self.by_state: list[set[str]] = [set() for _ in range(max(SandboxState) + 1)]
@@ -129,8 +129,16 @@ class Tables:
 
     def used_everywhere(self, project: str) -> ProjectAmounts:
         """Return what counts towards the quota of a project: its use in all regions."""
-        here, elsewhere = self.project_indexes[project].used, self.used_elsewhere.get(project)
+        here = self.project_indexes[project].used
+        elsewhere = self.used_elsewhere.get(self.project_id(project) or "")
         return here if elsewhere is None else here.plus(elsewhere)
+
+    def project_id(self, name: str) -> str | None:
+        """Return the id of a project; empty for the default project, None if there is none."""
+        row = self.projects.get(name)
+        if row is None:
+            return None if name else ""
+        return row.id
 
     def with_prefix(self, prefix: str, project: str, count_max: int) -> set[str]:
         """Return the ids of the sandboxes of a project whose name or id starts with a prefix.
@@ -288,10 +296,11 @@ class Tables:
         return fresh
 
     def drop_project(self, name: str) -> None:
-        """Remove a project without sandboxes, with its logins and secrets.
+        """Remove a project without sandboxes, with its tokens, logins and secrets.
 
         Its tombstones are removed too: a later project of the same name must not see them.
         """
+        self.tokens.remove_project(name)
         for owner, registry in [key for key in self.registry_logins if key[0] == name]:
             self.drop_registry_login(owner, registry)
         for secret in [each for each in self.secrets if each.rpartition("/")[0] == name]:
@@ -309,6 +318,7 @@ class Tables:
 
     def _load_project(self, row: ProjectRow) -> None:
         self.projects[row.name] = row
+        self.tokens.add_project(row.name, row.id)
         self.project_indexes.setdefault(row.name, ProjectIndex()).set_row(row)
 
     def put_region(self, row: RegionRow) -> None:
@@ -323,8 +333,9 @@ class Tables:
         """Accept the tokens of a region, and count what projects use there."""
         before = self.region_access.get(access.cluster_id, RegionAccess(""))
         self.region_access[access.cluster_id] = access
-        if access.tokens != before.tokens:
-            self.tokens.set_others(access.cluster_id, access.tokens)
+        if (access.tokens, access.is_suspended) != (before.tokens, before.is_suspended):
+            key = access.cluster_id
+            self.tokens.set_others(key, access.tokens, is_suspended=access.is_suspended)
         for used, sign in ((before.used, -1), (access.used, 1)):
             for project, amounts in used:
                 total = self.used_elsewhere.pop(project, ProjectAmounts()).plus(amounts, sign)
@@ -401,7 +412,7 @@ class Tables:
     def load(self, view: SnapshotView) -> None:
         """Fill empty tables from a snapshot. Its rows already share equal specs."""
         for saved in view.access:
-            self.tokens.load(saved.tokens)
+            self.tokens.load(saved)
         self.usage.load(view.usage, view.node_totals)
         for project in view.projects:
             self._load_project(project)

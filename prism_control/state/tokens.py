@@ -6,7 +6,6 @@ change a command, and `state.model` before you change a row.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final
 
 from msgspec import Struct
@@ -36,6 +35,7 @@ class TokenRow(Struct, frozen=True, array_like=True, gc=False):
         digest: SHA-256 of the secret.
         create_ms: When the current secret was created.
         expire_ms: When the token expires; 0: never.
+        project_id: Id of the project. A later project of the same name has another one.
     """
 
     id: str
@@ -45,6 +45,7 @@ class TokenRow(Struct, frozen=True, array_like=True, gc=False):
     digest: bytes
     create_ms: int = 0
     expire_ms: int = 0
+    project_id: str = ""
 
     @property
     def is_login(self) -> bool:
@@ -74,7 +75,7 @@ class PutToken(Struct, frozen=True, array_like=True, gc=False, tag=40):
 
 
 class RemoveToken(Struct, frozen=True, array_like=True, gc=False, tag=41):
-    """Removes a token. Result: Applied."""
+    """Revokes a token, also one of another region. Result: Applied."""
 
     token_id: str
 
@@ -83,6 +84,7 @@ class AccessState(Struct, frozen=True, array_like=True):
     """All tokens, as a snapshot contains them."""
 
     tokens: tuple[TokenRow, ...]
+    revoked: tuple[tuple[str, str], ...] = ()
 
 
 class TokenTable:
@@ -97,16 +99,45 @@ class TokenTable:
         self.required = False
         #: By id, in the order of creation.
         self.rows: dict[str, TokenRow] = {}
-        #: Tokens that belong to other regions, which this table does not manage.
+        #: Tokens of other regions that were revoked, and that their own region may not have removed
+        #: yet. By the id of the token: that of its cluster. Part of a snapshot.
+        self.revoked: dict[str, str] = {}
+
+        # Derived.
+        #: The copies of the tokens of other regions, by the key of `set_others`.
         self._others: dict[str, tuple[TokenRow, ...]] = {}
-        #: The same tokens by id; derived.
-        self.others_by_id: dict[str, TokenRow] = {}
-        #: All tokens by digest; derived.
+        #: The same tokens by id, with this key.
+        self._others_by_id: dict[str, tuple[TokenRow, str]] = {}
+        #: The keys whose tokens are refused for now.
+        self._suspended: set[str] = set()
+        #: The ids of the projects, by their names.
+        self._project_ids: dict[str, str] = {"": ""}
+        #: All tokens by digest, also copies that are not valid here. Check with `with_digest`.
         self.by_digest: dict[bytes, TokenRow] = {}
 
     def find(self, token_id: str) -> TokenRow | None:
-        """Return a token by its id, also one of another region."""
-        return self.rows.get(token_id) or self.others_by_id.get(token_id)
+        """Return a token by its id if it is valid here, or has only expired."""
+        row = self.rows.get(token_id)
+        if row is not None:
+            return row
+        row, key = self._others_by_id.get(token_id, (None, ""))
+        if row is None or token_id in self.revoked or key in self._suspended:
+            return None
+        # Its region may not know yet that its project was deleted.
+        return row if self._project_ids.get(row.project) == row.project_id else None
+
+    def with_digest(self, digest: bytes) -> TokenRow | None:
+        """Return the same as `find`, by the digest of the secret."""
+        row = self.by_digest.get(digest)
+        return row if row is not None and self.find(row.id) is row else None
+
+    def of_region(self, cluster_id: str) -> list[TokenRow]:
+        """Return the tokens of another region that are valid here, or will be when it is back."""
+        return [
+            row
+            for row in self._others.get(cluster_id, ())
+            if row.id not in self.revoked and self._project_ids.get(row.project) == row.project_id
+        ]
 
     def put(self, command: PutToken, now_ms: int) -> Applied | Refused:
         """Add a token, or replace its secret."""
@@ -125,29 +156,50 @@ class TokenTable:
         return Applied()
 
     def remove(self, command: RemoveToken) -> Applied:
-        """Remove a token, if it exists."""
+        """Remove a token of this region, or refuse one of another region from now on."""
         row = self.rows.pop(command.token_id, None)
         if row is not None:
             del self.by_digest[row.digest]
+        elif command.token_id in self._others_by_id:
+            self.revoked[command.token_id] = self._others_by_id[command.token_id][1]
         return Applied()
 
-    def set_others(self, key: str, tokens: tuple[TokenRow, ...]) -> None:
+    def set_others(
+        self, key: str, tokens: tuple[TokenRow, ...], *, is_suspended: bool = False
+    ) -> None:
         """Replace some tokens that belong to another region."""
+        if is_suspended:
+            self._suspended.add(key)
+        else:
+            self._suspended.discard(key)
         for row in self._others.pop(key, ()):
-            if self.others_by_id.get(row.id) is row:
-                del self.others_by_id[row.id]
+            if self._others_by_id.get(row.id) == (row, key):
+                del self._others_by_id[row.id]
             if self.by_digest.get(row.digest) is row:
                 del self.by_digest[row.digest]
         for row in tokens:
-            self.others_by_id.setdefault(row.id, row)
+            self._others_by_id.setdefault(row.id, (row, key))
             self.by_digest.setdefault(row.digest, row)
         if tokens:
             self._others[key] = tokens
 
-    def remove_project(self, project: str) -> None:
-        """Remove the tokens that are valid only for a project."""
+    def forget_revoked(self, cluster_id: str) -> None:
+        """Forget the revoked tokens that their region has removed, after it has sent its tokens."""
+        self.revoked = {
+            key: home
+            for key, home in self.revoked.items()
+            if home != cluster_id or key in self._others_by_id
+        }
+
+    def add_project(self, name: str, project_id: str) -> None:
+        """Accept the tokens of a project."""
+        self._project_ids[name] = project_id
+
+    def remove_project(self, name: str) -> None:
+        """Remove the tokens that are valid only for a project, and refuse the copies of such."""
+        del self._project_ids[name]
         for row in list(self.rows.values()):
-            if row.project == project and row.role < OPERATOR:
+            if row.project == name and row.role < OPERATOR:
                 self.remove(RemoveToken(row.id))
 
     def _refuse_new(self, token: TokenRow) -> Refused | None:
@@ -176,10 +228,12 @@ class TokenTable:
 
     def save(self) -> tuple[AccessState, ...]:
         """Return the tokens for a snapshot, in one item; nothing if there has never been one."""
-        return (AccessState(tuple(self.rows.values())),) if self.required else ()
+        state = AccessState(tuple(self.rows.values()), tuple(self.revoked.items()))
+        return (state,) if self.required else ()
 
-    def load(self, tokens: Iterable[TokenRow]) -> None:
+    def load(self, state: AccessState) -> None:
         """Fill an empty table from a snapshot."""
         self.required = True
-        for token in tokens:
+        self.revoked = dict(state.revoked)
+        for token in state.tokens:
             self._add(token)

@@ -21,6 +21,8 @@ DAYS_MAX: Final = 400
 #: Rows of each kind. A row takes about 200 bytes of memory on each control node. Only agents add
 #: rows. A project with sandboxes needs one for each day, and one for each node.
 _ROWS_MAX: Final = 200_000
+#: Above any amount that a cluster can reach. Sums stop here, because snapshots have only 64 bits.
+USED_MAX: Final = 1 << 60
 _DAY_MS: Final = 86_400_000
 
 
@@ -50,13 +52,14 @@ class NodeTotals(Struct, frozen=True, array_like=True, gc=False):
     """What the sandboxes of one project have used on one node since the node counts.
 
     Attributes:
-        ledger_id: The ledger of the node. A node that has lost its data begins another one.
         project: Name of the project; empty: the default project.
+        ledger_id: The ledger of the node. A node that has lost its data begins another one.
         day: Day of the last change, in days since 1970. Empty in a command.
     """
 
-    ledger_id: str
+    node_id: str
     project: str
+    ledger_id: str
     used: UsedAmounts
     day: int = 0
 
@@ -81,7 +84,7 @@ class UsageTable:
     def __init__(self) -> None:
         #: By day and project, in the order of the days.
         self.days: dict[tuple[int, str], UsedAmounts] = {}
-        #: By ledger and project.
+        #: By node and project, so that no node can change the rows of others, or fill the table.
         self.totals: dict[tuple[str, str], NodeTotals] = {}
         #: The day of the last change.
         self._today = 0
@@ -90,17 +93,18 @@ class UsageTable:
         """Add what is new in the totals of nodes to the current day."""
         self._begin_day(max(self._today, now_ms // _DAY_MS))
         for new in command.totals:
-            key = new.ledger_id, new.project
+            key = new.node_id, new.project
             known = self.totals.get(key)
-            before = UsedAmounts() if known is None else known.used
+            before = known.used if known and known.ledger_id == new.ledger_id else UsedAmounts()
             added = [now - old for now, old in zip(astuple(new.used), astuple(before), strict=True)]
             # An old report has smaller numbers.
             if min(added) < 0 or not any(added) or not self._has_room(key, new.project):
                 continue
-            self.totals[key] = NodeTotals(*key, new.used, self._today)
+            self.totals[key] = NodeTotals(*key, new.ledger_id, new.used, self._today)
             row = self._today, new.project
             sums = astuple(self.days.get(row, UsedAmounts()))
-            self.days[row] = UsedAmounts(*map(sum, zip(sums, added, strict=True)))
+            both = zip(sums, added, strict=True)
+            self.days[row] = UsedAmounts(*(min(old + more, USED_MAX) for old, more in both))
         return Applied()
 
     def _has_room(self, key: tuple[str, str], project: str) -> bool:
@@ -124,6 +128,6 @@ class UsageTable:
     def load(self, rows: Iterable[UsageRow], totals: Iterable[NodeTotals]) -> None:
         """Fill an empty table from a snapshot."""
         self.days = {(row.day, row.project): row.used for row in rows}
-        self.totals = {(row.ledger_id, row.project): row for row in totals}
+        self.totals = {(row.node_id, row.project): row for row in totals}
         days = (*(day for day, _ in self.days), *(row.day for row in self.totals.values()))
         self._today = max(days, default=0)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from prism_gateway.answers import RefusedError
+from prism_gateway.e2b.keys import Keys
 
 #: "envd": commands and files. "traffic": the ports of a private sandbox. "upload": one file of a
 #: template. "volume": the files of a volume.
@@ -39,14 +40,16 @@ class SignedUrl:
 
 
 class Access:
-    """Issues and checks the tokens.
+    """Issues and checks the tokens. A request that passes a check ends with its API key.
 
     Args:
         secret: Shared by all gateways of a cluster. Whoever has it can use every sandbox.
+        keys: The API keys that are valid.
     """
 
-    def __init__(self, secret: bytes) -> None:
+    def __init__(self, secret: bytes, keys: Keys) -> None:
         self._secret = secret
+        self._keys = keys
 
     def token(self, sandbox_id: str, key: str, purpose: Purpose = "envd") -> str:
         """Return the token for the commands and files of a sandbox, or for its ports.
@@ -59,31 +62,31 @@ class Access:
         text = f"{purpose}:{sandbox_id}:{key}".encode()
         return f"{key}.{hmac.digest(self._secret, text, 'sha256').hex()}"
 
-    def is_valid(
-        self, sandbox_id: str, token: str, keys: Collection[str], purpose: Purpose = "envd"
-    ) -> bool:
-        """Return whether a token belongs to a sandbox and to one of the valid API keys."""
+    async def admit(self, sandbox_id: str, token: str, purpose: Purpose = "envd") -> bool:
+        """Return whether a token belongs to a sandbox and to a valid API key."""
         key = token.rpartition(".")[0]
         expected = self.token(sandbox_id, key, purpose)
-        return hmac.compare_digest(token.encode(), expected.encode()) and key in keys
+        is_issued = hmac.compare_digest(token.encode(), expected.encode())
+        return is_issued and await self._keys.admit(key)
 
-    def check_token(self, sandbox_id: str, token: str, keys: Collection[str]) -> None:
+    async def check_token(self, sandbox_id: str, token: str) -> None:
         """Check the token of a request for commands or files.
 
         Raises:
             RefusedError: It is missing, belongs to another sandbox, or its API key was revoked.
         """
-        if not self.is_valid(sandbox_id, token, keys):
+        if not await self.admit(sandbox_id, token):
             raise RefusedError(
                 401, f"the access token is {'not valid' if token else 'missing'}; connect again"
             )
 
-    def is_signed(self, sandbox_id: str, url: SignedUrl, keys: Collection[str]) -> bool:
-        """Return whether the SDK has made the signature of a URL with a token of this sandbox."""
+    def find_signer(self, sandbox_id: str, url: SignedUrl, keys: Collection[str]) -> str | None:
+        """Return the key with whose token for a sandbox the SDK has signed a URL; None: none."""
         given = url.signature.encode()
-        return any(
-            hmac.compare_digest(given, self._sign(sandbox_id, url, key).encode()) for key in keys
-        )
+        for key in keys:
+            if hmac.compare_digest(given, self._sign(sandbox_id, url, key).encode()):
+                return key
+        return None
 
     def _sign(self, sandbox_id: str, url: SignedUrl, key: str) -> str:
         parts = [url.path, url.operation, url.user, self.token(sandbox_id, key)]
@@ -92,13 +95,14 @@ class Access:
         digest = hashlib.sha256(":".join(parts).encode()).digest()
         return f"v1_{base64.b64encode(digest).rstrip(b'=').decode()}"
 
-    def check_url(self, sandbox_id: str, url: SignedUrl, keys: Collection[str]) -> None:
+    async def check_url(self, sandbox_id: str, url: SignedUrl) -> None:
         """Check the signature of a URL.
 
         Raises:
             RefusedError: It is not valid, or has expired.
         """
-        if not self.is_signed(sandbox_id, url, keys):
+        key = self.find_signer(sandbox_id, url, await self._keys.valid())
+        if key is None or not await self._keys.admit(key):
             raise RefusedError(401, "the signature of the URL is not valid")
         end = url.expiration
         if end and not (end.isdecimal() and len(end) <= 20 and time.time() <= int(end)):

@@ -88,10 +88,10 @@ class Guard:
         host = record.host.replace("${PORT}", str(target.port))
         if target.port in record.public_ports:
             return PortAccess(True, host)
-        headers, keys = Headers(scope["headers"]), await self._keys.valid()
+        headers = Headers(scope["headers"])
         if record.is_private:
             token = headers.get("e2b-traffic-access-token")
-            if not self._access.is_valid(target.sandbox, token, keys, "traffic"):
+            if not await self._access.admit(target.sandbox, token, "traffic"):
                 text = "the ports of this sandbox need its token in E2b-Traffic-Access-Token"
                 return PortAccess(False, host, RefusedError(403, text))
         is_open = record.is_open or record.has_open_interpreter
@@ -99,6 +99,6 @@ class Guard:
             # E2B's SDK sends no token with requests for contexts, which run no code.
             is_context = scope["path"].split("/")[1:2] == ["contexts"]
             token = headers.get("x-access-token")
-            is_valid = self._access.is_valid(target.sandbox, token, keys)
+            is_valid = await self._access.admit(target.sandbox, token)
             return PortAccess(is_valid or (is_context and record.is_e2b))
-        return PortAccess(record.is_e2b or keys == ANYBODY, host)
+        return PortAccess(record.is_e2b or await self._keys.valid() == ANYBODY, host)

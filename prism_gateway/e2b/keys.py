@@ -1,18 +1,29 @@
-"""The API keys that are valid now. What was issued to a key ends with it."""
+"""The API keys that are valid now. What was issued to a key ends with it.
+
+Some requests show no API key, but a token that was issued to one. The gateway serves them with its
+own rights, so control nodes cannot end them. The gateway does that itself.
+"""
 
 import asyncio
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from typing import Final
 
 from prism.access.v1 import access_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_common.errors import PrismError
+from prism_gateway.answers import RefusedError
 from prism_gateway.cluster import Cluster, get_caller
 
 #: Age of the list up to which it is used. So a revoked key is refused within a second.
 _AGE_S: Final = 0.5
 #: Stands for all clients of a cluster that needs no tokens.
 ANYBODY: Final = frozenset({""})
+#: Ends the request that is being served.
+_end: Final[ContextVar[asyncio.Timeout]] = ContextVar("end")
 
 
 class Keys:
@@ -29,6 +40,53 @@ class Keys:
         #: Monotonic time at which the list was requested.
         self._read_s = float("-inf")
         self._reading = asyncio.Lock()
+        #: The requests in progress that `admit` has allowed, with their keys.
+        self._admitted: dict[asyncio.Timeout, frozenset[str]] = {}
+
+    @asynccontextmanager
+    async def request(self) -> AsyncIterator[None]:
+        """Serve a request in the block.
+
+        Raises:
+            RefusedError: The key with which it was admitted is not valid any more.
+        """
+        end = asyncio.timeout(None)
+        _end.set(end)
+        try:
+            async with end:
+                yield
+        except TimeoutError:
+            if not end.expired():
+                raise
+            raise RefusedError(401, "the API key was revoked or has expired") from None
+        finally:
+            self._admitted.pop(end, None)
+
+    async def admit(self, key: str) -> bool:
+        """Return whether a key is valid. If so, the current request ends with the key.
+
+        Raises:
+            PrismError: No control node answers, or the gateway has not the role operator.
+        """
+        is_valid = key in await self.valid()
+        if is_valid:
+            end = _end.get()
+            self._admitted[end] = self._admitted.get(end, frozenset()) | {key}
+        return is_valid
+
+    async def run(self) -> None:
+        """End the requests whose keys are not valid any more, until cancelled."""
+        while True:
+            await asyncio.sleep(_AGE_S / 2)
+            # The keys of later requests can be younger than the list.
+            admitted = dict(self._admitted)
+            try:
+                valid = await self.valid() if admitted else ANYBODY
+            except PrismError:
+                continue  # requests go on without a leader, as calls to control nodes do
+            for end, keys in admitted.items():
+                if not keys <= valid and end in self._admitted and not end.expired():
+                    end.reschedule(0)
 
     async def valid(self) -> frozenset[str]:
         """Return all keys that may use sandboxes.
@@ -77,7 +135,7 @@ class Keys:
         async with self._reading:
             now_s = time.monotonic()
             if now_s - self._read_s > _AGE_S:
-                request = pb.ListTokensRequest(local_use_only=True, all_regions=True)
+                request = pb.ListTokensRequest(local_use_only=True)
                 answer = await self._cluster.own.call(
                     lambda stubs: stubs.access.ListTokens, request
                 )
@@ -86,6 +144,7 @@ class Keys:
                     f"{token.id}-{token.create_time.ToMilliseconds()}": (token.project, token.id)
                     for token in answer.tokens
                     if token.role >= pb.ROLE_USER
+                    and not token.suspended
                     and not 0 < token.expire_time.ToMilliseconds() <= now_ms
                 }
                 self._read_s = now_s

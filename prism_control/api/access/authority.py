@@ -103,8 +103,10 @@ class Authority:
         #: Monotonic time before which all acknowledged writes are in the copy.
         self._confirmed_s = float("-inf")
         self._confirming: asyncio.Task[None] | None = None
-        #: The long calls that are made with a token or a ticket.
-        self._long_calls: dict[ServerCall, _Proof] = {}
+        #: All calls in progress that are made with a token or a ticket. They end with it.
+        self._calls: dict[ServerCall, _Proof] = {}
+        #: Those whose token was gone at the last check.
+        self._ending: list[ServerCall] = []
         self.last_uses = LastUses(directory)
         #: The address of the API port.
         self.address = Address("127.0.0.1", 0)
@@ -162,9 +164,9 @@ class Authority:
             )
         if caller.role < Role.USER:
             context.edit_answer = value_remover(method)
-        if proof is not None and method in rules.LONG:
-            self._long_calls[context] = proof
-            context.add_done_callback(self._long_calls.__delitem__)
+        if proof is not None:
+            self._calls[context] = proof
+            context.add_done_callback(self._calls.__delitem__)
         return caller
 
     async def _identify_other(self, method: str, context: ServerCall) -> Caller:
@@ -201,7 +203,7 @@ class Authority:
 
     def _find(self, table: TokenTable, token: str, project: str, method: str) -> _Proof:
         """Return what a token proves."""
-        row, now_s = table.by_digest.get(tokens.digest(token)), time.time()
+        row, now_s = table.with_digest(tokens.digest(token)), time.time()
         if row is None:
             if not tokens.is_token(token):
                 raise _refused("the token is incomplete or misspelled: its checksum is wrong")
@@ -263,18 +265,29 @@ class Authority:
             if table is not None and table.required:
                 self._set_open(is_open=False)
                 self.last_uses.forget_removed(table)
-                self._end_long_calls(table)
+                self._end_calls(table)
             if not self._is_open:
-                # Long calls must end with their token also while no leader answers.
+                # Calls must end with their token also while no leader answers.
                 await asyncio.wait((self._start_confirming(),), timeout=_CONFIRM_INTERVAL_S)
             await asyncio.sleep(_CONFIRM_INTERVAL_S)
 
-    def _end_long_calls(self, table: TokenTable) -> None:
-        """End the long calls whose token was revoked, or whose token or ticket has expired."""
-        now_s = time.time()
-        for call, proof in list(self._long_calls.items()):
-            row = table.by_digest.get(proof.row.digest)
-            if row is None or 0 < row.expire_ms <= now_s * 1000 or proof.end_s <= now_s:
+    def _end_calls(self, table: TokenTable) -> None:
+        """End the calls whose token was revoked or rotated, or whose token or ticket has expired.
+
+        A call that has rotated its own token must still return the new secret. So after a change
+        of their token, calls have time until the next check.
+        """
+        now_s, ending, self._ending = time.time(), self._ending, []
+        # Many thousand calls share a few tokens.
+        digests = {proof.row.digest for proof in self._calls.values()}
+        gone = {digest for digest in digests if table.with_digest(digest) is None}
+        for call, proof in self._calls.items():
+            if 0 < proof.row.expire_ms <= now_s * 1000 or proof.end_s <= now_s:
+                ending.append(call)
+            elif proof.row.digest in gone:
+                self._ending.append(call)
+        for call in ending:
+            if call in self._calls:
                 end_call(call, _refused("the token was revoked or has expired"))
 
     def _start_confirming(self) -> asyncio.Task[None]:

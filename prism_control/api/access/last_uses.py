@@ -37,8 +37,8 @@ class LastUses:
 
     def forget_removed(self, table: TokenTable) -> None:
         """Forget the uses of removed tokens."""
-        if len(self.times_s) > len(table.rows):
-            for token_id in self.times_s.keys() - table.rows.keys():
+        for token_id in self.times_s.keys() - table.rows.keys():
+            if table.find(token_id) is None:
                 del self.times_s[token_id]
 
     async def keep_saved(self) -> None:

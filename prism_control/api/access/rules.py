@@ -156,22 +156,6 @@ DIAGNOSTIC: Final = frozenset(
 )
 #: The only call that can be made with a ticket.
 FORWARD_PORT: Final = "/prism.sandbox.v1.SandboxService/ForwardPort"
-#: Calls that can last for days. They end when their token is revoked or expires.
-LONG: Final = frozenset(
-    {
-        # It may wait for the quota of its project, and must not create anything after that.
-        "/prism.sandbox.v1.SandboxService/CreateSandbox",
-        "/prism.sandbox.v1.SandboxService/Exec",
-        "/prism.sandbox.v1.SandboxService/AttachExec",
-        FORWARD_PORT,
-        "/prism.sandbox.v1.SandboxService/StreamLogs",
-        "/prism.sandbox.v1.SandboxService/WatchSandboxes",
-        "/prism.sandbox.v1.SandboxService/WatchExecs",
-        "/prism.sandbox.v1.SandboxService/WatchFiles",
-        "/prism.node.v1.NodeService/WatchNodes",
-        "/prism.cluster.v1.ClusterService/WatchCluster",
-    }
-)
 #: Calls that only agents make.
 AGENTS: Final = frozenset(
     {

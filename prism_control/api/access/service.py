@@ -51,6 +51,8 @@ _USE_TIMEOUT_S: Final = 1.0
 _TTL_S_MAX: Final = 100 * 365 * 86_400
 #: Tokens that the administrators of a project can create. The cluster can have 5,000.
 _PROJECT_TOKENS_MAX: Final = 500
+#: Tokens that an error names.
+_NAMED_MAX: Final = 5
 #: How long a ticket for a port is valid, if the caller says nothing else, and at most.
 _TICKET_S: Final = 3600
 _TICKET_S_MAX: Final = 30 * 86_400
@@ -106,7 +108,8 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         async def create(request: pb.CreateTokenRequest, left_s: float) -> pb.CreateTokenResponse:
             check_project(self._api.machine(), project)
             self._check_new(request.name, project)
-            row, secret = new_token(generate_id("tk"), request.name, request.role, project, ttl_ms)
+            key, project_id = generate_id("tk"), self._api.machine().project_id(project)
+            row, secret = new_token(key, request.name, request.role, project, project_id, ttl_ms)
             return await self._put(PutToken(row), secret)
 
         return await self._api.forwarder.call(request, context, create)
@@ -119,11 +122,16 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         ttl_ms = _duration_ms(request.ttl) if request.HasField("ttl") else None
 
         async def rotate(request: pb.RotateTokenRequest, left_s: float) -> pb.CreateTokenResponse:
-            row = self._find(request.token)
+            row, region = self._find(request.token, prefers_own=True)
+            if row.id not in self._api.machine().tokens.rows:
+                text = f"token: it belongs to the region {region}: use --region {region}"
+                raise WrongStateError(text, field="token")
             valid_ms = ttl_ms
             if valid_ms is None:
                 valid_ms = row.expire_ms - row.create_ms if row.expire_ms else 0
-            fresh, secret = new_token(row.id, plain_name(row.name), row.role, row.project, valid_ms)
+            fresh, secret = new_token(
+                row.id, plain_name(row.name), row.role, row.project, row.project_id, valid_ms
+            )
             return await self._put(PutToken(fresh, rotate=True), secret)
 
         return await self._api.forwarder.call(request, context, rotate)
@@ -131,11 +139,11 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
     async def RevokeToken(
         self, request: pb.RevokeTokenRequest, context: Context
     ) -> empty_pb2.Empty:
-        """Remove a token."""
+        """Revoke a token, also one of another region."""
         validation.check_reference(request.token, "token")
 
         async def revoke(request: pb.RevokeTokenRequest, left_s: float) -> empty_pb2.Empty:
-            row = self._find(request.token)
+            row, _ = self._find(request.token)
             await self._api.submit(RemoveToken(row.id), request.ByteSize())
             return empty_pb2.Empty()
 
@@ -146,7 +154,7 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         token_id = caller.identity.get().token_id
 
         async def end(request: pb.EndLoginRequest, left_s: float) -> empty_pb2.Empty:
-            row = self._api.machine().tokens.rows.get(token_id)
+            row = self._api.machine().tokens.find(token_id)
             if row is not None and row.is_login:
                 await self._api.submit(RemoveToken(row.id), 50)
             return empty_pb2.Empty()
@@ -159,11 +167,8 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         """List tokens, with the time of their last use on any control node."""
         machine = await latest_machine(self._api, context)
         me = caller.identity.get()
-        rows = list(machine.tokens.rows.values())
-        for region in machine.regions() if request.all_regions else ():
-            if (access := machine.region_access(region.cluster_id)) is not None:
-                rows += access.tokens
-        rows = [row for row in rows if _may_manage(me, row.role, row.project)]
+        found = [each for each in self._all() if _may_manage(me, each[0].role, each[0].project)]
+        suspended = {row.id for row, _ in found if machine.tokens.find(row.id) is None}
         used_s = dict(self._authority.last_uses.times_s)
         if not request.local_use_only:
             metadata = forwarded_metadata(context.invocation_metadata())
@@ -173,10 +178,21 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
             for token in (token for answer in answers for token in answer):
                 time_s = token.last_use_time.ToNanoseconds() / 1e9
                 used_s[token.id] = max(used_s.get(token.id, 0.0), time_s)
-        rows.sort(key=lambda row: (plain_name(row.name), row.project))
-        return pb.ListTokensResponse(
-            tokens=[to_proto(row, used_s.get(row.id, 0.0)) for row in rows]
-        )
+        found.sort(key=lambda each: (plain_name(each[0].name), each[0].project, each[1]))
+        listed = pb.ListTokensResponse()
+        for row, region in found:
+            token = to_proto(row, used_s.get(row.id, 0.0))
+            token.region, token.suspended = region, row.id in suspended
+            listed.tokens.append(token)
+        return listed
+
+    def _all(self) -> list[tuple[TokenRow, str]]:
+        """Return the tokens of all regions, each with the name of its region."""
+        machine, here = self._api.machine(), self._api.region()
+        found = [(row, here) for row in machine.tokens.rows.values()]
+        for region in machine.regions():
+            found += ((row, region.name) for row in machine.tokens.of_region(region.cluster_id))
+        return found
 
     async def _ask_last_use(self, address: str, metadata: Any) -> list[pb.Token]:
         """Return the tokens with their last use on another control node, if it answers."""
@@ -246,45 +262,50 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
                 "or ask an operator to create this one"
             )
 
-    def _find(self, reference: str) -> TokenRow:
-        """Return a token that the caller may manage.
+    def _find(self, reference: str, *, prefers_own: bool = False) -> tuple[TokenRow, str]:
+        """Return a token that the caller may manage, and its region.
+
+        Args:
+            reference: Its id or name.
+            prefers_own: If several regions have the name, take the token of this one.
 
         Raises:
             NotFoundError: There is none, or it belongs to a project of others.
             PermissionDeniedError: The token has a higher role than the caller.
-            InvalidArgumentError: Several projects have a token with this name.
+            InvalidArgumentError: Several projects or regions have a token with this name.
         """
         me = caller.identity.get()
-        own = [
-            row
-            for row in self._api.machine().tokens.rows.values()
-            if me.role is Role.OPERATOR or row.project == me.project
-        ]
+        own = [e for e in self._all() if me.role is Role.OPERATOR or e[0].project == me.project]
         # An id comes first: otherwise a token with this name would protect the other one.
-        found = [row for row in own if row.id == reference] or [
-            row for row in own if plain_name(row.name) == reference
+        found = [each for each in own if each[0].id == reference] or [
+            each for each in own if plain_name(each[0].name) == reference
         ]
-        if len(found) > 1:
-            # An operator means the token of the project that the call names, if it names one.
-            found = [row for row in found if row.project == current_project()] or found
+        # An operator means the token of the project that the call names, if it names one.
+        found = [each for each in found if each[0].project == current_project()] or found
+        if prefers_own:
+            found = [each for each in found if each[1] == self._api.region()] or found
         if not found:
             raise NotFoundError(f"token: there is no token {reference!r}", field="token")
         if len(found) > 1:
-            raise InvalidArgumentError(
-                f"token: several projects have a token {reference!r}: use its id, which "
-                "`prismctl token ls` shows",
-                field="token",
+            ids = ", ".join(
+                f"{row.id} (project {row.project or DEFAULT_PROJECT}{region and ' in '}{region})"
+                for row, region in found[:_NAMED_MAX]
             )
-        _check_may_manage(me, found[0].role, found[0].project)
+            text = f"token: several tokens have the name {reference!r}: use an id: {ids}"
+            raise InvalidArgumentError(text, field="token")
+        _check_may_manage(me, found[0][0].role, found[0][0].project)
         return found[0]
 
 
-def new_token(key: str, name: str, role: int, project: str, valid_ms: int) -> tuple[TokenRow, str]:
+def new_token(
+    key: str, name: str, role: int, project: str, project_id: str, valid_ms: int
+) -> tuple[TokenRow, str]:
     """Return a token with a new secret, and the secret. With `valid_ms` 0, it never expires."""
     secret, now_ms = tokens.create_token(), time.time_ns() // 1_000_000
     name = f"{project}/{name}" if project else name
     expire_ms = now_ms + valid_ms if valid_ms else 0
-    return TokenRow(key, name, role, project, tokens.digest(secret), now_ms, expire_ms), secret
+    digest = tokens.digest(secret)
+    return TokenRow(key, name, role, project, digest, now_ms, expire_ms, project_id), secret
 
 
 def _may_manage(me: caller.Caller, role: int, project: str) -> bool:

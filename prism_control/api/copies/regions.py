@@ -22,6 +22,8 @@ from prism_control.state.regions import RegionRow
 from prism_daemon import caller
 
 NOT_ALLOWED: Final = "REGION_NOT_ALLOWED"
+#: Metadata key of the id of the project. Its name can mean another project in the other region.
+PROJECT_ID: Final = "prism-project-id"
 _SERVICE: Final = "/prism.region.v1.RegionTransferService/"
 #: How long all regions have for their answers. A pull from a registry waits for that.
 _ANSWER_S: Final = 2.0
@@ -82,7 +84,9 @@ class OtherRegions:
         return [
             row
             for row in machine.regions()
-            if row.name != here and (owner == SHARED or machine.may_be_in(project, row.name))
+            if row.name != here
+            and (owner == SHARED or machine.may_be_in(project, row.name))
+            and not machine.has_other_project(row, project)
         ]
 
     async def search(
@@ -188,8 +192,10 @@ class OtherRegions:
             call.cancel()
 
     def _metadata(self, project: str) -> tuple[tuple[str, str], ...]:
-        own = proof(self._api.machine(), self._api.cipher)
-        return (*own, (caller.PROJECT, project), (caller.REQUEST_ID, caller.request_id.get()))
+        machine = self._api.machine()
+        named = (caller.PROJECT, project), (PROJECT_ID, machine.project_id(project))
+        request_id = caller.REQUEST_ID, caller.request_id.get()
+        return (*proof(machine, self._api.cipher), *named, request_id)
 
 
 def project_of(owner: str) -> str:

@@ -12,6 +12,7 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_common.errors import InvalidArgumentError, PrismError, WrongStateError
 from prism_common.image_names import SNAPSHOT, add_owner, snapshot_name, split_owner
 from prism_common.rpc.status import from_rpc_error
+from prism_control.api.agent_answers import check_answer
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
     call_options,
@@ -94,6 +95,7 @@ class Pulls:
             with self._copies.pulling(node.id, request.image):
                 call = agent_of(self._api, node).PullImage(request, **options)
                 async for response in pass_on(call, node.name):
+                    await check_answer(response, node.name)
                     if response.HasField("image"):
                         room.added.add(response.image.digest)
                         show(response.image, owner)

@@ -24,6 +24,7 @@ from prism_common.image_names import (
 )
 from prism_common.names import HOST_IMAGE, shorten
 from prism_control.api import validation
+from prism_control.api.agent_answers import check_answer
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
     ask_nodes,
@@ -185,8 +186,9 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                     self._api.channel_to(row), _SERVICE + "ImportImage", copy.read(), context
                 )
                 response = await only(pass_on(call, row.name))
-            images = image_pb2.ImportImageResponse.FromString(response).images
-            return [image for image in images if show(image, owner)]
+            imported = image_pb2.ImportImageResponse.FromString(response)
+            await check_answer(imported, row.name)
+            return [image for image in imported.images if show(image, owner)]
 
         plain = split_owner(first.image)[1]
         async with self._room(machine, plain, shared=first.shared) as room:

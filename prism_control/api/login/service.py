@@ -55,6 +55,10 @@ class LoginServicer(login_pb2_grpc.LoginServiceServicer):
         self._config = config
         self._provider: Provider | None = None
 
+    def has_roles_in(self, project: str) -> bool:
+        """Return whether people can get a role in a project by a login."""
+        return self._config is not None and project in self._config.current().projects
+
     async def GetLoginProvider(
         self, request: pb.GetLoginProviderRequest, context: Context
     ) -> pb.LoginProvider:
@@ -124,7 +128,8 @@ class LoginServicer(login_pb2_grpc.LoginServiceServicer):
         await self._remove_old_tokens(person.name)
         key = generate_id("tk")
         name = f"{person.name}{LOGIN_MARK}{key[-8:]}"
-        row, secret = new_token(key, name, role, project, session_s * 1000)
+        project_id = self._api.machine().project_id(project)
+        row, secret = new_token(key, name, role, project, project_id, session_s * 1000)
         await commit(self._api, PutToken(row), 300)
         others = sorted(each or DEFAULT_PROJECT for each in person.roles if each != project)
         return pb.FinishLoginResponse(

@@ -1,5 +1,6 @@
 """ProjectService: groups of sandboxes that cannot see each other, with their quotas."""
 
+from collections.abc import Callable
 from typing import Final
 
 from google.protobuf import empty_pb2
@@ -9,7 +10,7 @@ from prism.project.v1 import project_pb2_grpc
 
 from prism_common.errors import InvalidArgumentError, NotFoundError, WrongStateError
 from prism_common.image_names import SNAPSHOT, add_owner
-from prism_common.names import shorten, validate_name
+from prism_common.names import generate_id, shorten, validate_name
 from prism_common.regions import ANY, validate_patterns
 from prism_control.api import validation
 from prism_control.api.context import (
@@ -49,9 +50,18 @@ _DEFAULT: Final = ProjectRow("", NO_QUOTA, WEIGHT_DEFAULT, "", 0, 0, 0)
 
 
 class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
-    """Implements ProjectService on a control node."""
+    """Implements ProjectService on a control node.
 
-    def __init__(self, api: ApiContext, quota: StoredQuota) -> None:
+    Args:
+        api: The replicated state and the leader.
+        quota: Knows what the nodes store for projects.
+        has_logins: Returns whether the identity provider's groups get roles in a project.
+    """
+
+    def __init__(
+        self, api: ApiContext, quota: StoredQuota, has_logins: Callable[[str], bool]
+    ) -> None:
+        self._has_logins = has_logins
         self._api = api
         self._quota = quota
 
@@ -71,6 +81,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             _parse_weight(request.weight) or WEIGHT_DEFAULT,
             _parse_regions(request.regions) or "",
             _parse_placement(request.placement) or Placement.HERE,
+            generate_id("pj"),
         )
         return await self._change(request, context, command)
 
@@ -113,6 +124,11 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
 
         async def propose(_: object, left_s: float) -> empty_pb2.Empty:
             machine = self._api.machine()
+            if self._has_logins(command.name) and machine.has_project(command.name):
+                raise WrongStateError(
+                    f"project {command.name!r} is in the file of `prismd --login-config`: remove "
+                    "it there first, or its people could log in to a later project of this name"
+                )
             _check_no_snapshots(machine, command.name)
             users = [row for row in machine.sandboxes() if row.project == command.name]
             await wait_if_leaving(self._api, users, left_s)
@@ -133,9 +149,9 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
         project = _proto(machine, machine.project(name) or _DEFAULT)
         project.independent_regions.extend(machine.namesakes(name))
         project.usage.images = len(stored.images)
-        project.usage.image_bytes = sum(stored.images.values())
+        project.usage.image_bytes = min(sum(stored.images.values()), _LIMIT_MAX)
         project.usage.snapshots = len(stored.snapshots)
-        project.usage.snapshot_bytes = sum(stored.snapshots.values())
+        project.usage.snapshot_bytes = min(sum(stored.snapshots.values()), _LIMIT_MAX)
         return project
 
     async def ListProjects(

@@ -150,7 +150,7 @@ class RegionPlacer:
         found = []
         for row in wanted:
             contact = None if leader is None else leader.contacts.get(row.cluster_id)
-            if not machine.may_be_in(project, row.name):
+            if not machine.may_be_in(project, row.name) or machine.has_other_project(row, project):
                 continue
             if row.name == self._api.region():
                 found.append(Candidate(row.name, 0.0, self._own.summary()[0].offers))

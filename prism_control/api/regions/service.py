@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -19,7 +20,12 @@ from prism_common.errors import (
     PrismError,
     WrongStateError,
 )
-from prism_common.limits import MEMORY_BYTES_DEFAULT, RESERVED_MEMORY_DIVISOR
+from prism_common.limits import (
+    KIB,
+    MEMORY_BYTES_DEFAULT,
+    MESSAGE_BYTES_MAX,
+    RESERVED_MEMORY_DIVISOR,
+)
 from prism_common.names import shorten
 from prism_common.regions import tag_of_region, validate_region_name
 from prism_common.rpc.channels import ChannelPool
@@ -38,6 +44,8 @@ from prism_control.regions.exchange import LEASE_MS, Contact, RegionExchange, ex
 from prism_control.scheduler.regions import Needs, count_room
 from prism_control.state.regions import REGIONS_MAX, LeaveRegions, PutRegions, RegionRow
 from prism_daemon import tokens
+
+logger = logging.getLogger(__name__)
 
 _ADDRESSES_MAX: Final = 7
 #: What to do if the other cluster refuses a join, by the reason; empty: its message says it.
@@ -285,10 +293,18 @@ class RegionServicer(
         )
         if (part := self._own.directory()).version != request.directory_version:
             answer.directory_version, answer.directory = part
-        if (part := self._own.summary()[1]).version != request.summary_version:
-            answer.summary_version, answer.summary = part
         if request.wants_regions:
             answer.regions = encode_regions(machine.all_regions())
+        # Agents and tenants decide what is in the summary, so revocations must not depend on it.
+        try:
+            part = self._own.summary()[1]
+        except Exception:
+            logger.exception("other regions get no summary of this one")
+            return answer
+        if answer.ByteSize() + len(part.content) > MESSAGE_BYTES_MAX - KIB:
+            logger.warning("the summary is too large for this answer to another region")
+        elif part.version != request.summary_version:
+            answer.summary_version, answer.summary = part
         return answer
 
 

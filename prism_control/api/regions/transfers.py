@@ -23,7 +23,7 @@ from prism_control.api.context import (
     image_owner,
     latest_machine,
 )
-from prism_control.api.copies.regions import check_policy
+from prism_control.api.copies.regions import PROJECT_ID, check_policy
 from prism_control.api.forward import Context
 from prism_control.api.images.search import FoundImages, find_images, latest, not_found
 from prism_control.api.snapshots import search
@@ -161,4 +161,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         if reader is None:
             raise PermissionDeniedError("only other regions may make this call")
         check_project(machine, current_project())
+        project_id = caller.metadata_text(caller.metadata.get(), PROJECT_ID)
+        if project_id != machine.project_id(current_project()):
+            raise NotFoundError("this region has another project with this name", field="project")
         return machine, reader.name

@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final
 
-import grpc.aio
 from google.protobuf.message import Message
 from prism.agent.v1 import agent_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
@@ -18,6 +17,7 @@ from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 from prism_common.errors import (
     NodeUnreachableError,
     NoLeaderError,
+    PrismError,
     WrongStateError,
 )
 from prism_common.limits import MIB
@@ -233,11 +233,10 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         request = sandbox_pb2.MeasureSandboxesRequest(
             sandbox_ids=[row.id], with_history=with_history, with_ports=True
         )
+        call = self._stub(node).MeasureSandboxes(request, **call_options(_USAGE_TIMEOUT_S))
         try:
-            return (
-                await self._stub(node).MeasureSandboxes(request, **call_options(_USAGE_TIMEOUT_S))
-            ).usages
-        except grpc.aio.AioRpcError:
+            return (await call_agent(call, node.name)).usages
+        except PrismError:
             return ()
 
     # ── Finding the sandbox and its agent ────────────────────────────────────────────────────

@@ -207,9 +207,9 @@ class Envd:
             return
         url = _parse_url(scope)
         if scope["path"] == "/files" and url.signature and not token:
-            self._settings.access.check_url(sandbox_id, url, await self._settings.keys.valid())
+            await self._settings.access.check_url(sandbox_id, url)
         else:
-            self._settings.access.check_token(sandbox_id, token, await self._settings.keys.valid())
+            await self._settings.access.check_token(sandbox_id, token)
 
 
 async def _answer_gone(send: Send, name: str, error: PrismError) -> None:

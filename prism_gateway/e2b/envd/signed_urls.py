@@ -115,7 +115,7 @@ class UrlSearch:
         for project, sandbox_id, name in self._sandboxes:
             # A sandbox is used with tokens of its project, or of operators, who have none.
             candidates = keys.get("", []) + (keys.get(project, []) if project else [])
-            if self._settings.access.is_signed(sandbox_id, url, candidates):
+            if self._settings.access.find_signer(sandbox_id, url, candidates) is not None:
                 return name
             made += len(candidates)
             if made >= _SIGNATURES_AT_ONCE:

@@ -117,19 +117,19 @@ class Templates:
             raise NotFoundError(
                 f"no build of template {shorten(name)} waits for files; build again"
             )
-        token = self._settings.access.token(found[0].id, files_hash, "upload")
+        key = await self._settings.keys.find(connection)
+        token = self._settings.access.token(f"{found[0].id}/{files_hash}", key, "upload")
         host = request.headers.get("host", self._settings.domain)
         scheme = request.headers.get("x-forwarded-proto", request.url.scheme)
         prefix = "" if host.startswith("api.") else "/e2b"
-        url = f"{scheme}://{host}{prefix}/template-files/{public_id(found[0])}/{token}"
+        url = f"{scheme}://{host}{prefix}/template-files/{public_id(found[0])}/{files_hash}.{token}"
         return JSONResponse({"present": False, "url": url}, 201)
 
     async def _write_file(self, request: Request) -> Response:
         """Write a file of a build. Its URL contains a token for it."""
         connection, sandbox_id = self._cluster.find(request.path_params["sandbox"])
-        token = request.path_params["token"]
-        files_hash = token.partition(".")[0]
-        if not self._settings.access.is_valid(sandbox_id, token, [files_hash], "upload"):
+        files_hash, _, token = request.path_params["token"].partition(".")
+        if not await self._settings.access.admit(f"{sandbox_id}/{files_hash}", token, "upload"):
             raise RefusedError(403, "the URL is not valid; build again")
         chunks = read_chunks(request.receive)
         await records.write_upload(connection, sandbox_id, files_hash, chunks)

@@ -112,8 +112,7 @@ class VolumeContents:
             volume = await find_volume(connection, volume_id)
         except NotFoundError:  # nobody learns which volumes exist
             raise refused from None
-        keys = await self._settings.keys.valid()
-        if not self._settings.access.is_valid(volume.id, token, keys, "volume"):
+        if not await self._settings.access.admit(volume.id, token, "volume"):
             raise refused
         path = request.query_params.get("path", "")
         if not path:

@@ -86,6 +86,7 @@ def test_people_log_in_with_the_identity_provider(
         node.start(f"--login-config={config}", f"--audit-log={audit}").wait_ready()
         operator = create(node, "operator", Role.OPERATOR)
         node.call("CreateProject", bearer(operator), name="ml")
+        assert node.reason("DeleteProject", bearer(operator), name="ml") == "WRONG_STATE"
         browser = f"{sys.executable} -c 'from urllib import request; import sys; "
         browser += "request.urlopen(sys.argv[1])' %s"
         ctl = partial(run_prismctl, PRISM_API=node.api, BROWSER=browser)

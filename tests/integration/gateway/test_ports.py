@@ -3,16 +3,21 @@
 import contextlib
 import dataclasses
 import http.client
+import itertools
 import re
+import threading
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+import grpc
 import pytest
 import pytest_asyncio
 from prism.access.v1 import access_pb2
 from prism.project.v1 import project_pb2, project_pb2_grpc
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import create_sandbox, find_sandbox
@@ -292,3 +297,73 @@ async def test_access_ends_with_the_token_that_gave_it(setup: Setup) -> None:
 
     harness.wait_for("the end of the access", has_ended)
     await connection.close()
+
+
+async def test_open_streams_end_with_their_token_in_all_doors(setup: Setup, slack: int) -> None:
+    gateway, sandbox = setup.gateway, setup.sandbox.id
+    secret = create(setup.node, "open", access_pb2.ROLE_USER, by=setup.operator, project="blue")
+    key, token = {"X-API-Key": secret}, {"Authorization": f"Bearer {secret}"}
+    private = {"templateID": "base", "network": {"allowPublicTraffic": False}}
+    made = gateway.request("POST", "/e2b/v2/sandboxes", private, key).json
+    envd = {"E2b-Sandbox-Id": made["sandboxID"], "X-Access-Token": made["envdAccessToken"]}
+    other = AsyncSandbox(*await find_sandbox(setup.connection, made["sandboxID"][len("blue-") :]))
+    sink = "import socket\ns = socket.create_server(('', 9000))\nkept = []\n"
+    sink += "while True: kept.append(s.accept())"
+    await other.start(["python3", "-c", sink])
+    async with other.forward(9000):
+        pass
+    port = {"Host": f"9000-{made['sandboxID']}.localhost"}
+    volume = gateway.request("POST", "/e2b/volumes", {"name": "open"}, key).json
+    content = f"/e2b/volumecontent/{volume['volumeID']}"
+    of_volume = {"Authorization": f"Bearer {volume['token']}"}
+    assert gateway.request("GET", f"{content}/dir?path=/", None, of_volume).status == 200
+    uploads = {
+        "REST": ("PUT", f"/v1/sandboxes/{sandbox}/files?path=/tmp/rest", token),
+        "E2B file": ("POST", "/files?path=/tmp/e2b", envd),
+        "E2B volume": ("PUT", f"{content}/file?path=/a", of_volume),
+        "E2B port": ("POST", "/", {**port, "E2b-Traffic-Access-Token": made["trafficAccessToken"]}),
+        "port": ("POST", "/", {**port, "Prism-Token": secret}),
+    }
+    revoked = threading.Event()
+    began = threading.Barrier(len(uploads) + 2)
+
+    def parts() -> Iterator[bytes]:
+        """Yield data slowly, until some seconds after the revocation."""
+        for number in itertools.count():
+            yield b"x" * 1000
+            if number == 10:
+                began.wait(harness.WAIT_S)
+            if revoked.wait(0.05):
+                break
+        for _ in range(60 * slack):
+            time.sleep(0.05)
+            yield b"x" * 1000
+
+    def is_cut_off(method: str, path: str, headers: dict[str, str]) -> bool:
+        with contextlib.closing(http.client.HTTPConnection(gateway.address, timeout=2)) as one:
+            with contextlib.suppress(ConnectionError):
+                one.request(method, path, parts(), headers)
+            try:
+                return one.getresponse().status in (401, 502)
+            except OSError as error:
+                return isinstance(error, ConnectionError)
+
+    def is_call_cut_off() -> bool:
+        first = pb.WriteFileRequest(sandbox=sandbox, path="/tmp/grpc")
+        requests = itertools.chain([first], (pb.WriteFileRequest(data=each) for each in parts()))
+        call = setup.node.sandboxes.WriteFile.future(requests, metadata=bearer(secret))
+        return call.code() is grpc.StatusCode.UNAUTHENTICATED
+
+    with ThreadPoolExecutor(len(uploads) + 1) as threads:
+        results = {name: threads.submit(is_cut_off, *each) for name, each in uploads.items()}
+        results["gRPC"] = threads.submit(is_call_cut_off)
+        try:
+            began.wait(harness.WAIT_S)
+            assert not any(each.done() for each in results.values())
+            setup.node.call("RotateToken", bearer(setup.operator), token="open")
+        finally:
+            revoked.set()
+    assert [name for name, each in results.items() if not each.result()] == []
+    assert not {"grpc", "rest"} & set((await setup.sandbox.run("ls /tmp")).stdout.split())
+    assert "e2b" not in (await other.run("ls /tmp")).stdout.split()
+    await other.delete()

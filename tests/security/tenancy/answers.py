@@ -13,7 +13,7 @@ from tests.security.tenancy.teams import MISSING, PASSWORD, SECRET, Names
 _REPORT: Final = os.environ.get("PRISM_ATTACK_REPORT", "")
 #: Ids and numbers, such as times, differ between two answers to the same question.
 _ID: Final = re.compile(
-    r"\b([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|template-files/[\w-]+|[a-z]{2,4}-[0-9a-f]{20,}|[a-z]+-[a-z]+-[0-9a-f]{8}|prism_[0-9A-Za-z]+|port_[\w.-]+)"
+    r"\b([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|template-files/[\w./-]+|[a-z]{2,4}-[0-9a-f]{20,}|[a-z]+-[a-z]+-[0-9a-f]{8}|prism_[0-9A-Za-z]+|port_[\w.-]+)"
 )
 #: A busy machine does not always refuse a connection in time.
 _REGISTRY: Final = re.compile(r"\((host unreachable|connection refused|timeout)\)")

@@ -1,6 +1,7 @@
 """Dispatcher: sessions of agents with the leader, from registration to the end."""
 
 import asyncio
+import math
 
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -234,3 +235,35 @@ async def test_agent_gets_the_list_of_its_volumes_first_and_after_a_removal(
     ):
         control.run(command)
     assert (await agent.get_after_assignments("volumes")).volume_ids == ["vol-1-1"]
+
+
+@pytest.mark.parametrize("load", [-math.inf, math.nan])
+async def test_what_cannot_be_true_in_a_heartbeat_is_left_out(
+    control: Control, load: float
+) -> None:
+    agent = await joined(control)
+    await agent.get("assignments")
+    usage = {"totals": [{"project": name, "starts": 1} for name in ("", "invented")]}
+    beat = {"load_per_core": load, "shortage": "\x1b[2Jfull", "usage": usage}
+    agent.send(agent_pb2.SessionRequest(heartbeat=beat))
+    await agent.get("heartbeat_ack")
+    assert control.loads[NODE_ID] == (1.0, " [2Jfull")
+    assert [each.project for each in control.usage.take()] == [""]
+
+
+async def test_a_node_that_floods_the_leader_must_wait_also_in_a_new_session(
+    control: Control,
+) -> None:
+    agent = await joined(control)
+    await agent.get("assignments")
+    usage = {"totals": [{}] * 300_000}
+    agent.send(agent_pb2.SessionRequest(heartbeat={"usage": usage}))
+    agent.heartbeat(2, images=["never-recorded"])
+    await agent.get("heartbeat_ack")
+    again = await Agent(control, register(0, "i2")).failure()
+    assert isinstance(again, QueueFullError)
+    other = register()
+    other.name, other.node_id = "other", f"nd-{2:020}"
+    await Agent(control, other).get("welcome")
+    assert agent.has_read_all
+    assert [type(each) for each in control.submitted] == [commands.RegisterNode] * 2

@@ -76,6 +76,8 @@ class Token(_message.Message):
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     EXPIRE_TIME_FIELD_NUMBER: _builtins.int
     LAST_USE_TIME_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
+    SUSPENDED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "tk-9f2c…"."""
     name: _builtins.str
@@ -86,6 +88,10 @@ class Token(_message.Message):
     """The project for which the token is valid. Empty means the default project. A token with the
     role OPERATOR is valid for all projects.
     """
+    region: _builtins.str
+    """The region in which it was created. Set only in lists, and only if the cluster is a region."""
+    suspended: _builtins.bool
+    """Whether it is refused for now, because its region has not answered for an hour."""
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """When the secret was created."""
@@ -108,10 +114,12 @@ class Token(_message.Message):
         create_time: _timestamp_pb2.Timestamp | None = ...,
         expire_time: _timestamp_pb2.Timestamp | None = ...,
         last_use_time: _timestamp_pb2.Timestamp | None = ...,
+        region: _builtins.str = ...,
+        suspended: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "last_use_time", b"last_use_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "id", b"id", "last_use_time", b"last_use_time", "name", b"name", "project", b"project", "role", b"role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "id", b"id", "last_use_time", b"last_use_time", "name", b"name", "project", b"project", "region", b"region", "role", b"role", "suspended", b"suspended"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -188,20 +196,16 @@ class ListTokensRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LOCAL_USE_ONLY_FIELD_NUMBER: _builtins.int
-    ALL_REGIONS_FIELD_NUMBER: _builtins.int
     local_use_only: _builtins.bool
     """Only ask this control node when the tokens were last used, and not the others."""
-    all_regions: _builtins.bool
-    """Also list the tokens that other regions have created, and that work here."""
     def __init__(
         self,
         *,
         local_use_only: _builtins.bool = ...,
-        all_regions: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_regions", b"all_regions", "local_use_only", b"local_use_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_use_only", b"local_use_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

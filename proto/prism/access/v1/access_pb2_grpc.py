@@ -66,7 +66,7 @@ class AccessServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListTokens(self, request, context):
-        """Lists tokens in order of their names, without their secrets.
+        """Lists the tokens of all regions in order of their names, without their secrets.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -80,7 +80,8 @@ class AccessServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RevokeToken(self, request, context):
-        """Removes a token. All control nodes refuse it within a second.
+        """Removes a token. All control nodes refuse it within a second, and end its calls. It can be a
+        token of another region, also of one that is away: that region removes it when it is back.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

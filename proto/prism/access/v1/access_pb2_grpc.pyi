@@ -43,11 +43,13 @@ class AccessServiceStub:
     CreateToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.CreateTokenRequest, _access_pb2.CreateTokenResponse]
     """Creates a token. The first token of a cluster must have the role OPERATOR."""
     ListTokens: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListTokensRequest, _access_pb2.ListTokensResponse]
-    """Lists tokens in order of their names, without their secrets."""
+    """Lists the tokens of all regions in order of their names, without their secrets."""
     RotateToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.RotateTokenRequest, _access_pb2.CreateTokenResponse]
     """Replaces the secret of a token. The old secret is refused within a second."""
     RevokeToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.RevokeTokenRequest, _empty_pb2.Empty]
-    """Removes a token. All control nodes refuse it within a second."""
+    """Removes a token. All control nodes refuse it within a second, and end its calls. It can be a
+    token of another region, also of one that is away: that region removes it when it is back.
+    """
     EndLogin: _grpc.UnaryUnaryMultiCallable[_access_pb2.EndLoginRequest, _empty_pb2.Empty]
     """Removes the token that makes this call, if it comes from a login with the identity provider.
     Other tokens stay, because several programs may use them.
@@ -67,11 +69,13 @@ class AccessServiceAsyncStub(AccessServiceStub):
     CreateToken: _aio.UnaryUnaryMultiCallable[_access_pb2.CreateTokenRequest, _access_pb2.CreateTokenResponse]  # type: ignore[assignment]
     """Creates a token. The first token of a cluster must have the role OPERATOR."""
     ListTokens: _aio.UnaryUnaryMultiCallable[_access_pb2.ListTokensRequest, _access_pb2.ListTokensResponse]  # type: ignore[assignment]
-    """Lists tokens in order of their names, without their secrets."""
+    """Lists the tokens of all regions in order of their names, without their secrets."""
     RotateToken: _aio.UnaryUnaryMultiCallable[_access_pb2.RotateTokenRequest, _access_pb2.CreateTokenResponse]  # type: ignore[assignment]
     """Replaces the secret of a token. The old secret is refused within a second."""
     RevokeToken: _aio.UnaryUnaryMultiCallable[_access_pb2.RevokeTokenRequest, _empty_pb2.Empty]  # type: ignore[assignment]
-    """Removes a token. All control nodes refuse it within a second."""
+    """Removes a token. All control nodes refuse it within a second, and end its calls. It can be a
+    token of another region, also of one that is away: that region removes it when it is back.
+    """
     EndLogin: _aio.UnaryUnaryMultiCallable[_access_pb2.EndLoginRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     """Removes the token that makes this call, if it comes from a login with the identity provider.
     Other tokens stay, because several programs may use them.
@@ -100,7 +104,7 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.ListTokensRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.ListTokensResponse, _abc.Awaitable[_access_pb2.ListTokensResponse]]:
-        """Lists tokens in order of their names, without their secrets."""
+        """Lists the tokens of all regions in order of their names, without their secrets."""
 
     @_abc_1.abstractmethod
     def RotateToken(
@@ -116,7 +120,9 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.RevokeTokenRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
-        """Removes a token. All control nodes refuse it within a second."""
+        """Removes a token. All control nodes refuse it within a second, and end its calls. It can be a
+        token of another region, also of one that is away: that region removes it when it is back.
+        """
 
     @_abc_1.abstractmethod
     def EndLogin(

@@ -65,6 +65,18 @@ async def _refused(stub: Any, request: agent_pb2.SessionRequest) -> PrismError:
         ({"address": "x" * 261}, "register.address"),
         ({"labels": {"-": ""}}, "register.labels"),
         ({"images": ["x" * 100] * 1000}, "register"),
+        ({"images": [""] * 100_000}, "register"),
+        ({"address": "unix:/var/lib/prism/api.sock"}, "register.address"),
+        ({"address": "unix:80"}, "register.address"),
+        ({"capacity": {"memory_bytes": 2**63 - 1}}, "register.capacity"),
+        ({"capacity": {"slots": -1}}, "register.capacity"),
+        ({"capacity": {"devices": {"a.com/gpu": -1}}}, "register.capacity"),
+        ({"capacity": {"devices": {"memory": 1}}}, "register.capacity.devices"),
+        ({"capacity": {"devices": {f"a.com/k{n}": 1 for n in range(33)}}}, "register"),
+        ({"total": {"disk_bytes": -1}}, "register.total"),
+        ({"runtimes": [{"name": "\x1b[2J"}]}, "register.runtimes"),
+        ({"version": "\x1b[2J"}, "register.version"),
+        ({"shared_volumes": "x" * 100_000}, "register.shared_volumes"),
     ],
 )
 async def test_error_for_an_invalid_registration_names_the_field(

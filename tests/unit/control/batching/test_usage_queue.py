@@ -5,29 +5,29 @@ from prism.agent.v1 import agent_pb2
 from prism_control.batching.usage_queue import UsageQueue
 
 
-def report(ledger: str, **cpu_ms: int) -> agent_pb2.NodeUsage:
+def report(node: str, **cpu_ms: int) -> tuple[str, str, list[agent_pb2.UsageTotal]]:
     totals = [agent_pb2.UsageTotal(project=name, cpu_ms=ms) for name, ms in cpu_ms.items()]
-    return agent_pb2.NodeUsage(ledger_id=ledger, totals=totals)
+    return node, f"ledger-of-{node}", totals
 
 
 def amounts(queue: UsageQueue) -> list[tuple[str, str, int]]:
-    return [(each.ledger_id, each.project, each.used.cpu_ms) for each in queue.take()]
+    return [(each.node_id, each.project, each.used.cpu_ms) for each in queue.take()]
 
 
 def test_totals_that_were_not_committed_come_again() -> None:
     queue = UsageQueue()
-    queue.put(report("n1", a=1, b=2))
+    queue.put(*report("n1", a=1, b=2))
     failed = queue.take()
-    queue.put(report("n1", a=5))
+    queue.put(*report("n1", a=5))
     queue.put_back(failed)
     assert sorted(amounts(queue)) == [("n1", "a", 5), ("n1", "b", 2)]
 
 
 def test_a_node_cannot_record_invalid_totals_or_fill_the_memory() -> None:
     queue = UsageQueue()
-    queue.put(report("n1", a=-1, b=1 << 62, c=1))
-    queue.put(report("n" * 65, a=1))
+    queue.put(*report("n1", a=-1, b=1 << 62, c=1))
+    queue.put(*report("n" * 65, a=1))
     assert amounts(queue) == [("n1", "c", 1)]
     for ledger in range(11):
-        queue.put(report(f"n{ledger}", **{f"p{number}": 1 for number in range(10_000)}))
+        queue.put(*report(f"n{ledger}", **{f"p{number}": 1 for number in range(10_000)}))
     assert sum(map(len, iter(queue.take, ()))) == 100_000

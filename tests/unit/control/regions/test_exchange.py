@@ -1,8 +1,9 @@
 """How a region asks the others."""
 
 import asyncio
+import itertools
 from collections.abc import Callable
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -11,23 +12,27 @@ from prism.region.v1 import region_pb2 as pb
 from prism.region.v1 import region_pb2_grpc
 
 from prism_common.errors import InvalidArgumentError
+from prism_common.limits import AMOUNT_MAX, MIB
 from prism_common.rpc.channels import ChannelPool
+from prism_control.api.regions.service import RegionServicer
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.regions.directory import (
     Directory,
     OwnRegion,
+    Part,
     encode_regions,
     new_secret,
     read_regions,
     read_summary,
 )
 from prism_control.regions.exchange import LEASE_MS, RegionExchange
+from prism_control.state.model import ResourceAmounts
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
 from prism_control.state.tokens import TokenRow
 from tests.integration.harness import until
 from tests.unit.control.api.leader import Leader
-from tests.unit.control.state.builders import Driver, create, spec
+from tests.unit.control.state.builders import Driver, create, register, spec
 from tests.unit.rpc.servers import serving
 
 TOKEN = TokenRow("tk-1", "ann", 2, "", b"ann's secret")
@@ -60,7 +65,9 @@ async def test_tokens_of_a_silent_region_are_refused_after_an_hour():
     access = RegionAccess("cl-w", (TOKEN,), confirm_ms=leader.machine.now_ms)
     leader.run(PutRegions((EAST, WEST)), access)
     leader.run(after_ms=LEASE_MS + 1)
-    await run_until(leader, lambda _: list(leader.machine.tokens.by_digest) == [b"east", b"west"])
+    assert leader.machine.tokens.find(TOKEN.id) == TOKEN
+    await run_until(leader, lambda _: leader.machine.tokens.find(TOKEN.id) is None)
+    assert leader.machine.tokens.of_region("cl-w") == [TOKEN], "it can still be revoked"
 
 
 @pytest.mark.parametrize("change", [{"api": ()}, {"api": ("w1",)}, {"name": "a/b"}])
@@ -99,9 +106,30 @@ async def test_a_damaged_answer_is_only_a_problem_of_its_region(answer):
     assert leader.machine.region_access("cl-w") is None
 
 
-def test_no_project_can_make_the_summary_invalid():
+def test_no_project_and_no_node_can_make_the_summary_invalid():
     driver = Driver()
     huge = replace(create("s"), spec=replace(spec(), disk_bytes=1 << 60), project="p")
-    driver.run(CreateProject("r", "p", NO_QUOTA, 1), huge)
+    driver.run(CreateProject("r", "p", NO_QUOTA, 1, project_id="pj-1"), huge)
+    capacity = ResourceAmounts(*[AMOUNT_MAX] * 4)
+    driver.run(*(replace(register(f"n{number}"), capacity=capacity) for number in range(600)))
     part = OwnRegion(lambda: driver.machine, lambda: "cl-e").summary()[1]
-    assert read_summary(part.content).used["p"].sandboxes == 1
+    assert read_summary(part.content).used["pj-1"].sandboxes == 1
+
+
+@pytest.mark.parametrize(
+    "summary",
+    [OverflowError(), [(None, Part(b"1", b"damaged"))], [(None, Part(b"1", bytes(4 * MIB)))]],
+    ids=["none", "damaged", "too large"],
+)
+async def test_revocations_do_not_depend_on_the_summary(summary):
+    there = Leader()
+    own = OwnRegion(there.api.machine, lambda: "cl-w")
+    own.summary = Mock(side_effect=itertools.cycle(summary) if type(summary) is list else summary)
+    servicer = RegionServicer(there.api, own, lambda: "cl-w", lambda: None, ChannelPool())
+    leader, add = Leader(), region_pb2_grpc.add_RegionExchangeServiceServicer_to_server
+    async with serving(add, servicer) as server:
+        west = replace(WEST, api=(str(server.address),))
+        leader.run(PutRegions((EAST, west)), new_secret(SecretCipher())[0])
+        leader.run(RegionAccess("cl-w", (TOKEN,), confirm_ms=leader.machine.now_ms))
+        await run_until(leader, lambda it: any(each.seen_ms for each in it.contacts.values()))
+    assert leader.machine.tokens.find(TOKEN.id) is None

@@ -21,19 +21,21 @@ from prism_control.state.regions import (
 )
 from prism_control.state.requests import REQUEST_KEPT_MS
 from prism_control.state.results import Ok, Refused
-from prism_control.state.tokens import PutToken, TokenRow
+from prism_control.state.tokens import PutToken, RemoveToken, TokenRow
 from tests.unit.control.state.builders import Driver, create, restored, spec
 
 WEST = RegionRow("west", "cl-w", ("w1:8008",), b"west's secret", 5)
-TOKEN = TokenRow("tk-1", "ann", 2, "search", b"ann's secret")
-ACCESS = RegionAccess("cl-w", (TOKEN,), (SharedProject("search", Quota(sandboxes=3), 2),), 7)
+TOKEN = TokenRow("tk-1", "ann", 2, "search", b"ann's secret", project_id="pj-1")
+SEARCH = SharedProject("search", Quota(sandboxes=3), 2, id="pj-1")
+ACCESS = RegionAccess("cl-w", (TOKEN,), (SEARCH,), 7)
+ASIA = RegionRow("asia", "cl-a", ("a1:8008",), b"asia's secret", 5)
 
 
 def test_tokens_of_a_region_work_until_it_leaves_and_its_projects_stay():
     driver = Driver()
     driver.run(PutRegions((WEST,)), ACCESS)
     table = driver.machine.tokens
-    assert table.by_digest[b"ann's secret"] == TOKEN
+    assert table.with_digest(b"ann's secret") == TOKEN
     assert table.by_digest[b"west's secret"].name == "(region west)"
     assert not table.rows
     assert driver.machine.project("search").quota == Quota(sandboxes=3)
@@ -58,7 +60,7 @@ def test_a_project_with_sandboxes_stays_when_its_region_removes_it():
 
 def test_own_projects_and_tokens_come_first():
     driver = Driver()
-    own = replace(TOKEN, id="tk-2", role=4, project="")
+    own = replace(TOKEN, id="tk-2", role=4, project="", project_id="")
     driver.run(
         CreateProject("r", "search", NO_QUOTA, 1), PutToken(own), PutRegions((WEST,)), ACCESS
     )
@@ -71,7 +73,7 @@ def test_own_projects_and_tokens_come_first():
 
 def test_a_quota_holds_for_the_sum_of_all_regions():
     driver = Driver()
-    driver.run(PutRegions((WEST,)), ACCESS, SetRegionUse("cl-w", (("search", ProjectAmounts(2)),)))
+    driver.run(PutRegions((WEST,)), ACCESS, SetRegionUse("cl-w", (("pj-1", ProjectAmounts(2)),)))
     driver.run(ACCESS, create("s1", project="search"))
     copy = restored(driver.machine)
     assert copy.tokens.by_digest == driver.machine.tokens.by_digest
@@ -100,10 +102,12 @@ def test_a_later_project_of_the_same_name_gets_nothing_of_the_first():
     driver = Driver()
     driver.run(PutRegions((WEST,)), ACCESS)
     owner = driver.machine.image_owner("search")
-    driver.run(replace(ACCESS, projects=(replace(ACCESS.projects[0], create_ms=9),)))
+    driver.run(replace(ACCESS, projects=(replace(ACCESS.projects[0], id="pj-2"),)))
     assert driver.machine.image_owner("search") != owner
-    used = SetRegionUse("cl-w", (("own", ProjectAmounts(1)),))
-    *_, refused = driver.run(CreateProject("r", "own", NO_QUOTA, 1), used, DeleteProject("own"))
+    assert driver.machine.tokens.find(TOKEN.id) is None
+    used = SetRegionUse("cl-w", (("pj-3", ProjectAmounts(1)),))
+    own = CreateProject("r", "own", NO_QUOTA, 1, project_id="pj-3")
+    *_, refused = driver.run(own, used, DeleteProject("own"))
     assert "has sandboxes or volumes in other regions" in refused.message
 
 
@@ -138,3 +142,40 @@ def test_a_project_follows_its_region_again_after_a_new_join():
     driver.run(replace(ACCESS, projects=(changed,)))
     assert not driver.machine.may_be_in("search", "east")
     assert driver.machine.namesakes("search") == []
+
+
+def test_projects_of_two_regions_share_nothing_but_their_name():
+    driver = Driver()
+    own = CreateProject("r", "search", NO_QUOTA, 1, project_id="pj-2")
+    driver.run(
+        own, PutRegions((WEST,)), ACCESS, SetRegionUse("cl-w", (("pj-1", ProjectAmounts(2)),))
+    )
+    machine = restored(driver.machine)
+    assert machine.tokens.with_digest(TOKEN.digest) is None
+    assert machine.tokens.of_region("cl-w") == []
+    assert machine.used_elsewhere("search") == ProjectAmounts()
+    assert machine.has_other_project(WEST, "search")
+    # It was requested for the earlier project, and is committed when there is a new one.
+    late = PutToken(replace(TOKEN, id="tk-2", role=4))
+    assert isinstance(driver.run_one(late), Refused)
+
+
+def test_a_revoked_token_of_another_region_stays_revoked_until_that_region_removes_it():
+    driver = Driver()
+    access = replace(ACCESS, needs_tokens=True)
+    driver.run(PutRegions((WEST,)), replace(access, is_suspended=True), RemoveToken(TOKEN.id))
+    driver.run(PutRegions((replace(WEST, is_gone=True, change_ms=6),)))
+    driver.run(PutRegions((replace(WEST, change_ms=7),)), access)
+    assert restored(driver.machine).tokens.find(TOKEN.id) is None
+    driver.run(replace(access, tokens=()))
+    assert driver.machine.tokens.revoked == {}
+
+
+def test_a_region_learns_of_a_revocation_from_any_other_one():
+    driver = Driver()
+    own = TokenRow("tk-2", "root", 4, "", b"own secret")
+    revocations = RegionAccess("cl-a", revoked=(TOKEN.id, own.id))
+    driver.run(PutToken(own), PutRegions((WEST, ASIA)), revocations, ACCESS)
+    # Asia has heard from west that the token is removed, but this region has not.
+    driver.run(RegionAccess("cl-a"))
+    assert [driver.machine.tokens.find(each.id) for each in (TOKEN, own)] == [None, None]

@@ -17,8 +17,8 @@ class Bench:
     def __init__(self) -> None:
         self.machine = Machine()
 
-    def record(self, day: int, *totals: tuple[str, str, int]) -> None:
-        rows = [NodeTotals(key, name, UsedAmounts(cpu_ms=ms)) for key, name, ms in totals]
+    def record(self, day: int, *totals: tuple[str, str, int], ledger: str = "l") -> None:
+        rows = [NodeTotals(key, name, ledger, UsedAmounts(cpu_ms=ms)) for key, name, ms in totals]
         proposal = c.Proposal(day * DAY_MS + 5, (RecordUsage(tuple(rows)),))
         self.machine.apply(self.machine.applied_index + 1, c.encode(proposal))
 
@@ -50,3 +50,11 @@ def test_agents_cannot_fill_the_memory():
     bench.record(100, *((f"n{number}", "p", 1) for number in range(200_010)))
     bench.record(100, ("n0", "p", 5))
     assert bench.days() == {(100, "p"): 200_004}
+
+
+def test_a_node_with_many_ledgers_has_one_row_and_overflows_no_sum():
+    bench = Bench()
+    for number in range(20):
+        bench.record(100, ("n1", "p", usage.USED_MAX - 1), ledger=str(number))
+    assert list(restored(bench.machine).usage.totals) == [("n1", "p")]
+    assert bench.days() == {(100, "p"): usage.USED_MAX}

@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import time
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -12,7 +13,7 @@ from prism_gateway.e2b.access import Access, SignedUrl
 ONE, OTHER = "sb-1", "sb-2"
 KEY = "tk-1-1000"
 KEYS = frozenset({"tk-2-1000", KEY})
-access = Access(b"secret")
+access = Access(b"secret", AsyncMock(valid=AsyncMock(return_value=KEYS)))
 
 
 def sign(path: str, operation: str, expiration: str = "") -> str:
@@ -29,8 +30,8 @@ def url(path: str = "/a", operation: str = "read", user: str = "user", **fields:
     return SignedUrl(path, operation, user, signature, fields.get("expiration", ""))
 
 
-def test_a_signature_is_valid_for_its_path_and_operation_only() -> None:
-    access.check_url(ONE, url(), KEYS)
+async def test_a_signature_is_valid_for_its_path_and_operation_only() -> None:
+    await access.check_url(ONE, url())
     for sandbox, other in (
         (OTHER, url()),
         (ONE, url(path="/b")),
@@ -39,13 +40,13 @@ def test_a_signature_is_valid_for_its_path_and_operation_only() -> None:
         (ONE, url(signature="é")),
     ):
         with pytest.raises(RefusedError, match="not valid"):
-            access.check_url(sandbox, other, KEYS)
+            await access.check_url(sandbox, other)
 
 
-def test_a_signature_expires() -> None:
+async def test_a_signature_expires() -> None:
     later, earlier = str(int(time.time()) + 60), str(int(time.time()) - 1)
-    access.check_url(ONE, url(expiration=later), KEYS)
+    await access.check_url(ONE, url(expiration=later))
     with pytest.raises(RefusedError, match="already expired"):
-        access.check_url(ONE, url(expiration=earlier), KEYS)
+        await access.check_url(ONE, url(expiration=earlier))
     with pytest.raises(RefusedError, match="not valid"):  # the expiration cannot be removed
-        access.check_url(ONE, url(signature=sign("/a", "read", later)), KEYS)
+        await access.check_url(ONE, url(signature=sign("/a", "read", later)))

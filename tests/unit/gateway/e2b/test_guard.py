@@ -30,7 +30,7 @@ class Project:
 
 
 async def test_a_request_with_the_wrong_project_does_not_close_a_sandbox() -> None:
-    guard = Guard(Access(b"secret"), Keys())  # type: ignore[arg-type]
+    guard = Guard(Access(b"secret", Keys()), Keys())  # type: ignore[arg-type]
     right: Any = Project(SANDBOX)
     wrong: Any = Project()
     assert not (await guard.record(wrong, SANDBOX)).is_e2b

@@ -15,7 +15,7 @@ from prism_gateway.e2b.access import Access, SignedUrl
 from prism_gateway.e2b.envd import signed_urls
 from prism_gateway.e2b.envd.signed_urls import UrlSearch
 
-access = Access(b"secret")
+access = Access(b"secret", cast("Any", None))
 KEYS = {"": ["operator"], "evals": ["evals-key"]}
 
 

@@ -17,7 +17,7 @@ from prism_common.errors import (
     StoppingError,
     UnauthenticatedError,
 )
-from prism_control.api.access import authority
+from prism_control.api.access import authority, rules
 from prism_control.api.access.authority import Authority
 from prism_control.api.access.wrong_tokens import WrongTokens
 from prism_control.metrics import AccessMetrics
@@ -26,7 +26,6 @@ from prism_daemon import caller, tickets, tokens
 from prism_daemon.caller import Caller, Role
 
 LIST = "/prism.sandbox.v1.SandboxService/ListSandboxes"
-WATCH = "/prism.sandbox.v1.SandboxService/WatchSandboxes"
 
 CALL = Mock(peer=lambda: "ipv4:10.0.0.1:5")
 
@@ -89,16 +88,17 @@ async def test_address_with_many_wrong_tokens_is_answered_late_but_valid_ones_ar
     bench.sleep.assert_awaited_once()
 
 
-async def test_long_calls_end_with_their_token_also_if_no_leader_answers(
+async def test_all_calls_end_with_their_token_also_if_no_leader_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(authority, "_CONFIRM_TIMEOUT_S", 3600)
     bench = Bench(tmp_path)
     secret = bench.add("root")
     bench.add("other")
-    ended = asyncio.Event()
-    call = Mock(peer=lambda: "ipv4:10.0.0.1:5", fail=lambda *_: ended.set())
-    await bench.identify(secret, method=WATCH, call=call)
+    ended: asyncio.Queue[str] = asyncio.Queue()
+    for method in rules.ROLES:
+        call = Mock(peer=lambda: "ipv4:10.0.0.1:5", fail=lambda *_, m=method: ended.put_nowait(m))
+        await bench.identify(secret, method=method, call=call)
     waits = asyncio.Event()
 
     async def wait_for_leader() -> None:
@@ -110,7 +110,7 @@ async def test_long_calls_end_with_their_token_also_if_no_leader_answers(
         running = tasks.create_task(bench.authority.run())
         await waits.wait()
         bench.table.remove(RemoveToken("id-root"))
-        await ended.wait()
+        assert {await ended.get() for _ in rules.ROLES} == rules.ROLES.keys()
         running.cancel()
 
 

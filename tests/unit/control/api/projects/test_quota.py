@@ -34,9 +34,13 @@ class Node(Leader):
             "ListSnapshots": lambda *_: snapshot_pb2.ListSnapshotsResponse(
                 snapshots=[{"name": name, "data_bytes": size} for name, size in self.stored.items()]
             ),
-            "RemoveImage": lambda _, request: self.stored.pop(request.image),
-            "DeleteSnapshot": lambda _, request: self.stored.pop(request.name),
+            "RemoveImage": lambda _, request: self._remove(request.image),
+            "DeleteSnapshot": lambda _, request: self._remove(request.name),
         }
+
+    def _remove(self, name: str) -> image_pb2.RemoveImageResponse:
+        del self.stored[name]
+        return image_pb2.RemoveImageResponse()
 
     def _list_images(self, *_: object) -> image_pb2.ListImagesResponse:
         found = image_pb2.ListImagesResponse()

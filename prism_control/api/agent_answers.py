@@ -1,0 +1,82 @@
+"""Checks the answers of agents, before a control node adds them up or merges them with others.
+
+The rules follow from the types of the fields, so they also hold for new fields. One agent with a
+wrong answer then counts as one node that has failed, and the call of the client goes on.
+"""
+
+import asyncio
+import math
+from typing import Any, Final
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+
+from prism_common import limits
+from prism_common.errors import PrismError
+
+#: Items of a list. Each takes a control node some microseconds, in which it does nothing else.
+_ITEMS_MAX: Final = 50_000
+#: Values of an answer, with those of its parts. The check takes about 2 µs for each.
+_VALUES_MAX: Final = 500_000
+#: Other calls have their turn after so many values.
+_VALUES_AT_ONCE: Final = 2000
+#: Size of an item of a list. It must fit into a response, together with a full page of others.
+_ITEM_BYTES_MAX: Final = 1 * limits.MIB
+#: The seconds that clients can read, by type: the years 1 to 9999, and up to 10,000 years.
+_SECONDS: Final = {
+    "google.protobuf.Timestamp": range(-62_135_596_800, 253_402_300_800),
+    "google.protobuf.Duration": range(315_576_000_001),
+}
+
+
+class WrongAnswerError(PrismError):
+    """An agent has answered something that cannot be true."""
+
+    reason = "WRONG_ANSWER"
+
+
+async def check_answer(answer: Message | None, node_name: str) -> None:
+    """Check the answer of an agent. gRPC returns None for one that it cannot decode.
+
+    Raises:
+        WrongAnswerError: It is too large, or has a size, a count or a time that is impossible.
+    """
+    problem = "it cannot be decoded" if answer is None else await _find_problem(answer)
+    if problem:
+        raise WrongAnswerError(f"the agent of node {node_name} has sent a wrong answer: {problem}")
+
+
+async def _find_problem(answer: Message) -> str:
+    waiting: list[Any] = [answer]
+    count = turns = 0
+    while waiting:
+        for field, value in waiting.pop().ListFields():
+            values = [value]
+            if field.is_repeated:
+                if len(value) > _ITEMS_MAX:
+                    return f"{field.name} has more than {_ITEMS_MAX} items"
+                values = list(value.values() if hasattr(value, "values") else value)
+            count += len(values)
+            if count > _VALUES_MAX:
+                return f"it has more than {_VALUES_MAX} values"
+            if not all(_is_valid(field, each) for each in values):
+                return f"{field.name} is out of range"
+            if isinstance(values[0], Message) and field.message_type.full_name not in _SECONDS:
+                waiting += values
+            if count // _VALUES_AT_ONCE > turns:
+                turns = count // _VALUES_AT_ONCE
+                await asyncio.sleep(0)
+    return ""
+
+
+def _is_valid(field: FieldDescriptor, value: Any) -> bool:
+    if isinstance(value, Message):
+        seconds = _SECONDS.get(value.DESCRIPTOR.full_name)
+        if seconds is None:
+            return not field.is_repeated or value.ByteSize() <= _ITEM_BYTES_MAX
+        time: Any = value
+        return time.seconds in seconds and 0 <= time.nanos < 1_000_000_000
+    if isinstance(value, float):
+        return math.isfinite(value)
+    # Sizes and counts have 64 bits. Smaller numbers can be negative, such as a priority.
+    return field.type != FieldDescriptor.TYPE_INT64 or 0 <= value <= limits.AMOUNT_MAX
