@@ -133,7 +133,7 @@ def add_owner(owner: str, reference: str) -> str:
     Clients neither send nor get references with an owner. The image `host` has none.
 
     Args:
-        owner: Name and number of a project, `SHARED`, or empty: the default project.
+        owner: Name and id of a project, `SHARED`, or empty: the default project.
         reference: A reference or digest of an image, or snapshot://NAME; empty for the references
             in an archive.
     """

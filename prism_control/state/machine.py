@@ -195,10 +195,10 @@ class Machine:
     def image_owner(self, project: str) -> str:
         """Return the owner of the images, snapshots and logins of a project, for `add_owner`.
 
-        It has the revision of the project, because a later project of the same name may belong to
-        other people. An unknown project has no images.
+        It has the id of the project, because another project of the same name may belong to other
+        people, also in another cluster with the same registry. An unknown project has no images.
         """
-        return f"{project}.{self.project_revision(project)}" if project else ""
+        return f"{project}.{self.project_id(project).removeprefix('pj-')}" if project else ""
 
     def creates_per_second(self, project: str) -> int:
         """Return how many sandboxes a project may create per second; 0: no limit."""

@@ -111,7 +111,7 @@ def test_names_of_tokens_belong_to_a_project_and_hide_no_id(
         admin = create(node, "boss", Role.ADMIN, operator, project=project)
         secrets.append(create(node, "ci", Role.USER, admin))
         assert node.reason("CreateToken", bearer(admin), name="ci", role=1) == "ALREADY_EXISTS"
-    with pytest.raises(PrismError, match="several projects have a token 'ci'"):
+    with pytest.raises(PrismError, match="several tokens have the name 'ci'"):
         node.call("RevokeToken", bearer(operator), token="ci")
     node.call("RevokeToken", bearer(operator, "east"), token="ci")
     assert [failure(node, secret) for secret in secrets] == ["UNAUTHENTICATED", ""]

@@ -10,8 +10,10 @@ from prism_common.errors import (
     AlreadyExistsError,
     NotFoundError,
     PermissionDeniedError,
+    UnauthenticatedError,
     WrongStateError,
 )
+from prism_control.api.copies.regions import PROJECT_ID
 from prism_control.api.images.search import digest_of
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.images.transfers import ImageTransferServicer
@@ -115,6 +117,28 @@ async def test_a_region_reads_only_the_images_of_the_project(leader: Leader) -> 
         with pytest.raises(NotFoundError):
             await find(snapshot)
     assert await find("its") == IMAGE
+
+
+async def test_a_region_reads_nothing_of_another_project_of_the_same_name(leader: Leader) -> None:
+    west = RegionRow("west", "cl-w", ("w1:8008",), tokens.digest("secret"), 5)
+    leader.run(PutRegions((west,)), CreateProject("", "p", NO_QUOTA, 1, project_id="pj-new"))
+    caller.identity.set(caller.Caller(project="p"))
+
+    async def find(project_id: str) -> snapshot_pb2.Snapshot:
+        caller.metadata.set([tokens.to_metadata("secret"), (PROJECT_ID, project_id)])
+        request = snapshot_pb2.GetSnapshotRequest(name="ready")
+        return await RegionTransferServicer(leader.api).GetSnapshot(request, CALL)
+
+    await find("pj-new")
+    with pytest.raises(NotFoundError, match="another project with this name"):
+        await find("pj-old")
+
+
+async def test_a_call_reads_nothing_after_its_token_is_gone(leader: Leader) -> None:
+    caller.identity.set(caller.Caller(token_id="tk-of-a-deleted-project"))
+    servicer = ImageServicer(leader.api, leader.quota, leader.copies)
+    with pytest.raises(UnauthenticatedError):
+        await servicer.ListImages(pb.ListImagesRequest(), CALL)
 
 
 async def test_new_image_takes_its_name_from_all_nodes_but_its_own(leader: Leader) -> None:

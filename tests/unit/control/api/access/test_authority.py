@@ -114,6 +114,18 @@ async def test_all_calls_end_with_their_token_also_if_no_leader_answers(
         running.cancel()
 
 
+async def test_a_call_that_rotates_its_own_token_has_time_to_answer(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    call = Mock(peer=lambda: "ipv4:10.0.0.1:5")
+    await bench.identify(bench.add("root"), call=call)
+    bench.add("root")
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(bench.authority.run())
+        await asyncio.sleep(0)  # it has made its first check
+        running.cancel()
+    call.fail.assert_not_called()
+
+
 async def test_last_uses_outlast_a_restart_and_a_damaged_file_does_no_harm(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     await bench.identify(bench.add("root"))
