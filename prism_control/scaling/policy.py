@@ -4,7 +4,8 @@ What waits is packed into the nodes that are starting, then into nodes that were
 then into new ones, cheapest first, all in one step. The room for as many sandboxes as were added
 lately is kept free, because a new node needs a while. A node leaves when the others have had room
 for all that it runs for a while: it takes no new sandboxes, and is stopped when the last one has
-ended. What will soon be taken away gets a replacement at once.
+ended. What will soon be taken away gets a replacement at once. Sandboxes that must start together
+get machines only if all of them will have a place.
 """
 
 from __future__ import annotations
@@ -156,6 +157,8 @@ class _State:
         self._cost_max = cost_max
         self.groups = {group.name: group for group in machine.node_groups()}
         self.changes: dict[str, InstanceChange] = {}
+        #: Names of the nodes whose free room a group needs as soon as its other machines are there.
+        self._awaited: set[str] = set()
         #: By group: why it has no more machines, although sandboxes wait for them.
         self.limits: dict[str, str] = {}
         self._instances = {row.name: row for row in machine.instances()}
@@ -238,12 +241,22 @@ class _State:
 
     def make_room(self, shape: Shape, count: int) -> None:
         """Find places for waiting sandboxes on machines that do not run yet, or should leave."""
+        used: set[str] = set()
+        if shape.group is not None and shape.group.together:
+            if not self._can_place_all(shape, count):
+                return
+            for name, view in self._active():
+                if placed := _fill(view, shape, count):
+                    used.add(name)
+                    count -= placed
+            self._awaited |= used
         for name, view in self._starting.items():
             if not count:
                 return
             if not self.groups[self._instances[name].group].is_known:
                 return  # it will show what such machines can run
-            count -= _fill(view, shape, count)
+            if name not in used:
+                count -= _fill(view, shape, count)
         for row in list(self._instances.values()):
             leaving = self._views.get(row.name)
             if leaving is None or row.state is not InstanceState.LEAVING:
@@ -262,6 +275,24 @@ class _State:
                 limits[group.name] = limit
         if count:
             self.limits.update(limits)
+
+    def _can_place_all(self, shape: Shape, count: int) -> bool:
+        """Whether the free room and all machines that may still start are enough for a group."""
+        views = [view for _, view in self._active()]
+        for row in self._instances.values():
+            if row.state is InstanceState.LEAVING and row.name in self._views:
+                views.append(self._views[row.name])
+        count -= sum(_room(view, shape) for view in views)
+        cost = self._cost
+        for group in self._cheapest(shape):
+            if not group.is_known:
+                return True  # its first machine will show what such machines can run
+            more = max(0, group.nodes_max - self._running[group.name])
+            if group.price and self._cost_max:
+                more = min(more, max(0, self._cost_max - cost) // group.price)
+            cost += more * group.price
+            count -= more * _room(self._examples[group.name], shape)
+        return count <= 0
 
     def _cheapest(self, shape: Shape) -> list[NodeGroupRow]:
         """Return the groups that can run a shape, by the price of a place."""
@@ -373,6 +404,8 @@ class _State:
             view = active[row.name]
             if row.name in self._starting or counts[row.group] <= least[row.group]:
                 continue
+            if row.name in self._awaited:
+                continue
             rest = free.minus(_free(view))
             if rest.covers(_of(self._machine.allocated(view.row.id)).plus(more)):
                 free = rest.minus(_of(self._machine.allocated(view.row.id)))
@@ -394,11 +427,15 @@ def _choose(waiting: Iterable[tuple[Shape, int]]) -> list[tuple[Shape, int]]:
     return [all_shapes[place] for place in chosen]
 
 
+def _room(view: NodeView, shape: Shape) -> int:
+    """Return how many sandboxes of a shape a node can take."""
+    room = view.room_for(shape) if view.matches(shape) else 0
+    return min(room, 1) if shape.group is not None and shape.group.apart else room
+
+
 def _fill(view: NodeView, shape: Shape, count: int) -> int:
     """Allocate as many sandboxes as fit on a node, and return their number."""
-    count = min(count, view.room_for(shape)) if view.matches(shape) else 0
-    if shape.group is not None and shape.group.apart:
-        count = min(count, 1)
+    count = min(count, _room(view, shape))
     for _ in range(count):
         view.allocate(shape.needs, 1)
     return count

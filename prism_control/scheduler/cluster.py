@@ -51,7 +51,7 @@ class ClusterView:
             row.id: NodeView(row, machine.allocated(row.id), leader_host) for row in machine.nodes()
         }
         self.shares = ProjectShares(self.nodes)
-        self.private_networks = PrivateNetworks(self.nodes, uniform)
+        self.private_networks = PrivateNetworks(self.nodes, self.shares, uniform)
         self.groups = GroupNodes()
         self.volumes = VolumeNodes()
         #: Number of placed sandboxes with each priority.
@@ -205,6 +205,12 @@ class ClusterView:
             room = self.groups.room_for(queue.shape, self.usable(queue.shape))
             return room >= queue.members
         return self.choose(queue.shape) is not None
+
+    def ask_for_kept_room(self, shape: Shape, now_ms: int) -> None:
+        """Let private networks of other projects give up room that a shape waits for."""
+        view = self.private_networks.give_way(shape, self.usable(shape), now_ms)
+        if view is not None:
+            self.capacity_freed(view)
 
     def usable(self, shape: Shape) -> Sequence[NodeView]:
         """Return the suitable nodes, and of these only the one that has the volumes, if any."""

@@ -12,7 +12,7 @@ from typing import Final
 
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.explanations import Explainer
-from prism_control.scheduler.holds import Placed, hold, is_overdue, is_patient
+from prism_control.scheduler.holds import Holds
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.placement import (
     Uniform,
@@ -88,7 +88,10 @@ class Scheduler:
         self._reserved: dict[str, Reservation] = {}
         self._pending = PendingSandboxes()
         self._claims = Claims(self.cluster.nodes)
-        self._preemptor = Preemptor(machine, self.cluster, self._pending, self._claims, uniform)
+        self._holds = Holds(self.cluster, self._pending)
+        self._preemptor = Preemptor(
+            machine, self.cluster, self._pending, self._claims, self._holds, uniform
+        )
         self._explainer = Explainer(self.cluster, self._pending, tuple(machine.node_groups()))
         #: Number of creates in unapplied log entries for which no node was found.
         self._unplaced = 0
@@ -118,6 +121,7 @@ class Scheduler:
             elif isinstance(event, ProjectRemoved):
                 self.cluster.shares.forget(event.name)
                 self._pending.forget(event.name)
+                self._holds.forget(event.name)
             elif isinstance(event, VolumeChanged):
                 self.cluster.volumes.update(event.row)
                 if event.row.directory and not event.row.node_id:
@@ -192,42 +196,57 @@ class Scheduler:
 
     def _place_ready(self, now_ms: int, limit: int) -> list[Placement]:
         """Place the sandboxes that are not parked, but not in room that is kept for others."""
-        placements: list[Placement] = []
+        self._holds.update(self._pending.ready_projects(), now_ms)
+        placements = self._place_in_kept_room(now_ms, limit)
         projects = self._pending.ready_projects()
-        first = (self._pending.first(project) for project in projects)
-        priority = max((-item[0][0] for item in first if item is not None), default=0)
         shapes = self._pending.shapes()
         ready = [queue for queue in shapes if not queue.parked]
-        held = [-queue.entries[0][0] for queue in shapes if is_patient(queue, now_ms)]
-        if held and priority > max(held):  # the more important ones can use what is kept for others
-            priority = max(held)
-            placements += self._place(now_ms, limit, projects, above=priority)
-        with hold(self.cluster, self._pending, Placed(projects, priority, now_ms)) as why:
+        with self._holds.keep(projects):
             placements += self._place(now_ms, limit - len(placements), projects)
-        overdue = [one for one in ready if one.parked and one.members and is_overdue(one, now_ms)]
-        placements += self._place_overdue(overdue, now_ms, limit - len(placements))
-        for queue in ready:
-            if why and queue.parked and queue.members and self.cluster.has_room(queue):
-                queue.keep_out(why, now_ms, len(shapes))
-            elif queue.parked:
-                queue.kept_out = None
+        parked = [queue for queue in ready if queue.parked and queue.members]
+        placements += self._place_more_important(parked, limit - len(placements))
+        turn = self._holds.queue
+        for queue in parked:
+            if not queue.members:
+                continue
+            if turn is not None and self.cluster.has_room(queue):
+                queue.keep_out(now_ms, len(shapes))
+            else:
+                queue.kept_out = False
+                self.cluster.ask_for_kept_room(queue.shape, now_ms)
         return placements
 
-    def _place_overdue(self, queues: list[ShapeQueue], now_ms: int, limit: int) -> list[Placement]:
-        """Let these parked shapes, and no others, use room that is kept for the first in line."""
+    def _place_in_kept_room(self, now_ms: int, limit: int) -> list[Placement]:
+        """Place the sandboxes whose turn it is, if there is room for them now."""
+        queue = self._holds.queue
+        if queue is None or queue.parked:
+            return []
+        first = self._pending.first(queue.shape.project)
+        if first is not None and first[0][0] < self._pending.first_parked(queue)[0]:
+            return []  # their project has a more important one
+        placements = self._place_parked(queue, min(limit, self._holds.count))
+        if placements:
+            queue.waits_since_ms = None
+            self._holds.served(self._pending.ready_projects(), now_ms)
+        return placements
+
+    def _place_more_important(self, parked: list[ShapeQueue], limit: int) -> list[Placement]:
+        """Let sandboxes use room that is kept for less important ones of the same project."""
         placements: list[Placement] = []
-        projects = {queue.shape.project for queue in queues}
-        with hold(self.cluster, self._pending, Placed(projects, 0, now_ms, is_overdue=True)):
-            for queue in sorted(queues, key=self._pending.first_parked):
-                if placed := self._place_parked(queue, limit - len(placements)):
-                    queue.waits_since_ms, queue.kept_out = now_ms, None
-                    placements += placed
+        turn, first = self._holds.queue, self._pending.first_parked
+        if turn is None or not turn.members:
+            return placements
+        rank = first(turn)[0]
+        own = [queue for queue in parked if queue.shape.project == turn.shape.project]
+        for queue in sorted(own, key=first):
+            while queue.members and first(queue)[0] < rank and len(placements) < limit:
+                if not (placed := self._place_parked(queue, 1)):
+                    break
+                placements += placed
         return placements
 
-    def _place(
-        self, now_ms: int, limit: int, projects: Sequence[str], above: int | None = None
-    ) -> list[Placement]:
-        """Place sandboxes of projects, which take turns; perhaps only those above a priority."""
+    def _place(self, now_ms: int, limit: int, projects: Sequence[str]) -> list[Placement]:
+        """Place sandboxes of projects, which take turns."""
         placements: list[Placement] = []
         tries = _FAILED_SHAPES_MAX
         turns = Turns(self.cluster.shares, projects)
@@ -238,9 +257,6 @@ class Scheduler:
                 project = turns.drop()
                 continue
             entry, queue = next_item
-            if above is not None and -entry[0] <= above:
-                project = turns.drop()
-                continue
             if queue.is_group:
                 self._pending.park(queue, now_ms)
                 placed = self._place_parked(queue, limit - len(placements))
@@ -260,7 +276,7 @@ class Scheduler:
         return placements
 
     def _place_parked(self, queue: ShapeQueue, limit: int) -> list[Placement]:
-        """Place up to `limit` sandboxes of a parked shape; of a group all of them, or none."""
+        """Place up to `limit` sandboxes of one shape; of a group all of them, or none."""
         placements: list[Placement] = []
         if limit <= 0 or not self.cluster.has_room(queue):
             return placements
@@ -318,8 +334,10 @@ class Scheduler:
         if self._has_earlier_requests():
             return AssignSandboxes(), 0
         projects = {create.project for create in creates}
-        priority = min((create.spec.priority for create in creates), default=0)
-        with hold(self.cluster, self._pending, Placed(projects, priority, self._now_ms)):
+        self._holds.update(projects, self._now_ms)
+        if self._pending.has_ready():  # a turn has ended
+            return AssignSandboxes(), 0
+        with self._holds.keep(projects):
             placements, unplaced = self._place_creates(creates)
         self._unplaced += unplaced
         return AssignSandboxes(tuple(placements)), unplaced
@@ -436,7 +454,8 @@ class Scheduler:
                     self._pending.unpark(queue, capacity_freed=False)
                 else:  # It stays parked, so that free capacity can be held for it.
                     queue.park(now_ms)
-                    queue.kept_out = None
+                    queue.kept_out = False
+                    self.cluster.ask_for_kept_room(shape, now_ms)
 
     def _volume_released(self, name: str) -> None:
         """Make the shapes ready that wait for a shared volume, which any node can use now."""

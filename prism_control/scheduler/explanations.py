@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from prism_control.scheduler.cluster import ClusterView
+from prism_control.scheduler.holds import KEPT_MESSAGE
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.private_networks import whole_shape
 from prism_control.scheduler.views import NodeView, Shape, view_of_group
@@ -68,9 +69,9 @@ class Explainer:
         Examines all nodes. Nodes that could take the shape are not listed.
         """
         shape, count = queue.shape, queue.members
-        coming = self._coming_node(shape)
-        if queue.kept_out is not None:
-            return f"{queue.kept_out.why}; {coming}" if coming else queue.kept_out.why, ()
+        coming = "" if self._is_too_large(queue) else self._coming_node(shape)
+        if queue.kept_out:
+            return f"{KEPT_MESSAGE}; {coming}" if coming else KEPT_MESSAGE, ()
         if not self._nodes:
             return coming or "no node has registered yet: start prism-agent on a machine", ()
         if shape.private is not None:
@@ -115,6 +116,20 @@ class Explainer:
         counts = counts or "their room is kept for older sandboxes"
         text = f"{beginning}: {len(self._nodes)} checked, {counts}"
         return f"{text}; {coming}" if coming else text, refusals
+
+    def _is_too_large(self, queue: ShapeQueue) -> bool:
+        """Whether a group could not start even if all node groups had all their machines."""
+        groups = self.node_groups
+        if not queue.is_group or not groups or not all(group.is_known for group in groups):
+            return False
+        names = {group.name for group in groups}
+        # The name of a machine is that of its node group, with a suffix.
+        views = [
+            one for one in self._nodes.values() if one.row.name.rpartition("-")[0] not in names
+        ]
+        for group in groups:
+            views += [view_of_group(group)] * group.nodes_max
+        return self._cluster.groups.places_for(queue.shape, views) < queue.members
 
     def _coming_node(self, shape: Shape) -> str:
         """Say whether a new node will run a shape; empty: no node group has such nodes."""

@@ -46,10 +46,14 @@ class GroupNodes:
         """Return how many sandboxes of a group can be placed now."""
         return _sum(shape, (view.room_for(shape) for view in self.others(shape, nodes)))
 
+    def places_for(self, shape: Shape, nodes: Iterable[NodeView]) -> int:
+        """Return how many sandboxes of a group some nodes could run if they were empty."""
+        return _sum(shape, (view.capacity_for(shape) for view in self.others(shape, nodes)))
+
     def explain(self, shape: Shape, nodes: Mapping[str, NodeView], count: int) -> str:
         """Return why some sandboxes wait because of their group; empty: not because of that."""
         others = self.others(shape, nodes.values())
-        places = _sum(shape, (view.capacity_for(shape) for view in others))
+        places = self.places_for(shape, others)
         if shape.group is None or not shape.group.together:
             return "" if places else f"{NO_NODE_CAN_RUN}: each has another sandbox of its group"
         if places < count:

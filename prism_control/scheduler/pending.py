@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import Final
 
 from prism_control.scheduler.views import QueueEntry, Shape
 from prism_control.state.commands import Explanation
@@ -32,13 +32,6 @@ _REEXPLAINED_MAX: Final = 100
 _STALE_MAX: Final = 64
 #: Maximum entries that one search for unexplained sandboxes examines.
 _SEARCHED_MAX: Final = 2000
-
-
-class KeptOut(NamedTuple):
-    """Why and since when sandboxes must not use the free room, although it is enough for them."""
-
-    why: str
-    since_ms: int
 
 
 class ShapeQueue:
@@ -66,8 +59,10 @@ class ShapeQueue:
         self.retry_ms = 0
         #: Since when no node has had room; None: one has.
         self.waits_since_ms: int | None = None
-        #: Set while they wait only because room is kept for others.
-        self.kept_out: KeptOut | None = None
+        #: Whether they wait only because room is kept for others.
+        self.kept_out = False
+        #: When room was last kept for them; -1: never.
+        self.turn_ended_ms = -1
         #: The latest message and refusals. They may be replaced from `explain_ms` on.
         self.explanation: tuple[str, tuple[PlacementRefusal, ...]] | None = None
         self.explain_ms = 0
@@ -94,9 +89,9 @@ class ShapeQueue:
         self.retry_ms = now_ms + min(_RETRY_MS_MIN << min(self.attempts, 10), _RETRY_MS_MAX)
         self.attempts += 1
 
-    def keep_out(self, why: str, now_ms: int, shapes: int) -> None:
+    def keep_out(self, now_ms: int, shapes: int) -> None:
         """Record that a parked shape, one of `shapes`, would have room if that were not kept."""
-        self.kept_out = KeptOut(why, now_ms if self.kept_out is None else self.kept_out.since_ms)
+        self.kept_out = True
         delay_ms = max(_KEPT_OUT_RETRY_MS, shapes * _KEPT_OUT_SHAPE_MS)
         self.retry_ms = min(self.retry_ms, now_ms + delay_ms)
 
@@ -192,7 +187,7 @@ class PendingSandboxes:
         heapq.heappop(queue.ready)
         queue.ready_entry = None
         entry = heapq.heappop(queue.entries)
-        queue.waits_since_ms = queue.kept_out = None
+        queue.waits_since_ms, queue.kept_out = None, False
         self.remove(entry[3])
         if queue.members:
             self._drop_stale(queue)
@@ -205,7 +200,7 @@ class PendingSandboxes:
         queue.park(now_ms)
 
     def first_parked(self, queue: ShapeQueue) -> QueueEntry:
-        """Return the first sandbox of a parked shape."""
+        """Return the first sandbox of a shape, also if it is parked."""
         self._drop_stale(queue)
         return queue.entries[0]
 

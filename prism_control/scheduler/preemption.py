@@ -2,7 +2,7 @@
 
 Only sandboxes with a lower priority give way, the least important ones first, and among equals
 those that started last, because they lose the least work. A project keeps its share of the cluster:
-other projects take only what it has beyond that.
+of the resource that another project lacks, it loses only what it has beyond that share.
 
 Until the others have ended, the place is a *claim*: its capacity is allocated, so that nobody else
 gets it and no further sandboxes have to end for the same one.
@@ -10,11 +10,11 @@ gets it and no further sandboxes have to end for the same one.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from prism_control.scheduler.cluster import ClusterView
+from prism_control.scheduler.holds import Holds
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.placement import Uniform
 from prism_control.scheduler.shares import ProjectShares
@@ -161,8 +161,10 @@ class VictimFinder:
         self._uniform = uniform
         #: By node: the sandboxes that can give way, least important first.
         self._candidates: dict[str, list[SandboxRow]] = {}
-        #: What the projects lose by this pass and by earlier ones.
-        self._lost: dict[str, Counter[str]] = {}
+        #: By project: the sandboxes that it loses by this pass and by earlier ones.
+        self._lost: dict[str, list[SandboxRow]] = {}
+        #: Results of `_spare`, by the project that has it and the other arguments.
+        self._spares: dict[str, dict[tuple[str, tuple[str, ...]], list[int]]] = {}
         #: By node: the sandboxes that are ending already. Claims have allocated their places.
         self._ending: dict[str, list[SandboxRow]] = {}
         for row in machine.giving_way():
@@ -216,19 +218,26 @@ class VictimFinder:
             held.slots - view.slots_free,
             *(count - view.devices_free[kind] for kind, count in held.devices),
         ]
-        kinds = [kind for kind, _ in held.devices]
+        kinds = tuple(kind for kind, _ in held.devices)
         for row in self._ending.get(view.row.id, ()):
             missing = _subtract(missing, _freed_by(row, kinds))
         chosen: list[SandboxRow] = []
+        #: What other projects can still lose after those that are chosen.
+        spare: dict[str, list[int]] = {}
         for row in self._rows_on(view.row.id):
             if max(missing) <= 0 or row.spec.priority >= priority:
                 break
-            if row.project != project and not self._may_lose(row, project):
-                continue
             freed = _freed_by(row, kinds)
-            if any(need > 0 and amount > 0 for need, amount in zip(missing, freed, strict=True)):
-                chosen.append(row)
-                missing = _subtract(missing, freed)
+            useful = [each for each, need in enumerate(missing) if need > 0 and freed[each] > 0]
+            if not useful:
+                continue
+            if row.project != project:
+                left = spare.get(row.project) or self._spare(row.project, project, kinds)
+                if all(freed[each] > left[each] for each in useful):
+                    continue
+                spare[row.project] = _subtract(left, freed)
+            chosen.append(row)
+            missing = _subtract(missing, freed)
         if max(missing) > 0:
             return []
         for row in chosen[::-1]:  # a later one can make an earlier one unnecessary
@@ -246,23 +255,22 @@ class VictimFinder:
             self._candidates[node_id] = rows
         return rows
 
-    def _may_lose(self, row: SandboxRow, other: str) -> bool:
-        """Whether a project has its share also without one of its sandboxes."""
-        lost = self._lost.get(row.project, Counter())
-        held = needed_resources(row.spec)
-        without = ResourceAmounts(
-            lost["cpu"] + held.cpu_millicores,
-            lost["memory"] + held.memory_bytes,
-            lost["disk"],
-            lost["slots"] + 1,
-        )
-        return self._shares.has_share_without(row.project, without, other)
+    def _spare(self, project: str, other: str, kinds: tuple[str, ...]) -> list[int]:
+        """Return what a project can lose to another one, in the order of `_freed_by`."""
+        known = self._spares.setdefault(project, {})
+        if (other, kinds) not in known:
+            spare = self._shares.beyond_share(project, other, kinds)
+            for row in self._lost.get(project, ()):
+                spare = _subtract(spare, _freed_by(row, kinds))
+            known[other, kinds] = spare
+        return known[other, kinds]
 
     def _end(self, row: SandboxRow) -> None:
         self._ending.setdefault(row.node_id, []).append(row)
-        held = needed_resources(row.spec)
-        lost = self._lost.setdefault(row.project, Counter())
-        lost.update(cpu=held.cpu_millicores, memory=held.memory_bytes, slots=1)
+        self._lost.setdefault(row.project, []).append(row)
+        known = self._spares.get(row.project, {})
+        for (other, kinds), spare in known.items():
+            known[other, kinds] = _subtract(spare, _freed_by(row, kinds))
 
 
 class Preemptor:
@@ -273,6 +281,7 @@ class Preemptor:
         cluster: The scheduler's view of it.
         pending: The sandboxes that wait. Those that get a place move to `claims`.
         claims: The places that are being freed.
+        holds: The room that is kept for others.
         uniform: Source of random numbers.
     """
 
@@ -282,12 +291,14 @@ class Preemptor:
         cluster: ClusterView,
         pending: PendingSandboxes,
         claims: Claims,
+        holds: Holds,
         uniform: Uniform,
     ) -> None:
         self._machine = machine
         self._cluster = cluster
         self._pending = pending
         self._claims = claims
+        self._holds = holds
         self._uniform = uniform
         #: When to look again for sandboxes that can give way.
         self._next_ms = 0
@@ -314,7 +325,10 @@ class Preemptor:
                 if -entry[0] <= lowest or row is None or row.displaced_by:
                     break  # who has lost a place takes none, so that there are no chains
                 nodes = self._cluster.usable(queue.shape)
-                choice = finder.choose(queue.held, -entry[0], row.project, nodes)
+                turn = self._holds.queue
+                is_own = turn is not None and turn.shape.project == row.project
+                with self._holds.keep(() if is_own else (row.project,)):
+                    choice = finder.choose(queue.held, -entry[0], row.project, nodes)
                 if choice is None:
                     failures += 1
                     delay_ms = _PREEMPT_RETRY_MS << min(queue.preempt_failures, 10)

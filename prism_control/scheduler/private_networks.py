@@ -3,13 +3,18 @@
 The first sandbox of a network binds it to a node that has room for all its sandboxes, and the room
 is kept for those that do not exist yet. Otherwise several networks could each wait for the room
 that the others occupy. The binding ends with the last sandbox.
+
+Kept room counts towards the share of its project. If another project needs it, a network gives it
+up: at once if its project has more than its share, and otherwise after a while.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 from prism_control.scheduler.placement import Candidates, Uniform
+from prism_control.scheduler.shares import ProjectShares
 from prism_control.scheduler.views import NodeView, Shape
 from prism_control.state.model import (
     NO_NODE_CAN_RUN,
@@ -19,12 +24,22 @@ from prism_control.state.model import (
     plain_name,
 )
 
+#: For so long, a network can keep room that another project needs.
+_KEPT_MS: Final = 120_000
+#: Nodes on which one search looks for kept room.
+_NODES_MAX: Final = 32
+
 
 class _Network:
     """The placed sandboxes of one private network."""
 
-    def __init__(self, node_id: str) -> None:
+    def __init__(self, node_id: str, project: str) -> None:
         self.node_id = node_id
+        self.project = project
+        #: Since when another project needs the kept room; None: none has needed it.
+        self.wanted_since_ms: int | None = None
+        #: Whether it keeps no room any more.
+        self.has_given_way = False
         #: Shapes of the placed sandboxes, by id.
         self.members: dict[str, Shape] = {}
         #: What is allocated on the node for sandboxes that do not exist yet.
@@ -36,11 +51,17 @@ class PrivateNetworks:
 
     Args:
         nodes: All nodes, by id.
+        shares: The shares of the projects.
         uniform: Source of random numbers.
     """
 
-    def __init__(self, nodes: Mapping[str, NodeView], uniform: Uniform) -> None:
+    def __init__(
+        self, nodes: Mapping[str, NodeView], shares: ProjectShares, uniform: Uniform
+    ) -> None:
         self._nodes = nodes
+        self._shares = shares
+        #: By node: the networks that keep room there.
+        self._keeping: dict[str, dict[_Network, None]] = {}
         self._uniform = uniform
         self._networks: dict[str, _Network] = {}
         #: The network of each placed sandbox.
@@ -52,7 +73,7 @@ class PrivateNetworks:
             return
         self.remove(sandbox_id)
         name = shape.private.name
-        network = self._networks.setdefault(name, _Network(node_id))
+        network = self._networks.setdefault(name, _Network(node_id, shape.project))
         network.members[sandbox_id] = shape
         self._of_sandbox[sandbox_id] = name
         self._keep(network)
@@ -71,11 +92,56 @@ class PrivateNetworks:
     def _keep(self, network: _Network) -> None:
         """Keep as much capacity as the missing sandboxes of a network need."""
         view = self._nodes.get(network.node_id)
-        kept = _missing(network.members.values())
+        self._shares.allocate(network.project, network.kept, -1)
         if view is not None:
             view.allocate(network.kept, -1)
-            view.allocate(kept, 1)
-        network.kept = kept
+        network.kept = NO_RESOURCES
+        if view is not None and not network.has_given_way:
+            # Only what the first sandbox has asked for is known to fit.
+            network.kept = view.free_part(_missing(network.members.values()))
+            view.allocate(network.kept, 1)
+            self._shares.allocate(network.project, network.kept, 1)
+        keeping = self._keeping.setdefault(network.node_id, {})
+        keeping[network] = None
+        if network.kept == NO_RESOURCES:
+            del keeping[network]
+        if not keeping:
+            del self._keeping[network.node_id]
+
+    def give_way(self, shape: Shape, nodes: Sequence[NodeView], now_ms: int) -> NodeView | None:
+        """Let networks of other projects give up room that a shape needs, as far as they must.
+
+        Args:
+            shape: The shape, for which no node has room.
+            nodes: The nodes that it can use.
+            now_ms: The time.
+
+        Returns:
+            The node that has more room now; None if there is none.
+        """
+        views = [view for view in nodes if view.row.id in self._keeping] if self._keeping else []
+        first = int(self._uniform() * len(views)) if len(views) > _NODES_MAX else 0
+        whole = shape if self.is_bound(shape) else whole_shape(shape)
+        for view in (views[first:] + views[:first])[:_NODES_MAX]:
+            others = [each for each in self._keeping[view.row.id] if each.project != shape.project]
+            if view.fits(whole) or not self._fits(view, whole, *others):
+                continue
+            due = [each for each in others if self._must_give_way(each, shape.project, now_ms)]
+            for network in reversed(due):  # the youngest first
+                if not view.fits(whole) and self._must_give_way(network, shape.project, now_ms):
+                    network.has_given_way = True
+                    self._keep(network)
+            if due:
+                return view
+        return None
+
+    def _must_give_way(self, network: _Network, other: str, now_ms: int) -> bool:
+        """Record that another project needs the room of a network; return whether it gets it."""
+        if network.wanted_since_ms is None:
+            network.wanted_since_ms = now_ms
+        if now_ms - network.wanted_since_ms >= _KEPT_MS:
+            return True
+        return self._shares.share(network.project) > self._shares.fair_share((other,))
 
     def choose(
         self, shape: Shape, suitable: Sequence[NodeView], with_image: Sequence[NodeView]
@@ -122,10 +188,13 @@ class PrivateNetworks:
     def _network(self, shape: Shape) -> _Network | None:
         return None if shape.private is None else self._networks.get(shape.private.name)
 
-    def _fits(self, view: NodeView, shape: Shape, network: _Network) -> bool:
-        view.allocate(network.kept, -1)
+    def _fits(self, view: NodeView, shape: Shape, *networks: _Network) -> bool:
+        """Whether a shape fits on a node if it may use the room that some networks keep there."""
+        for network in networks:
+            view.allocate(network.kept, -1)
         fits = view.fits(shape)
-        view.allocate(network.kept, 1)
+        for network in networks:
+            view.allocate(network.kept, 1)
         return fits
 
 

@@ -1,19 +1,20 @@
 """Divides the cluster between projects: dominant resource fairness (Ghodsi et al., 2011).
 
-The dominant share of a project is its largest share of any resource. The next sandbox to place is
-one of the project with the lowest dominant share, divided by its weight. So a project that needs
-much memory and one that needs much CPU get equal shares of what each of them needs most.
+The dominant share of a project is its largest share of any resource: CPU, memory, disk, slots, or a
+kind of devices. The next sandbox to place is one of the project with the lowest dominant share,
+divided by its weight. So a project that needs much memory and one that needs much CPU get equal
+shares of what each of them needs most.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from prism_control.scheduler.views import NodeView
 from prism_control.state.commands import CreateSandbox
-from prism_control.state.model import ResourceAmounts
+from prism_control.state.model import NodeState, ResourceAmounts, counts
 from prism_control.state.placed import add, to_amounts
 from prism_control.state.projects import WEIGHT_DEFAULT
 
@@ -29,9 +30,11 @@ class ProjectShares:
         self._nodes = nodes
         #: By project: CPU, memory, disk, slots. Without projects that never had a sandbox.
         self._held: dict[str, list[int]] = {}
+        #: The same for devices, by project and kind. Most projects have none.
+        self._devices: dict[str, Counter[str]] = {}
         #: By project. The default project has one only if it was changed.
         self._weights: dict[str, int] = {}
-        #: Capacity of all nodes together; None: it must be added up again.
+        #: Capacity of all nodes that are not LOST; None: it must be added up again.
         self._capacity: ResourceAmounts | None = None
 
     def set_weight(self, project: str, weight: int) -> None:
@@ -42,6 +45,7 @@ class ProjectShares:
         """Remove a project without sandboxes."""
         self._weights.pop(project, None)
         self._held.pop(project, None)
+        self._devices.pop(project, None)
 
     def nodes_changed(self) -> None:
         """Record that the capacity of the cluster may have changed."""
@@ -50,54 +54,69 @@ class ProjectShares:
     def allocate(self, project: str, amounts: ResourceAmounts, sign: int) -> None:
         """Record that a project holds more, or less with sign −1."""
         add(self._held.setdefault(project, [0, 0, 0, 0]), amounts, sign)
+        for kind, count in amounts.devices:
+            self._devices.setdefault(project, Counter())[kind] += sign * count
 
-    def has_share_without(self, project: str, lost: ResourceAmounts, other: str) -> bool:
-        """Whether a project would still have its share of the cluster if it lost something.
+    def fair_share(self, wanting: Collection[str]) -> float:
+        """Return the `share` that each project can claim, if some `wanting` ones have nothing yet.
 
-        The share is its weight, divided by the weights of all projects that have sandboxes, and of
-        the `other` one that wants some.
+        The cluster is divided by the weights of all projects that run or want sandboxes.
         """
-        return self._part_of_share(project, lost, -1, {other}) >= 1.0
+        return 1 / self._active_weights(wanting)
 
-    def may_hold(self, project: str, amounts: ResourceAmounts, others: Collection[str]) -> bool:
-        """Whether a project would have at most its share of the cluster if it held more.
+    def beyond_share(self, project: str, other: str, kinds: Sequence[str]) -> list[int]:
+        """Return what a project holds beyond its part of each resource, if an `other` wants some.
 
-        The share is as above, with the `others` that want some, too.
+        Returns:
+            CPU, memory, disk, slots, and the devices of these kinds; negative if it has less.
         """
-        if not any(self._weights):  # there is only the default project
-            return True
-        return self._part_of_share(project, amounts, 1, {project, *others}) <= 1.0
+        total, devices = self._total(), self._devices.get(project, Counter())
+        offered = dict(total.devices)
+        held = *self._held.get(project, (0, 0, 0, 0)), *(devices[kind] for kind in kinds)
+        sizes = (
+            total.cpu_millicores, total.memory_bytes, total.disk_bytes, total.slots,
+            *(offered.get(kind, 0) for kind in kinds),
+        )  # fmt: skip
+        weight = self._weights.get(project, WEIGHT_DEFAULT)
+        weights = self._active_weights((project, other))
+        pairs = zip(held, sizes, strict=True)
+        return [(has * weights - size * weight) // weights for has, size in pairs]
 
-    def _part_of_share(
-        self, project: str, amounts: ResourceAmounts, sign: int, wanting: set[str]
-    ) -> float:
-        """Return how much of its share a project would have with more, or less with sign −1."""
-        active = {name for name, held in self._held.items() if held[3] > 0} | wanting
-        weights = sum(self._weights.get(name, WEIGHT_DEFAULT) for name in active)
-        self.allocate(project, amounts, sign)
-        share = self.share(project)
-        self.allocate(project, amounts, -sign)
-        return share * weights
-
-    def share(self, project: str) -> float:
-        """Return the dominant share of a project, divided by its weight."""
+    def share(self, project: str, more: ResourceAmounts | None = None) -> float:
+        """Return the dominant share of a project, divided by its weight; also if it held `more`."""
+        if more is not None:
+            self.allocate(project, more, 1)
+            share = self.share(project)
+            self.allocate(project, more, -1)
+            return share
         held = self._held.get(project)
         if held is None:
             return 0.0
-        if self._capacity is None:
-            total = [0, 0, 0, 0]
-            for view in self._nodes.values():
-                add(total, view.capacity, 1)
-            self._capacity = to_amounts(total)
         cpu, memory, disk, slots = held
-        capacity = self._capacity
+        capacity = self._total()
         dominant = max(
             cpu / (capacity.cpu_millicores or 1),
             memory / (capacity.memory_bytes or 1),
             disk / (capacity.disk_bytes or 1),
             slots / (capacity.slots or 1),
         )
+        if devices := self._devices.get(project):
+            dominant = max([dominant, *(devices[kind] / size for kind, size in capacity.devices)])
         return dominant / self._weights.get(project, WEIGHT_DEFAULT)
+
+    def _active_weights(self, wanting: Collection[str]) -> int:
+        active = {name for name, held in self._held.items() if held[3] > 0}.union(wanting)
+        return sum(self._weights.get(name, WEIGHT_DEFAULT) for name in active)
+
+    def _total(self) -> ResourceAmounts:
+        if self._capacity is None:
+            total, devices = [0, 0, 0, 0], Counter[str]()
+            for view in self._nodes.values():
+                if view.row.state is not NodeState.LOST:
+                    add(total, view.capacity, 1)
+                    devices.update(dict(view.capacity.devices))
+            self._capacity = to_amounts(total, counts(devices))
+        return self._capacity
 
 
 class Turns:

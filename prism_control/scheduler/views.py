@@ -211,6 +211,15 @@ class NodeView:
         ]
         return min(self.slots_free, *rooms)
 
+    def free_part(self, wanted: ResourceAmounts) -> ResourceAmounts:
+        """Return the part of some CPU, memory, disk and slots that is free."""
+        return ResourceAmounts(
+            max(0, min(self.cpu_free, wanted.cpu_millicores)),
+            max(0, min(self.memory_free, wanted.memory_bytes)),
+            max(0, min(self.disk_free, wanted.disk_bytes)),
+            max(0, min(self.slots_free, wanted.slots)),
+        )
+
     def _free_devices(self, devices: Counts, sign: int) -> None:
         for kind, count in devices:
             self.devices_free[kind] += sign * count

@@ -3,6 +3,7 @@
 import random
 from collections import Counter
 
+import pytest
 from msgspec.structs import replace
 
 from prism_control.scaling.policy import Scaler
@@ -204,10 +205,45 @@ def test_a_group_of_sandboxes_waits_for_nodes_that_can_start():
     members = tuple(c.Member(f"r{k}", b"f", f"g{k}", f"g{k}") for k in range(4))
     together = spec(group=Group("g", together=True))
     fleet.run(register("n1", capacity=SMALL), c.CreateGroup(members, together))
-    assert fleet.plan() == {("cpu", WANTED): 2}
+    assert fleet.plan() == {("cpu", WANTED): 1}, "n1 has room for the other two"
     assert fleet.driver.sandbox("g0").message == "waiting for a new node of the group cpu"
     fleet.boot()
     assert len(fleet.placed(60_000)) == 4
+
+
+def all_or_nothing(count: int, *, apart: bool = False) -> c.CreateGroup:
+    members = tuple(c.Member(f"r{k}", b"f", f"g{k}", f"g{k}") for k in range(count))
+    return c.CreateGroup(members, spec(group=Group("g", together=True, apart=apart)))
+
+
+@pytest.mark.parametrize(("count", "apart"), [(21, False), (11, True)])
+def test_no_machine_starts_for_a_group_that_is_larger_than_all_machines(count, apart):
+    fleet = Fleet(group())
+    fleet.grow_for("s")
+    fleet.run(all_or_nothing(count, apart=apart))
+    assert fleet.plan(1000) == {}
+    assert fleet.driver.sandbox("g0").message.startswith("no node can run it with its group")
+
+
+def test_no_machine_starts_for_a_group_that_would_cost_too_much():
+    fleet = Fleet(group(price=3), group("other", price=3))
+    fleet.scaler = Scaler(random.Random(1).random, cost_max=10)
+    fleet.run(all_or_nothing(7))
+    assert fleet.plan() == {}
+    fleet.run(c.DeleteSandbox("", b"", "g6"))
+    assert fleet.plan() == {("cpu", WANTED): 3}
+
+
+def test_machines_start_for_a_group_only_when_the_others_have_left_enough_room():
+    fleet = Fleet(group(nodes_max=3))
+    fleet.grow_for("s")
+    fleet.run(all_or_nothing(6))
+    assert fleet.plan(1000) == {}
+    fleet.end("s")
+    assert fleet.plan(1000) == {("cpu", WANTED): 2}
+    assert fleet.plan(MINUTE + 1000) == {}, "the empty node stays for the group"
+    fleet.boot()
+    assert len(fleet.placed(1000)) == 6
 
 
 def test_sandboxes_that_must_be_apart_get_all_their_nodes_in_one_step():

@@ -8,7 +8,13 @@ from msgspec.structs import replace
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.holds import PATIENCE_MS
 from prism_control.state import commands as c
-from prism_control.state.model import Group, ObservedState, ResourceAmounts, SandboxState
+from prism_control.state.model import (
+    NODE_LABEL,
+    Group,
+    ObservedState,
+    ResourceAmounts,
+    SandboxState,
+)
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.results import GroupOk, Refused
 from tests.unit.control.scheduler.test_core import Leader
@@ -141,28 +147,30 @@ def test_a_sandbox_says_that_its_room_is_kept_and_starts_soon_when_that_ends():
 @pytest.mark.parametrize("others", [0, 3])
 def test_room_is_kept_for_two_minutes_however_many_large_sandboxes_wait(others):
     leader = half_full_node()
-    for number in range(others):  # their turns overlap
+    for number in range(others):
         leader.run(create(f"large{number}", cpu_millicores=900 + number))
-        leader.step(60_000)
+        leader.step(1000)
     leader.step(PATIENCE_MS)
     leader.run(create("small"))
     assert 100 < seconds_until_placed(leader, "small") <= 123
 
 
-def test_only_a_sandbox_that_has_waited_for_two_minutes_gets_room_that_is_kept():
+def test_after_a_turn_without_success_nothing_is_kept_for_as_long_and_then_for_the_next():
     leader = half_full_node()
-    for number in range(3):
-        leader.run(create(f"large{number}", cpu_millicores=900 + number))
-        leader.step(60_000)
+    there = {"node_selector": ((NODE_LABEL, "n3"),)}
+    leader.run(
+        register("n3", capacity=SMALL), create("job", **there, priority=1, cpu_millicores=600)
+    )
+    leader.run(create("second", cpu_millicores=1000, **there))
+    leader.step()
+    leader.run(create("small", node_selector=((NODE_LABEL, "n1"),)))
     leader.step(PATIENCE_MS)
-    leader.run(create("old", priority=-1))
-    placed: dict[str, str] = {}
-    for second in range(125):
-        if second > 110:
-            leader.run(create(f"new{second}", cpu_millicores=second))
-        placed |= leader.placed(1000)
-    assert list(placed) == ["old"]
-    leader.check()
+    assert leader.driver.sandbox("small").node_id == ""
+    assert seconds_until_placed(leader, "small") <= 123
+    leader.run(create("passes", cpu_millicores=1, **there))
+    assert leader.placed(110_000) == {"passes": "n3"}
+    leader.run(create("waits", cpu_millicores=1, **there))
+    assert leader.placed(11_000) == {}
 
 
 def test_many_shapes_whose_room_is_kept_do_not_keep_the_leader_busy():
@@ -175,16 +183,6 @@ def test_many_shapes_whose_room_is_kept_do_not_keep_the_leader_busy():
         for _ in range(40):
             leader.step(500)
     assert 0 < spy.call_count <= 3 * 100 * 20  # three searches for a try, 100 tries in a second
-
-
-def test_a_sandbox_says_that_its_room_is_kept_for_another_project():
-    leader = half_full_node()
-    leader.run(CreateProject("r", "poor", NO_QUOTA, 1))
-    leader.run(create("theirs", project="poor", cpu_millicores=1000))
-    leader.step()
-    leader.run(create("small"))
-    assert leader.placed(1000) == {}
-    assert "kept for a large sandbox of a project that" in leader.driver.sandbox("small").message
 
 
 def test_nobody_locks_out_other_projects_by_waiting_for_the_whole_cluster():

@@ -147,3 +147,39 @@ def test_a_preemption_is_refused_if_the_winner_has_gone():
     assert (decision.placements, result.refused) == ((), ("winner",))
     leader.scheduler.cancel_placements(result.refused)
     leader.check()
+
+
+def two_projects(capacity: ResourceAmounts) -> Leader:
+    leader = Leader()
+    leader.run(register(capacity=capacity), *(CreateProject(p, p, NO_QUOTA, 1) for p in "ab"))
+    return leader
+
+
+def test_all_victims_of_one_request_together_leave_a_project_its_share():
+    leader = two_projects(ResourceAmounts(4000, 10**12, 10**12, 100))
+    leader.run(*(create(f"a{k}", project="a") for k in range(5)))  # 62 % of the CPUs
+    leader.step()
+    leader.run(create("huge", project="b", priority=9, cpu_millicores=3500))
+    assert victims(leader) == {}
+    leader.run(create("half", project="b", priority=9, cpu_millicores=2000))
+    assert [len(each) for each in victims(leader).values()] == [1]
+
+
+def test_disks_of_stopped_sandboxes_do_not_cost_a_project_its_share_of_the_cpus():
+    leader = two_projects(ResourceAmounts(1000, 10**12, 10**12, 100))
+    leader.run(create("stopped", project="a", disk_bytes=6 * 10**11), create("runs", project="a"))
+    leader.step()
+    leader.report(ObservedState.STOPPED, "stopped")
+    leader.run(create("all", project="b", priority=9, cpu_millicores=1000))
+    assert victims(leader) == {}
+
+
+def test_a_project_loses_devices_beyond_its_share_and_nothing_else_for_them():
+    gpu = (("gpu", 1),)
+    leader = two_projects(ResourceAmounts(10_000, 10**12, 10**12, 100, (("gpu", 4),)))
+    leader.run(*(create(f"a{k}", project="a", devices=gpu) for k in range(4)))
+    leader.step()
+    leader.run(create("cpus", project="b", priority=9, cpu_millicores=8500))
+    assert victims(leader) == {}
+    leader.run(*(create(f"b{k}", project="b", priority=9, devices=gpu) for k in range(4)))
+    assert sorted(victims(leader)) == ["b0", "b1"]

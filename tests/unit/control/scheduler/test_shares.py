@@ -61,3 +61,13 @@ def test_a_new_weight_counts_at_once() -> None:
     leader.run(UpdateProject("b", NO_QUOTA, 4))
     leader.run(*wanted("a", 10), *wanted("b", 10))
     assert Counter(key[0] for key in leader.placed()) == {"a": 2, "b": 8}
+
+
+def test_devices_are_shared_like_the_other_resources() -> None:
+    leader = leader_with(
+        ResourceAmounts(100_000, 100 * GIB, 100 * GIB, 100, (("gpu", 8),)), a=1, b=1
+    )
+    for project, cpu in (("a", 100), ("b", 10_000)):
+        spec = {"cpu_millicores": cpu, "disk_bytes": MIB, "devices": (("gpu", 1),)}
+        leader.run(*(create(f"{project}{k}", project=project, **spec) for k in range(8)))
+    assert Counter(key[0] for key in leader.placed()) == {"a": 4, "b": 4}
