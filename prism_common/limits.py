@@ -103,3 +103,11 @@ CONNECT_TIMEOUT_S: Final = 2.0
 #: restarted peer is found soon and an absent one does not cause much traffic.
 RECONNECT_MIN_S: Final = 0.1
 RECONNECT_MAX_S: Final = 2.0
+
+
+def project_limit(total: int, of_others: int) -> int:
+    """Return how much one project may use of something that all share and that has no quota.
+
+    It is three quarters of what the others have left, so there is room for the next project.
+    """
+    return (total - of_others) * 3 // 4

@@ -3,8 +3,9 @@
 import asyncio
 import re
 import time
-from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Hashable
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Coroutine, Hashable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Final, Generic, TypeVar
 
@@ -13,7 +14,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.config import ClientConfig
-from prism_common.errors import NotFoundError, UnauthenticatedError
+from prism_common.errors import NotFoundError, TooManyCallsError, UnauthenticatedError
+from prism_common.limits import project_limit
 from prism_common.names import shorten
 from prism_daemon.tokens import is_token
 
@@ -43,12 +45,20 @@ class Cluster:
     Args:
         config: Where the cluster is, and the gateway's own token.
 
+    Args:
+        config: How the gateway reaches the cluster.
+        requests_max: Requests of HTTP clients in progress: one for each of their connections.
+
     Attributes:
         own: The gateway's own connection. It is for requests that have no API key, but prove in
             another way that they may use a sandbox.
     """
 
-    def __init__(self, config: ClientConfig) -> None:
+    def __init__(self, config: ClientConfig, requests_max: int = 10_000) -> None:
+        self._requests_max = requests_max
+        #: Requests in progress, by token or by project, and their sum.
+        self._requests: Counter[str] = Counter()
+        self._request_count = 0
         self.own = Connection(config)
         self._config = config
         self._clients: OrderedDict[str, Connection] = OrderedDict()
@@ -102,6 +112,36 @@ class Cluster:
             )
         config = replace(self._config, token=token, project=project, region=region)
         return _find(self._clients, f"{token} {project} {region}", config)
+
+    @contextmanager
+    def charge(self, connection: Connection) -> Iterator[None]:
+        """Count a request during the block, so that nobody takes all connections of the gateway.
+
+        It is charged to the token of the client. If the gateway's own connection serves it, it is
+        charged to the project of the sandbox.
+
+        Raises:
+            TooManyCallsError: The token or the project has too many requests in progress.
+        """
+        config = connection.config
+        is_own = config.token == self._config.token
+        payer = f"project {config.project}" if is_own else config.token
+        count = self._requests[payer]
+        if count and count >= project_limit(self._requests_max, self._request_count - count):
+            raise TooManyCallsError(
+                f"this {'project' if is_own else 'client'} has {count} requests in progress at "
+                "this gateway, which is the limit: close some of them",
+                retry_after_s=1.0,
+            )
+        self._requests[payer] += 1
+        self._request_count += 1
+        try:
+            yield
+        finally:
+            self._request_count -= 1
+            self._requests[payer] -= 1
+            if not self._requests[payer]:
+                del self._requests[payer]
 
     def find(self, public_id: str) -> tuple[Connection, str]:
         """Return the gateway's own connection to the project of a sandbox, and the sandbox's id.

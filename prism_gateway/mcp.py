@@ -1,10 +1,12 @@
 """Tools for language models at /mcp: the Model Context Protocol over HTTP."""
 
 import asyncio
+from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
 from prism_client.aio.connection import Connection
+from prism_common.errors import UnauthenticatedError
 from prism_common.limits import MESSAGE_BYTES_MAX
 from prism_common.regions import validate_patterns
 from prism_gateway.answers import Message, Receive, Scope, Send, read_body
@@ -84,7 +86,10 @@ class McpService:
             receive = await self._read(receive)
         self._wanted.set()
         sessions = await asyncio.shield(self._sessions)
-        await sessions.handle_request(scope, receive, send)
+        with ExitStack() as until_answered:
+            with suppress(UnauthenticatedError):  # such a request calls no tool
+                until_answered.enter_context(self._cluster.charge(self._connect()))
+            await sessions.handle_request(scope, receive, send)
 
     async def _read(self, receive: Receive) -> Receive:
         """Read and check the body of a request, and return what reads it again.

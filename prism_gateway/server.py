@@ -94,7 +94,9 @@ async def serve(settings: GatewaySettings) -> int:
     # A domain of the operator's is behind a proxy with TLS, on the usual port.
     domain = settings.domain if settings.domain != "localhost" else f"localhost:{port}"
     scheme = "http" if settings.domain == "localhost" else "https"
-    cluster = Cluster(replace(settings.cluster, gateway=f"{scheme}://{domain}"))
+    cluster = Cluster(
+        replace(settings.cluster, gateway=f"{scheme}://{domain}"), settings.connections_max
+    )
     access, keys = Access(settings.secret), Keys(cluster)
     e2b = Settings(access, keys, settings.e2b_image, domain, settings.e2b_internet)
     app = GatewayApp(

@@ -203,14 +203,14 @@ class CallGuard:
                     request = record.watch(request)
                 # The size of a request stream is not known; gRPC limits each of its messages.
                 size = request.ByteSize() if isinstance(request, Message) else 0
-                self._limiter.acquire(client, size, me.project)
+                self._limiter.acquire(client, size, _payer(me))
                 try:
                     serve = behaviour
                     if self._route is not None:
                         request, serve = await self._route(path, request, context, serve)
                     response = await serve(request, context)
                 finally:
-                    self._limiter.release(client, size, me.project)
+                    self._limiter.release(client, size, _payer(me))
                 if record is not None:
                     record.add_response(response)
                 return response
@@ -255,7 +255,7 @@ class CallGuard:
                     request = await context.read_request(_bytes_max(path))
                 if record is not None:
                     request = record.watch(request)
-                with self._limiter.admit(client, 0, me.project):
+                with self._limiter.admit(client, 0, _payer(me)):
                     serve = behaviour
                     if self._route is not None:
                         request, serve = await self._route(path, request, context, serve)
@@ -287,6 +287,11 @@ class CallGuard:
 
     def _count(self, service: str, method: str, code: grpc.StatusCode, started: float) -> None:
         self._metrics.count(service, method, code, time.perf_counter() - started)
+
+
+def _payer(me: Caller) -> str:
+    """Return whose limit a call uses. Strangers must not use up that of the default project."""
+    return me.name if me is caller.STRANGER else me.project
 
 
 def _bytes_max(path: str) -> int:

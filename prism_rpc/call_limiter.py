@@ -9,9 +9,6 @@ from typing import Final
 from prism_common import limits
 from prism_common.errors import TooManyCallsError
 
-#: What one project may have of the calls and bytes of all clients, so that others can still call.
-#: The default project may have all, because most clusters have no other one.
-_PROJECT_SHARE: Final = 0.75
 #: Range of the retry delay. It gives current calls time to end; the random part spreads retries.
 _RETRY_AFTER_S: Final = (0.25, 0.75)
 
@@ -23,10 +20,11 @@ class _Usage:
 
 
 class CallLimiter:
-    """Counts the calls in progress and the bytes of their requests, per client and in total.
+    """Counts the calls in progress and their request bytes: by client, by project and in total.
 
     A client is one connection. The limits per client leave room for other clients in every queue
-    behind the API; the total limits keep the memory of the process bounded.
+    behind the API; the total limits keep the memory of the process bounded. A project has the part
+    of them that `limits.project_limit` gives it, however many connections it opens.
 
     Args:
         calls_per_client_max: Calls in progress of one client.
@@ -48,7 +46,6 @@ class CallLimiter:
         self._bytes_per_client_max = bytes_per_client_max
         self._bytes_max = bytes_max
         self._clients: dict[str, _Usage] = {}
-        #: Without the default project.
         self._projects: dict[str, _Usage] = {}
         self._total = _Usage()
 
@@ -83,8 +80,7 @@ class CallLimiter:
             self._refuse(
                 client, usage, f"all clients together have {total.size} request bytes in progress"
             )
-        if project:
-            self._count_project(project, size, client, usage)
+        self._count_project(project, size, client, usage)
         usage.calls += 1
         usage.size += size
         total.calls += 1
@@ -93,14 +89,15 @@ class CallLimiter:
     def _count_project(self, project: str, size: int, client: str, usage: _Usage) -> None:
         """Count a call of a project, or refuse it."""
         own = self._projects.setdefault(project, _Usage())
+        total = self._total
         if own.calls and (
-            own.calls >= self._calls_max * _PROJECT_SHARE
-            or own.size + size > self._bytes_max * _PROJECT_SHARE
+            own.calls >= limits.project_limit(self._calls_max, total.calls - own.calls)
+            or own.size + size > limits.project_limit(self._bytes_max, total.size - own.size)
         ):
             self._refuse(
                 client, usage,
-                f"the project {project} already has {own.calls} calls with {own.size} request "
-                "bytes in progress",
+                f"the project {project or 'default'} already has {own.calls} calls with "
+                f"{own.size} request bytes in progress",
             )  # fmt: skip
         own.calls += 1
         own.size += size
@@ -123,12 +120,11 @@ class CallLimiter:
         self._total.size -= size
         if not usage.calls:
             del self._clients[client]
-        if project:
-            own = self._projects[project]
-            own.calls -= 1
-            own.size -= size
-            if not own.calls:
-                del self._projects[project]
+        own = self._projects[project]
+        own.calls -= 1
+        own.size -= size
+        if not own.calls:
+            del self._projects[project]
 
     def _refuse(self, client: str, usage: _Usage, problem: str) -> None:
         if not usage.calls:

@@ -16,6 +16,7 @@ from prism_common.rpc.call_end import CallEnd
 from prism_common.rpc.status import RemoteError, failure_from_metadata, from_rpc_error, to_status
 from prism_control.api import validation
 from prism_control.api.forward import Context, time_left_s
+from prism_control.api.shared_channels import start_call
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState
 from prism_daemon import caller
@@ -68,7 +69,7 @@ def open_call(
     kind = method_kind(method)
     timeout_s = time_left_s(context) if kind == "unary_unary" else context.time_remaining()
     call = getattr(channel, kind)(method, request_serializer=encode)
-    return call(requests, **call_options(timeout_s))
+    return start_call(channel, requests, lambda: call(requests, **call_options(timeout_s)))
 
 
 def find_method(method: str) -> MethodDescriptor:

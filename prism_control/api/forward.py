@@ -22,6 +22,7 @@ from prism_common.errors import (
 )
 from prism_common.rpc.channels import ChannelPool
 from prism_common.rpc.status import from_rpc_error
+from prism_control.api.shared_channels import start_call
 from prism_daemon import caller
 from prism_daemon.caller import ORIGIN, PROJECT, client
 from prism_daemon.notifier import Notifier
@@ -229,10 +230,10 @@ class Forwarder:
         timeout_s: float,
         metadata: Iterable[tuple[str, str | bytes]],
     ) -> Any:
-        send: Any = self._pool.get(address).unary_unary(_method_of(request.DESCRIPTOR))
-        call = send(
-            request.SerializeToString(), timeout=timeout_s, metadata=forwarded_metadata(metadata)
-        )
+        channel = self._pool.get(address)
+        send: Any = channel.unary_unary(_method_of(request.DESCRIPTOR))
+        data, kept = request.SerializeToString(), forwarded_metadata(metadata)
+        call = start_call(channel, request, lambda: send(data, timeout=timeout_s, metadata=kept))
         failure: PrismError
         async with asyncio.TaskGroup() as tasks:
             watch = tasks.create_task(self._cancel_when_leader_changes(call, address))

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
-from prism_common.limits import GIB, MIB
+from prism_common.limits import GIB, MIB, project_limit
 from prism_control.state.model import Spec
 from prism_control.state.projects import (
     NO_QUOTA,
@@ -26,6 +26,9 @@ from prism_control.state.tokens import PutToken
 
 #: Each project costs some KiB of memory on each control node, and a step of each fair decision.
 PROJECTS_MAX: Final = 10_000
+#: Memory for the rows of all sandboxes, on each control node: about 500,000 with usual specs. A
+#: sandbox that only waits needs no node, so nothing else limits their number.
+SANDBOXES_BYTES_MAX: Final = 1 * GIB
 
 
 def create_project(tables: Tables, command: CreateProject) -> ProjectOk | Refused:
@@ -174,6 +177,20 @@ def check_quota(
                 f"needs {_amount(field, more)} more",
             )
     return None
+
+
+def check_row_bytes(tables: Tables, project: str, more: int) -> Refused | None:
+    """Return why the rows of a project's sandboxes cannot grow by some bytes; None if they can."""
+    index = tables.project_indexes[project]
+    limit = project_limit(SANDBOXES_BYTES_MAX, tables.row_bytes - index.row_bytes)
+    if more <= 0 or index.row_bytes + more <= limit:
+        return None
+    return Refused(
+        RefusalKind.NO_CAPACITY,
+        f"project {project or 'default'!r}: its {len(index.names)} sandboxes take "
+        f"{format_amount(index.row_bytes)} of the control nodes' memory, which is the limit: "
+        "delete some, or give them smaller environments",
+    )
 
 
 _AMOUNTS: Final = (

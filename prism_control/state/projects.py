@@ -151,6 +151,8 @@ class ProjectIndex:
         self.prefixes = PrefixIndex()
         #: Sums of the limits of the sandboxes that are not DELETED: CPU, memory, disk, devices.
         self._counted = (0, 0, 0, 0)
+        #: Memory that the rows of these sandboxes take; see `sizes`.
+        self.row_bytes = 0
         self.quota = NO_QUOTA
         #: The volumes of the project, and the sum of their sizes.
         self.volume_count = 0

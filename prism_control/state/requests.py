@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import heapq
 from collections import deque
 from typing import Final
 
 from prism_common.limits import MIB
 from prism_control.state.model import Spec
 from prism_control.state.results import RequestRow
+from prism_control.state.sizes import spec_bytes
 
 #: Request ids are kept for this time, unless one of the following two limits is exceeded.
 REQUEST_KEPT_MS: Final = 3600 * 1000
-#: Maximum number of request ids, at about 450 bytes each. Above it, the oldest are removed early:
-#: retries arrive after seconds, and refusing all creates would be worse.
+#: Maximum number of request ids, at about 450 bytes each. Above it, the project with the most loses
+#: its oldest ones early: retries arrive after seconds, and refusing all creates would be worse.
 REQUESTS_MAX: Final = 500_000
 #: Maximum size of large specs in stored answers; equal specs count once. One spec can have an
 #: environment of 64 KiB.
@@ -21,43 +23,78 @@ REQUESTS_BYTES_MAX: Final = 128 * MIB
 _LARGE_SPEC_BYTES: Final = 1024
 
 
+class _Project:
+    """The answered requests of one project."""
+
+    def __init__(self) -> None:
+        #: Oldest first.
+        self.rows: deque[RequestRow] = deque()
+        #: Large specs in stored answers, each with the number of answers, and their total size.
+        self.large_specs: dict[Spec, int] = {}
+        self.large_bytes = 0
+
+
 class RequestTable:
     """The answered requests, for a limited time and up to a limited size."""
 
     def __init__(self) -> None:
         #: By request id, in the order of their answers. Part of a snapshot.
         self.rows: dict[str, RequestRow] = {}
-        #: Keys of `rows`, in order. Removing the first item of a dict repeatedly is slow.
-        self._order: deque[str] = deque()
-        #: Large specs in stored answers, each with the number of answers, and their total size.
-        self._large_specs: dict[Spec, int] = {}
+        #: By the `request_prefix` of the project, without its space.
+        self._projects: dict[str, _Project] = {}
+        #: Heap with one (time, prefix) for each of these. No row of the project is older.
+        self._oldest: list[tuple[int, str]] = []
         self._large_bytes = 0
 
     def add(self, request: RequestRow) -> None:
         """Store the answer to a new request id."""
         self.rows[request.request_id] = request
-        self._order.append(request.request_id)
-        self._count_large_spec(request.spec, 1)
+        prefix = request.request_id.rpartition(" ")[0]
+        project = self._projects.get(prefix)
+        if project is None:
+            project = self._projects[prefix] = _Project()
+            heapq.heappush(self._oldest, (request.at_ms, prefix))
+        project.rows.append(request)
+        self._count_large_spec(project, request.spec, 1)
 
     def compact(self, now_ms: int, budget: int) -> None:
         """Remove up to `budget` request ids that exceed the limits."""
-        for _ in range(min(budget, len(self._order))):
-            is_full = len(self.rows) > REQUESTS_MAX or self._large_bytes > REQUESTS_BYTES_MAX
-            if self.rows[self._order[0]].at_ms > now_ms - REQUEST_KEPT_MS and not is_full:
-                break
-            self._count_large_spec(self.rows.pop(self._order.popleft()).spec, -1)
+        while budget and self._oldest and self._oldest[0][0] <= now_ms - REQUEST_KEPT_MS:
+            at_ms, prefix = self._oldest[0]
+            project = self._projects[prefix]
+            if not project.rows:
+                heapq.heappop(self._oldest)
+                del self._projects[prefix]
+            elif project.rows[0].at_ms > at_ms:
+                heapq.heapreplace(self._oldest, (project.rows[0].at_ms, prefix))
+            else:
+                self._remove_oldest(project)
+                budget -= 1
+        while budget and self._large_bytes > REQUESTS_BYTES_MAX:
+            _, project = max(self._projects.items(), key=lambda one: (one[1].large_bytes, one[0]))
+            while budget and project.large_bytes and self._large_bytes > REQUESTS_BYTES_MAX:
+                self._remove_oldest(project)
+                budget -= 1
+        if len(self.rows) > REQUESTS_MAX:
+            _, project = max(self._projects.items(), key=lambda one: (len(one[1].rows), one[0]))
+            for _ in range(min(budget, len(project.rows), len(self.rows) - REQUESTS_MAX)):
+                self._remove_oldest(project)
 
-    def _count_large_spec(self, spec: Spec | None, count: int) -> None:
+    def _remove_oldest(self, project: _Project) -> None:
+        request = project.rows.popleft()
+        del self.rows[request.request_id]
+        self._count_large_spec(project, request.spec, -1)
+
+    def _count_large_spec(self, project: _Project, spec: Spec | None, count: int) -> None:
         """Add `count` to the number of answers that contain a spec, if the spec is large."""
-        if spec is None or not spec.env:  # only the environment can make a spec large
+        if spec is None or (size := spec_bytes(spec)) < _LARGE_SPEC_BYTES:
             return
-        size = sum(len(key) + len(value) for key, value in spec.env)
-        if size < _LARGE_SPEC_BYTES:
-            return
-        before = self._large_specs.get(spec, 0)
+        before = project.large_specs.get(spec, 0)
         after = before + count
         if after:
-            self._large_specs[spec] = after
+            project.large_specs[spec] = after
         else:
-            del self._large_specs[spec]
-        self._large_bytes += size * (bool(after) - bool(before))
+            del project.large_specs[spec]
+        change = size * (bool(after) - bool(before))
+        project.large_bytes += change
+        self._large_bytes += change

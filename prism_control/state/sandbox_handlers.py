@@ -36,10 +36,11 @@ from prism_control.state.model import (
     pairs,
     will_return,
 )
-from prism_control.state.project_handlers import check_quota, no_project
+from prism_control.state.project_handlers import check_quota, check_row_bytes, no_project
 from prism_control.state.projects import NO_QUOTA
 from prism_control.state.results import Applied, Ok, RefusalKind, Refused
 from prism_control.state.secret_handlers import check as check_secrets
+from prism_control.state.sizes import ROW_BYTES, spec_bytes
 from prism_control.state.tables import Tables
 from prism_control.state.transitions import Cause, next_state
 from prism_control.state.volume_handlers import check_start, resolve
@@ -64,11 +65,13 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
         return Refused(
             RefusalKind.ALREADY_EXISTS, f"the id {command.sandbox_id!r} is taken", "sandbox_id"
         )
-    spec = command.spec
+    spec = tables.intern(command.spec)
     if index.quota is not NO_QUOTA:
         refused = check_quota(index.quota, tables.used_everywhere(project), project, spec, None)
         if refused is not None:
             return refused
+    if (refused := check_row_bytes(tables, project, ROW_BYTES + spec_bytes(spec))) is not None:
+        return refused
     if spec.secrets:
         refused = check_secrets(tables, spec)
         if refused is not None:
@@ -77,11 +80,11 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
         resolved = resolve(tables, command.sandbox_id, spec, index, project)
         if isinstance(resolved, Refused):
             return resolved
-        spec = resolved
+        spec = tables.intern(resolved)
     row = new_sandbox(
         command.sandbox_id,
         command.name,
-        tables.intern(spec),
+        spec,
         tables.now_ms,
         tables.revision + 1,
         project,
@@ -212,7 +215,8 @@ def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
         spec = replace(spec, egress=command.egress)
     if spec == row.spec and expire_ms == row.expire_ms:
         return Ok(row)
-    return Ok(tables.update_sandbox(row, spec=tables.intern(spec), expire_ms=expire_ms))
+    refused = check_row_bytes(tables, row.project, spec_bytes(spec) - spec_bytes(row.spec))
+    return refused or Ok(tables.update_sandbox(row, spec=tables.intern(spec), expire_ms=expire_ms))
 
 
 def _resized(spec: Spec, command: UpdateSandbox) -> Spec:

@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from prism_common.limits import MIB
 from prism_control.state.events import (
     Event,
     EventRing,
@@ -44,6 +45,7 @@ from prism_control.state.regions import RegionAccess, RegionRow
 from prism_control.state.requests import RequestTable
 from prism_control.state.search import CreationOrder, SandboxFilter
 from prism_control.state.secrets import SecretRow
+from prism_control.state.sizes import ROW_BYTES, spec_bytes
 from prism_control.state.snapshot import SnapshotView
 from prism_control.state.tokens import OPERATOR, TokenRow, TokenTable
 from prism_control.state.usage import UsageTable
@@ -51,8 +53,10 @@ from prism_control.state.volumes import VolumeRow
 
 #: A DELETED sandbox is kept for this time, so that users can see why it was deleted.
 TOMBSTONE_KEPT_MS: Final = 3600 * 1000
-#: Maximum number of DELETED sandboxes. Above it, the oldest are removed early.
+#: Maximum number of DELETED sandboxes, and size of their specs. Above them, the oldest are removed
+#: early.
 TOMBSTONES_MAX: Final = 20_000
+TOMBSTONES_BYTES_MAX: Final = 128 * MIB
 #: If at most this number of sandboxes can match a filter, a page examines only these.
 CANDIDATES_MAX: Final = 2000
 #: Equal specs are shared. Above this number of different specs, sharing starts again with an empty
@@ -108,6 +112,9 @@ class Tables:
         self.node_names: dict[str, str] = {}
         #: Ids of the DELETED sandboxes, in the order of deletion.
         self.tombstones: deque[str] = deque()
+        self._tombstone_bytes = 0
+        #: Sum of the `row_bytes` of all projects.
+        self.row_bytes = 0
         self._order = CreationOrder(self.sandboxes)
         self._specs: dict[Spec, Spec] = {}
 
@@ -301,8 +308,7 @@ class Tables:
         kept: deque[str] = deque()
         for key in self.tombstones:
             if self.sandboxes[key].project == name:
-                del self.sandboxes[key]
-                self.by_state[SandboxState.DELETED].remove(key)
+                self._drop_tombstone(key)
             else:
                 kept.append(key)
         self.tombstones = kept
@@ -363,12 +369,18 @@ class Tables:
         horizon = self.now_ms - TOMBSTONE_KEPT_MS
         for _ in range(min(budget, len(self.tombstones))):
             key = self.tombstones[0]
-            if self.sandboxes[key].end_ms > horizon and len(self.tombstones) <= TOMBSTONES_MAX:
+            if (
+                self.sandboxes[key].end_ms > horizon
+                and len(self.tombstones) <= TOMBSTONES_MAX
+                and self._tombstone_bytes <= TOMBSTONES_BYTES_MAX
+            ):
                 break
-            self.tombstones.popleft()
-            del self.sandboxes[key]
-            self.by_state[SandboxState.DELETED].remove(key)
+            self._drop_tombstone(self.tombstones.popleft())
         self._order.compact()
+
+    def _drop_tombstone(self, key: str) -> None:
+        self._tombstone_bytes -= spec_bytes(self.sandboxes.pop(key).spec)
+        self.by_state[SandboxState.DELETED].remove(key)
 
     def view(self, index: int) -> SnapshotView:
         """Return all rows, as the snapshot at a log index.
@@ -411,6 +423,7 @@ class Tables:
         dead = [row for row in self.sandboxes.values() if row.state is SandboxState.DELETED]
         dead.sort(key=attrgetter("revision"))
         self.tombstones.extend(row.id for row in dead)
+        self._tombstone_bytes = sum(spec_bytes(row.spec) for row in dead)
         for node in view.nodes:
             self.nodes[node.id] = node
             self.node_names[node.name] = node.id
@@ -445,11 +458,18 @@ class Tables:
         if state is not SandboxState.DELETED:
             index.names[name] = key
             index.prefixes.add(name, key)
-            index.count(row.spec, 1)
+            self._count(index, row.spec, 1)
             for mount in row.spec.volumes:
                 self.volume_users.setdefault(mount.name, set()).add(key)
         if is_placed(row):
             self.placed.add(row)
+
+    def _count(self, index: ProjectIndex, spec: Spec, sign: int) -> None:
+        """Add a sandbox to the sums of its project, or subtract it with sign −1."""
+        index.count(spec, sign)
+        size = sign * (ROW_BYTES + spec_bytes(spec))
+        index.row_bytes += size
+        self.row_bytes += size
 
     def _reindex(self, row: SandboxRow, fresh: SandboxRow) -> None:
         """Update the indexes for a changed row. Most changes affect only the state."""
@@ -469,11 +489,11 @@ class Tables:
             return  # the usual case: the allocation does not change
         if row.spec is not fresh.spec:
             index = self.project_indexes[row.project]
-            index.count(row.spec, -1)
-            index.count(fresh.spec, 1)
+            self._count(index, row.spec, -1)
+            self._count(index, fresh.spec, 1)
             self._order.update(fresh)
         if state is SandboxState.DELETED and before is not state:
-            self._reindex_deleted(row)
+            self._reindex_deleted(fresh)
         if is_placed(row):
             self.placed.remove(row)
         if is_placed(fresh):
@@ -484,8 +504,9 @@ class Tables:
         index = self.project_indexes[row.project]
         del index.names[row.name]
         index.prefixes.remove(row.name, row.id)
-        index.count(row.spec, -1)
+        self._count(index, row.spec, -1)
         self.tombstones.append(row.id)
+        self._tombstone_bytes += spec_bytes(row.spec)
         for mount in row.spec.volumes:
             self._drop_volume_user(mount.name, row.id)
 

@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from prism_common.limits import project_limit
 from prism_control.state.model import (
     NodeRow,
     OnNodeLoss,
@@ -52,10 +53,10 @@ def create(tables: Tables, command: CreateVolume) -> Applied | Refused:
     project = command.name.rpartition("/")[0]
     if project not in tables.project_indexes:
         return no_project(project)
-    if len(tables.volumes) >= VOLUMES_MAX:
-        return _too_many()
     index = tables.project_indexes[project]
-    refused = check_quota(tables, index, project, (command.size_bytes,))
+    refused = _check_count(tables, index, 1) or check_quota(
+        tables, index, project, (command.size_bytes,)
+    )
     if refused is not None:
         return refused
     tables.put_volume(
@@ -152,9 +153,11 @@ def resolve(
             "of one node",
             "spec.volumes",
         )
-    if len(tables.volumes) + len(missing) > VOLUMES_MAX:
-        return _too_many()
-    refused = _check_node_loss(tables, spec) or check_missing(tables, index, project, spec)
+    refused = (
+        _check_count(tables, index, len(missing))
+        or _check_node_loss(tables, spec)
+        or check_missing(tables, index, project, spec)
+    )
     if refused is not None:
         return refused
     for number, mount in enumerate(missing.values()):
@@ -234,9 +237,13 @@ def bind(tables: Tables, spec: Spec, node: NodeRow) -> Spec:
     return replace(spec, volumes=tuple(mounts)) if spec.volumes[0].directory else spec
 
 
-def _too_many() -> Refused:
+def _check_count(tables: Tables, index: ProjectIndex, more: int) -> Refused | None:
+    limit = project_limit(VOLUMES_MAX, len(tables.volumes) - index.volume_count)
+    if not more or index.volume_count + more <= limit:
+        return None
     return Refused(
         RefusalKind.INVALID,
-        f"there are {VOLUMES_MAX} volumes, which is the maximum: remove some first",
+        f"the project has {index.volume_count} volumes, and the cluster has no room for more of "
+        "them: remove some first",
         "name",
     )

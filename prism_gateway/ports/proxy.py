@@ -1,6 +1,7 @@
 """Forwards requests to web servers in sandboxes."""
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import Final
 
@@ -114,6 +115,18 @@ class PortProxy:
     async def _forward(
         self, target: SandboxPort, scope: Scope, receive: Receive, send: Send, ticket: str = ""
     ) -> None:
+        with ExitStack() as until_answered:
+            await self._serve(target, scope, receive, send, ticket, until_answered)
+
+    async def _serve(
+        self,
+        target: SandboxPort,
+        scope: Scope,
+        receive: Receive,
+        send: Send,
+        ticket: str,
+        until_answered: ExitStack,
+    ) -> None:
         try:
             target = await replace_name(self._cluster, scope, target)
             connection, sandbox_id = self._cluster.find(target.sandbox)
@@ -127,6 +140,7 @@ class PortProxy:
                     f"sandbox url {sandbox_id} {target.port}` prints, or send a token in the "
                     "header Prism-Token",
                 )
+            until_answered.enter_context(self._cluster.charge(connection))
             secret = "" if access.is_open else entry.secret
             tunnel = Tunnel(connection, found, secret, self._permissions, self._idle_timeout_s)
             if access.new_host:

@@ -96,7 +96,10 @@ class RestApi:
         connection = self._cluster.own if route.is_public else await self._access.connect(scope)
         is_stream = route.rpc.client_streaming or route.rpc.server_streaming
         client = connection.config.token or scope["client"][0]
-        with self._streams.use(client) if is_stream else nullcontext():
+        with (
+            nullcontext() if route.is_public else self._cluster.charge(connection),
+            self._streams.use(client) if is_stream else nullcontext(),
+        ):
             if method:
                 await _answer(connection, route, variables, scope, receive, send)
             elif route.is_watch:

@@ -27,6 +27,7 @@ from prism_control.api.forward import Context, forwarded_metadata
 from prism_control.api.images.references import agent_of, forget_older, show
 from prism_control.api.images.search import digest_of, find_images
 from prism_control.api.projects.quota import Room, StoredQuota
+from prism_control.api.shared_channels import start_call
 from prism_control.api.snapshots.search import find_snapshot, with_owner
 from prism_control.scheduler.views import NodeView
 from prism_control.state.machine import Machine
@@ -145,7 +146,10 @@ async def _pass_on(
     """Let the leader serve a pull."""
     stub: image_pb2_grpc.ImageServiceAsyncStub = image_pb2_grpc.ImageServiceStub(leader)
     metadata = forwarded_metadata(caller.metadata.get())
-    call = stub.PullImage(request, timeout=context.time_remaining(), metadata=metadata)
+    timeout_s = context.time_remaining()
+    call = start_call(
+        leader, request, lambda: stub.PullImage(request, timeout=timeout_s, metadata=metadata)
+    )
     try:
         async for response in call:
             await context.write(response)

@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
@@ -10,7 +9,6 @@ import grpc.aio
 from google.protobuf.message import Message
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_common import limits
 from prism_common.errors import NotFoundError, PrismError, RegionUnreachableError
 from prism_common.names import shorten
 from prism_common.rpc.call_end import CallEnd
@@ -19,11 +17,10 @@ from prism_common.rpc.status import RemoteError, from_rpc_error
 from prism_control.api.agent_calls import early_failure, encode, method_kind
 from prism_control.api.forward import SAFE_TO_RESEND, regional_metadata
 from prism_control.api.sandboxes.batches import failed_item
+from prism_control.api.shared_channels import start_call
 from prism_control.state.machine import Machine
 from prism_control.state.regions import RegionRow
-from prism_daemon import caller
 from prism_rpc.call import ServerCall
-from prism_rpc.call_limiter import CallLimiter
 
 Batch = TypeVar(
     "Batch", sandbox_pb2.BatchCreateSandboxesRequest, sandbox_pb2.BatchDeleteSandboxesRequest
@@ -43,9 +40,6 @@ _RETURN_SANDBOX: Final = frozenset(
 #: restart. After that, their calls fail at once.
 _PATIENCE_S: Final = 5.0
 _RETRY_AFTER_S: Final = 0.2
-#: Calls in progress to one region. They share a connection, which carries twice the calls of one
-#: client. There must be room on it for the call that learns of revoked tokens.
-_CALLS_MAX: Final = limits.CALLS_PER_CLIENT_MAX * 8 // 5
 
 
 class RegionCalls:
@@ -61,10 +55,6 @@ class RegionCalls:
         self._turns: dict[str, int] = {}
         #: By the id of the cluster: monotonic time of the first failure after the last answer.
         self._silent_since_s: dict[str, float] = {}
-        #: By the id of the cluster. So a slow region leaves room for the calls to other ones.
-        self._limiters: dict[str, CallLimiter] = defaultdict(
-            lambda: CallLimiter(calls_max=_CALLS_MAX, bytes_max=limits.CALL_BYTES_MAX // 2)
-        )
 
     async def answer(
         self, row: RegionRow, path: str, request: Any, timeout_s: float | None
@@ -172,17 +162,10 @@ class RegionCalls:
     ) -> Any:
         channel = self._peers.get(row.api[turn % len(row.api)])
         call = getattr(channel, method_kind(path))(path, request_serializer=encode)
-        size = request.ByteSize() if isinstance(request, Message) else 0
-        limiter = self._limiters[row.cluster_id]
-        use = caller.client.get(), size, caller.identity.get().project
-        limiter.acquire(*use)
-        try:
-            started = call(request, timeout=timeout_s, metadata=regional_metadata(row.name))
-        except BaseException:
-            limiter.release(*use)
-            raise
-        started.add_done_callback(lambda _: limiter.release(*use))
-        return started
+        metadata = regional_metadata(row.name)
+        return start_call(
+            channel, request, lambda: call(request, timeout=timeout_s, metadata=metadata)
+        )
 
     def _note_failure(self, row: RegionRow, turn: int, error: RemoteError) -> PrismError:
         """Ask another control node from now on if that may help. Return the client's error."""

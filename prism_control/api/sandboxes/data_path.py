@@ -155,7 +155,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
             start.wait_ready = False
             call, end = self._call(row, "Exec", requests, context), None
         else:
-            with self._waiting_execs.admit(caller.client.get(), first.ByteSize()):
+            with self._waiting_execs.admit(caller.client.get(), first.ByteSize(), row.project):
                 row, call, end = await self._exec_early(row, requests, context)
         async for response in pass_on(call, row.node_name, end):
             yield response

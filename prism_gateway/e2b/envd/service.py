@@ -100,7 +100,8 @@ class Envd:
             return
         path = scope["path"]
         try:
-            await self._serve(connection, sandbox_id, scope, receive, send)
+            with self._cluster.charge(connection):
+                await self._serve(connection, sandbox_id, scope, receive, send)
         except PrismError as error:
             if gone := await _find_end(connection, sandbox_id, error):
                 await _answer_gone(send, name, gone)

@@ -6,11 +6,15 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Answers requests. After /hangup it closes the connection without saying so."""
+    """Answers requests. It closes the connection after /hangup, and never finishes /endless."""
 
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
+        if self.path == "/endless":
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n.")
+            self.rfile.read()
+            return
         seen = {
             "path": self.path,
             "connection": self.client_address[1],

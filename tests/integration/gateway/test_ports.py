@@ -292,3 +292,26 @@ async def test_access_ends_with_the_token_that_gave_it(setup: Setup) -> None:
 
     harness.wait_for("the end of the access", has_ended)
     await connection.close()
+
+
+@pytest.mark.parametrize("door", ["port", "rest"])
+async def test_one_project_cannot_take_all_connections_of_a_gateway(
+    setup: Setup, door: str
+) -> None:
+    path, headers = {
+        "port": ("/endless", {"Host": setup.host(), "Prism-Token": setup.user}),
+        "rest": ("/v1/sandboxes:watch", {"Authorization": f"Bearer {setup.user}"}),
+    }[door]
+    with (
+        run_gateway(setup.node.api, "--connections-max=12", token=setup.operator) as gateway,
+        contextlib.ExitStack() as stack,
+    ):
+        statuses = []
+        for _ in range(12):
+            one = http.client.HTTPConnection(gateway.address, timeout=60)
+            stack.callback(one.close)
+            one.request("GET", path, headers=headers)
+            statuses.append(stack.enter_context(one.getresponse()).status)
+        assert statuses == [200] * 9 + [429] * 3
+        other = {"Authorization": f"Bearer {setup.stranger}"}
+        assert gateway.request("GET", "/v1/sandboxes", headers=other).status == 200

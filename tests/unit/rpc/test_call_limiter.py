@@ -1,3 +1,5 @@
+import contextlib
+
 import pytest
 
 from prism_common.errors import TooManyCallsError
@@ -11,9 +13,9 @@ def test_client_at_its_limit_does_not_block_other_clients() -> None:
     with pytest.raises(TooManyCallsError, match="this connection already has 2 calls") as caught:
         limiter.acquire("a", 1)
     assert caught.value.retry_after_s
-    limiter.acquire("b", 1)
-    limiter.release("a", 1)
-    limiter.acquire("a", 1)
+    limiter.acquire("b", 1, "other")
+    limiter.release("b", 1, "other")
+    limiter.acquire("b", 1, "other")
     with pytest.raises(TooManyCallsError, match="all clients together have 3 calls"):
         limiter.acquire("c", 1)
 
@@ -25,6 +27,7 @@ def test_project_leaves_room_for_others_however_many_connections_it_has() -> Non
     with pytest.raises(TooManyCallsError, match="the project b already has 6 calls"):
         limiter.acquire("b7", 1, "b")
     limiter.acquire("a", 1, "a")
+    limiter.release("a", 1, "a")
     limiter.release("b0", 10, "b")
     with pytest.raises(TooManyCallsError, match="the project b already has 5 calls with 50"):
         limiter.acquire("b7", 600, "b")
@@ -41,4 +44,14 @@ def test_request_bytes_are_limited_per_client_and_in_total() -> None:
         limiter.acquire("a", 3)
     with pytest.raises(TooManyCallsError, match="all clients together have 8 request bytes"):
         limiter.acquire("b", 8)
-    limiter.acquire("b", 7)
+    limiter.acquire("b", 7, "other")
+
+
+def test_neither_the_default_project_nor_two_projects_together_take_all_calls() -> None:
+    limiter, counts = CallLimiter(calls_max=64), {"": 0, "a": 0, "b": 0}
+    for project in counts:
+        with contextlib.suppress(TooManyCallsError):
+            while True:
+                limiter.acquire(f"{project}{counts[project]}", 0, project)
+                counts[project] += 1
+    assert counts == {"": 48, "a": 12, "b": 3}

@@ -18,9 +18,10 @@ from prism_common.errors import (
     OutcomeUnknownError,
     PrismError,
     QueueFullError,
+    TooManyCallsError,
 )
 from prism_common.rpc.channels import ChannelPool
-from prism_control.api import forward
+from prism_control.api import forward, shared_channels
 from prism_control.api.forward import FORWARDED, Forwarder
 from prism_daemon import caller
 from prism_daemon.notifier import Notifier
@@ -190,3 +191,25 @@ async def test_former_leader_has_a_moment_to_answer_after_an_election(
         answer.set_result(REMOTE)
     member.lead(HERE)
     assert await call == (REMOTE if answers else HERE)
+
+
+async def test_one_project_leaves_room_for_others_on_the_connection_to_the_leader(
+    member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("prism_rpc.connection._CALLS_MAX", 5)
+    monkeypatch.setattr(shared_channels, "_CALLS_MAX", 4)
+    leader = await member.follow(REMOTE, hang)
+    assert await member.call() == REMOTE
+    calls = [member.call() for _ in range(6)]
+    for refused in calls[3:]:
+        with pytest.raises(TooManyCallsError, match="the project default already has 3 calls"):
+            await asyncio.wait_for(refused, 5)
+    caller.identity.set(caller.Caller(project="other"))
+    calls = [*calls[:3], member.call()]
+    async with asyncio.timeout(5):
+        while len(leader.calls) < 5:
+            leader.reached.clear()
+            await leader.reached.wait()
+    for call in calls:
+        call.cancel()
+    await asyncio.wait(calls)

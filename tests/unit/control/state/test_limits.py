@@ -1,95 +1,85 @@
-"""Changes of the limits of an existing sandbox."""
-
-from __future__ import annotations
+"""No project can fill the state, or push out what the state keeps for others, without a quota."""
 
 import pytest
 
 from prism_control.state import commands as c
-from prism_control.state.model import ObservedState, ResourceAmounts, SandboxState
-from prism_control.state.results import RefusalKind
-from tests.unit.control.state.builders import MIB, Driver, register
+from prism_control.state import project_handlers, requests, tables, volume_handlers
+from prism_control.state.model import Egress, EgressRow, VolumeMount
+from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.results import Applied, Ok, RefusalKind
+from prism_control.state.volumes import CreateVolume
+from tests.unit.control.state.builders import MIB, Driver, create, restored
 
-S = SandboxState
+LABELS = tuple((f"key{k:02}", "x" * 60) for k in range(64))
+#: Ways to make a spec large.
+LARGE = [
+    {"env": (("A", "x" * 20_000),)},
+    {"env": tuple((f"A{k}", "") for k in range(200))},
+    {"main_args": ("x" * 20_000,)},
+    {"labels": LABELS, "node_selector": LABELS},
+    {"egress": Egress(names=tuple(EgressRow("x" * 250, 1, ((k, k),) * 16) for k in range(32)))},
+]
 
 
-def resize(sandbox: str = "s1", request_id: str = "", **limits: int) -> c.UpdateSandbox:
-    return c.UpdateSandbox(request_id, b"f", sandbox, **limits)
-
-
-def test_new_limits_are_allocated_immediately():
+@pytest.fixture
+def driver() -> Driver:
     driver = Driver()
-    driver.create_in_state(S.READY)
-    row = driver.run_one(
-        resize(cpu_millicores=1500, memory_bytes=512 * MIB, processes_max=9)
-    ).sandbox
-    assert (row.spec.cpu_millicores, row.spec.memory_bytes) == (1500, 512 * MIB)
-    assert (row.spec.processes_max, row.spec.disk_bytes) == (9, 256 * MIB)
-    assert driver.machine.allocated("n1") == ResourceAmounts(1500, 512 * MIB, 256 * MIB, 1)
-    revision = row.revision
-    assert driver.run_one(resize(cpu_millicores=1500)).sandbox.revision == revision
+    driver.run(*(CreateProject(name, name, NO_QUOTA, 1) for name in "ab"))
+    return driver
 
 
-@pytest.mark.parametrize(
-    ("limits", "text"),
-    [
-        ({"cpu_millicores": 3501}, "3001m more of CPU: 3000m is free"),
-        ({"memory_bytes": 1793 * MIB}, "1537 MiB more of memory: 1536 MiB is free"),
-        ({"disk_bytes": 3841 * MIB}, "3585 MiB more of disk: 3584 MiB is free"),
-    ],
-)
-def test_an_update_that_exceeds_the_nodes_capacity_changes_nothing(limits, text):
-    driver = Driver()
-    driver.create_in_state(S.READY)
-    driver.create_in_state(S.READY, "s2")
-    refused = driver.run_one(c.UpdateSandbox("", b"", "s1", (("a", "1"),), 99, **limits))
-    assert (refused.kind, refused.reason) == (RefusalKind.NO_CAPACITY, "NO_CAPACITY")
-    assert text in refused.message
-    assert (driver.sandbox().spec.labels, driver.sandbox().expire_ms) == ((), 0)
+def accepted(driver: Driver, prefix: str, count: int, **changes) -> int:
+    results = driver.run(*(create(f"{prefix}{k}", f"{prefix}{k}", **changes) for k in range(count)))
+    return sum(isinstance(each, Ok) for each in results)
 
 
-def test_a_sandbox_cannot_reserve_more_than_its_limit():
-    driver = Driver()
-    driver.create_in_state(S.READY)
-    refused = driver.run_one(resize(reserved_memory_bytes=512 * MIB))
-    assert (refused.kind, refused.field) == (RefusalKind.INVALID, "limits.reserved_memory_bytes")
-    assert "cannot reserve 512 MiB with a memory limit of 256 MiB" in refused.message
-    larger = resize(reserved_memory_bytes=512 * MIB, memory_bytes=512 * MIB)
-    assert driver.run_one(larger).sandbox.spec.reserved_memory_bytes == 512 * MIB
-    assert (
-        driver.run_one(resize(memory_bytes=64 * MIB)).sandbox.spec.reserved_memory_bytes == 64 * MIB
-    )
+@pytest.mark.parametrize("changes", [{}, *LARGE])
+def test_sandboxes_that_only_wait_cannot_fill_the_memory(driver, monkeypatch, changes):
+    monkeypatch.setattr(project_handlers, "SANDBOXES_BYTES_MAX", 400_000)
+    count = accepted(driver, "s", 200, **changes)
+    assert 3 <= count < (15 if changes else 150)
+    driver.machine = restored(driver.machine)
+    refused = driver.run_one(create("again", "r", **changes))
+    assert refused.kind is RefusalKind.NO_CAPACITY
+    assert accepted(driver, "b", 20, project="b") == 20
+    driver.run(*(c.DeleteSandbox("", b"", f"s{k}") for k in range(count)))
+    assert isinstance(driver.run_one(create("again", "r", **changes)), Ok)
 
 
-def test_on_a_node_with_too_little_capacity_limits_can_only_decrease():
-    driver = Driver()
-    driver.create_in_state(S.READY)
-    driver.run(register(incarnation="i2", capacity=ResourceAmounts(100, MIB, MIB, 1), reports=(
-        c.Report("s1", 1, ObservedState.READY),)))  # fmt: skip
-    assert driver.run_one(resize(cpu_millicores=501)).kind is RefusalKind.NO_CAPACITY
-    assert driver.run_one(resize(memory_bytes=64 * MIB)).sandbox.spec.memory_bytes == 64 * MIB
-    assert driver.run_one(resize(processes_max=500)).sandbox.spec.processes_max == 500
+def test_updates_cannot_fill_the_memory_either(driver, monkeypatch):
+    monkeypatch.setattr(project_handlers, "SANDBOXES_BYTES_MAX", 40_000)
+    accepted(driver, "s", 30)
+    refused = driver.run_one(c.UpdateSandbox("", b"", "s0", labels=LABELS))
+    assert refused.kind is RefusalKind.NO_CAPACITY
+    assert isinstance(driver.run_one(c.UpdateSandbox("", b"", "s0", expire_ms=10**12)), Ok)
 
 
-@pytest.mark.parametrize(
-    "state", [S.PENDING, S.FAILED, S.LOST, S.DELETING], ids=lambda one: one.name
-)
-def test_a_sandbox_without_allocated_resources_cannot_change_its_limits(state):
-    driver = Driver()
-    driver.create_in_state(state)
-    before = driver.sandbox()
-    assert driver.run_one(resize(cpu_millicores=100)).kind is RefusalKind.WRONG_STATE
-    assert driver.sandbox() == before
+def test_large_deleted_sandboxes_are_forgotten_earlier(driver, monkeypatch):
+    monkeypatch.setattr(tables, "TOMBSTONES_BYTES_MAX", 100_000)
+    for number in range(20):
+        driver.run(create(f"s{number}", **LARGE[0]), c.DeleteSandbox("", b"", f"s{number}"))
+        driver.machine = restored(driver.machine)
+    kept = [k for k in range(20) if driver.machine.sandbox_by_id(f"s{k}")]
+    assert kept == [16, 17, 18, 19]
 
 
-def test_limits_not_held_is_set_and_cleared_while_the_sandbox_runs():
-    driver = Driver()
-    ready_ms = driver.create_in_state(S.READY).ready_ms
-    driver.report(ObservedState.READY, reason="LIMITS_NOT_HELD", message="in use")
-    row = driver.sandbox()
-    assert (row.state, row.reason, row.message) == (S.READY, "LIMITS_NOT_HELD", "in use")
-    revision = row.revision
-    driver.report(ObservedState.READY, reason="LIMITS_NOT_HELD", message="in use")
-    assert driver.sandbox().revision == revision
-    driver.report(ObservedState.READY)
-    row = driver.sandbox()
-    assert (row.reason, row.message, row.ready_ms) == ("", "", ready_ms)
+@pytest.mark.parametrize("changes", [{}, *LARGE])
+def test_a_project_pushes_out_only_its_own_request_ids(driver, monkeypatch, changes):
+    monkeypatch.setattr(requests, "REQUESTS_MAX", 1000 if changes else 20)
+    monkeypatch.setattr(requests, "REQUESTS_BYTES_MAX", 100_000)
+    driver.run(create("mine", "mine", project="b", env=(("A", "x" * 5000),)))
+    for number in range(30):
+        driver.run(create(f"s{number}", f"s{number}", ttl_ms=1 + number, **changes), after_ms=1)
+    assert driver.machine.is_answered("mine", "b")
+    assert [driver.machine.is_answered(key, "") for key in ("s0", "s29")] == [False, True]
+    driver.run(after_ms=requests.REQUEST_KEPT_MS)
+    assert not driver.machine.is_answered("mine", "b")
+
+
+def test_a_project_cannot_have_all_volumes(driver, monkeypatch):
+    monkeypatch.setattr(volume_handlers, "VOLUMES_MAX", 8)
+    results = driver.run(*(CreateVolume(f"a/v{k}", f"vol-{k}", MIB) for k in range(8)))
+    assert results.count(Applied()) == 6
+    with_new = create("s", project="a", volumes=(VolumeMount("a/new", "/data", size_bytes=MIB),))
+    assert "volumes" in driver.run_one(with_new).message
+    assert driver.run_one(CreateVolume("b/v", "vol-b", MIB)) == Applied()

@@ -91,7 +91,7 @@ def test_the_size_of_stored_answers_is_limited(monkeypatch):
     assert driver.machine.is_answered("a0", ""), "equal specs count once"
     driver.machine = restored(driver.machine)
     driver.run(*(create(f"b{k}", f"b{k}", env=((f"OWN{k}", "x" * 9000),)) for k in range(50)))
-    assert [k for k in range(50) if driver.machine.is_answered(f"b{k}", "")] == list(range(39, 50))
+    assert [k for k in range(50) if driver.machine.is_answered(f"b{k}", "")] == list(range(40, 50))
 
 
 def test_network_rules_change_only_if_the_sandbox_has_a_network():

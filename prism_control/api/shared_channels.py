@@ -1,0 +1,50 @@
+"""Limits the calls that a control node passes on: to the leader, to a region, or to an agent.
+
+The calls of all projects to one server share a connection. When HTTP/2 has no room on it, further
+calls wait without an error. So each project gets only a part of it.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import grpc.aio
+from google.protobuf.message import Message
+
+from prism_common import limits
+from prism_daemon import caller
+from prism_rpc.call_limiter import CallLimiter
+
+#: Calls in progress on one connection, which carries twice the calls of one client. The rest is for
+#: the control node's own calls, such as the one that learns of revoked tokens.
+_CALLS_MAX: Final = limits.CALLS_PER_CLIENT_MAX * 8 // 5
+#: So a slow server leaves room for the calls to other ones.
+_BYTES_MAX: Final = limits.CALL_BYTES_MAX // 2
+
+_limiters: Final[WeakKeyDictionary[grpc.aio.Channel, CallLimiter]] = WeakKeyDictionary()
+
+
+def start_call(channel: grpc.aio.Channel, request: object, start: Callable[[], Any]) -> Any:
+    """Start a call on behalf of the current caller, and count it until it has ended.
+
+    Args:
+        channel: The channel that the call uses.
+        request: Its message, or an iterator of its messages.
+        start: Starts the call, and returns it.
+
+    Raises:
+        TooManyCallsError: The caller's project has too many calls on this channel.
+    """
+    limiter = _limiters.get(channel)
+    if limiter is None:
+        limiter = _limiters[channel] = CallLimiter(calls_max=_CALLS_MAX, bytes_max=_BYTES_MAX)
+    size = request.ByteSize() if isinstance(request, Message) else 0
+    use = caller.client.get(), size, caller.identity.get().project
+    limiter.acquire(*use)
+    try:
+        call = start()
+    except BaseException:
+        limiter.release(*use)
+        raise
+    call.add_done_callback(lambda _: limiter.release(*use))
+    return call
