@@ -51,7 +51,7 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
     def __init__(self, api: ApiContext, add_reported: Callable[[node_pb2.Node], None]) -> None:
         self._api = api
         self._add_reported = add_reported
-        self._watch_rates = WatchRates()
+        self._watch_rates = WatchRates(lambda: self._api.machine().has_other_projects)
 
     async def ListNodes(
         self, request: node_pb2.ListNodesRequest, context: Context

@@ -110,17 +110,20 @@ class WatchRates:
     """The CPU time that the watches of projects use on a control node.
 
     Args:
+        is_shared: Returns whether there are other projects than the default one.
         now_s: Returns the monotonic time in seconds.
         sleep: Waits for some seconds.
     """
 
     def __init__(
         self,
+        is_shared: Callable[[], bool],
         now_s: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
         self._now_s = now_s
         self._sleep = sleep
+        self._is_shared = is_shared
         #: By project: when it may use CPU time again if it had no burst.
         self._free_s: dict[str, float] = {}
 
@@ -128,10 +131,11 @@ class WatchRates:
         """Wait until a project may use more CPU time.
 
         Args:
-            project: The project. There is no limit for the default project and for operators.
+            project: The project, which has no limit if it is the only one; None: an operator
+                watches all projects, without a limit.
             messages: Messages that one of its watches has sent since it last waited.
         """
-        if not project:
+        if project is None or not (project or self._is_shared()):
             return
         now_s, burst_s = self._now_s(), _BURST_S / _SHARE
         used_s = (_LOOK_S + messages * _MESSAGE_S) / _SHARE

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
 from msgspec import Struct
 
 from prism_common.errors import CompactedError
-from prism_control.state.model import NodeRow, SandboxRow, SandboxState
+from prism_common.limits import MIB
+from prism_control.state.model import NodeRow, SandboxRow, SandboxState, Spec
 from prism_control.state.node_groups import NodeGroupRow
 from prism_control.state.projects import ProjectRow
+from prism_control.state.sizes import spec_bytes
 from prism_control.state.volumes import VolumeRow
 
 #: Number of changes that are kept, at about 300 bytes each. This is enough for a watcher that is
 #: behind by most of a burst of 10,000 sandboxes with four changes each, or by minutes of normal
 #: load.
 EVENTS_MAX: Final = 32_768
+#: Size of the new specs in these changes. With large ones, fewer changes are kept.
+EVENTS_BYTES_MAX: Final = 128 * MIB
 
 
 class SandboxChanged(Struct, frozen=True, gc=False):
@@ -164,6 +169,9 @@ class EventRing:
         self._end = revision
         #: The event of revision r is at position r modulo the capacity.
         self._slots: list[Event | None] = [None] * capacity
+        #: (revision, size) of the kept events that have brought a new spec, and the sum of sizes.
+        self._sizes: deque[tuple[int, int]] = deque()
+        self._bytes = 0
 
     @property
     def compacted(self) -> int:
@@ -183,6 +191,26 @@ class EventRing:
             for revision, event in enumerate(events, self._end + 1):
                 slots[revision % size] = event
         self._end = end
+        self._limit_size(events)
+
+    def _limit_size(self, events: Sequence[Event]) -> None:
+        """Count the specs of new events, and drop the oldest events if all are too large."""
+        latest: Spec | None = None
+        for event in events:
+            if not isinstance(event, SandboxChanged) or event.row.spec is latest:
+                continue
+            if event.previous is None or event.previous.spec is not event.row.spec:
+                latest = event.row.spec
+                size = spec_bytes(latest)
+                self._sizes.append((event.revision, size))
+                self._bytes += size
+        kept_after = self.compacted
+        while self._sizes and (self._sizes[0][0] <= kept_after or self._bytes > EVENTS_BYTES_MAX):
+            revision, size = self._sizes.popleft()
+            self._bytes -= size
+            for dropped in range(kept_after + 1, revision + 1):
+                self._slots[dropped % len(self._slots)] = None
+            self._begin = kept_after = max(kept_after, revision)
 
     def since(self, revision: int, limit: int) -> list[Event]:
         """Return the first `limit` changes after `revision`; empty if there are none yet.

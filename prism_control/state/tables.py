@@ -59,9 +59,10 @@ TOMBSTONES_MAX: Final = 20_000
 TOMBSTONES_BYTES_MAX: Final = 128 * MIB
 #: If at most this number of sandboxes can match a filter, a page examines only these.
 CANDIDATES_MAX: Final = 2000
-#: Equal specs are shared. Above this number of different specs, sharing starts again with an empty
-#: cache.
+#: Equal specs are shared. Above this number or size of different specs, sharing starts again with
+#: an empty cache.
 _SPECS_MAX: Final = 4096
+SPECS_BYTES_MAX: Final = 32 * MIB
 
 
 class Tables:
@@ -117,6 +118,7 @@ class Tables:
         self.row_bytes = 0
         self._order = CreationOrder(self.sandboxes)
         self._specs: dict[Spec, Spec] = {}
+        self._specs_bytes = 0
 
         # Volatile.
         self.ring = EventRing(revision)
@@ -216,8 +218,10 @@ class Tables:
         """Return an equal spec that is shared between rows."""
         shared = self._specs.get(spec)
         if shared is None:
-            if len(self._specs) >= _SPECS_MAX:
+            if len(self._specs) >= _SPECS_MAX or self._specs_bytes >= SPECS_BYTES_MAX:
                 self._specs.clear()
+                self._specs_bytes = 0
+            self._specs_bytes += spec_bytes(spec)
             self._specs[spec] = shared = spec
         return shared
 

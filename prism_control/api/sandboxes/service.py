@@ -96,7 +96,7 @@ class SandboxServicer(DataPath):
             self._create_batch = partial(placer.create_batch, self._create_batch)
         self._listing = Listing(api.machine)
         self._events = WatchEventCache()
-        self._watch_rates = WatchRates()
+        self._watch_rates = WatchRates(lambda: self._api.machine().has_other_projects)
         self._quota_queue = QuotaQueue(api.machine, api.changed, lambda: api.forwarder.leads)
 
     # ── Writes ───────────────────────────────────────────────────────────────────────────────

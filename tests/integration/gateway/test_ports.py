@@ -295,9 +295,7 @@ async def test_access_ends_with_the_token_that_gave_it(setup: Setup) -> None:
 
 
 @pytest.mark.parametrize("door", ["port", "rest"])
-async def test_one_project_cannot_take_all_connections_of_a_gateway(
-    setup: Setup, door: str
-) -> None:
+async def test_one_project_cannot_take_all_connections(setup: Setup, door: str) -> None:
     path, headers = {
         "port": ("/endless", {"Host": setup.host(), "Prism-Token": setup.user}),
         "rest": ("/v1/sandboxes:watch", {"Authorization": f"Bearer {setup.user}"}),
@@ -307,11 +305,13 @@ async def test_one_project_cannot_take_all_connections_of_a_gateway(
         contextlib.ExitStack() as stack,
     ):
         statuses = []
-        for _ in range(12):
+        for _ in range(10):
             one = http.client.HTTPConnection(gateway.address, timeout=60)
             stack.callback(one.close)
             one.request("GET", path, headers=headers)
             statuses.append(stack.enter_context(one.getresponse()).status)
-        assert statuses == [200] * 9 + [429] * 3
+            if statuses[-1] != 200:
+                one.close()
+        assert statuses == [200] * 9 + [429]
         other = {"Authorization": f"Bearer {setup.stranger}"}
         assert gateway.request("GET", "/v1/sandboxes", headers=other).status == 200

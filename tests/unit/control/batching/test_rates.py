@@ -20,7 +20,8 @@ class Clock:
 
 async def test_burst_is_sent_at_once_and_more_at_a_limited_rate() -> None:
     clock = Clock()
-    rates = WatchRates(lambda: clock.now_s, clock.sleep)
+    is_shared = False
+    rates = WatchRates(lambda: is_shared, lambda: clock.now_s, clock.sleep)
     for _ in range(40):
         await rates.spend("b", 100)
     assert clock.now_s == 1000.0
@@ -32,6 +33,9 @@ async def test_burst_is_sent_at_once_and_more_at_a_limited_rate() -> None:
     for project in ("", None):
         await rates.spend(project, 10**6)
     assert clock.now_s == before_s
+    is_shared = True
+    await rates.spend("", 10**6)
+    assert clock.now_s > before_s, "the default project has the same limit when there are others"
 
 
 def test_a_deleted_project_leaves_nothing() -> None:

@@ -1,9 +1,12 @@
 """No project can fill the state, or push out what the state keeps for others, without a quota."""
 
+import tracemalloc
+
 import pytest
 
+from prism_common.errors import CompactedError
 from prism_control.state import commands as c
-from prism_control.state import project_handlers, requests, tables, volume_handlers
+from prism_control.state import events, project_handlers, requests, tables, volume_handlers
 from prism_control.state.model import Egress, EgressRow, VolumeMount
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.results import Applied, Ok, RefusalKind
@@ -83,3 +86,22 @@ def test_a_project_cannot_have_all_volumes(driver, monkeypatch):
     with_new = create("s", project="a", volumes=(VolumeMount("a/new", "/data", size_bytes=MIB),))
     assert "volumes" in driver.run_one(with_new).message
     assert driver.run_one(CreateVolume("b/v", "vol-b", MIB)) == Applied()
+
+
+def test_large_sandboxes_that_are_gone_do_not_stay_in_memory(driver, monkeypatch):
+    monkeypatch.setattr(events, "EVENTS_BYTES_MAX", MIB)
+    monkeypatch.setattr(tables, "SPECS_BYTES_MAX", MIB)
+    monkeypatch.setattr(tables, "TOMBSTONES_BYTES_MAX", MIB)
+    first = driver.machine.revision
+    tracemalloc.start()
+    try:
+        for number in range(200):
+            large = create(f"s{number}", env=((f"A{number}", "x" * 60_000),))
+            driver.run(large, c.DeleteSandbox("", b"", f"s{number}"))
+            driver.log[-1] = c.Proposal(0, ())
+        assert tracemalloc.get_traced_memory()[0] < 4 * MIB
+    finally:
+        tracemalloc.stop()
+    assert len(driver.machine.changes_since(driver.machine.revision - 20)) == 20
+    with pytest.raises(CompactedError):
+        driver.machine.changes_since(first)
