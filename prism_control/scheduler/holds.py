@@ -103,6 +103,7 @@ class Holds:
         turn = self._turn
         if turn is not None:
             turn.is_served = True
+            turn.queue.turn_failed_ms = -1
             turn.limits.clear()
             rivals = {queue.shape.project for queue in self._pending.shapes()}
             if not self._is_poorest(turn.project, rivals):
@@ -132,9 +133,10 @@ class Holds:
 
     def _end(self, turn: _Turn, now_ms: int) -> None:
         self._turn = None
-        self._ended_ms[turn.project] = turn.queue.turn_ended_ms = now_ms
+        self._ended_ms[turn.project] = now_ms
         if now_ms >= turn.until_ms and not turn.is_served:
             self._rests_until_ms[turn.project] = turn.until_ms + _TURN_MS
+            turn.queue.turn_failed_ms = now_ms
         for queue in self._pending.shapes():
             if queue.parked and queue.kept_out:
                 self._pending.unpark(queue, capacity_freed=True)
@@ -161,7 +163,7 @@ class Holds:
                 for queue in waiting[project]
                 if _is_patient(queue, now_ms) or (is_poorest and not queue.is_group)
             ]
-            due.sort(key=lambda queue: (queue.turn_ended_ms, queue.entries[0]))
+            due.sort(key=lambda queue: (queue.turn_failed_ms, queue.entries[0]))
             for queue in due[:_TURN_SHAPES_MAX]:
                 turn = _Turn(queue, now_ms + _TURN_MS)
                 if self._plan(turn, projects):

@@ -61,8 +61,8 @@ class ShapeQueue:
         self.waits_since_ms: int | None = None
         #: Whether they wait only because room is kept for others.
         self.kept_out = False
-        #: When room was last kept for them; -1: never.
-        self.turn_ended_ms = -1
+        #: When room was last kept for them in vain, so that others are next; -1: it was not.
+        self.turn_failed_ms = -1
         #: The latest message and refusals. They may be replaced from `explain_ms` on.
         self.explanation: tuple[str, tuple[PlacementRefusal, ...]] | None = None
         self.explain_ms = 0
