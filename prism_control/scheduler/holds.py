@@ -34,11 +34,11 @@ _TURN_PROJECTS_MAX: Final = 16
 PATIENCE_MS: Final = 10_000
 #: The longest turn. If no room was found in this time, those that run may never end. Then the
 #: project gets no turn for as long.
-_TURN_MS: Final = 120_000
+TURN_MS: Final = 120_000
 #: What the other sandboxes are told. It names nobody, because they may be in another project.
 KEPT_MESSAGE: Final = (
     "the free room is kept for a large sandbox or a group that waits too, for at most "
-    f"{_TURN_MS // 60_000} minutes"
+    f"{TURN_MS // 60_000} minutes"
 )
 
 
@@ -135,7 +135,7 @@ class Holds:
         self._turn = None
         self._ended_ms[turn.project] = now_ms
         if now_ms >= turn.until_ms and not turn.is_served:
-            self._rests_until_ms[turn.project] = turn.until_ms + _TURN_MS
+            self._rests_until_ms[turn.project] = turn.until_ms + TURN_MS
             turn.queue.turn_failed_ms = now_ms
         for queue in self._pending.shapes():
             if queue.parked and queue.kept_out:
@@ -165,7 +165,7 @@ class Holds:
             ]
             due.sort(key=lambda queue: (queue.turn_failed_ms, queue.entries[0]))
             for queue in due[:_TURN_SHAPES_MAX]:
-                turn = _Turn(queue, now_ms + _TURN_MS)
+                turn = _Turn(queue, now_ms + TURN_MS)
                 if self._plan(turn, projects):
                     return turn
         return None

@@ -12,6 +12,7 @@ from unittest import mock
 
 from prism_control.raft.membership.configuration import bootstrap
 from prism_control.raft.types import Configuration, Member, MemberId
+from prism_control.scheduler.holds import KEPT_MESSAGE, TURN_MS
 from prism_control.scheduler.liveness import Liveness, LivenessConfig
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState, SandboxRow, SandboxState, is_waiting
@@ -177,7 +178,10 @@ class Plane:
             await self._wait_until(
                 "every client has an answer", lambda: all(c.done() for c in clients)
             )
-            await self._wait_until("all sandboxes are stable", self._is_stable)
+            await self._wait_until(
+                "all sandboxes are stable", lambda: self._is_stable(KEPT_MESSAGE)
+            )
+            await self._wait_until("no room is kept", self._is_stable, TURN_MS / 1000 + 10)
             self._check_end()
         finally:
             tasks = [*clients, faults, outages, checks]
@@ -220,14 +224,16 @@ class Plane:
         for agent in self.agents:
             agent.ensure_running()
 
-    async def _wait_until(self, what: str, done: Callable[[], bool]) -> None:
-        ends = self.loop.time() + HEALED_MAX_S
+    async def _wait_until(
+        self, what: str, done: Callable[[], bool], limit_s: float = HEALED_MAX_S
+    ) -> None:
+        ends = self.loop.time() + limit_s
         while not done():
             if self._violation is not None:
                 raise self._violation
             if self.loop.time() > ends:
                 raise ViolationError(
-                    f"liveness: not within {HEALED_MAX_S:g} s: {what}: {self._describe()}"
+                    f"liveness: not within {limit_s:g} s: {what}: {self._describe()}"
                 )
             await asyncio.sleep(CHECK_INTERVAL_S)
 
@@ -314,8 +320,12 @@ class Plane:
         leaders = [member for member in self.members if member.is_leader]
         return leaders[0] if len(leaders) == 1 else None
 
-    def _is_stable(self) -> bool:
-        """Return whether no change is in progress and exactly the sandboxes run that should."""
+    def _is_stable(self, excuse: str | None = None) -> bool:
+        """Return whether no change is in progress and exactly the sandboxes run that should.
+
+        Args:
+            excuse: A sandbox with this message may wait although a node has room.
+        """
         for member in self.members:
             self._check_task(member)
         for agent in self.agents:
@@ -330,7 +340,7 @@ class Plane:
             return False
         if not all(row.state in _STABLE_STATES or _waits_for_capacity(row) for row in rows):
             return False
-        waiting = [row for row in rows if _waits_for_capacity(row)]
+        waiting = [row for row in rows if _waits_for_capacity(row) and row.message != excuse]
         if any(_fits(row, node, machine) for row in waiting for node in machine.nodes()):
             return False
         wanted = {(row.id, row.generation, row.node_id) for row in rows if row.state in _RUNNING}
