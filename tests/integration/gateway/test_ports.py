@@ -367,3 +367,26 @@ async def test_open_streams_end_with_their_token_in_all_doors(setup: Setup, slac
     assert not {"grpc", "rest"} & set((await setup.sandbox.run("ls /tmp")).stdout.split())
     assert "e2b" not in (await other.run("ls /tmp")).stdout.split()
     await other.delete()
+
+
+@pytest.mark.parametrize("door", ["port", "rest"])
+async def test_one_project_cannot_take_all_connections(setup: Setup, door: str) -> None:
+    path, headers = {
+        "port": ("/endless", {"Host": setup.host(), "Prism-Token": setup.user}),
+        "rest": ("/v1/sandboxes:watch", {"Authorization": f"Bearer {setup.user}"}),
+    }[door]
+    with (
+        run_gateway(setup.node.api, "--connections-max=12", token=setup.operator) as gateway,
+        contextlib.ExitStack() as stack,
+    ):
+        statuses = []
+        for _ in range(10):
+            one = http.client.HTTPConnection(gateway.address, timeout=60)
+            stack.callback(one.close)
+            one.request("GET", path, headers=headers)
+            statuses.append(stack.enter_context(one.getresponse()).status)
+            if statuses[-1] != 200:
+                one.close()
+        assert statuses == [200] * 9 + [429]
+        other = {"Authorization": f"Bearer {setup.stranger}"}
+        assert gateway.request("GET", "/v1/sandboxes", headers=other).status == 200
