@@ -4,7 +4,6 @@ import os
 import stat
 from collections.abc import Generator
 
-from prism_agent.files.description import refuse_kernel_files
 from prism_agent.files.errors import translate_os_errors
 from prism_agent.files.ids import SandboxIds
 from prism_agent.files.tree import SandboxFiles
@@ -46,7 +45,11 @@ def start_reading(
             reason="FILE_ENOTDIR",
         )
 
-    parts = Packer(root, name or b".", refuse_kernel_files, ids.of_file, ids.of_id).parts()
+    def check(descriptor: int) -> None:
+        tree.rights.refuse_kernel_files(descriptor)
+        tree.rights.check_read(descriptor)
+
+    parts = Packer(root, name or b".", check, ids.of_file, ids.of_id).parts()
     tree.on_close(parts.close)
     return parts
 
@@ -76,7 +79,14 @@ def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) 
             f"name: {shorten(os.fsdecode(name))} is not the name of a file", field="name"
         )
     directory = tree.find(os.fsdecode(path), os.O_DIRECTORY)
-    unpacker = Unpacker(directory, name, owners, refuse_kernel_files)
+
+    def check(descriptor: int) -> None:
+        tree.rights.refuse_kernel_files(descriptor)
+        tree.rights.check_change(descriptor)
+
+    with translate_os_errors(os.fsdecode(path)):
+        check(directory)
+    unpacker = Unpacker(directory, name, owners, check)
     tree.on_close(unpacker.close)
     return unpacker
 

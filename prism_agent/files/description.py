@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import errno
 import os
 import stat
 from typing import Final
@@ -9,6 +10,7 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux.libc import libc
+from prism_agent.runtime.gvisor.bundle import SHARED, SUPERVISOR_INSIDE
 from prism_common.errors import WrongStateError
 from prism_common.names import shorten
 
@@ -31,6 +33,9 @@ _KERNEL_FILE_SYSTEMS: Final = frozenset(
         0x6E736673,  # nsfs
     }
 )
+#: Directories that file calls never use, whatever is mounted there. Only the supervisor may use the
+#: last two: gVisor hides them from programs, but its file server has them.
+_KERNEL_PLACES: Final = ("/proc/", "/sys/", f"{SHARED}/", f"{SUPERVISOR_INSIDE}/")
 #: Range of a protobuf Timestamp, the years 1 to 9999. A file's time may be outside.
 _TIME_MIN_NS, _TIME_MAX_NS = -62_135_596_800 * 10**9, 253_402_300_799 * 10**9
 
@@ -40,13 +45,29 @@ def valid_text(name: str) -> str:
     return name.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
 
 
-def refuse_kernel_files(descriptor: int, path: str = "") -> None:
-    """Raise WrongStateError if a file is an interface of the kernel, or in /proc or /sys."""
+def place_of(descriptor: int) -> str:
+    """Return the path of a file in its mount namespace, without a slash at the end."""
+    try:
+        return os.readlink(f"/proc/self/fd/{descriptor}").rstrip("/")
+    except OSError as error:
+        if error.errno != errno.ENAMETOOLONG:
+            raise
+        return ""  # only the sandbox makes such deep trees
+
+
+def refuse_kernel_files(descriptor: int, top: str, path: str) -> None:
+    """Raise WrongStateError if a file is an interface of the kernel, or of the supervisor.
+
+    Args:
+        descriptor: The file.
+        top: `place_of` the sandbox's root directory. With gVisor, it is not empty.
+        path: The path that the error names; empty: none.
+    """
     # Some files there are answered by the sandbox's supervisor. While the sandbox is paused, even
-    # the next call would block. This path is that in the sandbox's mount namespace.
-    place = os.readlink(f"/proc/self/fd/{descriptor}")
+    # the next call would block.
+    place = place_of(descriptor).removeprefix(top)
     buffer = ctypes.create_string_buffer(256)
-    if place.startswith(("/proc/", "/sys/")):
+    if f"{place}/".startswith(_KERNEL_PLACES):
         is_of_kernel = True
     elif libc.fstatfs(ctypes.c_int(descriptor), buffer) == 0:
         kind = ctypes.c_ulong.from_buffer(buffer).value & 0xFFFFFFFF

@@ -25,6 +25,13 @@ class SandboxIds:
         """Return the owner of a file, as processes in the sandbox see it."""
         return self.of_id(status.st_uid), self.of_id(status.st_gid)
 
+    def owns(self, status: os.stat_result) -> bool:
+        """Return whether the sandbox has both the user and the group of a file."""
+        return all(
+            any(host <= each < host + count for _, host, count in ids_of_sandbox(self._first))
+            for each in (status.st_uid, status.st_gid)
+        )
+
     def of_id(self, host_id: int) -> int:
         """Return a single id, as processes in the sandbox see it."""
         for inside, host, count in ids_of_sandbox(self._first):

@@ -5,8 +5,9 @@ All functions block. They run in a thread that has become the sandbox's user for
 Code in the sandbox can change its files at any time, and must not be able to redirect an operation
 to files of the host:
 
-- The kernel resolves each path as if the sandbox's root were `/`, so neither `..` nor a link leads
-  out of it.
+- Each path is resolved as if the sandbox's root were `/`, so neither `..` nor a link leads out of
+  it.
+- Capabilities count only for files that belong to the sandbox (`rights.py`).
 - To create, rename or remove a file, its directory is opened first. The operation then uses only
   the file's name in this directory.
 - Only regular files are opened for reading or writing data.
@@ -26,9 +27,10 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.files.attributes import read_attributes
-from prism_agent.files.description import file_info, refuse_kernel_files
+from prism_agent.files.description import file_info
 from prism_agent.files.errors import translate_os_errors
 from prism_agent.files.ids import SandboxIds
+from prism_agent.files.rights import FileRights
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.runtime.users import OwnerNames, User, find_user
 from prism_common.errors import (
@@ -92,6 +94,9 @@ class SandboxFiles:
         ids: The ids of the sandbox's users.
         directory: Where relative paths begin, if it exists.
         home_user: The user whose home directory `~` means, as `find_user` reads it.
+
+    Attributes:
+        rights: Finds and checks files for code that walks a tree by itself.
     """
 
     def __init__(
@@ -107,6 +112,7 @@ class SandboxFiles:
         self._working_directory = directory
         self._ended = ended
         self._ids = ids
+        self.rights = FileRights(root, ids)
         #: Read when the first file is described.
         self._names: OwnerNames | None = None
         self._open: list[int] = [root]
@@ -157,8 +163,8 @@ class SandboxFiles:
     def _find_begin(self) -> str:
         """Return where relative paths begin: as for commands, in / if the directory is missing."""
         try:
-            os.close(open_inside(self._root, self._working_directory, os.O_PATH | os.O_DIRECTORY))
-        except OSError:
+            os.close(self.rights.find(self._root, self._working_directory, os.O_DIRECTORY))
+        except (OSError, WrongStateError):
             return "/"
         return self._working_directory
 
@@ -175,14 +181,14 @@ class SandboxFiles:
 
         Args:
             path: The path.
-            flags: More flags for openat2.
+            flags: As for `FileRights.find`.
             directory: Resolve the path from here; None: from the sandbox's root.
         """
         self.check_running()
         for attempt in range(_RESOLVE_ATTEMPTS):
             try:
-                descriptor = open_inside(
-                    self._root if directory is None else directory, path, os.O_PATH | flags
+                descriptor = self.rights.find(
+                    self._root if directory is None else directory, path, flags
                 )
                 break
             except OSError as error:
@@ -191,20 +197,26 @@ class SandboxFiles:
                 if error.errno != errno.EAGAIN or attempt == _RESOLVE_ATTEMPTS - 1:
                     raise
         self._track(descriptor)
-        refuse_kernel_files(descriptor, path)
+        self.rights.refuse_kernel_files(descriptor, path)
         return descriptor
 
     def _parent(self, path: str, field: str) -> tuple[int, str]:
-        """Return a descriptor of the directory that contains a path, and the name in it."""
+        """Return a descriptor of the directory in which to change a path, and the name in it."""
         parts = self.split(path, field)
         if not parts or parts[-1] == "..":
             raise InvalidArgumentError(
                 f"{field}: {shorten(path)} does not end with a file name", field=field
             )
-        return self._resolve(_join(parts[:-1]), os.O_DIRECTORY), parts[-1]
+        directory = self._resolve(_join(parts[:-1]), os.O_DIRECTORY)
+        self.rights.check_change(directory)
+        return directory, parts[-1]
 
     def _reopen(self, descriptor: int, flags: int) -> int:
         """Open the file of an O_PATH descriptor. It is the same file, even if its path changed."""
+        if flags & os.O_WRONLY:
+            self.rights.check_change(descriptor)
+        else:
+            self.rights.check_read(descriptor)
         return self._track(
             os.open(f"/proc/self/fd/{descriptor}", flags | os.O_CLOEXEC | os.O_NONBLOCK)
         )
@@ -262,7 +274,8 @@ class SandboxFiles:
             status = os.fstat(found)
             info = self.info(shown, status, "", found)
             if with_attributes:
-                info.attributes.update(read_attributes(found, "", status))
+                with self.rights.over(status):
+                    info.attributes.update(read_attributes(found, "", status))
             return info
 
     def list_directory(self, path: str, with_attributes: bool) -> list[sandbox_pb2.FileInfo]:
@@ -284,7 +297,8 @@ class SandboxFiles:
                         continue
                     info = self.info(_join([*parts, entry.name]), status, entry.name, directory)
                     if with_attributes:
-                        info.attributes.update(read_attributes(directory, entry.name, status))
+                        with self.rights.over(status):
+                            info.attributes.update(read_attributes(directory, entry.name, status))
                     size += info.ByteSize() + 8
                     if len(files) >= limits.LIST_ENTRIES_MAX or size > limits.LIST_BYTES_MAX:
                         raise WrongStateError(
@@ -312,6 +326,7 @@ class SandboxFiles:
             made = (parts or not parents) and self._make_single(_join(parts), exist_ok=parents)
             found = self._resolve(_join(parts), os.O_DIRECTORY)
             if made and mode:
+                self.rights.check_change(found)  # a link may have taken its place
                 os.chmod(f"/proc/self/fd/{found}", mode)
             return self.info(_join(parts), os.fstat(found))
 
@@ -384,6 +399,7 @@ class SandboxFiles:
                 reason="TOO_DEEP",
             )
         found = self._resolve(name, os.O_DIRECTORY | os.O_NOFOLLOW, parent)
+        self.rights.check_change(found)
         directory = self._reopen(found, os.O_RDONLY | os.O_DIRECTORY)
         with os.scandir(directory) as entries:
             for entry in entries:
@@ -438,18 +454,14 @@ class SandboxFiles:
             A descriptor. If a link led to nothing, the file is new.
         """
         shown = self.absolute(path)
-        flags = os.O_WRONLY | os.O_NOCTTY
         try:
             found = self._resolve(shown, 0)
         except FileNotFoundError:
-            flags |= os.O_CREAT | os.O_NONBLOCK
-            new = self._track(open_inside(self._root, shown, flags, mode=MODE_NEW))
-            refuse_kernel_files(new, path)
-            return new
+            found = self._track(self.rights.find_or_create(self._root, shown, MODE_NEW))
         status = os.fstat(found)
         if not stat.S_ISREG(status.st_mode):
             raise _not_regular(path, status)
-        return self._reopen(found, flags)
+        return self._reopen(found, os.O_WRONLY | os.O_NOCTTY)
 
     def create_temporary(self, directory: int) -> int:
         """Return the descriptor of a new file. `close` deletes the file unless it was published."""

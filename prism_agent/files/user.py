@@ -1,8 +1,11 @@
 """Gives a thread of the agent the rights that a file call needs: those of a user of the sandbox."""
 
+import contextlib
 import os
 import platform
 import struct
+import threading
+from collections.abc import Iterator
 from typing import Final
 
 from prism_agent.linux.libc import check, libc, syscall
@@ -20,11 +23,37 @@ _FILE_CAPABILITIES: Final = 0b11011
 _CAP_SETFCAP: Final = 1 << 31
 
 
-def _set_capabilities(capabilities: int) -> None:
-    """Set the effective and permitted capabilities of this thread."""
+class _Thread(threading.local):
+    #: The capabilities that `become_user` has left to this thread.
+    capabilities = 0
+
+
+_thread: Final = _Thread()
+
+
+def _use_capabilities(effective: int) -> None:
+    """Choose which of its capabilities this thread uses."""
     header = struct.pack("=Ii", _CAPABILITY_VERSION, 0)
-    data = struct.pack("=6I", capabilities, capabilities, 0, 0, 0, 0)
+    data = struct.pack("=6I", effective, _thread.capabilities, 0, 0, 0, 0)
     check(libc.capset(header, data), "capset")
+
+
+def has_capabilities() -> bool:
+    """Return whether this thread has become the root of a sandbox."""
+    return _thread.capabilities != 0
+
+
+@contextlib.contextmanager
+def without_capabilities() -> Iterator[None]:
+    """Let the modes of files count for root of a sandbox too. Must not be nested."""
+    if not has_capabilities():
+        yield
+        return
+    _use_capabilities(0)
+    try:
+        yield
+    finally:
+        _use_capabilities(_thread.capabilities)
 
 
 def become_user(uid: int, user: User = ROOT, *, sets_capabilities: bool = False) -> None:
@@ -57,8 +86,9 @@ def become_user(uid: int, user: User = ROOT, *, sets_capabilities: bool = False)
     syscall("setresuid", calls[2], *[uid + user.uid] * 3)
     if is_root:
         # Like root inside, the thread may change all files of the sandbox. It could change files of
-        # the host too, so it must open files only through the sandbox's root directory.
-        _set_capabilities(_FILE_CAPABILITIES | (_CAP_SETFCAP if sets_capabilities else 0))
+        # the node too, so it must find and check all files with `FileRights`.
+        _thread.capabilities = _FILE_CAPABILITIES | (_CAP_SETFCAP if sets_capabilities else 0)
+    _use_capabilities(_thread.capabilities)
     if (
         os.getresuid() != (uid + user.uid,) * 3
         or os.getresgid() != (uid + user.gid,) * 3

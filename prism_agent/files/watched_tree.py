@@ -15,12 +15,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from prism_agent import limits
-from prism_agent.files.description import refuse_kernel_files
 from prism_agent.files.errors import translate_os_errors
 from prism_agent.files.tree import SandboxFiles
 from prism_agent.files.watch_events import CREATED, MODIFIED, REMOVED, EventBatch, is_temporary
 from prism_agent.linux import inotify
-from prism_agent.linux.open_inside import open_inside
 from prism_common.errors import NotFoundError, QueueFullError, WrongStateError
 from prism_common.names import shorten
 
@@ -34,7 +32,6 @@ _EVENTS: Final = (
     | inotify.CLOSE_WRITE
     | inotify.MOVE_SELF
 )
-_OPEN_FLAGS: Final = os.O_PATH | os.O_DIRECTORY
 #: Errors for a directory that is not where it was a moment ago.
 _GONE: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
 _GONE_REASONS: Final = frozenset({"FILE_NOT_FOUND", "FILE_ENOTDIR", "FILE_ELOOP"})
@@ -176,8 +173,8 @@ class WatchedTree:
         try:
             with self._files.opened_directory(self._path) as top:
                 path = "/".join((*directory.names(), name))
-                os.close(open_inside(top, path, os.O_PATH | os.O_NOFOLLOW))
-        except (OSError, NotFoundError):
+                os.close(self._files.rights.find(top, path, os.O_NOFOLLOW))
+        except (OSError, NotFoundError, WrongStateError):
             return False
         return True
 
@@ -338,24 +335,27 @@ class WatchedTree:
             OSError: One of `_GONE`: There is none, or its parent was moved.
         """
         parent = directory.parent or self.top
-        outer = open_inside(top, "/".join(parent.names()) or ".", _OPEN_FLAGS)
+        path = "/".join(parent.names()) or "."
+        with _skipping_kernel_files():
+            outer = self._files.rights.find(top, path, os.O_DIRECTORY)
         try:
             if self._number_of(outer) != parent.watch:
                 raise FileNotFoundError(errno.ENOENT, "the parent directory was moved")
-            found = open_inside(outer, directory.name, _OPEN_FLAGS | os.O_NOFOLLOW)
+            # `_number_of` has checked the parent, and this is a single name.
+            flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+            found = os.open(directory.name, flags, dir_fd=outer)
         finally:
             os.close(outer)
         try:
-            try:
-                refuse_kernel_files(found, directory.name)
-            except WrongStateError:
-                raise _KernelFilesError from None
+            with _skipping_kernel_files():
+                self._files.rights.refuse_kernel_files(found, directory.name)
             yield found
         finally:
             os.close(found)
 
     def _number_of(self, descriptor: int) -> int:
         """Return the number of a directory's watch. A directory without a watch gets one."""
+        self._files.rights.check_read(descriptor)
         try:
             return self.queue.add(descriptor, _EVENTS)
         except OSError as error:
@@ -397,6 +397,14 @@ class WatchedTree:
 
 class _KernelFilesError(Exception):
     """A directory belongs to a file system of the kernel, such as /proc. It is not watched."""
+
+
+@contextlib.contextmanager
+def _skipping_kernel_files() -> Iterator[None]:
+    try:
+        yield
+    except WrongStateError:
+        raise _KernelFilesError from None
 
 
 def _too_many_watches(setting: str) -> QueueFullError:

@@ -86,6 +86,7 @@ class PendingFile:
         new = os.fstat(self._descriptor)
         if (new.st_uid, new.st_gid) != (status.st_uid, status.st_gid):
             try:
+                self._tree.rights.check_change(old)
                 os.fchown(self._descriptor, status.st_uid, status.st_gid)
             except PermissionError:
                 return False

@@ -7,7 +7,7 @@ from typing import Final
 from prism_agent.linux.libc import libc
 
 _OPENAT2: Final = 437
-_RESOLVE_NO_XDEV, _RESOLVE_NO_MAGICLINKS = 0x01, 0x02
+_RESOLVE_NO_XDEV, _RESOLVE_NO_MAGICLINKS, _RESOLVE_NO_SYMLINKS = 0x01, 0x02, 0x04
 _RESOLVE_BENEATH, _RESOLVE_IN_ROOT = 0x08, 0x10
 
 
@@ -24,9 +24,9 @@ def open_inside(
     path: str,
     flags: int,
     one_mount: bool = False,
-    mode: int = 0,
     *,
     never_up: bool = False,
+    no_links: bool = False,
 ) -> int:
     """Return a descriptor of a file. Neither `..` nor a link leads out of the root directory.
 
@@ -35,8 +35,8 @@ def open_inside(
         path: The path.
         flags: Flags for open, such as os.O_RDONLY.
         one_mount: Refuse files of other mounts, such as /proc, with EXDEV.
-        mode: Permission bits of a new file; only with os.O_CREAT.
         never_up: Refuse a path that would lead out of a directory that is not the root, with EXDEV.
+        no_links: Refuse to follow a link, with ELOOP.
 
     Raises:
         OSError: The file cannot be opened. EAGAIN: A directory was moved meanwhile; try again.
@@ -44,7 +44,8 @@ def open_inside(
     """
     resolve = _RESOLVE_NO_MAGICLINKS | (_RESOLVE_NO_XDEV if one_mount else 0)
     resolve |= _RESOLVE_BENEATH if never_up else _RESOLVE_IN_ROOT
-    how = _OpenHow(flags | os.O_CLOEXEC, mode, resolve)
+    resolve |= _RESOLVE_NO_SYMLINKS if no_links else 0
+    how = _OpenHow(flags | os.O_CLOEXEC, 0, resolve)
     result = libc.syscall(
         ctypes.c_long(_OPENAT2),
         ctypes.c_long(root),

@@ -28,8 +28,8 @@ class DirectoryWalk:
     Args:
         root: Descriptor of the root of the tree. The caller closes it.
         flags: How directories are opened: O_RDONLY to list them, O_PATH to create files in them.
-        check: Is called with the descriptor of each directory on another file system than its
-            parent, and raises if the walk must not enter it.
+        check: Is called with the descriptor of each directory below the root, and raises if the
+            walk must not enter it.
 
     Attributes:
         names: The names that lead from the root to the current directory.
@@ -71,9 +71,8 @@ class DirectoryWalk:
         """
         descriptor = os.open(name, self._flags, dir_fd=self.descriptor)
         try:
+            self._check(descriptor)
             status = os.fstat(descriptor)
-            if status.st_dev != self._levels[-1].device:
-                self._check(descriptor)
         except BaseException:
             os.close(descriptor)
             raise

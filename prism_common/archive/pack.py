@@ -34,8 +34,8 @@ class Packer(PartBuilder):
     Args:
         root: O_PATH descriptor of the regular file or directory. The caller closes it.
         name: Its name in the archive; `.` for the contents of a directory.
-        check: Raises PrismError for the descriptor of a directory that must not be read, such as
-            /proc. Is called for the root of each file system.
+        check: Raises PrismError or OSError for the descriptor of a file or directory that must not
+            be read, such as /proc.
         owner_of: Returns the user and group id that the archive gives to a file.
         id_of: The same for a single id, as in an ACL.
 
@@ -151,10 +151,10 @@ class Packer(PartBuilder):
             for found in entries:
                 name = os.fsencode(found.name)
                 path = prefix + name
+                is_directory = False
                 try:
-                    if found.is_dir(follow_symlinks=False):
+                    if is_directory := found.is_dir(follow_symlinks=False):
                         directories.append(name)
-                        self._count_waiting(name)
                     elif found.is_symlink():
                         target = os.readlink(name, dir_fd=directory)
                         status = os.stat(name, dir_fd=directory, follow_symlinks=False)
@@ -169,8 +169,10 @@ class Packer(PartBuilder):
                             os.close(file)
                 except FileNotFoundError:
                     continue  # removed meanwhile
-                except OSError as error:
+                except (OSError, PrismError) as error:
                     self._fail(path, error)
+                if is_directory:
+                    self._count_waiting(name)
                 if self._is_due():
                     yield from self._flush()
         return directories
@@ -213,6 +215,7 @@ class Packer(PartBuilder):
             what = "a socket" if stat.S_ISSOCK(status.st_mode) else "a pipe or a device"
             self._add_problem(Problem(path, f"skipped: it is {what}", is_warning=True))
             return
+        self._check(file)
         entry = self._entry(path, Kind.FILE, status)
         if status.st_nlink > 1 and self._is_linked(entry, status):
             self._add(encode(entry))

@@ -83,8 +83,8 @@ class Unpacker(ArchiveWriter):
         name: The archive must have one top-level entry, which gets this name. Empty: all entries
             keep their names.
         owners: Whom the files belong to.
-        check: Raises PrismError for the descriptor of a directory that must not be entered, such
-            as /proc. Is called for the root of each other file system.
+        check: Raises PrismError or OSError for the descriptor of a directory that must not be
+            entered, such as /proc.
         on_first: Is called with the first entry, before anything is written.
     """
 
@@ -99,6 +99,7 @@ class Unpacker(ArchiveWriter):
         super().__init__(name, on_first)
         self._owners = owners
         self._root = directory
+        self._check = check
         self._walk = DirectoryWalk(directory, os.O_PATH, check)
         #: The directories from the root to the current one.
         self._directories = [_Directory(is_new=False)]
@@ -273,13 +274,15 @@ class Unpacker(ArchiveWriter):
     def _open_directory(self, names: Sequence[bytes]) -> int:
         """Open an existing directory below the root."""
         descriptor = os.dup(self._root)
-        for name in names:
-            flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-            try:
-                child = os.open(name, flags, dir_fd=descriptor)
-            finally:
-                os.close(descriptor)
-            descriptor = child
+        flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+        try:
+            for name in names:
+                parent, descriptor = descriptor, os.open(name, flags, dir_fd=descriptor)
+                os.close(parent)
+                self._check(descriptor)
+        except BaseException:
+            os.close(descriptor)
+            raise
         return descriptor
 
 

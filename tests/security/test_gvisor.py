@@ -15,7 +15,12 @@ import grpc.aio
 import psutil
 import pytest
 
+from prism_agent.runtime.gvisor.bundle import SHARED, SUPERVISOR_INSIDE
+from prism_agent.supervisor.output_store import MEMORY
+from prism_common.archive.entry import END
 from prism_common.limits import MIB
+from tests.integration.agent import file_calls
+from tests.integration.agent.api import test_archives as archives
 from tests.integration.agent.conftest import runtime
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
@@ -26,7 +31,7 @@ from tests.integration.agent.shared_fixtures import (
     delete_sandboxes,
     sandbox,
 )
-from tests.integration.agent.steps import STOPPED, cgroup_pids, limited
+from tests.integration.agent.steps import STOPPED, cgroup_pids, failure, limited
 from tests.security.attacks import (
     ATTACKS,
     DOCKER_CAPABILITIES,
@@ -103,6 +108,27 @@ async def test_attacks_change_at_most_the_sandboxs_own_kernel(
             assert set(succeeded) <= OWN_KERNEL | {"limit_supervisor"}, (user, succeeded)
     limits = (await agent.run(sandbox, ["cat", "/proc/1/limits"])).stdout
     assert b"\nMax open files            0 " not in limits
+
+
+async def test_file_calls_cannot_reach_the_files_of_the_supervisor(
+    agent: AgentProcess, sandbox: str
+) -> None:
+    """gVisor hides them from programs, but file calls see the files as its file server does."""
+    shared = agent.data_dir / "sandboxes" / sandbox / "execs" / MEMORY / "shared"
+    await agent.run(sandbox, ["ln", "-s", f"{SHARED}/new", "/link"])
+    calls = (
+        file_calls.names(agent, sandbox, SHARED),
+        file_calls.read(agent, sandbox, SUPERVISOR_INSIDE),
+        file_calls.write(agent, sandbox, f"{SHARED}/new", b""),
+        file_calls.write(agent, sandbox, "/link", b""),
+        file_calls.remove(agent, sandbox, f"{SHARED}/control"),
+        archives.read(agent, sandbox, SHARED),
+        archives.write(agent, sandbox, SHARED, [END]),
+    )
+    assert {(await failure(call)).reason for call in calls} == {"FILE_OF_THE_KERNEL"}
+    assert [(shared / name).exists() for name in ("control", "new")] == [True, False]
+    pieces, _ = await archives.read(agent, sandbox, "/dev")
+    assert b".prism" not in b"".join(pieces)
 
 
 async def test_root_of_a_user_namespace_cannot_reach_the_supervisor(
