@@ -11,6 +11,7 @@ import os
 import resource
 import signal
 import socket
+import struct
 import time
 from pathlib import Path
 from typing import Final
@@ -23,6 +24,7 @@ _LOCK_INTERVAL_S: Final = 0.02
 #: The user and the group without rights.
 NOBODY: Final = 65534
 _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 1, 4, 38
+_CAPABILITY_VERSION: Final = 0x2008_0522
 #: Names the socket of systemd.
 _VARIABLE: Final = "NOTIFY_SOCKET"
 #: The niceness of a control node, as for the command `nice`. If CPU time is short, it gets twice as
@@ -57,13 +59,15 @@ def forbid_core_files() -> None:
 def give_up_rights() -> None:
     """Continue as the user nobody if this process is root, and never get more rights again.
 
-    Other processes of the user can no longer read the memory of this one. Modules that are not yet
-    imported may be out of reach.
+    It keeps no capability. Other processes of the user can no longer read the memory of this one.
+    Modules that are not yet imported may be out of reach. Call this before any thread starts.
     """
     if os.geteuid() == 0:
         os.setgroups([])
         os.setresgid(NOBODY, NOBODY, NOBODY)
         os.setresuid(NOBODY, NOBODY, NOBODY)
+    # A daemon without root can have capabilities too, and a change of the user may keep them.
+    _call("capset", struct.pack("=Ii", _CAPABILITY_VERSION, 0), bytes(24))
     _control(_PR_SET_NO_NEW_PRIVS, 1)
     hide_memory()
 
@@ -85,10 +89,13 @@ def end_with_parent(parent: int) -> None:
 
 
 def _control(option: int, value: int) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(option, value, 0, 0, 0) < 0:
+    _call("prctl", option, value, 0, 0, 0)
+
+
+def _call(function: str, *arguments: int | bytes) -> None:
+    if ctypes.CDLL(None, use_errno=True)[function](*arguments) < 0:
         number = ctypes.get_errno()
-        raise OSError(number, f"prctl {option}: {os.strerror(number)}")
+        raise OSError(number, f"{function}: {os.strerror(number)}")
 
 
 def take_lock(file: int) -> None:

@@ -2,7 +2,7 @@
 
 There are two filters, and a system call must pass both. The first one is a list of allowed calls.
 All other calls fail with ENOSYS, or with EPERM where programs expect that error. The second filter
-checks the arguments of allowed calls.
+checks the arguments of allowed calls. `ioctls.py` adds a filter for the requests of `ioctl`.
 
 The list follows Docker's default profile, without its rules for additional capabilities. Calls that
 affect the whole machine are not available: asynchronous I/O (`io_setup`, since all processes of the
@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from prism_agent.linux.libc import check, libc
+from prism_daemon.process import give_up_rights
 
 _ALLOW: Final = 0x7FFF0000
 _ERRNO: Final = 0x00050000
@@ -79,8 +80,6 @@ _NAMESPACE_FLAGS: Final = (
     0x00020000, 0x02000000, 0x04000000, 0x08000000, 0x10000000, 0x20000000, 0x40000000,
 )  # fmt: skip
 _AF_UNIX, _AF_INET, _AF_INET6, _AF_NETLINK = 1, 2, 10, 16
-#: Terminal requests that no sandbox needs: insert input, console selection, line disciplines.
-_TIOCSTI, _TIOCLINUX, _TIOCSETD = 0x5412, 0x541C, 0x5423
 _S_IFMT, _S_IFCHR, _S_IFBLK = 0o170000, 0o020000, 0o060000
 #: Values of `which` that select all processes of a user, for setpriority and for ioprio_set.
 _PRIO_USER, _IOPRIO_WHO_USER = 2, 3
@@ -95,9 +94,11 @@ _SUPERVISOR_CALLS: Final = {
     "sched_setscheduler": 0,
     "setpriority": 1,
 }
-_PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS = 22, 38
+_PR_SET_SECCOMP: Final = 22
 _SECCOMP_MODE_FILTER: Final = 2
 _INSTRUCTION_BYTES: Final = 8
+#: A confined process can write this much to a file: enough for an error.
+_FILE_BYTES_MAX: Final = 64 * 1024
 #: Python needs these for memory, time, locks, and files that are open. All others fail with EPERM:
 #: the process can open no file and no connection, and cannot reach another process.
 _CALLS: Final = (
@@ -141,9 +142,6 @@ def _argument_rules() -> Iterator[Rule]:
     """Yield the rules that refuse allowed calls because of their arguments."""
     for flag in _NAMESPACE_FLAGS:
         yield Rule("clone", errno.EPERM, ((0, _MASKED_EQ, flag, flag),))
-    # The kernel uses only the lower 32 bits of a request, so the rule must ignore the upper ones.
-    for request in (_TIOCSTI, _TIOCLINUX, _TIOCSETD):
-        yield Rule("ioctl", errno.EPERM, ((1, _MASKED_EQ, 0xFFFFFFFF, request),))
     for call, argument in (("mknod", 1), ("mknodat", 2)):
         for kind in (_S_IFCHR, _S_IFBLK):
             yield Rule(call, errno.EPERM, ((argument, _MASKED_EQ, _S_IFMT, kind),))
@@ -185,6 +183,18 @@ def _load() -> Any:
     ]
     library.seccomp_export_bpf.argtypes = [ctypes.c_void_p, ctypes.c_int]
     return library
+
+
+def number_of(call: str) -> int:
+    """Return the number of a system call on this architecture.
+
+    Raises:
+        SeccompError: libseccomp is missing, or does not know the call.
+    """
+    number: int = _load().seccomp_syscall_resolve_name(call.encode())
+    if number < 0:
+        raise SeccompError(f"libseccomp does not know the system call {call}")
+    return number
 
 
 class _Builder:
@@ -294,6 +304,12 @@ def confine(memory_bytes: int, cpu_s: int) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_CPU, (cpu_s, cpu_s))
     resource.setrlimit(resource.RLIMIT_AS, (memory_bytes, memory_bytes))
-    check(libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0), "no_new_privs")
+    resource.setrlimit(resource.RLIMIT_FSIZE, (_FILE_BYTES_MAX, _FILE_BYTES_MAX))
+    if os.geteuid() == 0:
+        # The C library makes `fstat` with a call that also takes paths. This directory exists on
+        # each machine, and has nothing of it.
+        os.chroot("/proc/self/fdinfo")
+        os.chdir("/")
+    give_up_rights()
     filtering = libc.prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.byref(program), 0, 0)
     check(filtering, "install a system call filter")

@@ -1,9 +1,11 @@
-"""What programs find in a sandbox's /sys: its limits, and some properties of the CPU.
+"""What programs find in a sandbox's /sys, and in place of the node's files in /proc.
 
 Java, Node.js and others choose the size of their heap and the number of their threads by the
 cgroups in /sys/fs/cgroup. The host's /sys is not visible: it describes devices and other sandboxes.
+So do many files in /proc, which the launcher covers (`supervisor/src/launcher/proc_covers.h`).
 """
 
+import contextlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
@@ -29,18 +31,32 @@ _COPIED: Final = (
 )
 #: Empty directories. `lsblk` and others fail without them; a sandbox has no devices of its own.
 _DIRECTORIES: Final = ("block", "bus", "class/block", "dev/block", "dev/char")
+#: Counters in /proc/vmstat that `vmstat` and psutil look for.
+_EVENTS: Final = ("pgpgin", "pgpgout", "pswpin", "pswpout", "pgfault", "pgmajfault")
+#: Covers for files in /proc, by the last part of their path. Programs fail if these are empty.
+_COVERS: Final = {
+    "empty-file": "",  # for all others
+    "swaps": "Filename\tType\tSize\tUsed\tPriority\n",
+    "vmstat": "".join(f"{name} 0\n" for name in _EVENTS),
+    "aio-nr": "0\n",
+    "dentry-state": "0\t0\t45\t0\t0\t0\n",
+    "inode-nr": "0\t0\n",
+    "inode-state": "0\t0\t0\t0\t0\t0\t0\n",
+    "nr": "0\n",  # of terminals
+}
 
 
 class SystemView:
-    """Prepares /sys for the sandboxes of a node.
+    """Prepares /sys and the covers for /proc, for the sandboxes of a node.
 
     Args:
-        directory: The directory that becomes /sys in each sandbox, read-only.
+        base: The directory below all layers. Its `sys` becomes /sys in each sandbox, read-only.
         cgroups: The cgroups of the sandboxes; None if there are none.
     """
 
-    def __init__(self, directory: Path, cgroups: Cgroups | None) -> None:
-        self.directory = directory
+    def __init__(self, base: Path, cgroups: Cgroups | None) -> None:
+        self.directory = base / "sys"
+        self._covers = base / "proc"
         self._cgroups = cgroups
 
     def prepare(self) -> None:
@@ -65,9 +81,10 @@ class SystemView:
         for name, content in _read_host_files():
             path = self.directory / name
             _create_directory(path.parent, self.directory)
-            if not path.exists() or path.read_bytes() != content:
-                path.write_bytes(content)
-                path.chmod(0o644)
+            _write(path, content)
+        _create_directory(self._covers / "empty-directory", self._covers)
+        for name, text in (_COVERS | _covers_of_this_kernel()).items():
+            _write(self._covers / name, text.encode())
 
     def mounts(self, cgroup: str) -> Mapping[str, str]:
         """Return what to mount below /sys for one sandbox, read-only.
@@ -93,6 +110,23 @@ def _create_directory(path: Path, root: Path) -> None:
             _create_directory(path.parent, root)
         path.mkdir(parents=path == root)
         path.chmod(0o755)
+
+
+def _write(path: Path, content: bytes) -> None:
+    if not path.exists() or path.read_bytes() != content:
+        path.write_bytes(content)
+        path.chmod(0o644)
+
+
+def _covers_of_this_kernel() -> dict[str, str]:
+    """Return the covers for files that have both settings and counters."""
+    covers = {"file-nr": "0\t0\t" + Path("/proc/sys/fs/file-max").read_text(encoding="ascii")}
+    with contextlib.suppress(FileNotFoundError):
+        # Java finds the controllers here. The third column counts the cgroups of the node.
+        head, *lines = Path("/proc/cgroups").read_text(encoding="ascii").splitlines(keepends=True)
+        rows = (line.split("\t") for line in lines)
+        covers["cgroups"] = head + "".join("\t".join((*row[:2], "1", *row[3:])) for row in rows)
+    return covers
 
 
 def _read_host_files() -> Iterator[tuple[str, bytes]]:

@@ -246,7 +246,7 @@ async def _accept_tls(
 
 
 def restrict_process() -> None:
-    """Give up all rights: no network, no files, no other programs."""
+    """Continue as the user nobody, without a network, and unable to start a process."""
     forbid_core_files()
     raise_open_files_limit()
     # Sandboxes decide how much memory this process needs. If the node has none left, the kernel

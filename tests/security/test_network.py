@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from pathlib import Path
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -22,6 +23,7 @@ from tests.integration.agent.internet import (
     rule,
 )
 from tests.integration.agent.process import AgentProcess
+from tests.rights import assert_has_no_rights
 from tests.security.attacks import TRY
 
 _UDP = "u = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); u.settimeout(0.5)"
@@ -155,3 +157,5 @@ async def test_queries_carry_no_data_out_and_floods_are_limited(
     assert (await internet_agent.python("sb-1", _FLOWS)).code == 0
     (relay,) = internet.relays()
     assert len(os.listdir(f"/proc/{relay}/fd")) < 600
+    assert_has_no_rights(relay)
+    assert Path(f"/proc/{relay}/environ").read_bytes() == b""

@@ -1,11 +1,10 @@
-"""The process of the worker: python -m prism_agent.images.worker.main TASK DESCRIPTOR.
+"""The process of the worker: python -m prism_agent.images.worker.main TASK.
 
-It reads the open file `DESCRIPTOR`, and writes the result to its standard output: as JSON, or as
-the data that a task yields. If the task fails, it writes why to the standard error, as JSON.
+Its standard input is a file. It writes the result to its standard output: as JSON, or as the
+data that a task yields. If the task fails, it writes why to the standard error, as JSON.
 """
 
 import json
-import os
 import sys
 from collections.abc import Iterator
 from typing import Final
@@ -25,11 +24,11 @@ STREAM_CPU_S: Final = 3600
 
 def main() -> int:
     """Run one task, and return the exit status."""
-    name, descriptor = sys.argv[1], int(sys.argv[2])
+    name = sys.argv[1]
     work = getattr(tasks, name)
     confine(MEMORY_BYTES, STREAM_CPU_S if name == tasks.decompress.__name__ else CPU_S)
     try:
-        with os.fdopen(descriptor, "rb") as file:
+        with sys.stdin.buffer as file:
             result = work(file)
             if not isinstance(result, Iterator):
                 result = iter((json.dumps(result).encode(),))

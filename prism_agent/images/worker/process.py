@@ -116,23 +116,22 @@ def stream(task: str, file: IO[bytes]) -> Iterator[bytes]:
 @contextmanager
 def _started(task: str, file: IO[bytes]) -> Iterator[IO[bytes]]:
     """Start a worker, and return its output. It has ended when the block ends."""
-    # `file.seek` would only change the position in its buffer.
-    os.lseek(file.fileno(), 0, os.SEEK_SET)
     module = f"{__package__}.main"
     reading, writing = os.pipe2(os.O_CLOEXEC)
     with open(reading, "rb") as output, tempfile.TemporaryFile() as errors:
         try:
-            process = subprocess.Popen(  # noqa: S603
-                # Without the module `site`, it starts in half the time.
-                [sys.executable, "-S", "-m", module, task, str(file.fileno())],
-                stdin=subprocess.DEVNULL,
-                stdout=writing,
-                stderr=errors,
-                pass_fds=[file.fileno()],
-                start_new_session=True,
-                cwd="/",
-                env={"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-            )
+            # Opened again, so that the worker cannot write to it, and reads from its beginning.
+            with open(f"/proc/self/fd/{file.fileno()}", "rb") as source:
+                process = subprocess.Popen(  # noqa: S603
+                    # Without the module `site`, it starts in half the time.
+                    [sys.executable, "-S", "-m", module, task],
+                    stdin=source,
+                    stdout=writing,
+                    stderr=errors,
+                    start_new_session=True,
+                    cwd="/",
+                    env={"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                )
         finally:
             os.close(writing)
         if stop := stop_of_thread.get(None):

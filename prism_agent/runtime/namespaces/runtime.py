@@ -25,7 +25,7 @@ from prism_agent.devices.cdi import Edits
 from prism_agent.devices.pool import NO_EDITS, launcher_settings
 from prism_agent.errors import StartError
 from prism_agent.images.image import Image
-from prism_agent.linux import seccomp
+from prism_agent.linux import ioctls, seccomp
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.linux.mounts import mount_points_below, unmount
 from prism_agent.linux.process import Process
@@ -118,10 +118,15 @@ class NamespaceRuntime(CgroupRuntime):
         self._preallocated = PreallocatedResources(
             self._program, cgroups, data.path / NEXT, self._ids, None if ids else self._disks
         )
-        self._system_view = SystemView(self._base / "sys", cgroups)
+        self._system_view = SystemView(self._base, cgroups)
+        #: The filters for `ioctl`, by whether a sandbox has devices.
+        self._ioctl_filters: dict[bool, bytes] = {}
 
     def _prepare(self) -> str:
         self._filters = seccomp.build_filters()
+        call = seccomp.number_of("ioctl")
+        for has_devices in (False, True):
+            self._ioctl_filters[has_devices] = ioctls.build_filter(call, has_devices=has_devices)
         self._system_view.prepare()
         return super()._prepare()
 
@@ -233,6 +238,8 @@ class NamespaceRuntime(CgroupRuntime):
                 record, start.image, start.volumes, start.secrets, descriptors
             )
             settings += self._settings(start)
+            requests = self._ioctl_filters[bool(start.devices.device_nodes)]
+            settings.append(f"filter={descriptors.add_data(requests)}")
             info, write_end = os.pipe2(os.O_CLOEXEC)
             try:
                 settings.append(f"pid={descriptors.add(write_end)}")

@@ -28,7 +28,13 @@ static struct device {
     {"urandom", "/dev/urandom", 1, 9, S_IFCHR, 0666, 0, 0},
     {"tty", "/dev/tty", 5, 0, S_IFCHR, 0666, 0, 0},
 };
-static int device_count = 6;
+#define STANDARD_DEVICES 6
+static int device_count = STANDARD_DEVICES;
+
+bool has_devices(void)
+{
+    return device_count > STANDARD_DEVICES;
+}
 
 int add_device(const char *host_path)
 {

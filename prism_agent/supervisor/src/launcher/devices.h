@@ -7,6 +7,7 @@
 #ifndef PRISM_DEVICES_H
 #define PRISM_DEVICES_H
 
+#include <stdbool.h>
 #include <sys/types.h>
 
 /* Add a device of the host. Returns 0, or -1 with errno. */
@@ -19,5 +20,8 @@ int set_device_place(const char *text);
 /* Create the files in `dev`, the /dev of a sandbox whose root has the id `owner` on the host. Returns 0 or
  * an exit status. */
 int make_devices(int dev, uid_t owner);
+
+/* Return whether a device was added. */
+bool has_devices(void);
 
 #endif

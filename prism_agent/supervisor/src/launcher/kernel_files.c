@@ -10,6 +10,7 @@
 
 #include "devices.h"
 #include "launch.h"
+#include "proc_covers.h"
 #include "root.h"
 
 #define NO_PROGRAMS (MOUNT_ATTR_NOSUID | MOUNT_ATTR_NOEXEC)
@@ -98,8 +99,9 @@ static int mount_proc(void)
     int proc = create_mount("proc", none, NO_PROGRAMS | MOUNT_ATTR_NODEV);
     if (proc < 0 || attach_inside(proc, "/proc") != 0)
         return launch_failed("mount /proc");
+    int status = cover_node_files(proc);
     close(proc);
-    return 0;
+    return status;
 }
 
 /* Mount a directory of the agent, which is in the lowest layer, read-only over that of the image. */

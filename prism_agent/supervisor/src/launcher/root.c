@@ -3,6 +3,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <linux/capability.h>
 #include <stdbool.h>
 #include <stdio.h>
@@ -54,7 +55,7 @@ int add_layer(const char *path)
 
 int clone_lowest(const char *path)
 {
-    char copy[64];
+    char copy[PATH_MAX];
     int lowest = trees[0].first_layer + trees[0].layer_count - 1;
     snprintf(copy, sizeof copy, STAGE "/%d%s", lowest, path);
     return clone_mount(copy);

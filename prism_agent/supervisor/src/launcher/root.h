@@ -26,7 +26,7 @@ int open_mount_point(const char *path);
 
 /* Return a copy of the mount at a path, or -1. It is not attached to any path. */
 int clone_mount(const char *path);
-/* Do the same for a directory in the lowest layer of the root file system, which is not the image's. */
+/* Do the same for a path in the lowest layer of the root file system, which is not the image's. */
 int clone_lowest(const char *path);
 /* Attach a mount of clone_mount() at a path below `directory`, and close the descriptor: paths in the
  * sandbox could lead to it through /proc/self/fd. With the path "", cover the directory itself. */

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -14,6 +15,7 @@ from tests.integration.agent.conftest import why_no_gvisor
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.internet import API, PUBLIC, FakeInternet, InternetAgent
 from tests.integration.agent.steps import kill_and_restart, wait_until
+from tests.rights import assert_has_no_rights
 
 VALUE = "sk-not-in-the-sandbox"
 #: What programs see if the server returns the header with the secret.
@@ -108,6 +110,11 @@ async def test_stock_clients_use_a_secret_that_the_sandbox_does_not_have(
     assert b"TOKEN=prism-secret-KEY\n" in found.stdout
     assert b"PRIVATE KEY" not in found.stdout
     assert VALUE.encode() not in found.stdout
+    children = psutil.Process(agent.pid).children()
+    (proxy,) = (each for each in children if "prism_agent.secrets.proxy" in each.cmdline())
+    assert_has_no_rights(proxy.pid)
+    assert not [name for name in proxy.environ() if name.startswith("PRISM")]
+    assert {each.path for each in proxy.open_files()} <= {str(agent.log)}
 
     spec.secrets[0].name = "SET"
     sandbox = "sb-2"

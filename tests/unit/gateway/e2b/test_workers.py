@@ -19,6 +19,7 @@ from prism_gateway.e2b.templates.recipes import make_recipe
 from prism_gateway.e2b.templates.workers import Message, Order, Workers
 from tests import certificates
 from tests.integration.harness import wait_for
+from tests.rights import assert_has_no_rights
 
 _PROGRAM = "tests.unit.gateway.e2b.hostile_build"
 
@@ -75,7 +76,10 @@ def test_build_ends_with_its_gateway() -> None:
         assert gateway.stdout is not None
         worker = psutil.Process(int(gateway.stdout.readline()))
         directory = worker.cwd()
-        gateway.send_signal(signal.SIGKILL)
+        try:
+            assert_has_no_rights(worker.pid)
+        finally:
+            gateway.send_signal(signal.SIGKILL)
     try:
         wait_for("the end of the worker", lambda: not worker.is_running())
     finally:

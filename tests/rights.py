@@ -1,0 +1,33 @@
+"""Checks the rights of a helper process, as the kernel reports them."""
+
+import os
+from pathlib import Path
+
+from prism_daemon.process import NOBODY
+
+#: Runs a command with what a careless start could leave to a helper: a further group, and
+#: capabilities that survive a change of the user.
+WITH_MORE_RIGHTS = (
+    "setpriv", "--groups=4", "--inh-caps=+dac_override", "--ambient-caps=+dac_override",
+    "--securebits=+no_setuid_fixup",
+)  # fmt: skip
+
+
+def assert_has_no_rights(pid: int, user: int = NOBODY) -> None:
+    """Check that no thread of a process has a capability, or can get one.
+
+    Args:
+        pid: The process.
+        user: Its user and group on the machine, if the tests run as root.
+    """
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        lines = (line.partition(":") for line in (thread / "status").read_text().splitlines())
+        status = {name: value.split() for name, _, value in lines}
+        capabilities = {name: status[name] for name in ("CapInh", "CapPrm", "CapEff", "CapAmb")}
+        assert all(int(value, 16) == 0 for (value,) in capabilities.values()), capabilities
+        assert status["NoNewPrivs"] == ["1"]
+        if os.geteuid() == 0:
+            assert status["Uid"] == status["Gid"] == [str(user)] * 4, status["Uid"]
+            assert status["Groups"] == []
+    # Other processes of the user cannot trace it. Then its files in /proc are not the user's.
+    assert os.stat(f"/proc/{pid}/mem").st_uid != (user if os.geteuid() == 0 else os.geteuid())

@@ -1,0 +1,101 @@
+"""The processes that read hostile input for a daemon have none of its rights."""
+
+import gzip
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import psutil
+import pytest
+
+from prism_common.limits import MIB
+from prism_daemon.process import NOBODY
+from tests.integration.agent.unprivileged import (
+    SUBORDINATE_ID,
+    UID,
+    home,
+    python_command,
+    why_no_rootless_agent,
+    with_subordinate_ids,
+)
+from tests.rights import WITH_MORE_RIGHTS, assert_has_no_rights
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to have rights to give up")
+
+#: An agent whose worker waits in the middle of its task. The agent has a secret in its environment,
+#: and a file that its children would inherit.
+_AGENT: Final = """
+import os, sys
+from prism_agent.images.worker import process
+from prism_agent.linux import user_namespace
+if os.geteuid():
+    user_namespace.enter(user_namespace.create())
+os.environ['PRISM_TOKEN'] = 'secret'
+os.set_inheritable(os.open('/etc/passwd', os.O_RDONLY), True)
+with open(sys.argv[1], 'r+b') as file:
+    parts = process.stream('decompress', file)
+    next(parts)
+    print(flush=True)
+    sys.stdin.read()
+    parts.close()
+"""
+#: What the proxy for secrets and the builder of templates do before they read their input.
+_HELPER: Final = """
+import sys
+from prism_daemon.process import give_up_rights
+give_up_rights()
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+@contextmanager
+def waiting(*command: str) -> Iterator[psutil.Process]:
+    """Run a program, which prints a line when it is ready, and ends with its input."""
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"\n"
+        yield psutil.Process(process.pid)
+    assert process.returncode == 0
+
+
+@pytest.mark.parametrize("has_root", [True, False], ids=["root", "rootless"])
+def test_the_worker_for_images_has_only_its_input_and_its_output(has_root: bool) -> None:
+    if not has_root and (reason := why_no_rootless_agent()):
+        pytest.skip(reason)
+    with home() as directory:
+        archive = directory / "archive"
+        archive.write_bytes(gzip.compress(bytes(8 * MIB)))
+        os.chown(archive, UID, UID)
+        if has_root:
+            python, user = (*WITH_MORE_RIGHTS, sys.executable), NOBODY
+        else:
+            python = (*with_subordinate_ids(directory), *python_command())
+            user = SUBORDINATE_ID + NOBODY - 1
+        with waiting(*python, "-c", _AGENT, str(archive)) as agent:
+            (worker,) = agent.children()
+            assert_has_no_rights(worker.pid, user)
+            assert set(worker.environ()) == {"PYTHONPATH"}
+            top = Path(f"/proc/{worker.pid}")
+            assert sorted(os.listdir(top / "fd")) == ["0", "1", "2"]
+            assert [each.mode for each in worker.open_files() if each.path == str(archive)] == ["r"]
+            # Its errors go to a file on the node's disk.
+            assert re.search(r"Max file size +\d{1,6} +\d{1,6} ", (top / "limits").read_text())
+            # Its filter allows `stat`.
+            assert not (top / "root/etc").exists()
+            assert not (top / "cwd/etc").exists()
+
+
+@pytest.mark.parametrize("user", [0, UID])
+def test_a_helper_keeps_no_capability_of_its_daemon(user: int) -> None:
+    """A daemon without root can have some too, such as for a low port."""
+    if not python_command():
+        pytest.skip("no Python here can be run by other users")
+    start = (f"--reuid={user}", f"--regid={user}", "--clear-groups", *WITH_MORE_RIGHTS[2:])
+    with waiting("setpriv", *start, *python_command(), "-c", _HELPER) as helper:
+        assert_has_no_rights(helper.pid, user or NOBODY)
