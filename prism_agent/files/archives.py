@@ -45,9 +45,11 @@ def start_reading(
             reason="FILE_ENOTDIR",
         )
 
-    def check(descriptor: int) -> None:
-        tree.rights.refuse_kernel_files(descriptor)
-        tree.rights.check_read(descriptor)
+    def check(descriptor: int, status: os.stat_result) -> None:
+        # Checks of the sandbox's own files would make the copy of a tree much slower.
+        if stat.S_ISDIR(status.st_mode) or not ids.owns(status):
+            tree.rights.refuse_kernel_files(descriptor)
+            tree.rights.check_read(descriptor)
 
     parts = Packer(root, name or b".", check, ids.of_file, ids.of_id).parts()
     tree.on_close(parts.close)
@@ -80,12 +82,12 @@ def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) 
         )
     directory = tree.find(os.fsdecode(path), os.O_DIRECTORY)
 
-    def check(descriptor: int) -> None:
+    def check(descriptor: int, _status: os.stat_result) -> None:
         tree.rights.refuse_kernel_files(descriptor)
         tree.rights.check_change(descriptor)
 
     with translate_os_errors(os.fsdecode(path)):
-        check(directory)
+        check(directory, os.fstat(directory))
     unpacker = Unpacker(directory, name, owners, check)
     tree.on_close(unpacker.close)
     return unpacker

@@ -20,6 +20,7 @@ class SandboxIds:
 
     def __init__(self, first: int) -> None:
         self._first = first
+        self._on_host = [range(host, host + count) for _, host, count in ids_of_sandbox(first)]
 
     def of_file(self, status: os.stat_result) -> tuple[int, int]:
         """Return the owner of a file, as processes in the sandbox see it."""
@@ -27,10 +28,10 @@ class SandboxIds:
 
     def owns(self, status: os.stat_result) -> bool:
         """Return whether the sandbox has both the user and the group of a file."""
-        return all(
-            any(host <= each < host + count for _, host, count in ids_of_sandbox(self._first))
-            for each in (status.st_uid, status.st_gid)
-        )
+        user, group = status.st_uid, status.st_gid
+        if user in self._on_host[0] and group in self._on_host[0]:  # nearly all files
+            return True
+        return all(any(each in ids for ids in self._on_host) for each in (user, group))
 
     def of_id(self, host_id: int) -> int:
         """Return a single id, as processes in the sandbox see it."""

@@ -4,7 +4,7 @@ import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 from prism_common.archive.problems import MovedError
 from prism_common.names import shorten
@@ -12,6 +12,13 @@ from prism_common.names import shorten
 #: Descriptors that one walk keeps open. The tree can be deeper.
 _OPEN_MAX: Final = 16
 _FLAGS: Final = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+
+#: Gets the descriptor and the status of a file or directory, and raises if it must not be used.
+Check: TypeAlias = Callable[[int, os.stat_result], None]
+
+
+def no_check(_descriptor: int, _status: os.stat_result) -> None:
+    """Allow all files."""
 
 
 @dataclass(slots=True)
@@ -28,15 +35,14 @@ class DirectoryWalk:
     Args:
         root: Descriptor of the root of the tree. The caller closes it.
         flags: How directories are opened: O_RDONLY to list them, O_PATH to create files in them.
-        check: Is called with the descriptor of each directory below the root, and raises if the
-            walk must not enter it.
+        check: Is called for each directory below the root, and raises if the walk must not enter it.
 
     Attributes:
         names: The names that lead from the root to the current directory.
     """
 
     def __init__(
-        self, root: int, flags: int, check: Callable[[int], None] = lambda _descriptor: None
+        self, root: int, flags: int, check: Check = no_check
     ) -> None:
         status = os.fstat(root)
         self._flags = _FLAGS | flags
@@ -71,8 +77,8 @@ class DirectoryWalk:
         """
         descriptor = os.open(name, self._flags, dir_fd=self.descriptor)
         try:
-            self._check(descriptor)
             status = os.fstat(descriptor)
+            self._check(descriptor, status)
         except BaseException:
             os.close(descriptor)
             raise

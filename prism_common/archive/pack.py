@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from prism_common.archive.attributes import read_attributes
-from prism_common.archive.directories import DirectoryWalk, reopen
+from prism_common.archive.directories import Check, DirectoryWalk, no_check, reopen
 from prism_common.archive.entry import END, Entry, Kind, encode, padding
 from prism_common.archive.parts import Part, PartBuilder
 from prism_common.archive.problems import Problem, reason
@@ -51,7 +51,7 @@ class Packer(PartBuilder):
         self,
         root: int,
         name: bytes,
-        check: Callable[[int], None] = lambda _descriptor: None,
+        check: Check = no_check,
         owner_of: Callable[[os.stat_result], tuple[int, int]] = lambda status: (
             status.st_uid,
             status.st_gid,
@@ -96,7 +96,7 @@ class Packer(PartBuilder):
         listed = reopen(self._root, os.O_RDONLY | os.O_DIRECTORY)
         walk = DirectoryWalk(listed, os.O_RDONLY, self._check)
         try:
-            self._check(listed)
+            self._check(listed, status)
             self._add_directory(listed, b"", status)
             #: For each directory on the way to the current one: directories still to visit.
             waiting = [(yield from self._pack_directory(walk.descriptor, b""))]
@@ -215,7 +215,7 @@ class Packer(PartBuilder):
             what = "a socket" if stat.S_ISSOCK(status.st_mode) else "a pipe or a device"
             self._add_problem(Problem(path, f"skipped: it is {what}", is_warning=True))
             return
-        self._check(file)
+        self._check(file, status)
         entry = self._entry(path, Kind.FILE, status)
         if status.st_nlink > 1 and self._is_linked(entry, status):
             self._add(encode(entry))

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from prism_common.archive.attributes import write_attributes
-from prism_common.archive.directories import DirectoryWalk, path_of
+from prism_common.archive.directories import Check, DirectoryWalk, no_check, path_of
 from prism_common.archive.entry import Entry, Kind
 from prism_common.archive.problems import FailedError, Problem, reason
 from prism_common.archive.writer import ArchiveWriter, NewFile, check_replaceable
@@ -93,7 +93,7 @@ class Unpacker(ArchiveWriter):
         directory: int,
         name: bytes = b"",
         owners: Owners = Owners(),
-        check: Callable[[int], None] = lambda _descriptor: None,
+        check: Check = no_check,
         on_first: Callable[[Entry], None] = lambda _entry: None,
     ) -> None:
         super().__init__(name, on_first)
@@ -279,7 +279,7 @@ class Unpacker(ArchiveWriter):
             for name in names:
                 parent, descriptor = descriptor, os.open(name, flags, dir_fd=descriptor)
                 os.close(parent)
-                self._check(descriptor)
+                self._check(descriptor, os.fstat(descriptor))
         except BaseException:
             os.close(descriptor)
             raise
