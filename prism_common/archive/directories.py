@@ -35,15 +35,13 @@ class DirectoryWalk:
     Args:
         root: Descriptor of the root of the tree. The caller closes it.
         flags: How directories are opened: O_RDONLY to list them, O_PATH to create files in them.
-        check: Is called for each directory below the root, and raises if the walk must not enter it.
+        check: Is called for each directory below the root, before the walk enters it.
 
     Attributes:
         names: The names that lead from the root to the current directory.
     """
 
-    def __init__(
-        self, root: int, flags: int, check: Check = no_check
-    ) -> None:
+    def __init__(self, root: int, flags: int, check: Check = no_check) -> None:
         status = os.fstat(root)
         self._flags = _FLAGS | flags
         self._check = check

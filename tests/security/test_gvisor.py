@@ -113,7 +113,7 @@ async def test_attacks_change_at_most_the_sandboxs_own_kernel(
 async def test_file_calls_cannot_reach_the_files_of_the_supervisor(
     agent: AgentProcess, sandbox: str
 ) -> None:
-    """gVisor hides them from programs, but file calls see the files as its file server does."""
+    """Programs cannot see them, but file calls see what the file server of gVisor sees."""
     shared = agent.data_dir / "sandboxes" / sandbox / "execs" / MEMORY / "shared"
     await agent.run(sandbox, ["ln", "-s", f"{SHARED}/new", "/link"])
     calls = (

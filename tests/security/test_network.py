@@ -2,8 +2,8 @@
 
 import asyncio
 import os
-from pathlib import Path
 
+import psutil
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from tests.integration.agent import internet as net
@@ -158,4 +158,4 @@ async def test_queries_carry_no_data_out_and_floods_are_limited(
     (relay,) = internet.relays()
     assert len(os.listdir(f"/proc/{relay}/fd")) < 600
     assert_has_no_rights(relay)
-    assert Path(f"/proc/{relay}/environ").read_bytes() == b""
+    assert psutil.Process(relay).environ() == {}

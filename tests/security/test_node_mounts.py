@@ -18,6 +18,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.images import skopeo
 from prism_common.archive.entry import END, Entry, Kind, encode
+from prism_common.limits import MIB
 from tests.image_builder import busybox_image
 from tests.integration.agent import file_calls
 from tests.integration.agent.api import test_archives as archives
@@ -26,6 +27,7 @@ from tests.integration.agent.conftest import running, why_no_sandboxes
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, control_plane, delete_sandboxes
+from tests.integration.agent.steps import FAILED
 from tests.integration.agent.unprivileged import UID, home, rootless_agent, why_no_rootless_agent
 from tests.registry import Registry
 
@@ -211,3 +213,17 @@ async def test_a_commit_has_nothing_of_the_node(
     await agent.images.CommitSandbox(commit, timeout=60)
     await control_plane.create(new, spec=sandbox_pb2.SandboxSpec(image="made:1"))
     assert await agent.sh(new, f"ls {TOP}; cat /opt/alone/key") == ""
+
+
+async def test_a_volume_does_not_tell_which_directories_exist(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    if agent.data_dir.stat().st_uid != 0:
+        pytest.skip("volumes need an agent with root")
+    for name in ("inner", "missing"):
+        path = f"{TOP}/closed/{name}"
+        volume = sandbox_pb2.VolumeMount(path=path, volume_id="vol-1", size_bytes=32 * MIB)
+        spec = sandbox_pb2.SandboxSpec(devices={KIND: 1}, volumes=[volume])
+        control_plane.assign(f"sb-{name}", spec=spec)
+        report = await control_plane.wait_for(f"sb-{name}", FAILED)
+        assert f"{path}: Permission denied" in report.message

@@ -67,14 +67,14 @@ static unsigned long long mount_id_of(int fd)
     return statx(fd, "", AT_EMPTY_PATH, STATX_MNT_ID, &status) == 0 ? status.stx_mnt_id : 0;
 }
 
-/* Return whether a directory is in a volume that is mounted already. */
-static bool is_in_volume(int directory)
+/* Return the mounted volume that has a directory, or NULL. */
+static const struct volume *volume_of(int directory)
 {
     unsigned long long id = mount_id_of(directory);
     for (int i = 0; i < volume_count; i++)
         if (id != 0 && volumes[i].mount_id == id)
-            return true;
-    return false;
+            return &volumes[i];
+    return NULL;
 }
 
 /* Open one part of a path. `path` is the path from the root directory to this part, and `parent` the
@@ -82,9 +82,16 @@ static bool is_in_volume(int directory)
  * mount a volume over the programs of this one. */
 static int open_part(int root, int parent, const char *path)
 {
-    if (is_in_volume(parent))
-        return open_below(parent, strrchr(path, '/') + 1, O_PATH | O_DIRECTORY);
-    return open_inside(root, path, O_PATH | O_DIRECTORY);
+    const struct volume *volume = volume_of(parent);
+    struct stat status;
+    if (!volume)
+        return open_inside(root, path, O_PATH | O_DIRECTORY);
+    /* The sandbox must not learn which names exist in a directory of the host that it cannot enter. */
+    if (volume->of_host && (fstat(parent, &status) != 0 || !(status.st_mode & S_IXOTH))) {
+        errno = EACCES;
+        return -1;
+    }
+    return open_below(parent, strrchr(path, '/') + 1, O_PATH | O_DIRECTORY);
 }
 
 /* Open a directory below `root`, and create it if it is missing. Neither ".." nor a link leads out of
