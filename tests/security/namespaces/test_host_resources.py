@@ -41,7 +41,7 @@ async def test_machine_wide_resources_are_not_available(agent: AgentProcess, san
         "print(call(16, s, 1 << 32 | 0x5423, ctypes.byref(ctypes.c_int(0))))"
     )
     lines = (await agent.python(sandbox, program)).stdout.splitlines()
-    assert lines == [b"(-1, 'ENOSYS')", b"(0, '')", b"(-1, 'EPERM')"]
+    assert lines == [b"(-1, 'ENOSYS')", b"(0, '')", b"(-1, 'ENOTTY')"]
 
 
 @both_users
