@@ -5,6 +5,7 @@ long as it has what is reserved for each. `docs/adr/0038-limits-and-reservations
 protects the node.
 """
 
+import contextlib
 import logging
 import os
 from collections.abc import Iterator
@@ -38,6 +39,8 @@ _DISK_RESERVE_BYTES: Final = 5 * GIB
 _PID_MAX: Final = 4_194_304
 #: Share of all process numbers that the sandboxes can use together.
 _PID_SHARE: Final = 0.9
+#: Terminals of the machine: 256 for each of 4,096 sandboxes. Twelve would use up the default.
+_TERMINALS_MAX: Final = 1_048_576
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,22 +71,30 @@ def sandbox_memory_bytes(usable_bytes: int) -> int:
 
 
 def protect_system(cgroups: Cgroups) -> None:
-    """Keep memory and process numbers free for the system, whatever the sandboxes do.
+    """Keep memory, process numbers and terminals free for the system, whatever the sandboxes do.
 
     If the sandboxes reach the memory limit, the kernel kills a process in one of them.
     """
-    file = Path("/proc/sys/kernel/pid_max")
+    with contextlib.suppress(OSError):  # then sandboxes share fewer terminals
+        _raise_setting("kernel/pty/max", _TERMINALS_MAX)
     try:
-        pid_max = int(file.read_text(encoding="ascii"))
-        if pid_max < _PID_MAX and os.access(file, os.W_OK):
-            file.write_text(str(_PID_MAX), encoding="ascii")
-            pid_max = _PID_MAX
+        pid_max = _raise_setting("kernel/pid_max", _PID_MAX)
         cgroups.limit_all(sandbox_memory_bytes(usable_memory_bytes()), int(pid_max * _PID_SHARE))
     except OSError as error:
         logger.warning(
             "cannot limit what all sandboxes use together: they can use all memory of the machine",
             extra={"error": str(error)},
         )
+
+
+def _raise_setting(name: str, wanted: int) -> int:
+    """Raise a setting of the kernel if the agent may, and return its value afterwards."""
+    file = Path("/proc/sys", name)
+    value = int(file.read_text(encoding="ascii"))
+    if value >= wanted or not os.access(file, os.W_OK):
+        return value
+    file.write_text(str(wanted), encoding="ascii")
+    return wanted
 
 
 def shortage(data_dir: Path, cgroups: Cgroups | None) -> str:

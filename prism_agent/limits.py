@@ -16,6 +16,12 @@ THREADS_MAX: Final = 32
 
 #: Output of one exec that is kept on disk. Newer output replaces the oldest.
 RING_BYTES: Final = 16 * MIB
+#: The rings of a sandbox's execs get smaller when together they come near this size, but not
+#: smaller than the minimum. So the 640 execs that can write at once keep less than 2 GiB.
+RINGS_BYTES: Final = 1024 * MIB
+RING_ON_DISK_BYTES_MIN: Final = 1 * MIB
+#: Time for which a client waits for output that finds no space on the node's disk.
+DISK_FULL_WAIT_S: Final = 3.0
 #: Maximum output in one read, and so in one message to a client.
 READ_BYTES: Final = 1 * MIB
 #: Running execs in a sandbox. The supervisor's table is larger, because it also has ended execs.
@@ -105,10 +111,11 @@ REMOVE_DEPTH_MAX: Final = 128
 #: Watches in one sandbox, and on the node. Each has its own thread, which mostly waits.
 FILE_WATCHES_MAX: Final = 16
 FILE_WATCHES_NODE_MAX: Final = 256
-#: Directories of one watch, and of all watches on the node. Each keeps its inode in
+#: Directories of one watch, of all watches in a sandbox, and on the node. Each keeps its inode in
 #: the kernel's memory, which takes 1 to 2 KiB.
 WATCHED_DIRECTORIES_MAX: Final = 10_000
-WATCHED_DIRECTORIES_NODE_MAX: Final = 50_000
+WATCHED_DIRECTORIES_SANDBOX_MAX: Final = 20_000
+WATCHED_DIRECTORIES_NODE_MAX: Final = 100_000
 #: Depth of a watched directory tree. The path of each event is put together from its directories.
 WATCH_DEPTH_MAX: Final = 128
 #: Size of the events that a watch sends at once: about 15,000. If there are more, the client must

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import os
 from collections.abc import AsyncIterator
 from typing import Any, Final
@@ -17,7 +18,7 @@ from prism_agent.files.call import FileCall
 from prism_agent.files.errors import translate_os_errors
 from prism_agent.files.tree import SandboxFiles, split_path
 from prism_agent.files.watch import DirectoryWatch
-from prism_agent.files.watched_tree import DirectoryCount
+from prism_agent.files.watched_tree import DirectoryCounts
 from prism_agent.files.writing import PendingFile
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_common import limits
@@ -37,7 +38,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
 
     def __init__(self, sandboxes: SandboxManager) -> None:
         self._sandboxes = sandboxes
-        self._watched_directories = DirectoryCount()
+        self._watched_directories = DirectoryCounts()
 
     def _read(
         self,
@@ -167,9 +168,9 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         """Stream the changes in a directory."""
         split_path(request.path, "path")
         async with self._sandboxes.open_file_watch(request.sandbox) as call:
-            watch = await call.run(
-                DirectoryWatch, request.path, request.recursive, self._watched_directories
-            )
+            project = self._sandboxes.reconciler.sandboxes[request.sandbox].wanted.project
+            count = functools.partial(self._watched_directories.add, project, request.sandbox)
+            watch = await call.run(DirectoryWatch, request.path, request.recursive, count)
             yield sandbox_pb2.WatchFilesResponse()
             while not watch.is_over:
                 await call.wait_readable(watch.descriptor)

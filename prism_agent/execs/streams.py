@@ -10,11 +10,12 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent import limits
 from prism_agent.execs.exec import SANDBOX_ENDED, Exec
 from prism_agent.execs.manager import ExecManager
 from prism_agent.supervisor.output_ring import Ring
 from prism_agent.supervisor.protocol import Output, State
-from prism_common.errors import InvalidArgumentError, NotFoundError, SandboxGoneError
+from prism_common.errors import DiskFullError, InvalidArgumentError, NotFoundError, SandboxGoneError
 
 #: What is read first, from the end. If it has too few lines, the next attempt reads four times as
 #: much.
@@ -101,6 +102,7 @@ async def follow(
             output.
 
     Raises:
+        DiskFullError: The exec's output waits for disk space. Nothing of it is lost.
         NotFoundError: The exec has ended, and its output and exit status were deleted.
         SandboxGoneError: The sandbox ended before the exec, or its stop ended the exec.
     """
@@ -166,7 +168,14 @@ async def _follow_ring(
             # The supervisor sends no more updates for this exec.
             return
         execs.request_update(exec_, offset)
-        await changed.wait()
+        try:
+            async with asyncio.timeout(limits.DISK_FULL_WAIT_S if header.waits_for_space else None):
+                await changed.wait()
+        except TimeoutError:
+            raise DiskFullError(
+                "the node has no disk space left for the output of the command: the command "
+                f"waits, and when there is space you can attach to {exec_.record.exec_id} again"
+            ) from None
 
 
 async def stream_logs(

@@ -4,7 +4,7 @@ import os
 import stat
 from collections.abc import Generator
 
-from prism_agent.files.description import refuse_kernel_files
+from prism_agent.files.description import refuse_kernel_files, refuse_memory
 from prism_agent.files.errors import translate_os_errors
 from prism_agent.files.ids import SandboxIds
 from prism_agent.files.tree import SandboxFiles
@@ -69,16 +69,22 @@ def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) 
 
     Raises:
         NotFoundError: The directory does not exist.
-        WrongStateError: The path is no directory.
+        WrongStateError: The path is no directory, or is in memory.
     """
     if name in (b".", b"..") or b"/" in name or b"\0" in name:
         raise InvalidArgumentError(
             f"name: {shorten(os.fsdecode(name))} is not the name of a file", field="name"
         )
     directory = tree.find(os.fsdecode(path), os.O_DIRECTORY)
-    unpacker = Unpacker(directory, name, owners, refuse_kernel_files)
+    refuse_memory(directory, os.fsdecode(path))
+    unpacker = Unpacker(directory, name, owners, _check_writable)
     tree.on_close(unpacker.close)
     return unpacker
+
+
+def _check_writable(directory: int) -> None:
+    refuse_kernel_files(directory)
+    refuse_memory(directory)
 
 
 def write_part(

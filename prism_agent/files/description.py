@@ -31,6 +31,7 @@ _KERNEL_FILE_SYSTEMS: Final = frozenset(
         0x6E736673,  # nsfs
     }
 )
+_TMPFS: Final = 0x01021994
 #: Range of a protobuf Timestamp, the years 1 to 9999. A file's time may be outside.
 _TIME_MIN_NS, _TIME_MAX_NS = -62_135_596_800 * 10**9, 253_402_300_799 * 10**9
 
@@ -45,22 +46,38 @@ def refuse_kernel_files(descriptor: int, path: str = "") -> None:
     # Some files there are answered by the sandbox's supervisor. While the sandbox is paused, even
     # the next call would block. This path is that in the sandbox's mount namespace.
     place = os.readlink(f"/proc/self/fd/{descriptor}")
-    buffer = ctypes.create_string_buffer(256)
-    if place.startswith(("/proc/", "/sys/")):
-        is_of_kernel = True
-    elif libc.fstatfs(ctypes.c_int(descriptor), buffer) == 0:
-        kind = ctypes.c_ulong.from_buffer(buffer).value & 0xFFFFFFFF
-        is_of_kernel = kind in _KERNEL_FILE_SYSTEMS
-    else:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
-    if is_of_kernel:
+    if place.startswith(("/proc/", "/sys/")) or _file_system(descriptor) in _KERNEL_FILE_SYSTEMS:
         raise WrongStateError(
             (f"{shorten(path)}: " if path else "")
             + "this is an interface of the kernel, not a file of the sandbox",
             field="path",
             reason="FILE_OF_THE_KERNEL",
         )
+
+
+def refuse_memory(descriptor: int, path: str = "") -> None:
+    """Raise WrongStateError if a file or directory is in memory, as those in /dev/shm are.
+
+    Call it before anything is created or written there. The kernel charges such memory to the
+    process that writes, so the agent would pay for it, and no limit of the sandbox would count it.
+    """
+    if _file_system(descriptor) == _TMPFS:
+        raise WrongStateError(
+            (f"{shorten(path)}: " if path else "")
+            + "files there are in memory, and only programs in the sandbox can write them: copy "
+            "to another directory, such as /tmp, and run mv in the sandbox",
+            field="path",
+            reason="FILE_IN_MEMORY",
+        )
+
+
+def _file_system(descriptor: int) -> int:
+    """Return the kernel's number for the type of the file system with a file."""
+    buffer = ctypes.create_string_buffer(256)
+    if libc.fstatfs(ctypes.c_int(descriptor), buffer) != 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return ctypes.c_ulong.from_buffer(buffer).value & 0xFFFFFFFF
 
 
 def file_info(

@@ -12,11 +12,13 @@ to files of the host:
 - Only regular files are opened for reading or writing data.
 - Mount points are never removed or replaced. From outside the sandbox's mount namespace the kernel
   would allow it, and would unmount the file system.
+- Nothing is created or written in a file system in memory, because the agent would pay for it.
 """
 
 import contextlib
 import errno
 import os
+import posixpath
 import secrets
 import stat
 from collections.abc import Callable, Iterator
@@ -26,7 +28,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.files.attributes import read_attributes
-from prism_agent.files.description import file_info, refuse_kernel_files
+from prism_agent.files.description import file_info, refuse_kernel_files, refuse_memory
 from prism_agent.files.errors import translate_os_errors
 from prism_agent.files.ids import SandboxIds
 from prism_agent.linux.open_inside import open_inside
@@ -42,6 +44,8 @@ from prism_common.names import shorten
 
 #: openat2 fails with EAGAIN if a directory was moved while it resolved the path, and is retried.
 _RESOLVE_ATTEMPTS: Final = 64
+#: Links in a row that the kernel follows.
+_LINKS_MAX: Final = 40
 #: Permissions of new files.
 MODE_NEW: Final = 0o644
 
@@ -325,6 +329,7 @@ class SandboxFiles:
             else:
                 return False
         directory, name = self._parent(path, "path")
+        refuse_memory(directory, path)
         try:
             os.mkdir(name, 0o755, dir_fd=directory)
             made = True
@@ -420,6 +425,7 @@ class SandboxFiles:
             if not stat.S_ISREG(status.st_mode) and not stat.S_ISLNK(status.st_mode):
                 raise _not_regular(path, status)
         self._refuse_mount_point(directory, name)
+        refuse_memory(directory, path)
         return directory, name
 
     def find_entry(self, directory: int, name: str) -> int | None:
@@ -442,14 +448,24 @@ class SandboxFiles:
         try:
             found = self._resolve(shown, 0)
         except FileNotFoundError:
-            flags |= os.O_CREAT | os.O_NONBLOCK
-            new = self._track(open_inside(self._root, shown, flags, mode=MODE_NEW))
-            refuse_kernel_files(new, path)
-            return new
+            return self._create_behind_links(path, flags)
         status = os.fstat(found)
         if not stat.S_ISREG(status.st_mode):
             raise _not_regular(path, status)
+        refuse_memory(found, path)
         return self._reopen(found, flags)
+
+    def _create_behind_links(self, path: str, flags: int) -> int:
+        """Create the file to which a link leads. The kernel would also create it in memory."""
+        flags |= os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        for _ in range(_LINKS_MAX):
+            directory, name = self.parent_of_file(path)
+            try:
+                return self._track(os.open(name, flags, MODE_NEW, dir_fd=directory))
+            except FileExistsError:
+                target = os.readlink(name, dir_fd=directory)
+                path = posixpath.join(posixpath.dirname(self.absolute(path)), target)
+        raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
 
     def create_temporary(self, directory: int) -> int:
         """Return the descriptor of a new file. `close` deletes the file unless it was published."""

@@ -3,6 +3,7 @@
 import re
 import select
 import time
+from collections.abc import Callable
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
@@ -17,7 +18,7 @@ from prism_agent.files.watch_events import (
     EventBatch,
     is_temporary,
 )
-from prism_agent.files.watched_tree import Directory, DirectoryCount, WatchedTree
+from prism_agent.files.watched_tree import Directory, WatchedTree
 from prism_agent.linux import inotify
 from prism_agent.linux.inotify import Event
 from prism_common.errors import NotFoundError, SandboxGoneError
@@ -37,7 +38,7 @@ class DirectoryWatch:
         files: The files of the sandbox. The watch ends with the call.
         path: The directory.
         is_recursive: Whether to watch all directories below too.
-        count: Counts the watched directories of the node.
+        count: `DirectoryCounts.add` for the sandbox.
 
     Attributes:
         is_over: Whether the directory is gone. There will be no more events.
@@ -50,7 +51,7 @@ class DirectoryWatch:
     """
 
     def __init__(
-        self, files: SandboxFiles, path: str, is_recursive: bool, count: DirectoryCount
+        self, files: SandboxFiles, path: str, is_recursive: bool, count: Callable[[int], None]
     ) -> None:
         self._files = files
         self._path = "/" + "/".join(files.split(path, "path"))

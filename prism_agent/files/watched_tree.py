@@ -11,7 +11,8 @@ import contextlib
 import errno
 import os
 import threading
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from prism_agent import limits
@@ -21,6 +22,7 @@ from prism_agent.files.tree import SandboxFiles
 from prism_agent.files.watch_events import CREATED, MODIFIED, REMOVED, EventBatch, is_temporary
 from prism_agent.linux import inotify
 from prism_agent.linux.open_inside import open_inside
+from prism_agent.ports.node_share import WATCHED_DIRECTORIES
 from prism_common.errors import NotFoundError, QueueFullError, WrongStateError
 from prism_common.names import shorten
 
@@ -34,33 +36,48 @@ _EVENTS: Final = (
     | inotify.CLOSE_WRITE
     | inotify.MOVE_SELF
 )
+_NODE: Final = ("on this node", "")
 _OPEN_FLAGS: Final = os.O_PATH | os.O_DIRECTORY
 #: Errors for a directory that is not where it was a moment ago.
 _GONE: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
 _GONE_REASONS: Final = frozenset({"FILE_NOT_FOUND", "FILE_ENOTDIR", "FILE_ELOOP"})
 
 
-class DirectoryCount:
-    """The number of watched directories on the node, which is limited. Threads share it."""
+class DirectoryCounts:
+    """The numbers of watched directories on the node, which are limited. Threads share them."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self.value = 0
+        #: By place, in words, and its name.
+        self._counts: Counter[tuple[str, str]] = Counter()
 
-    def add(self, change: int) -> None:
-        """Change the number.
+    @property
+    def total(self) -> int:
+        """The number on the whole node."""
+        return self._counts[_NODE]
+
+    def add(self, project: str, sandbox_id: str, change: int) -> None:
+        """Change the number of a sandbox. An empty `project` is the default one.
 
         Raises:
             QueueFullError: There would be too many.
         """
+        share = WATCHED_DIRECTORIES
+        maximums = {("in this sandbox", sandbox_id): share.sandbox_max, _NODE: share.node_max}
+        if project:
+            maximums["in sandboxes of the project on this node", project] = share.project_max
         with self._lock:
-            if change > 0 and self.value + change > limits.WATCHED_DIRECTORIES_NODE_MAX:
-                raise QueueFullError(
-                    f"{self.value} directories are watched on this node, which is the maximum: end "
-                    "other watches, or watch a smaller directory",
-                    retry_after_s=5.0,
-                )
-            self.value += change
+            for key, maximum in maximums.items():
+                if change > 0 and self._counts[key] + change > maximum:
+                    raise QueueFullError(
+                        f"{self._counts[key]} directories are watched {key[0]}, which is the "
+                        "maximum: end other watches, or watch a smaller directory",
+                        retry_after_s=share.retry_after_s,
+                    )
+            for key in maximums:
+                self._counts[key] += change
+                if not self._counts[key]:
+                    del self._counts[key]
 
 
 class Directory:
@@ -110,7 +127,7 @@ class WatchedTree:
         files: The files of the sandbox.
         path: The top directory: an absolute path without empty components.
         is_recursive: Whether to watch all directories below too.
-        count: Counts the watched directories of the node.
+        count: `DirectoryCounts.add` for the sandbox.
 
     Attributes:
         queue: The kernel's queue.
@@ -118,7 +135,7 @@ class WatchedTree:
     """
 
     def __init__(
-        self, files: SandboxFiles, path: str, is_recursive: bool, count: DirectoryCount
+        self, files: SandboxFiles, path: str, is_recursive: bool, count: Callable[[int], None]
     ) -> None:
         self._files = files
         self._path = path
@@ -142,7 +159,7 @@ class WatchedTree:
     def close(self) -> None:
         """End all watches."""
         self.queue.close()
-        self._count.add(-len(self._watched))
+        self._count(-len(self._watched))
         self._watched.clear()
 
     def start(self) -> None:
@@ -254,7 +271,7 @@ class WatchedTree:
         self._unchecked.append(child)
 
     def _watch(self, directory: Directory, number: int) -> None:
-        self._count.add(1)
+        self._count(1)
         self._watched[number] = directory
         directory.watch = number
 
@@ -263,7 +280,7 @@ class WatchedTree:
             self.queue.remove(directory.watch)
             del self._watched[directory.watch]
             directory.watch = None
-            self._count.add(-1)
+            self._count(-1)
 
     # ── comparison with the file system ──
 

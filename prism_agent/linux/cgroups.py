@@ -120,6 +120,9 @@ class Cgroups(Protocol):
     def needed_memory(self, name: str) -> int:
         """Return the memory of a cgroup in bytes, with swap, but without caches of files."""
 
+    def unwritten_bytes(self, name: str) -> int:
+        """Return how much data that a cgroup has written to files is still only in memory."""
+
     def swap_out(self, name: str) -> None:
         """Move the memory of a cgroup to swap, as far as possible.
 

@@ -90,6 +90,11 @@ class CgroupsV1(CgroupsBase):
         needed = read_needed_memory(group / "memory.usage_in_bytes", "total_")
         return needed + read_field(group / "memory.stat", "total_swap")
 
+    def unwritten_bytes(self, name: str) -> int:
+        """Return how much data that a cgroup has written to files is still only in memory."""
+        file = self._file(name, "memory.stat")
+        return read_field(file, "dirty") + read_field(file, "writeback")
+
     def swap_out(self, name: str) -> None:
         """Move the memory of a cgroup to swap, as far as possible."""
         write_text(self._file(name, "memory.force_empty"), "0")

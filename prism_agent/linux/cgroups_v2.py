@@ -65,6 +65,11 @@ class CgroupsV2(CgroupsBase):
             group / "memory.swap.current"
         )
 
+    def unwritten_bytes(self, name: str) -> int:
+        """Return how much data that a cgroup has written to files is still only in memory."""
+        file = self._root / name / "memory.stat"
+        return read_field(file, "file_dirty") + read_field(file, "file_writeback")
+
     def swap_out(self, name: str) -> None:
         """Move the memory of a cgroup to swap, as far as possible. Needs Linux 5.19.
 

@@ -13,10 +13,11 @@ from prism_agent.linux.libc import check, libc, syscall
 _MS_NOSUID, _MS_NODEV, _MS_REMOUNT = 2, 4, 32
 _MNT_DETACH: Final = 2
 #: System calls without functions in glibc before 2.36. All architectures have the same numbers.
-_SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT = 430, 431, 432
+_SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT, _SYS_FSPICK = 430, 431, 432, 433
 _CLOEXEC: Final = 1
+_FSPICK_EMPTY_PATH: Final = 8
 _OVERLAY: Final = 0x794C7630
-_FSCONFIG_SET_FLAG, _FSCONFIG_SET_STRING, _FSCONFIG_CREATE = 0, 1, 6
+_FSCONFIG_SET_FLAG, _FSCONFIG_SET_STRING, _FSCONFIG_CREATE, _FSCONFIG_RECONFIGURE = 0, 1, 6, 7
 #: MOUNT_ATTR_NOSUID, MOUNT_ATTR_NODEV, MOUNT_ATTR_NOATIME.
 _MOUNT_ATTRIBUTES: Final = 2 | 4 | 16
 
@@ -46,6 +47,27 @@ def create_mount(kind: str, source: str, options: Mapping[str, str | None]) -> i
             syscall(f"{action}: {name}", _SYS_FSCONFIG, context, command, name.encode(), text, 0)
         syscall(action, _SYS_FSCONFIG, context, _FSCONFIG_CREATE, 0, 0, 0)
         return syscall(action, _SYS_FSMOUNT, context, _CLOEXEC, _MOUNT_ATTRIBUTES)
+    finally:
+        os.close(context)
+
+
+def change_option(mount: int, name: str, value: str) -> None:
+    """Change an option of a mounted file system, which can be in another mount namespace.
+
+    Args:
+        mount: A descriptor of the root directory of the mount.
+        name: The option.
+        value: Its new value.
+
+    Raises:
+        OSError: The file system has refused it.
+    """
+    action = f"change the {name} of a file system"
+    context = syscall(action, _SYS_FSPICK, mount, b"", _CLOEXEC | _FSPICK_EMPTY_PATH)
+    try:
+        option = (name.encode(), value.encode())
+        syscall(action, _SYS_FSCONFIG, context, _FSCONFIG_SET_STRING, *option, 0)
+        syscall(action, _SYS_FSCONFIG, context, _FSCONFIG_RECONFIGURE, 0, 0, 0)
     finally:
         os.close(context)
 

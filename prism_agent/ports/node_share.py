@@ -36,6 +36,12 @@ FILE_CALLS: Final = Share("file calls", limits.FILE_CALLS_MAX, limits.FILE_CALLS
 FILE_WATCHES: Final = Share(
     "watches of directories", limits.FILE_WATCHES_MAX, limits.FILE_WATCHES_NODE_MAX, 5.0
 )
+WATCHED_DIRECTORIES: Final = Share(
+    "watched directories",
+    limits.WATCHED_DIRECTORIES_SANDBOX_MAX,
+    limits.WATCHED_DIRECTORIES_NODE_MAX,
+    5.0,
+)
 
 
 class Use(NamedTuple):

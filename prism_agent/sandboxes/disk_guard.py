@@ -1,20 +1,25 @@
 """Keeps some disk space of the node free, so that the sandboxes can still write."""
 
 import asyncio
+import contextlib
 import logging
 import os
 import stat
+from collections import defaultdict
+from collections.abc import Iterable
 from typing import Final
 
 import psutil
 
-from prism_agent.linux.cgroups import Cgroups
+from prism_agent.linux.cgroups import Cgroups, read_field
 from prism_agent.runtime.cgroup_runtime import used_disk_bytes
 from prism_agent.runtime.rootfs.disk import DISK
+from prism_agent.runtime.rootfs.volumes import measure_volume
 from prism_agent.sandboxes.disk_pressure import (
     NODE_DISK_PRESSURE,
     DiskHistory,
     DiskUser,
+    VolumeUse,
     reserve_bytes,
 )
 from prism_agent.sandboxes.handle import SandboxHandle
@@ -41,8 +46,9 @@ class DiskGuard:
     def __init__(self, state: AgentState, cgroups: Cgroups) -> None:
         self._state = state
         self._cgroups = cgroups
+        self._data = state.journal.path.parent
         self._history = DiskHistory()
-        #: By sandbox, from the last measurement.
+        #: The space of each sandbox's files, from the last measurement.
         self._used_bytes: dict[str, int] = {}
 
     async def run(self) -> None:
@@ -50,19 +56,19 @@ class DiskGuard:
         async with asyncio.TaskGroup() as group:
             while True:
                 await asyncio.sleep(_CHECK_INTERVAL_S)
-                disk = psutil.disk_usage(str(self._state.journal.path.parent))
+                disk = psutil.disk_usage(str(self._data))
                 unwritten_max = _UNWRITTEN_SHARE * psutil.virtual_memory().total
                 if disk.free > reserve_bytes(disk.total) + unwritten_max:
-                    self._history.clear()
+                    self._history = DiskHistory()
                     continue
-                users = await asyncio.to_thread(self._measure, self._state.with_cgroups())
-                if found := self._history.add(disk.total, disk.free, users):
+                measured = await asyncio.to_thread(self._measure, self._state.with_cgroups())
+                if found := self._history.add(disk.total, disk.free, *measured):
                     # Its programs end only when all that they have written is on the disk.
                     group.create_task(self._stop(*found))
 
     async def _stop(self, victim: DiskUser, grown_bytes: int) -> None:
         handle = self._state.handles.get(victim.sandbox_id)
-        if handle is None or handle.end_reason or not self._state.is_up(victim.sandbox_id):
+        if handle is None or handle.end_reason or not self._state.runs_programs(victim.sandbox_id):
             return
         grown_mib = grown_bytes // MIB
         logger.warning(
@@ -76,25 +82,90 @@ class DiskGuard:
         )
         await end_under_pressure(handle, self._cgroups, NODE_DISK_PRESSURE, message)
 
-    def _measure(self, handles: list[SandboxHandle]) -> list[DiskUser]:
-        """Measure the disks of sandboxes. Blocking."""
-        users = []
+    def _measure(self, handles: list[SandboxHandle]) -> tuple[list[DiskUser], list[VolumeUse]]:
+        """Measure what sandboxes have on the disk of the node. Blocking."""
+        disks = {each.record.sandbox_id: self._measure_disk(each) for each in handles}
+        self._used_bytes = {key: found[0] for key, found in disks.items() if found}
+        handles = [each for each in handles if disks[each.record.sandbox_id]]
+        volumes = self._measure_volumes(handles)
+        volumes_of: defaultdict[str, list[VolumeUse]] = defaultdict(list)
+        for volume in volumes:
+            for sandbox_id in volume.writers:
+                volumes_of[sandbox_id].append(volume)
+        users = [
+            self._describe(each, *disk, volumes_of[each.record.sandbox_id])
+            for each in handles
+            if (disk := disks[each.record.sandbox_id])
+        ]
+        return users, volumes
+
+    def _measure_disk(self, handle: SandboxHandle) -> tuple[int, int] | None:
+        """Return the space of a sandbox's files, and of its disk file; None: it has no disk."""
+        running, sandbox_id = handle.running, handle.record.sandbox_id
+        process = running and (running.file_server or running.process)
+        try:
+            file = os.stat(f"{self._state.journal.directory(sandbox_id)}/{DISK}")
+        except OSError:  # it was deleted
+            return None
+        if not process or not stat.S_ISREG(file.st_mode):
+            return None  # an agent without root has no disks for sandboxes
+        try:
+            used_bytes = used_disk_bytes(process.pid)
+        except OSError:  # it is ending, and the kernel still writes its data
+            used_bytes = self._used_bytes.get(sandbox_id, 0)
+        return used_bytes, file.st_blocks * 512
+
+    def _measure_volumes(self, handles: list[SandboxHandle]) -> list[VolumeUse]:
+        writers: defaultdict[str, set[str]] = defaultdict(set)
         for handle in handles:
-            running, sandbox_id = handle.running, handle.record.sandbox_id
-            process = running and (running.file_server or running.process)
-            try:
-                file = os.stat(f"{self._state.journal.directory(sandbox_id)}/{DISK}")
-            except OSError:  # it was deleted
-                continue
-            if not process or not stat.S_ISREG(file.st_mode):
-                continue  # an agent without root has no disks for sandboxes
-            try:
-                used_bytes = used_disk_bytes(process.pid)
-            except OSError:  # it is ending, and the kernel still writes its data
-                used_bytes = self._used_bytes.get(sandbox_id, 0)
-            unwritten_bytes = max(0, used_bytes - file.st_blocks * 512)
-            project = self._state.project_of(sandbox_id)
-            priority = handle.spec.priority
-            users.append(DiskUser(sandbox_id, priority, used_bytes, unwritten_bytes, project))
-        self._used_bytes = {each.sandbox_id: each.used_bytes for each in users}
-        return users
+            for mount in handle.spec.volumes:
+                if not mount.read_only and not mount.epoch:  # shared ones are on another disk
+                    writers[mount.volume_id].add(handle.record.sandbox_id)
+        volumes = []
+        for volume_id, sandbox_ids in writers.items():
+            with contextlib.suppress(OSError):  # it was removed
+                stored, unwritten = measure_volume(self._data, volume_id)
+                volumes.append(VolumeUse(volume_id, (*sandbox_ids,), stored + unwritten, unwritten))
+        return volumes
+
+    def _describe(
+        self, handle: SandboxHandle, files_bytes: int, stored_bytes: int, volumes: list[VolumeUse]
+    ) -> DiskUser:
+        record = handle.record
+        unwritten_bytes = max(0, files_bytes - stored_bytes)
+        if volumes:
+            # A volume does not count data for space that a program has allocated in advance.
+            counted = sum(each.unwritten_bytes for each in volumes)
+            in_memory = self._cgroups.unwritten_bytes(record.cgroup)
+            unwritten_bytes = max(unwritten_bytes, in_memory - counted)
+        shares = any(len(each.writers) > 1 for each in volumes)
+        return DiskUser(
+            record.sandbox_id,
+            handle.spec.priority,
+            stored_bytes + unwritten_bytes + _output_bytes(handle),
+            unwritten_bytes,
+            self._state.project_of(record.sandbox_id),
+            _written_bytes(self._cgroups.pids(record.cgroup)) if shares else 0,
+            bool(handle.file_calls),
+        )
+
+
+def _output_bytes(handle: SandboxHandle) -> int:
+    """Return the space of the rings that can grow: those that the supervisor has open.
+
+    They include deleted ones, to which background processes still write.
+    """
+    running, total = handle.running, 0
+    if running is None or running.process is None or running.shared is not None:
+        return 0  # the output of a sandbox with its own kernel is in memory
+    with contextlib.suppress(OSError), os.scandir(f"/proc/{running.process.pid}/fd") as entries:
+        for entry in entries:
+            with contextlib.suppress(OSError):  # it was closed now
+                if ".ring" in os.readlink(entry.path):
+                    total += entry.stat().st_blocks * 512
+    return total
+
+
+def _written_bytes(pids: Iterable[int]) -> int:
+    """Return how much processes, and their children that have ended, have written to files."""
+    return sum(read_field(f"/proc/{pid}/io", "write_bytes:") for pid in pids)

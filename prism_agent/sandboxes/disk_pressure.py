@@ -1,8 +1,9 @@
 """Decides which sandbox to stop when the disk of the node runs full. Pure."""
 
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Final
 
 from prism_common.limits import GIB, MIB
@@ -14,12 +15,15 @@ NODE_DISK_PRESSURE: Final = "NODE_DISK_PRESSURE"
 _RESERVE_BYTES: Final = 2 * GIB
 #: Earlier measurements that count: 10 s.
 _MEASUREMENTS_MAX: Final = 40
-#: Part of the rest that all sandboxes together can take in this time before one is stopped.
+#: Part of the rest that those who cause a shortage can take in this time before one is stopped.
 _GROWTH_SHARE: Final = 0.25
 #: A sandbox that has taken less than this, or than a tenth of what another one has taken, is never
 #: stopped: it would not help.
 _GROWTH_BYTES_MIN: Final = MIB
 _GROWTH_SHARE_MIN: Final = 0.1
+#: A project is a cause of the shortage when it has taken this part of the reserve. Others are never
+#: stopped, however little is left.
+_CAUSE_SHARE: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,9 +33,12 @@ class DiskUser:
     Attributes:
         sandbox_id: Its id.
         priority: Its priority.
-        used_bytes: Space that its files take on its own disk.
+        used_bytes: Space that its own disk and the output of its execs take.
         unwritten_bytes: The part of it that is still in memory, and not on the disk of the node.
         project: Its project.
+        written_bytes: A counter of what its programs write to any file. It is needed only to tell
+            who fills a volume of several sandboxes.
+        has_file_calls: Whether a client may be writing to it, which this counter does not show.
     """
 
     sandbox_id: str
@@ -39,6 +46,25 @@ class DiskUser:
     used_bytes: int
     unwritten_bytes: int = 0
     project: str = ""
+    written_bytes: int = 0
+    has_file_calls: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeUse:
+    """A volume on the disk of the node.
+
+    Attributes:
+        volume_id: Its id.
+        writers: The ids of the sandboxes that can write to it.
+        used_bytes: Space that it takes.
+        unwritten_bytes: The part of it that is still in memory.
+    """
+
+    volume_id: str
+    writers: tuple[str, ...]
+    used_bytes: int
+    unwritten_bytes: int = 0
 
 
 def reserve_bytes(total_bytes: int) -> int:
@@ -47,17 +73,24 @@ def reserve_bytes(total_bytes: int) -> int:
 
 
 class DiskHistory:
-    """Remembers for some seconds how much disk space each sandbox has used."""
+    """Remembers how much disk space each sandbox and each project has taken lately."""
 
     def __init__(self) -> None:
-        self._used: deque[Mapping[str, int]] = deque(maxlen=_MEASUREMENTS_MAX)
-
-    def clear(self) -> None:
-        """Forget all measurements."""
-        self._used.clear()
+        #: Space of each sandbox and volume at the last measurement, by id.
+        self._used: dict[str, int] = {}
+        #: For each measurement, by sandbox: the space taken since the one before, also in volumes.
+        self._taken: deque[Mapping[str, int]] = deque(maxlen=_MEASUREMENTS_MAX)
+        #: For each measurement, by sandbox: `DiskUser.written_bytes`.
+        self._written: deque[Mapping[str, int]] = deque(maxlen=_MEASUREMENTS_MAX)
+        #: By project: the space taken since less than the reserve is free.
+        self._of_reserve: Counter[str] = Counter()
 
     def add(
-        self, total_bytes: int, free_bytes: int, users: Sequence[DiskUser]
+        self,
+        total_bytes: int,
+        free_bytes: int,
+        users: Sequence[DiskUser],
+        volumes: Sequence[VolumeUse] = (),
     ) -> tuple[DiskUser, int] | None:
         """Add a measurement, and find the sandbox to stop.
 
@@ -68,20 +101,57 @@ class DiskHistory:
             The sandbox, and how many bytes it has written lately. None: the rest of the disk is
             enough for a while, or no sandbox uses it up.
         """
-        found = None
+        taken = self._record(users, volumes)
         left_bytes = free_bytes - sum(each.unwritten_bytes for each in users)
-        if left_bytes < reserve_bytes(total_bytes):
-            found = _choose_victim({each: self._growth(each) for each in users}, left_bytes)
+        left_bytes -= sum(each.unwritten_bytes for each in volumes)
+        reserve = reserve_bytes(total_bytes)
+        if left_bytes >= reserve:
+            self._of_reserve.clear()
+            return None
+        for each in users:
+            self._of_reserve[each.project] += taken[each.sandbox_id]
+        causes = (
+            each for each in users if self._of_reserve[each.project] >= _CAUSE_SHARE * reserve
+        )
+        found = _choose_victim({each: self._growth(each) for each in causes}, left_bytes)
         if found is not None:
-            self.clear()  # what the others have written until now is no reason to stop them, too
-        self._used.append({each.sandbox_id: each.used_bytes for each in users})
+            self._taken.clear()  # what others have written until now is no reason to stop them, too
         return found
 
+    def _record(self, users: Sequence[DiskUser], volumes: Sequence[VolumeUse]) -> Mapping[str, int]:
+        """Record a measurement, and return what each sandbox has taken since the last one."""
+        before = self._used
+        self._used = {}
+
+        def change(key: str, space: DiskUser | VolumeUse) -> int:
+            self._used[key] = space.used_bytes
+            return space.used_bytes - before.get(key, space.used_bytes - space.unwritten_bytes)
+
+        by_id = {each.sandbox_id: each for each in users}
+        taken = {key: change(key, each) for key, each in by_id.items()}
+        for volume in volumes:
+            grown = change(volume.volume_id, volume)
+            for key, part in self._divide(grown, (by_id[key] for key in volume.writers)).items():
+                taken[key] += part
+        self._taken.append(taken)
+        self._written.append({key: each.written_bytes for key, each in by_id.items()})
+        return taken
+
+    def _divide(self, grown_bytes: int, writers: Iterable[DiskUser]) -> dict[str, int]:
+        """Divide the growth of a volume among its sandboxes, by how much they write."""
+        weights = {}
+        for each in writers:
+            key, written = each.sandbox_id, each.written_bytes
+            earlier = min((old[key] for old in self._written if old.get(key)), default=written)
+            copied = abs(grown_bytes) if each.has_file_calls else 0
+            weights[key] = 1 + max(0, written - earlier) + copied
+        total = sum(weights.values())
+        return {key: grown_bytes * weight // total for key, weight in weights.items()}
+
     def _growth(self, user: DiskUser) -> int:
-        earlier = [each[user.sandbox_id] for each in self._used if user.sandbox_id in each]
-        return max(
-            0, user.used_bytes - min(earlier, default=user.used_bytes - user.unwritten_bytes)
-        )
+        """Return how much more space a sandbox takes than at its lowest point in the history."""
+        changes = (each.get(user.sandbox_id, 0) for each in reversed(self._taken))
+        return max(accumulate(changes, initial=0))
 
 
 def _choose_victim(grown: Mapping[DiskUser, int], left_bytes: int) -> tuple[DiskUser, int] | None:

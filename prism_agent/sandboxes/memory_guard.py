@@ -54,7 +54,7 @@ class MemoryGuard:
         while True:
             memory = self._measure()
             if memory.is_short:
-                await self._stop_one()
+                await self._stop_one(memory)
                 # It may have been enough, or others may have taken the memory meanwhile.
                 self._stall = _StallMeter()
                 memory = self._measure()
@@ -67,10 +67,11 @@ class MemoryGuard:
         free = total - needed - zram.memory_bytes()
         return SharedMemory(total, min(free, machine.available), self._stall.share())
 
-    async def _stop_one(self) -> None:
-        victim = choose_victim(await asyncio.to_thread(self._users, self._state.with_cgroups()))
+    async def _stop_one(self, memory: SharedMemory) -> None:
+        users = await asyncio.to_thread(self._users, self._state.with_cgroups())
+        victim = choose_victim(users, memory.total_bytes - memory.free_bytes)
         handle = None if victim is None else self._state.handles.get(victim.sandbox_id)
-        if victim is None or handle is None or not self._state.is_up(victim.sandbox_id):
+        if victim is None or handle is None or not self._state.runs_programs(victim.sandbox_id):
             return
         message = (
             f"its node ran out of memory, and it used {victim.used_bytes // MIB} MiB, "

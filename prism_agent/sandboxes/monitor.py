@@ -119,7 +119,7 @@ async def end_under_pressure(
 ) -> None:
     """Kill all processes of a sandbox at once, because its node is short of something.
 
-    `SandboxMonitor` does the rest, as after any other end.
+    `SandboxMonitor` does the rest, as after any other end; or `StopHandler`, if it waits for them.
     """
     handle.end_reason = (reason, message)
     handle.execs.begin_stop(message)

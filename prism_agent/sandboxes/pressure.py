@@ -1,6 +1,6 @@
 """Decides what to do when the memory of the node runs short. Pure."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -22,6 +22,9 @@ _IDLE_CORES: Final = 0.01
 _SHORT_SHARE: Final = 0.05
 _STALLED_SHARE: Final = 0.1
 _STALLED: Final = 0.5
+#: Sandboxes cause a shortage if they use this part of what other programs have taken from them,
+#: above their guarantees.
+_CAUSE_SHARE: Final = 0.25
 #: How fast programs can take memory: two cores need about 0.3 s for each GiB.
 _FILL_BYTES_PER_S: Final = 8 * GIB
 _CHECK_MIN_S: Final = 0.02
@@ -81,15 +84,23 @@ def guaranteed_bytes(spec: sandbox_pb2.SandboxSpec) -> int:
     return max(spec.limits.reserved_memory_bytes, _GUARANTEED_BYTES_MIN)
 
 
-def choose_victim(users: Iterable[MemoryUser]) -> MemoryUser | None:
+def choose_victim(users: Sequence[MemoryUser], taken_bytes: int) -> MemoryUser | None:
     """Return the sandbox to stop: of the lowest priority, the one furthest above its guarantee.
 
     It is one of the project that is furthest above its guarantees, because everybody can choose a
     high priority. Only one: its end may be enough.
 
+    Args:
+        users: The sandboxes.
+        taken_bytes: How much of the shared memory is not free, whoever has it.
+
     Returns:
-        None if no sandbox is above its guarantee, so that others use the memory.
+        None if the sandboxes did not cause the shortage: they are within their guarantees, or other
+        programs of the machine have taken far more.
     """
+    foreign_bytes = taken_bytes - sum(each.used_bytes for each in users)
+    if sum(max(0, each.excess_bytes) for each in users) < _CAUSE_SHARE * foreign_bytes:
+        return None
     by_project: dict[str, list[MemoryUser]] = {}
     for each in users:
         if each.excess_bytes > 0:

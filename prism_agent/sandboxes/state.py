@@ -149,12 +149,19 @@ class AgentState:
         return "" if sandbox is None else sandbox.wanted.project
 
     def with_cgroups(self) -> list[SandboxHandle]:
-        """Return the sandboxes that have processes in a cgroup, and are not being stopped."""
+        """Return the sandboxes for which `runs_programs` holds, and that have a cgroup."""
         return [
-            self.handles[sandbox_id]
-            for sandbox_id, sandbox in list(self.reconciler.sandboxes.items())
-            if sandbox.phase in UP and self.handles[sandbox_id].record.cgroup
+            handle
+            for sandbox_id, handle in list(self.handles.items())
+            if handle.record.cgroup and self.runs_programs(sandbox_id)
         ]
+
+    def runs_programs(self, sandbox_id: str) -> bool:
+        """Return whether a sandbox is up, or in the grace period of a stop, which can be long."""
+        sandbox, handle = self.reconciler.sandboxes.get(sandbox_id), self.handles.get(sandbox_id)
+        if sandbox is None or handle is None or handle.running is None:
+            return False
+        return sandbox.phase in UP or sandbox.phase in (Phase.STOPPING, Phase.DELETING)
 
     def _expire(self, sandbox_id: str, reason: str, message: str) -> None:
         self.perform(self.reconciler.expired(sandbox_id, reason, message))

@@ -124,7 +124,7 @@ class StopHandler:
             await self._wait(handle, [running.wait()])
         handle.lose_execs()
         running.close()
-        handle.running = None
+        handle.running = handle.end_reason = None
         await handle.close_connections()
 
     async def _wait(

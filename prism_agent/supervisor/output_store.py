@@ -139,7 +139,8 @@ class RingStore:
         """
         total = self._total_bytes()
         if total is None:
-            return limits.RING_BYTES
+            share = (limits.RINGS_BYTES - sum(written)) // _RING_SHARE // MIB * MIB
+            return min(max(share, limits.RING_ON_DISK_BYTES_MIN), limits.RING_BYTES)
         left = total - total // 4 - total // 8 - sum(each + RING_HEADER_BYTES for each in written)
         if left < RING_BYTES_MIN + RING_HEADER_BYTES:
             raise QueueFullError(

@@ -30,7 +30,7 @@ _PORTS: Final = struct.Struct("=12H")
 _SPEC: Final = struct.Struct("=IIII")
 #: The length and the stream of a record. A lookahead, because false ones can overlap true ones.
 _RECORD_BEGIN: Final = re.compile(rb"(?=..[\x00\x01]\x00[\x01\x02]\x00\x00\x00)", re.DOTALL)
-_RING: Final = struct.Struct("=QIIQQQQQQQiiiiiiQ")
+_RING: Final = struct.Struct("=QIIQQQQQQQiiiihhiQ")
 _RECORD: Final = struct.Struct("=IIQQ")
 #: stdout and stderr.
 _STREAMS: Final = (1, 2)
@@ -193,6 +193,7 @@ class RingHeader:
     reason: Reason
     error: int
     killed: bool
+    waits_for_space: bool = False
 
 
 def decode_header(content: bytes) -> RingHeader | None:
@@ -202,7 +203,7 @@ def decode_header(content: bytes) -> RingHeader | None:
         ProtocolError: The content is not a valid header.
     """
     (begin, magic, state, capacity, head, tail, sequence, drained_head, start_ns, exit_ns,
-     exit_code, signal, reason, error, killed, _, end) = _RING.unpack(content)  # fmt: skip
+     exit_code, signal, reason, error, killed, waits, _, end) = _RING.unpack(content)  # fmt: skip
     if begin != end:
         return None
     if magic == 0:
@@ -210,7 +211,7 @@ def decode_header(content: bytes) -> RingHeader | None:
     try:
         return RingHeader(
             State(state), capacity, head, tail, sequence, drained_head, start_ns / 1e9,
-            exit_ns / 1e9, exit_code, signal, Reason(reason), error, bool(killed),
+            exit_ns / 1e9, exit_code, signal, Reason(reason), error, bool(killed), bool(waits),
         )  # fmt: skip
     except ValueError as problem:
         raise ProtocolError(str(problem)) from None

@@ -251,7 +251,7 @@ class Unpacker(ArchiveWriter):
         try:
             self._enter(names[-1], entry)
         except WrongStateError as error:
-            if error.reason != "FILE_OF_THE_KERNEL":
+            if error.reason not in ("FILE_OF_THE_KERNEL", "FILE_IN_MEMORY"):
                 raise
             # Archives of whole systems have empty directories for /proc and the like.
             self._warn(names, "skipped: a file system of the kernel is there")

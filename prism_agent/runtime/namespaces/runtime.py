@@ -10,7 +10,6 @@ import contextlib
 import errno
 import logging
 import os
-import resource
 import select
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -27,7 +26,8 @@ from prism_agent.errors import StartError
 from prism_agent.images.image import Image
 from prism_agent.linux import seccomp
 from prism_agent.linux.cgroups import Cgroups
-from prism_agent.linux.mounts import mount_points_below, unmount
+from prism_agent.linux.mounts import change_option, mount_points_below, unmount
+from prism_agent.linux.open_inside import open_inside
 from prism_agent.linux.process import Process
 from prism_agent.paths import SUPERVISOR
 from prism_agent.runtime.base import (
@@ -289,13 +289,14 @@ class NamespaceRuntime(CgroupRuntime):
     # ── resize ──
 
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
-        """Change the limits of the sandbox's cgroup. A new disk limit waits for the next start."""
+        """Change the sandbox's cgroup and /dev/shm. A new disk limit waits for the next start."""
         if self._cgroups is None or not record.cgroup:
             text = "without cgroups, new limits apply only after a restart of the sandbox"
             raise OSError(errno.EOPNOTSUPP, text)
         self.limit_cpu(record, spec)  # first, because a memory limit can be refused
         limits = limits_with_defaults(spec)
         await asyncio.to_thread(self._cgroups.set_limits, record.cgroup, cgroup_limits(limits))
+        await asyncio.to_thread(_resize_shared_memory, record, shared_memory_bytes(limits))
         if self._can_mount:
             directory = self._journal.directory(record.sandbox_id)
             await asyncio.to_thread(resize_files, directory, limits)
@@ -335,7 +336,7 @@ class NamespaceRuntime(CgroupRuntime):
         if record.pid:
             with contextlib.suppress(OSError):
                 # Execs inherit the limit of the supervisor, which is at most that of the node.
-                open_files = resource.prlimit(record.pid, resource.RLIMIT_NOFILE)[1]
+                open_files = _read_open_files_max(record.pid)
             with contextlib.suppress(OSError):
                 disk_bytes = used_disk_bytes(record.pid) if self._can_mount else None
         if self._cgroups is None or not record.cgroup:
@@ -403,6 +404,31 @@ def open_files_max() -> int:
     The supervisor needs it to give each exec the limit of the sandbox.
     """
     return int(Path("/proc/sys/fs/nr_open").read_text(encoding="ascii"))
+
+
+def _read_open_files_max(pid: int) -> int:
+    """Return the hard limit of a process. `prlimit` needs a capability that agents can lack."""
+    with open(f"/proc/{pid}/limits", "rb") as file:
+        return next((int(line.split()[4]) for line in file if line.startswith(b"Max open f")), 0)
+
+
+def _resize_shared_memory(record: Record, size_bytes: int) -> None:
+    """Give /dev/shm of a running sandbox a new size, or that of its files if they take more."""
+    with contextlib.ExitStack() as stack:
+        process = stack.enter_context(
+            contextlib.closing(Process(record.pid, record.pid_start_ticks))
+        )
+        mounts = Path(f"/proc/{record.pid}/mountinfo").read_bytes().split(b"\n")
+        points = [line.split(b" ")[4] for line in mounts if line]
+        if (points.count(b"/dev"), points.count(b"/dev/shm")) != (1, 1):
+            return  # a volume or a directory of the node covers it
+        root = process.open_root()
+        stack.callback(os.close, root)
+        directory = open_inside(root, "dev/shm", os.O_PATH)
+        stack.callback(os.close, directory)
+        status = os.fstatvfs(directory)
+        used_bytes = (status.f_blocks - status.f_bfree) * status.f_frsize
+        change_option(directory, "size", str(max(size_bytes, used_bytes)))
 
 
 def open_log(path: Path) -> int:

@@ -40,7 +40,7 @@ _MKFS: Final = (
     "mkfs.ext4", "-q", "-F", "-b", "4096", "-m", "0", "-O", "^resize_inode",
     "-E", "lazy_itable_init=1,lazy_journal_init=1,nodiscard,root_owner=0:0",
 )  # fmt: skip
-_BLOCK_BYTES: Final = 4096
+BLOCK_BYTES: Final = 4096
 #: Time for mkfs.ext4, e2fsck or resize2fs. A disk can have millions of files to check.
 _TOOL_TIMEOUT_S: Final = 600.0
 #: Exit status of e2fsck if there is no error left.
@@ -50,7 +50,7 @@ _CORRECTED: Final = (0, 1, 2)
 _SUPERBLOCK: Final = struct.Struct("<II32xI44xH282xB")
 _SUPERBLOCK_OFFSET: Final = 1024
 #: Position of the first block with inodes: a 32-bit number in the descriptor of the first group.
-_INODES_OFFSET: Final = _BLOCK_BYTES + 8
+_INODES_OFFSET: Final = BLOCK_BYTES + 8
 #: Blocks to read ahead at each of two places.
 _BLOCKS_AHEAD: Final = 40
 #: `noinit_itable`: otherwise the kernel would write all empty inode tables, 160 MB for 10 GiB.
@@ -126,7 +126,7 @@ class Disks:
             logger.warning("repairing a disk", extra={"disk": str(path), "error": str(error)})
             _repair(path)
             mount, blocks = _mount(path)
-        if blocks >= size_bytes // _BLOCK_BYTES:
+        if blocks >= size_bytes // BLOCK_BYTES:
             return mount
         os.close(mount)
         wait_until_released(path)
@@ -248,7 +248,7 @@ def _grow(path: Path, size_bytes: int) -> None:
     _repair(path)
     try:
         _run(
-            "resize2fs", str(path), str(size_bytes // _BLOCK_BYTES)
+            "resize2fs", str(path), str(size_bytes // BLOCK_BYTES)
         )  # it also makes the file larger
         os.truncate(path, size_bytes)
     except OSError as error:
@@ -282,14 +282,14 @@ def _read_ahead(device: int) -> int:
     second place, so they are read ahead only in part.
     """
     # The size of the file says nothing: the agent may have been killed while the disk grew.
-    header = os.pread(device, 2 * _BLOCK_BYTES, 0)
+    header = os.pread(device, 2 * BLOCK_BYTES, 0)
     all_inodes, blocks, inodes, inode_bytes, flex = _SUPERBLOCK.unpack_from(
         header, _SUPERBLOCK_OFFSET
     )
     first_inodes = int.from_bytes(header[_INODES_OFFSET : _INODES_OFFSET + 4], "little")
-    files = first_inodes * _BLOCK_BYTES + min(all_inodes, inodes << flex) * inode_bytes
+    files = first_inodes * BLOCK_BYTES + min(all_inodes, inodes << flex) * inode_bytes
     for start in (0, files):
-        os.posix_fadvise(device, start, _BLOCKS_AHEAD * _BLOCK_BYTES, os.POSIX_FADV_WILLNEED)
+        os.posix_fadvise(device, start, _BLOCKS_AHEAD * BLOCK_BYTES, os.POSIX_FADV_WILLNEED)
     return int(blocks)
 
 

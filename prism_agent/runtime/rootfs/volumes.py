@@ -18,8 +18,9 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux import loop_device
+from prism_agent.linux.cgroups import read_number
 from prism_agent.linux.mounts import create_mount
-from prism_agent.runtime.rootfs.disk import OPTIONS, Disks, create_empty
+from prism_agent.runtime.rootfs.disk import BLOCK_BYTES, OPTIONS, Disks, create_empty
 from prism_agent.runtime.rootfs.shared_volumes import SharedVolumes, used_bytes_in
 from prism_agent.storage.journal import is_safe_id
 
@@ -33,6 +34,25 @@ _INTERVAL_S: Final = 0.5
 #: The same when the agent ends, and how long it waits then.
 _LAST_INTERVAL_S: Final = 0.05
 _LAST_TIMEOUT_S: Final = 5.0
+
+
+def measure_volume(data: Path, volume_id: str) -> tuple[int, int]:
+    """Return the space that a volume takes on the node's disk, and what it will soon take more.
+
+    The second part is new data that is still in memory. This does not wait for the volume's disk.
+
+    Args:
+        data: The agent's data directory.
+        volume_id: A volume that is not shared.
+
+    Raises:
+        OSError: The volume was removed.
+    """
+    path = data / _DIRECTORY / volume_id
+    blocks = 0
+    if device := loop_device.find(path):
+        blocks = read_number(f"/sys/fs/ext4/{Path(device).name}/delayed_allocation_blocks")
+    return path.stat().st_blocks * 512, blocks * BLOCK_BYTES
 
 
 class Volumes:

@@ -77,15 +77,23 @@ static void drop_oldest(struct exec *exec, uint64_t head)
  * so that a full disk delays the exec but loses no output. */
 static bool allocate(struct exec *exec, uint64_t head)
 {
-    while (exec->allocated < head && exec->allocated < exec->header.capacity) {
+    bool has_space = true;
+    while (has_space && exec->allocated < head && exec->allocated < exec->header.capacity) {
         uint64_t step = exec->header.capacity - exec->allocated;
         step = step < ALLOCATE_BYTES ? step : ALLOCATE_BYTES;
         if (fallocate(exec->ring, 0, RING_HEADER_BYTES + (off_t)exec->allocated, (off_t)step) != 0 &&
             errno != EOPNOTSUPP && errno != ENOSYS)
-            return false;
-        exec->allocated += step;
+            has_space = false;
+        else
+            exec->allocated += step;
     }
-    return true;
+    /* Clients would otherwise wait without knowing why. */
+    if (exec->header.waits_for_space == has_space) {
+        exec->header.waits_for_space = !has_space;
+        exec->update_due = true;
+        write_header(exec);
+    }
+    return has_space;
 }
 
 /* ── pipes ────────────────────────────────────────────────────────────────────────────────── */

@@ -141,7 +141,8 @@ struct ring_header {
     int32_t signal;
     int32_t reason;
     int32_t error;  /* errno of a program that could not be executed */
-    int32_t killed; /* the supervisor sent SIGKILL, so the kernel did not kill it for memory */
+    int16_t killed; /* the supervisor sent SIGKILL, so the kernel did not kill it for memory */
+    int16_t waits_for_space; /* the disk has no space for the next output */
     int32_t pid;    /* inside the sandbox */
     uint64_t end;
 };

@@ -18,7 +18,7 @@ from prism_agent.supervisor import protocol
 from prism_agent.supervisor.output_store import RingStore
 from prism_agent.supervisor.protocol import Event, Message, Request, State
 
-_RING_HEADER = struct.Struct("=QIIQQQQQQQiiiiiiQ")
+_RING_HEADER = struct.Struct("=QIIQQQQQQQiiiihhiQ")
 #: The header of a piece of output in a ring: size, stream, sequence number and time.
 RECORD = struct.Struct("=IIQQ")
 
@@ -31,7 +31,7 @@ def ring_header(
     exit_ns: int = 0,
 ) -> bytes:
     """Return the header of a ring, as a supervisor writes it."""
-    numbers = (capacity, head, tail, 0, 0, 0, exit_ns, 0, 0, 0, 0, 0, 0)
+    numbers = (capacity, head, tail, 0, 0, 0, exit_ns, 0, 0, 0, 0, 0, 0, 0)
     return _RING_HEADER.pack(2, protocol.MAGIC, state, *numbers, 2)
 
 

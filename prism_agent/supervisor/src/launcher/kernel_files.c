@@ -13,6 +13,8 @@
 #include "root.h"
 
 #define NO_PROGRAMS (MOUNT_ATTR_NOSUID | MOUNT_ATTR_NOEXEC)
+/* All sandboxes share the terminals of the machine (_TERMINALS_MAX in capacity.py). */
+#define TERMINALS_MAX "256"
 
 static const struct link {
     const char *name, *target;
@@ -61,7 +63,8 @@ static int mount_in_dev(int dev, uid_t owner, const char *shm_bytes)
     char user[16], tty[16];
     snprintf(user, sizeof user, "%u", owner);
     snprintf(tty, sizeof tty, "%u", owner + 5);
-    const struct option terminals[] = {{"ptmxmode", "0666"}, {"mode", "0620"}, {"gid", tty}, {0}};
+    const struct option terminals[] = {
+        {"ptmxmode", "0666"}, {"mode", "0620"}, {"gid", tty}, {"max", TERMINALS_MAX}, {0}};
     const struct option memory[] = {
         {"size", shm_bytes}, {"mode", "1777"}, {"uid", user}, {"gid", user}, {0}};
     int pts = create_mount("devpts", terminals, NO_PROGRAMS);

@@ -6,6 +6,7 @@
 #include <grp.h>
 #include <linux/filter.h>
 #include <linux/seccomp.h>
+#include <linux/securebits.h>
 #include <sched.h>
 #include <signal.h>
 #include <stddef.h>
@@ -38,11 +39,28 @@ static int write_map(pid_t pid, const char *name, uid_t first, const char *more)
     return done == length ? 0 : -1;
 }
 
-/* `more` are further lines for the maps of user and group ids. */
-static int make_namespace(uid_t first, const char *more)
+/* Change the effective user id, and keep all capabilities. */
+static int act_as(uid_t user)
 {
+    int bits = prctl(PR_GET_SECUREBITS, 0, 0, 0, 0);
+    if (user == geteuid())
+        return 0;
+    return bits < 0 || prctl(PR_SET_SECUREBITS, bits | SECBIT_NO_SETUID_FIXUP, 0, 0, 0) != 0 ||
+                   seteuid(user) != 0
+               ? -1
+               : prctl(PR_SET_SECUREBITS, bits, 0, 0, 0);
+}
+
+/* `more` are further lines for the maps of user and group ids. The kernel counts all inotify queues and
+ * watches, queued signals, message queues and locked memory of the namespace against the limits of its
+ * `owner`. If that were the host's root, one sandbox could leave none for the host and the others. */
+static int make_namespace(uid_t first, const char *more, uid_t owner)
+{
+    uid_t own = geteuid();
     char path[64];
     int namespace = -1, error = 0;
+    if (act_as(owner) != 0)
+        return -1;
     /* Only a process outside the namespace can map a range of ids. So another process creates it,
      * and ends when the namespace is open. */
     pid_t pid = (pid_t)syscall(SYS_clone, CLONE_NEWUSER | SIGCHLD, NULL, NULL, NULL, NULL);
@@ -52,7 +70,7 @@ static int make_namespace(uid_t first, const char *more)
     if (pid < 0)
         return -1;
     snprintf(path, sizeof path, "/proc/%d/ns/user", pid);
-    if (write_map(pid, "uid_map", first, more) != 0 ||
+    if (act_as(own) != 0 || write_map(pid, "uid_map", first, more) != 0 ||
         write_map(pid, "gid_map", first, more) != 0 ||
         (namespace = open(path, O_RDONLY | O_CLOEXEC)) < 0)
         error = errno;
@@ -66,7 +84,11 @@ static int make_namespace(uid_t first, const char *more)
 int make_user_namespace(uid_t first)
 {
     /* An agent in a user namespace of its own has no further ids. */
-    return make_namespace(first, first == 1 ? "" : SHARED_IDS);
+    if (first == 1)
+        return make_namespace(first, "", geteuid());
+    /* The owner has all capabilities in the namespace when it is outside. So it is not the sandbox's
+     * root, as which file calls run. */
+    return make_namespace(first, SHARED_IDS, first + IDS_PER_SANDBOX - 1);
 }
 
 int forbid_shared_users(void)
@@ -94,7 +116,7 @@ int execute_as_sandbox_root(int argc, char **argv)
     snprintf(agent, sizeof agent, "%u 0 1\n", IDS_PER_SANDBOX);
     if (argc < 3)
         return 2;
-    int users = make_namespace(1, agent);
+    int users = make_namespace(1, agent, geteuid());
     if (users < 0 || setns(users, CLONE_NEWUSER) != 0 || setgroups(0, NULL) != 0 ||
         setresgid(0, 0, 0) != 0 || setresuid(0, 0, 0) != 0 || close(users) != 0)
         return launch_failed("become root of the sandboxes");

@@ -1,5 +1,6 @@
 """A full data directory: running sandboxes continue, and new ones are refused."""
 
+import asyncio
 import contextlib
 import os
 import subprocess
@@ -9,12 +10,14 @@ from pathlib import Path
 import grpc
 import grpc.aio
 import pytest
+from prism.agent.v1 import agent_pb2
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_common.limits import GIB, MIB
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import FAILED, READY, STOPPED, limited
+from tests.integration.agent.steps import FAILED, READY, STOPPED, failure, limited
 
 
 @pytest.fixture
@@ -143,3 +146,54 @@ async def test_sandbox_that_floods_the_disk_is_stopped_and_others_can_write(
         assert control_plane.reports["quiet"].state == READY
         await control_plane.start_again("flood")
         assert (await agent.run("flood", ["sh", "-c", "cat k; rm big"])).stdout == b"kept\n"
+
+
+def with_volume() -> sandbox_pb2.SandboxSpec:
+    spec = limited(memory_bytes=256 * MIB)
+    spec.volumes.add(name="data", path="/data", volume_id="vol-data", size_bytes=10 * GIB)
+    return spec
+
+
+async def test_sandbox_that_floods_a_volume_is_stopped_and_nobody_else(
+    needs_cgroups: None, runtime: str, control_plane: FakeControlPlane, nearly_full_disk: Path
+) -> None:
+    async with agent_on(nearly_full_disk, control_plane, runtime) as agent:
+        await control_plane.create("flood", spec=with_volume(), project="greedy")
+        await control_plane.create("calm", spec=with_volume(), project="greedy")
+        await control_plane.create("other", project="other")
+        slowly = "echo up; for i in $(seq 100); do head -c 1M /dev/zero >> file; sleep 0.3; done"
+        for name in ("calm", "other"):
+            await agent.start_exec(name, ["sh", "-c", slowly]).read_until(b"up")
+        flood = agent.run("flood", ["dd", "if=/dev/zero", "of=/data/big", "bs=1M"])
+        assert "the disk of its node ran full" in str(await failure(asyncio.wait_for(flood, 60)))
+        report = await control_plane.wait_for("flood", STOPPED)
+        assert report.reason == "NODE_DISK_PRESSURE"
+        for name in ("calm", "other"):
+            assert await agent.sh(name, "sync file && echo synced") == "synced"
+
+
+async def test_sandbox_cannot_flood_the_disk_during_its_grace_period(
+    needs_cgroups: None, control_plane: FakeControlPlane, nearly_full_disk: Path
+) -> None:
+    async with agent_on(nearly_full_disk, control_plane) as agent:
+        await control_plane.create("flood", spec=limited(memory_bytes=256 * MIB))
+        script = "trap 'cat /dev/zero > big; sleep 300' TERM; echo up; sleep 300 & wait"
+        await agent.start_exec("flood", ["sh", "-c", script]).read_until(b"up")
+        control_plane.set_desired("flood", agent_pb2.DESIRED_STATE_STOPPED, grace_s=300)
+        await control_plane.wait_for("flood", STOPPED)
+        assert "because the disk of the node is nearly full" in agent.log.read_text()
+
+
+async def test_client_learns_that_output_waits_for_disk_space_and_gets_it_later(
+    needs_sandboxes: None, control_plane: FakeControlPlane, small_disk: Path
+) -> None:
+    async with agent_on(small_disk, control_plane) as agent:
+        await control_plane.create("box")
+        call = agent.start_exec("box", ["sh", "-c", "echo up; read x; seq 100000"], stdin=True)
+        exec_id = (await call.read_until(b"up\n")).exec_id
+        fill(small_disk / "ballast")
+        await call.send(stdin=b"go\n")
+        assert (await failure(asyncio.wait_for(call.result(), 30))).reason == "DISK_FULL"
+        (small_disk / "ballast").unlink()
+        result = await agent.attach("box", exec_id).result()
+        assert result.stdout.split() == [b"up", *(b"%d" % i for i in range(1, 100_001))]

@@ -13,6 +13,7 @@ from typing import Final
 
 import grpc.aio
 import pytest
+from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux import zram
@@ -134,6 +135,20 @@ async def test_one_sandbox_is_stopped_if_that_is_enough_and_keeps_its_files(
     await control_plane.halt("new")
     await control_plane.start_again("large")
     assert (await small_agent.run("large", ["cat", "file"])).stdout == b"kept\n"
+
+
+async def test_sandbox_that_takes_the_memory_in_its_grace_period_is_the_one_that_ends(
+    small_agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    assert await (await Hog.begin(small_agent, control_plane, "other", 80)).fill() == ""
+    await control_plane.create("greedy", project="greedy")
+    script = """trap 'python3 -c "$0" 2000; sleep 300' TERM; echo up; sleep 300 & wait"""
+    await small_agent.start_exec("greedy", ["sh", "-c", script, _PROGRAM]).read_until(b"up")
+    control_plane.set_desired("greedy", agent_pb2.DESIRED_STATE_STOPPED, grace_s=300)
+    await control_plane.wait(
+        lambda: any(e.state == STOPPED for e in control_plane.reports.values())
+    )
+    assert await small_agent.sh("other", "cat file") == "kept"
 
 
 _SWAPS: Final = Path("/proc/swaps")

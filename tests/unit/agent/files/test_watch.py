@@ -7,6 +7,7 @@ import random
 import select
 import shutil
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,9 +18,10 @@ from prism_agent.files import watch
 from prism_agent.files.ids import SandboxIds
 from prism_agent.files.tree import SandboxFiles
 from prism_agent.files.watch import DirectoryWatch
-from prism_agent.files.watched_tree import DirectoryCount
+from prism_agent.files.watched_tree import DirectoryCounts
 from prism_agent.files.writing import PendingFile
 from prism_agent.linux.libc import libc
+from prism_agent.ports.node_share import WATCHED_DIRECTORIES
 from prism_common.errors import QueueFullError, WrongStateError
 
 CREATED = sandbox_pb2.FILE_EVENT_TYPE_CREATED
@@ -32,11 +34,11 @@ OVERFLOW = sandbox_pb2.FILE_EVENT_TYPE_OVERFLOW
 class Watched:
     """A directory of the test as `/w` of a sandbox, and its watch."""
 
-    def __init__(self, root: Path, is_recursive: bool, count: DirectoryCount) -> None:
+    def __init__(self, root: Path, is_recursive: bool, count: DirectoryCounts) -> None:
         self.path = root / "w"
         self.path.mkdir(exist_ok=True)
         self.files = SandboxFiles(os.open(root, os.O_PATH), lambda: False, SandboxIds(os.geteuid()))
-        self.watch = DirectoryWatch(self.files, "/w", is_recursive, count)
+        self.watch = DirectoryWatch(self.files, "/w", is_recursive, partial(count.add, "", "sb"))
 
     def events(self) -> list[sandbox_pb2.FileEvent]:
         """Return all events so far."""
@@ -51,24 +53,24 @@ class Watched:
 
 
 @pytest.fixture
-def count() -> DirectoryCount:
-    return DirectoryCount()
+def count() -> DirectoryCounts:
+    return DirectoryCounts()
 
 
 @pytest.fixture
-def watched(tmp_path: Path, count: DirectoryCount) -> Iterator[Watched]:
+def watched(tmp_path: Path, count: DirectoryCounts) -> Iterator[Watched]:
     found = Watched(tmp_path, True, count)
     yield found
     found.files.close()
-    assert count.value == 0
+    assert count.total == 0
 
 
 def test_without_recursive_only_the_directory_itself_is_watched(
-    tmp_path: Path, count: DirectoryCount
+    tmp_path: Path, count: DirectoryCounts
 ) -> None:
     (tmp_path / "w/old").mkdir(parents=True)
     watched = Watched(tmp_path, False, count)
-    assert count.value == 1
+    assert count.total == 1
     (watched.path / "old/f").touch()
     (watched.path / "new").mkdir()
     (watched.path / "new/f").touch()
@@ -203,3 +205,13 @@ def test_client_knows_all_files_after_any_changes(
             known = _apply(known, event, watched.path)
         if not select.select([watched.watch.descriptor], [], [], 0)[0]:
             assert known == _list(watched.path)
+
+
+def test_one_project_leaves_directories_for_others(count: DirectoryCounts) -> None:
+    for number in range(5):
+        count.add("greedy", f"sb-{number}", WATCHED_DIRECTORIES.project_max // 5)
+    with pytest.raises(QueueFullError, match="sandboxes of the project"):
+        count.add("greedy", "sb-new", 1)
+    count.add("other", "sb-other", WATCHED_DIRECTORIES.sandbox_max)
+    count.add("greedy", "sb-0", -1)
+    count.add("greedy", "sb-new", 1)

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from prism_agent.sandboxes.disk_pressure import DiskHistory, DiskUser
+from prism_agent.sandboxes.disk_pressure import DiskHistory, DiskUser, VolumeUse
 from prism_common.limits import GIB, MIB
 
 _TOTAL_BYTES = 1000 * GIB
@@ -72,3 +72,46 @@ def test_a_high_priority_does_not_fill_the_disk_for_other_projects() -> None:
     found = history.add(_TOTAL_BYTES, GIB + GIB // 2, now)
     assert found is not None
     assert found[0].sandbox_id == "a"
+
+
+def test_nobody_is_stopped_for_space_that_others_have_taken() -> None:
+    history = DiskHistory()
+    for second, free_mib in enumerate((9000, 1000, 10, 0, 0)):
+        assert history.add(_TOTAL_BYTES, free_mib * MIB, users(small=3 * second)) is None
+
+
+def test_project_that_fills_the_disk_slowly_with_new_sandboxes_is_stopped_in_the_end() -> None:
+    history = DiskHistory()
+    stopped = []
+    for step in range(100):
+        now = [DiskUser(f"sb-{step // 10}", 0, step % 10 * 5 * MIB, 0, "slow")]
+        if history.add(_TOTAL_BYTES, (500 - 5 * step) * MIB, now):
+            stopped.append(step)
+    assert 40 < stopped[0] < 80
+
+
+@pytest.mark.parametrize(
+    "writer",
+    [
+        DiskUser("writer", 0, 0, project="a", written_bytes=900 * MIB),
+        DiskUser("writer", 0, 0, project="a", written_bytes=1, has_file_calls=True),
+    ],
+)
+def test_growth_of_a_volume_counts_for_the_sandbox_that_writes(writer: DiskUser) -> None:
+    idle = DiskUser("idle", -1, 0, project="a", written_bytes=50 * GIB)
+    other = DiskUser("other", -1, 0, project="b")
+    volume = VolumeUse("vol-1", ("idle", "writer"), 20 * GIB)
+    history = DiskHistory()
+    before = [idle, replace(writer, written_bytes=1), other]
+    assert history.add(_TOTAL_BYTES, 2 * GIB, before, [volume]) is None
+    now = [idle, writer, replace(other, used_bytes=3 * MIB)]
+    grown = replace(volume, used_bytes=21 * GIB, unwritten_bytes=GIB)
+    found = history.add(_TOTAL_BYTES, 2 * GIB, now, [grown])
+    assert found is not None
+    assert found[0] == writer
+
+
+def test_space_that_a_project_has_given_back_does_not_count() -> None:
+    history = DiskHistory()
+    for used_mib in (0, 150, 0, 150, 0, 150):
+        assert history.add(_TOTAL_BYTES, 10 * MIB, users(a=used_mib)) is None

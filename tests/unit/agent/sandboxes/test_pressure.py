@@ -31,7 +31,7 @@ def test_victim_has_the_lowest_priority_and_is_furthest_above_its_guarantee(
     users: list[MemoryUser], victim: str | None
 ) -> None:
     for order in (users, users[::-1]):
-        chosen = choose_victim(order)
+        chosen = choose_victim(order, sum(each.used_bytes for each in users))
         assert (chosen.sandbox_id if chosen else None) == victim
 
 
@@ -66,4 +66,11 @@ def test_memory_of_a_sandbox_is_compressed_once_until_it_works_again() -> None:
 def test_a_high_priority_does_not_take_the_memory_of_other_projects() -> None:
     others = [MemoryUser(f"b{k}", 0, 60 * MIB, 32 * MIB, "other") for k in range(20)]
     greedy = MemoryUser("a", 1000, 58 * GIB, 32 * MIB, "greedy")
-    assert choose_victim([*others, greedy]) == greedy
+    assert choose_victim([*others, greedy], 60 * GIB) == greedy
+
+
+@pytest.mark.parametrize(("used_mib", "is_stopped"), [(100, False), (400, True)])
+def test_sandbox_is_not_stopped_for_memory_that_other_programs_have_taken(
+    used_mib: int, is_stopped: bool
+) -> None:
+    assert (choose_victim([user("a", used_mib)], GIB) is not None) is is_stopped

@@ -72,3 +72,15 @@ def test_failed_sandbox_keeps_its_newest_output_on_disk_and_uses_no_memory(
     store.detect_location()
     assert store.ring(2) == tmp_path / "2.ring"
     assert store.ring(13) == tmp_path / MEMORY / "13.ring"
+
+
+def test_on_disk_rings_get_smaller_so_that_all_of_a_sandbox_stay_below_2_gib(
+    tmp_path: Path,
+) -> None:
+    store = RingStore(tmp_path)
+    given: list[int] = []
+    for _ in range(640):
+        given.append(store.ring_bytes(given))
+    assert given[:48] == [limits.RING_BYTES] * 48
+    assert min(given) == MIB
+    assert sum(given) + store.kept_bytes_max() < 2048 * MIB
