@@ -18,8 +18,8 @@ from prism_agent.files.call import FileCall
 from prism_agent.files.errors import translate_os_errors
 from prism_agent.files.tree import SandboxFiles, split_path
 from prism_agent.files.watch import DirectoryWatch
-from prism_agent.files.watched_tree import DirectoryCounts
 from prism_agent.files.writing import PendingFile
+from prism_agent.ports.node_share import DirectoryCounts
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_common import limits
 from prism_common.errors import InvalidArgumentError, PrismError

@@ -38,7 +38,7 @@ class DirectoryWatch:
         files: The files of the sandbox. The watch ends with the call.
         path: The directory.
         is_recursive: Whether to watch all directories below too.
-        count: `DirectoryCounts.add` for the sandbox.
+        count: Is called with each change of the number of directories; raises at a limit.
 
     Attributes:
         is_over: Whether the directory is gone. There will be no more events.

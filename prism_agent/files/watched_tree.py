@@ -10,8 +10,6 @@ the queue, and the directory is compared again after that event.
 import contextlib
 import errno
 import os
-import threading
-from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -22,7 +20,6 @@ from prism_agent.files.tree import SandboxFiles
 from prism_agent.files.watch_events import CREATED, MODIFIED, REMOVED, EventBatch, is_temporary
 from prism_agent.linux import inotify
 from prism_agent.linux.open_inside import open_inside
-from prism_agent.ports.node_share import WATCHED_DIRECTORIES
 from prism_common.errors import NotFoundError, QueueFullError, WrongStateError
 from prism_common.names import shorten
 
@@ -36,48 +33,10 @@ _EVENTS: Final = (
     | inotify.CLOSE_WRITE
     | inotify.MOVE_SELF
 )
-_NODE: Final = ("on this node", "")
 _OPEN_FLAGS: Final = os.O_PATH | os.O_DIRECTORY
 #: Errors for a directory that is not where it was a moment ago.
 _GONE: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
 _GONE_REASONS: Final = frozenset({"FILE_NOT_FOUND", "FILE_ENOTDIR", "FILE_ELOOP"})
-
-
-class DirectoryCounts:
-    """The numbers of watched directories on the node, which are limited. Threads share them."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        #: By place, in words, and its name.
-        self._counts: Counter[tuple[str, str]] = Counter()
-
-    @property
-    def total(self) -> int:
-        """The number on the whole node."""
-        return self._counts[_NODE]
-
-    def add(self, project: str, sandbox_id: str, change: int) -> None:
-        """Change the number of a sandbox. An empty `project` is the default one.
-
-        Raises:
-            QueueFullError: There would be too many.
-        """
-        share = WATCHED_DIRECTORIES
-        maximums = {("in this sandbox", sandbox_id): share.sandbox_max, _NODE: share.node_max}
-        if project:
-            maximums["in sandboxes of the project on this node", project] = share.project_max
-        with self._lock:
-            for key, maximum in maximums.items():
-                if change > 0 and self._counts[key] + change > maximum:
-                    raise QueueFullError(
-                        f"{self._counts[key]} directories are watched {key[0]}, which is the "
-                        "maximum: end other watches, or watch a smaller directory",
-                        retry_after_s=share.retry_after_s,
-                    )
-            for key in maximums:
-                self._counts[key] += change
-                if not self._counts[key]:
-                    del self._counts[key]
 
 
 class Directory:
@@ -127,7 +86,7 @@ class WatchedTree:
         files: The files of the sandbox.
         path: The top directory: an absolute path without empty components.
         is_recursive: Whether to watch all directories below too.
-        count: `DirectoryCounts.add` for the sandbox.
+        count: Is called with each change of the number of directories; raises at a limit.
 
     Attributes:
         queue: The kernel's queue.

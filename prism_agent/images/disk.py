@@ -6,8 +6,8 @@ from typing import Final
 
 from prism_agent.images.errors import ImageDiskFullError
 
-#: Space that images leave free on the disk, at most: sandboxes and the journal need some.
-_RESERVE_BYTES: Final = 1 << 30
+#: Space that images leave free on the disk, at most: with less, the node would stop sandboxes.
+_RESERVE_BYTES: Final = 2 << 30
 #: The same as a part of the disk, also for the number of files.
 _RESERVE_PART: Final = 0.05
 

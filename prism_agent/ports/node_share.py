@@ -1,5 +1,7 @@
 """Limits what sandboxes have open, so that one sandbox or project leaves some for others."""
 
+import threading
+from collections import Counter
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -42,6 +44,7 @@ WATCHED_DIRECTORIES: Final = Share(
     limits.WATCHED_DIRECTORIES_NODE_MAX,
     5.0,
 )
+_NODE: Final = ("on this node", "")
 
 
 class Use(NamedTuple):
@@ -84,3 +87,40 @@ def check_room(share: Share, sandbox_id: str, project: str, uses: Iterable[Use])
     else:
         return
     raise QueueFullError(problem, retry_after_s=share.retry_after_s)
+
+
+class DirectoryCounts:
+    """The numbers of watched directories on the node, which are limited. Threads share them."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        #: By place, in words, and its name.
+        self._counts: Counter[tuple[str, str]] = Counter()
+
+    @property
+    def total(self) -> int:
+        """The number on the whole node."""
+        return self._counts[_NODE]
+
+    def add(self, project: str, sandbox_id: str, change: int) -> None:
+        """Change the number of a sandbox. An empty `project` is the default one.
+
+        Raises:
+            QueueFullError: There would be too many.
+        """
+        share = WATCHED_DIRECTORIES
+        maximums = {("in this sandbox", sandbox_id): share.sandbox_max, _NODE: share.node_max}
+        if project:
+            maximums["in sandboxes of the project on this node", project] = share.project_max
+        with self._lock:
+            for key, maximum in maximums.items():
+                if change > 0 and self._counts[key] + change > maximum:
+                    raise QueueFullError(
+                        f"{self._counts[key]} directories are watched {key[0]}, which is the "
+                        "maximum: end other watches, or watch a smaller directory",
+                        retry_after_s=share.retry_after_s,
+                    )
+            for key in maximums:
+                self._counts[key] += change
+                if not self._counts[key]:
+                    del self._counts[key]

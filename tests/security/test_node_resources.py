@@ -71,6 +71,15 @@ async def test_shared_memory_follows_the_memory_limit(
     await file_calls.remove(agent, "box", "/dev/shm/kept")
 
 
+async def test_files_that_programs_write_to_shared_memory_count_for_the_sandbox(
+    needs_cgroups: None, agent: AgentProcess, sandbox: str
+) -> None:
+    await agent.sh(sandbox, "head -c 100M /dev/zero > /dev/shm/f")
+    request = sandbox_pb2.MeasureSandboxesRequest(sandbox_ids=[sandbox])
+    (usage,) = (await agent.stub.MeasureSandboxes(request)).usages
+    assert usage.memory_bytes > 100 * MIB
+
+
 #: Takes things of one kind until the kernel refuses, prints their number, and holds them.
 _TAKE = """
 import ctypes, os, sys

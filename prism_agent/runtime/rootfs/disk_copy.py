@@ -25,8 +25,9 @@ _FICLONE: Final = 0x4004_9409
 #: After each part of this size, a copy can be stopped.
 _PART_BYTES: Final = 64 * MIB
 #: Space that a copy leaves free on the node's disk, at most, and as a part of the disk. Only copies
-#: of up to `_PART_BYTES`, such as those of empty disks, may use it.
-_RESERVE_BYTES: Final = 1 * GIB
+#: of up to `_PART_BYTES`, such as those of empty disks, may use it. With less, the node would stop
+#: sandboxes of others (sandboxes/disk_pressure.py).
+_RESERVE_BYTES: Final = 2 * GIB
 _RESERVE_PART: Final = 0.05
 #: Copies of data can take many seconds. So they have threads of their own, and no others wait.
 _threads: Final = ThreadPoolExecutor(2, "disk-copy")

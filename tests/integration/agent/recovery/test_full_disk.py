@@ -15,6 +15,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_common.limits import GIB, MIB
+from tests.integration.agent import file_calls
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.steps import FAILED, READY, STOPPED, failure, limited
@@ -170,6 +171,25 @@ async def test_sandbox_that_floods_a_volume_is_stopped_and_nobody_else(
         assert report.reason == "NODE_DISK_PRESSURE"
         for name in ("calm", "other"):
             assert await agent.sh(name, "sync file && echo synced") == "synced"
+
+
+@pytest.mark.parametrize("way", ["allocated", "file call", "output"])
+async def test_other_ways_to_fill_the_disk_count_too(
+    way: str, needs_cgroups: None, control_plane: FakeControlPlane, nearly_full_disk: Path
+) -> None:
+    async with agent_on(nearly_full_disk, control_plane) as agent:
+        spec = with_volume()
+        spec.limits.memory_bytes = 2 * GIB  # enough to keep more in memory than the disk has left
+        await control_plane.create("flood", spec=spec)
+        if way == "allocated":
+            script = "fallocate -l 2G /data/f; dd if=/dev/zero of=/data/f bs=1M conv=notrunc"
+            await failure(agent.run("flood", ["sh", "-c", script]))
+        elif way == "file call":
+            await failure(file_calls.write(agent, "flood", "/data/f", [bytes(MIB)] * 2048))
+        else:
+            for _ in range(50):
+                await agent.run("flood", ["sh", "-c", "(sleep 2; cat /dev/zero) &"])
+        assert (await control_plane.wait_for("flood", STOPPED)).reason == "NODE_DISK_PRESSURE"
 
 
 async def test_sandbox_cannot_flood_the_disk_during_its_grace_period(

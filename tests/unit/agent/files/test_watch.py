@@ -18,10 +18,9 @@ from prism_agent.files import watch
 from prism_agent.files.ids import SandboxIds
 from prism_agent.files.tree import SandboxFiles
 from prism_agent.files.watch import DirectoryWatch
-from prism_agent.files.watched_tree import DirectoryCounts
 from prism_agent.files.writing import PendingFile
 from prism_agent.linux.libc import libc
-from prism_agent.ports.node_share import WATCHED_DIRECTORIES
+from prism_agent.ports.node_share import WATCHED_DIRECTORIES, DirectoryCounts
 from prism_common.errors import QueueFullError, WrongStateError
 
 CREATED = sandbox_pb2.FILE_EVENT_TYPE_CREATED
@@ -133,6 +132,8 @@ def test_limits_are_errors(
     watched: Watched, monkeypatch: pytest.MonkeyPatch, limit: str, error: type, text: str
 ) -> None:
     monkeypatch.setattr(limits, limit, 3)
+    share = WATCHED_DIRECTORIES._replace(node_max=limits.WATCHED_DIRECTORIES_NODE_MAX)
+    monkeypatch.setattr("prism_agent.ports.node_share.WATCHED_DIRECTORIES", share)
     (watched.path / "a/b/c/d/e").mkdir(parents=True)
     with pytest.raises(error, match=text):
         watched.events()
