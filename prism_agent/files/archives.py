@@ -4,6 +4,7 @@ import os
 import stat
 from collections.abc import Generator
 
+from prism_agent.files.description import refuse_memory
 from prism_agent.files.errors import translate_os_errors
 from prism_agent.files.ids import SandboxIds
 from prism_agent.files.tree import SandboxFiles
@@ -74,7 +75,7 @@ def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) 
 
     Raises:
         NotFoundError: The directory does not exist.
-        WrongStateError: The path is no directory.
+        WrongStateError: The path is no directory, or is in memory.
     """
     if name in (b".", b"..") or b"/" in name or b"\0" in name:
         raise InvalidArgumentError(
@@ -84,8 +85,10 @@ def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) 
 
     def check(descriptor: int, _status: os.stat_result) -> None:
         tree.rights.refuse_kernel_files(descriptor)
+        refuse_memory(descriptor)
         tree.rights.check_change(descriptor)
 
+    refuse_memory(directory, os.fsdecode(path))
     with translate_os_errors(os.fsdecode(path)):
         check(directory, os.fstat(directory))
     unpacker = Unpacker(directory, name, owners, check)

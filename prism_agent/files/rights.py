@@ -82,13 +82,9 @@ class FileRights:
         except PermissionError:
             if not has_capabilities():
                 raise
-        return self._walk(root, path, flags, None)
+        return self._walk(root, path, flags)
 
-    def find_or_create(self, root: int, path: str, mode: int) -> int:
-        """Like `find`, but create an empty file with a mode if the last name is free."""
-        return self._walk(root, path, 0, mode)
-
-    def _walk(self, root: int, path: str, flags: int, mode: int | None) -> int:
+    def _walk(self, root: int, path: str, flags: int) -> int:
         """Resolve a path name by name, and check each directory on the way.
 
         The kernel gets neither `..` nor a link to follow, so no step leads out of the root.
@@ -110,7 +106,7 @@ class FileRights:
                     os.close(way.pop())
                 if name in (".", ".."):
                     continue
-                way.append(self._step(way[-1], name, None if names else mode))
+                way.append(os.open(name, _STEP, dir_fd=way[-1]))
                 self.refuse_kernel_files(way[-1], path)
                 is_followed = names or not flags & os.O_NOFOLLOW
                 if is_followed and stat.S_ISLNK(os.fstat(way[-1]).st_mode):
@@ -128,18 +124,6 @@ class FileRights:
         finally:
             for descriptor in way:
                 os.close(descriptor)
-
-    def _step(self, directory: int, name: str, mode: int | None) -> int:
-        """Return a descriptor for a name in a directory. With a mode, create a missing file."""
-        try:
-            return os.open(name, _STEP, dir_fd=directory)
-        except FileNotFoundError:
-            if mode is None:
-                raise
-        self.check_change(directory)
-        with contextlib.suppress(FileExistsError):
-            os.mknod(name, stat.S_IFREG | mode, dir_fd=directory)
-        return os.open(name, _STEP, dir_fd=directory)
 
 
 def _refuse_protected_link(directory: int, name: str) -> None:

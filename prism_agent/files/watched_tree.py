@@ -10,8 +10,7 @@ the queue, and the directory is compared again after that event.
 import contextlib
 import errno
 import os
-import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from prism_agent import limits
@@ -35,29 +34,6 @@ _EVENTS: Final = (
 #: Errors for a directory that is not where it was a moment ago.
 _GONE: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
 _GONE_REASONS: Final = frozenset({"FILE_NOT_FOUND", "FILE_ENOTDIR", "FILE_ELOOP"})
-
-
-class DirectoryCount:
-    """The number of watched directories on the node, which is limited. Threads share it."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self.value = 0
-
-    def add(self, change: int) -> None:
-        """Change the number.
-
-        Raises:
-            QueueFullError: There would be too many.
-        """
-        with self._lock:
-            if change > 0 and self.value + change > limits.WATCHED_DIRECTORIES_NODE_MAX:
-                raise QueueFullError(
-                    f"{self.value} directories are watched on this node, which is the maximum: end "
-                    "other watches, or watch a smaller directory",
-                    retry_after_s=5.0,
-                )
-            self.value += change
 
 
 class Directory:
@@ -107,7 +83,7 @@ class WatchedTree:
         files: The files of the sandbox.
         path: The top directory: an absolute path without empty components.
         is_recursive: Whether to watch all directories below too.
-        count: Counts the watched directories of the node.
+        count: Is called with each change of the number of directories; raises at a limit.
 
     Attributes:
         queue: The kernel's queue.
@@ -115,7 +91,7 @@ class WatchedTree:
     """
 
     def __init__(
-        self, files: SandboxFiles, path: str, is_recursive: bool, count: DirectoryCount
+        self, files: SandboxFiles, path: str, is_recursive: bool, count: Callable[[int], None]
     ) -> None:
         self._files = files
         self._path = path
@@ -139,7 +115,7 @@ class WatchedTree:
     def close(self) -> None:
         """End all watches."""
         self.queue.close()
-        self._count.add(-len(self._watched))
+        self._count(-len(self._watched))
         self._watched.clear()
 
     def start(self) -> None:
@@ -251,7 +227,7 @@ class WatchedTree:
         self._unchecked.append(child)
 
     def _watch(self, directory: Directory, number: int) -> None:
-        self._count.add(1)
+        self._count(1)
         self._watched[number] = directory
         directory.watch = number
 
@@ -260,7 +236,7 @@ class WatchedTree:
             self.queue.remove(directory.watch)
             del self._watched[directory.watch]
             directory.watch = None
-            self._count.add(-1)
+            self._count(-1)
 
     # ── comparison with the file system ──
 

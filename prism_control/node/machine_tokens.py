@@ -86,7 +86,7 @@ class MachineTokens:
         settings, operator, agent = self._settings, "", ""
         if not settings.insecure:
             table, known = await self._confirm(), operator_file.read(self._file)
-            is_valid = known is not None and tokens.digest(known.token) in table.by_digest
+            is_valid = known is not None and bool(table.with_digest(tokens.digest(known.token)))
             operator = known.token if known and is_valid else tokens.create_token()
             agent = tokens.create_token() if tls.is_enabled() else ""
             digests = (
