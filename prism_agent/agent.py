@@ -36,6 +36,7 @@ from prism_agent.linux.cgroups import Cgroups
 from prism_agent.machine import Machine, prepare_machine
 from prism_agent.metrics import AgentMetrics
 from prism_agent.network.egress import NetworkManager
+from prism_agent.originals import originals_to_report
 from prism_agent.ports.direct import DirectPorts
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.registry.client import RegistryClient
@@ -273,9 +274,7 @@ class Agent:
         yield machine.secret_proxy.run
         yield partial(snapshots.remove_expired, lambda it: sandboxes.waits_for_image(it.reference))
         if self.session is not None:
-            yield partial(
-                self.session.run, node, partial(names_to_report, store, snapshots.references)
-            )
+            yield partial(self.session.run, node, partial(self._images_to_report, store, snapshots))
             yield partial(AgentCertificate(self._settings).keep, self.session)
         if self._registry is not None:
             yield self._registry.run
@@ -387,6 +386,14 @@ class Agent:
     def _images_in_use(self) -> set[str]:
         users = (each for each in (self._sandboxes, self._snapshots) if each is not None)
         return {digest for user in users for digest in user.images_in_use()}
+
+    def _images_to_report(
+        self, store: ImageStore, snapshots: SnapshotStore
+    ) -> agent_pb2.NodeImages:
+        return agent_pb2.NodeImages(
+            images=sorted(names_to_report(store, snapshots.references)),
+            originals=originals_to_report(store, snapshots, self._registry),
+        )
 
     def _report_images(self) -> None:
         if self._registry is not None:

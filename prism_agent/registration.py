@@ -24,20 +24,20 @@ class ReportedImages:
     """Finds out when the leader must learn that the images of the node have changed.
 
     Args:
-        names: Returns the references of the images.
+        images: Returns them as the leader is to know them.
     """
 
-    def __init__(self, names: Callable[[], list[str]]) -> None:
-        self._names = names
-        self._reported: list[str] = []
+    def __init__(self, images: Callable[[], agent_pb2.NodeImages]) -> None:
+        self._images = images
+        self._reported = agent_pb2.NodeImages()
         #: Monotonic time of the last report.
         self._reported_s = 0.0
         #: Set if the leader must learn of a change at once.
         self._urgent = asyncio.Event()
 
-    def current(self) -> list[str]:
+    def current(self) -> agent_pb2.NodeImages:
         """Return the images for a registration."""
-        self._reported, self._reported_s = sorted(self._names()), time.monotonic()
+        self._reported, self._reported_s = self._images(), time.monotonic()
         return self._reported
 
     def changes(self) -> agent_pb2.NodeImages | None:
@@ -45,9 +45,9 @@ class ReportedImages:
         is_early = time.monotonic() - self._reported_s < _IMAGES_INTERVAL_S
         is_urgent = self._urgent.is_set()
         self._urgent.clear()
-        if (is_early and not is_urgent) or sorted(self._names()) == self._reported:
+        if (is_early and not is_urgent) or self._images() == self._reported:
             return None
-        return agent_pb2.NodeImages(images=self.current())
+        return self.current()
 
     def report_now(self) -> None:
         """Let `wait_urgent` return, and the next call of `changes` report all changes."""

@@ -85,7 +85,7 @@ class Session:
         #: The addresses of all control nodes, as a leader has told them last.
         self._members = [each for each in data.read_members() if _is_address(each)]
         self._node = agent_pb2.Register()
-        self._images = ReportedImages(list)
+        self._images = ReportedImages(agent_pb2.NodeImages)
         self._usage = ReportedUsage(sandboxes.ledger)
         self._data = data
         self._sandboxes = sandboxes
@@ -118,12 +118,16 @@ class Session:
 
     # ── finding the leader ──
 
-    async def run(self, node: agent_pb2.Register, images: Callable[[], list[str]] = list) -> None:
+    async def run(
+        self,
+        node: agent_pb2.Register,
+        images: Callable[[], agent_pb2.NodeImages] = agent_pb2.NodeImages,
+    ) -> None:
         """Keep a session until cancelled.
 
         Args:
             node: The properties of this node. If its devices change, the agent registers again.
-            images: Returns the short references of the images on this node.
+            images: Returns the images and snapshots on this node, always in the same order.
         """
         self._node = node
         self._images = ReportedImages(images)
@@ -230,11 +234,13 @@ class Session:
             call.cancel()
 
     def _registration(self) -> agent_pb2.Register:
+        images = self._images.current()
         register = agent_pb2.Register(
             node_id=self._data.state.node_id,
             incarnation=self._incarnation,
             version=__version__,
-            images=self._images.current(),
+            images=images.images,
+            originals=images.originals,
             cluster_id=self._data.state.cluster_id,
             term=self._sandboxes.reconciler.term,
             sandboxes=self._sandboxes.reports(),

@@ -17,6 +17,8 @@ SNAPSHOT: Final = "snapshot://"
 SHARED: Final = "shared"
 #: Repository of the images that builds keep as their cache. Nodes remove them when space is short.
 BUILD_CACHE: Final = "localhost/prism/build-cache"
+#: Begins the names of the volumes that builds keep as their cache, each for one node.
+BUILD_CACHE_VOLUME: Final = "build-cache-"
 #: Separates the owner of an image from its reference.
 _OWNER_END: Final = "//"
 #: Begins the names of the snapshots that exist only for a moment, for forks.

@@ -44,6 +44,8 @@ class LastUses:
         self._directory = directory
         self._times = {path.name: path.stat().st_mtime for path in directory.iterdir()}
         self._written = dict(self._times)
+        #: The lines of the files that were read, by image. Each heartbeat needs them.
+        self._origins: dict[str, dict[str, str]] = {}
 
     def get(self, image_id: str) -> float:
         """Return the wall clock time of the last use in seconds; 0 if there was none."""
@@ -71,6 +73,7 @@ class LastUses:
         if self.origin(image_id, name) != origin:
             with (self._directory / image_id).open("a", encoding="utf-8") as file:
                 file.write(f"{name} {origin}\n")
+            self._origins[image_id][name] = origin
 
     def is_local(self, image_id: str, name: str) -> bool:
         """Return whether an image got a reference in a cluster, and not from a registry."""
@@ -78,16 +81,19 @@ class LastUses:
 
     def origin(self, image_id: str, name: str) -> str | None:
         """Return the region in which an image got a reference; empty: this one; None: none."""
-        with contextlib.suppress(FileNotFoundError):
-            lines = (self._directory / image_id).read_text(encoding="utf-8").splitlines()
-            return dict(line.partition(" ")[::2] for line in lines).get(name)
-        return None
+        if image_id not in self._origins:
+            lines = []
+            with contextlib.suppress(FileNotFoundError):
+                lines = (self._directory / image_id).read_text(encoding="utf-8").splitlines()
+            self._origins[image_id] = dict(line.partition(" ")[::2] for line in lines)
+        return self._origins[image_id].get(name)
 
     def remove(self, image_id: str) -> None:
         """Forget an image."""
         (self._directory / image_id).unlink(missing_ok=True)
         self._times.pop(image_id, None)
         self._written.pop(image_id, None)
+        self._origins.pop(image_id, None)
 
 
 class ImageCache:

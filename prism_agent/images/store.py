@@ -28,7 +28,7 @@ from prism_agent.images.transfers import Transfers
 from prism_agent.images.worker.process import WorkerTurns
 from prism_agent.linux.mounts import unmount_below
 from prism_common.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
-from prism_common.image_names import SHARED, add_owner, parse_image, split_owner
+from prism_common.image_names import BUILD_CACHE, SHARED, add_owner, parse_image, split_owner
 
 logger = logging.getLogger(__name__)
 
@@ -427,6 +427,14 @@ class ImageStore:
         entries = self.storage.images().values()
         latest_first = sorted(entries, key=lambda each: -self._cache.uses.get(each.id))
         return [name.reference for entry in latest_first for name in entry.names_of()]
+
+    def originals(self) -> Iterator[tuple[str, str]]:
+        """Yield the references that images got in this region, with the ids of the images."""
+        for entry in self.storage.images().values():
+            for name in entry.names_of():
+                is_cache = name.name.startswith(f"{BUILD_CACHE}:")
+                if not is_cache and self._cache.uses.origin(entry.id, name.reference) == "":
+                    yield name.reference, entry.id
 
     def _describe(self, entry: ImageEntry) -> StoredImage:
         names = entry.names_of()

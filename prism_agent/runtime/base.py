@@ -109,6 +109,8 @@ class Runtime(Protocol):
     """
 
     name: str
+    #: Whether other sandboxes see the locks that a sandbox has on the files of a volume.
+    shares_locks: bool
 
     async def probe(self, image: Image) -> Probe:
         """Test the runtime: start a sandbox, connect to its supervisor, and remove it.

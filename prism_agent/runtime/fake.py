@@ -18,6 +18,7 @@ class FakeRuntime:
     """Reports each sandbox as started, but starts no processes. Execs fail with an explanation."""
 
     name = "fake"
+    shares_locks = True
 
     async def probe(self, image: Image) -> Probe:
         """Return that the runtime is ready; it works on every machine."""

@@ -30,6 +30,7 @@ class NetworkedRuntime:
         self._inner: Final = inner
         self._networks = networks
         self.name = inner.name
+        self.shares_locks = inner.shares_locks
 
     async def probe(self, image: Image) -> Probe:
         """Test the wrapped runtime."""

@@ -18,6 +18,7 @@ from prism_agent.sandboxes import main_process, usage
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.monitor import SandboxMonitor, kill
 from prism_agent.sandboxes.state import AgentState
+from prism_agent.sandboxes.volume_writers import VolumeWriters
 from prism_agent.storage.journal import boot_id
 from prism_agent.storage.record import Record
 from prism_common.errors import PrismError, SandboxGoneError
@@ -39,6 +40,7 @@ class StartHandler:
     def __init__(self, state: AgentState, monitor: SandboxMonitor) -> None:
         self._state = state
         self._monitor = monitor
+        self._writers = VolumeWriters(state)
 
     def start(self, sandbox_id: str) -> None:
         """Write the journal record of a sandbox, then start the sandbox."""
@@ -81,7 +83,7 @@ class StartHandler:
             return False
         # Calls that read its files while it was stopped.
         await handle.close_connections("the sandbox was started during the call; repeat it")
-        async with handle.freeze_lock:
+        async with self._writers.admit(handle), handle.freeze_lock:
             if is_copy and not await self._copy_disk(handle, image, directory / DISK):
                 return False
             running = handle.running = await self._launch(handle, runtime, image)

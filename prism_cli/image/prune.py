@@ -12,12 +12,11 @@ from prism_cli.command import command
 from prism_cli.image.commands import REMOVE_TIMEOUT_S
 from prism_cli.settings import Settings
 from prism_cli.terminal.quantities import format_bytes
-from prism_client.aio.building.cache_volumes import PREFIX
 from prism_client.aio.images import list_images
 from prism_client.aio.volumes import list_volumes
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
-from prism_common.image_names import BUILD_CACHE
+from prism_common.image_names import BUILD_CACHE, BUILD_CACHE_VOLUME
 
 
 @command("prune", examples=["prismctl image prune"])
@@ -40,7 +39,7 @@ def prune(settings: Settings) -> None:
     kept_volumes = {
         volume.name: volume.used_bytes
         for volume in volumes
-        if volume.name.startswith(PREFIX) and not volume.sandbox_count
+        if volume.name.startswith(BUILD_CACHE_VOLUME) and not volume.sandbox_count
     }
     removed_bytes = 0
 

@@ -1,8 +1,9 @@
 """The commands of `prismctl node`."""
 
+import contextlib
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from operator import itemgetter
 from typing import Annotated, Any, Final
 
@@ -12,7 +13,7 @@ from prism.node.v1 import node_pb2
 from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.completion import complete_node
-from prism_cli.node.draining import describe, sandboxes_to_delete, wait_until_empty
+from prism_cli.node.draining import describe, only_copy_of, sandboxes_to_delete, wait_until_empty
 from prism_cli.node.views import COLUMNS, SHORTAGE_COLUMN, TOP_COLUMNS, ask_all, facts, health_facts
 from prism_cli.option_kinds import time_option
 from prism_cli.settings import Format, Settings
@@ -30,7 +31,7 @@ from prism_client.aio.options import to_duration
 from prism_client.failures import Deadline
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
-from prism_common.errors import PrismError
+from prism_common.errors import NotFoundError, PrismError
 
 _EVERY_S_DEFAULT: Final = 2.0
 
@@ -169,7 +170,8 @@ def drain(
     """Remove all sandboxes from a node, for example before maintenance.
 
     The node gets no new sandboxes. Sandboxes with `--on-node-loss reschedule` are placed on other
-    nodes. All others keep running until the deadline, and are then removed.
+    nodes. All others keep running until the deadline, and are then removed. Volumes,
+    snapshots and images stay on the node; the command names those that no other node has.
     """
     with Client(settings.client_config()) as client:
         if not deadline and (names := sandboxes_to_delete(client, node)):
@@ -183,6 +185,11 @@ def drain(
             found = wait_until_empty(
                 client, found.id, Deadline((deadline or 0.0) + client.connection.timeout_s)
             )
+    if found.only_copies:
+        print_message(
+            f"{found.name} has {only_copy_of(found.only_copies)}: a drain does not move that, and "
+            "it is lost if the machine or its disk does not come back"
+        )
     write_change(settings.format, found, found.name)
 
 
@@ -191,15 +198,29 @@ def rm(
     settings: Settings,
     node: Node,
     force: Annotated[
-        bool, typer.Option("--force", "-f", help="Also remove a node whose agent still runs.")
+        bool,
+        typer.Option(
+            "--force",
+            "-f",
+            help="Also remove a node whose agent still runs, or that has the only copy of anything.",
+        ),
     ] = False,
 ) -> None:
     """Remove a LOST node from the cluster, and lock it out.
 
     Its certificate is refused from now on, and so is the invitation with which it has joined. To
     add the machine again: prismctl invite agent. Its sandboxes stay LOST; to delete them: prismctl
-    rm.
+    rm. The machine of a node group is stopped, with all its data.
     """
     request = node_pb2.DeleteNodeRequest(node=node, force=force)
-    call(settings, lambda stubs: stubs.nodes.DeleteNode, request)
+    with Client(settings.client_config()) as client:
+        lost: Sequence[str] = ()
+        if force:
+            # A name that has only joined can be locked out too.
+            with contextlib.suppress(NotFoundError):
+                get = node_pb2.GetNodeRequest(node=node)
+                lost = client.call(lambda stubs: stubs.nodes.GetNode, get).only_copies
+        client.call(lambda stubs: stubs.nodes.DeleteNode, request)
+    if lost:
+        print_message(f"the cluster has lost {only_copy_of(lost)}")
     write_removed(settings.format, [node])

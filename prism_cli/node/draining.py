@@ -47,6 +47,11 @@ def describe(names: Sequence[str]) -> str:
     return f"{len(names)} {noun} ({', '.join(names[:_NAMES_MAX])}{more})"
 
 
+def only_copy_of(things: Sequence[str]) -> str:
+    """Return `only_copies` of a node as a part of a sentence."""
+    return f"the only copy of {', '.join(things)}"
+
+
 def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_pb2.Node:
     """Wait until a node has no sandboxes, and return the node.
 

@@ -8,6 +8,7 @@ from prism.node.v1 import node_group_pb2 as pb
 from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.global_options import nothing_to_change
+from prism_cli.node.draining import only_copy_of
 from prism_cli.option_kinds import time_option
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
@@ -99,7 +100,8 @@ def create(
     """Create a group of nodes that the cluster starts when sandboxes wait.
 
     When the others have room for what runs on a node, the node takes no new sandboxes, and is
-    stopped when the last one has ended.
+    stopped when the last one has ended. A node that has the only copy of a volume, a snapshot or
+    an image stays.
     """
     group = pb.NodeGroup(name=name, provider=provider, nodes_max=maximum)
     _set(group, None, minimum, option, idle, start_timeout, price, schedule)
@@ -239,7 +241,12 @@ def _write(settings: Settings, group: pb.NodeGroup) -> None:
         state = enum_name(pb.InstanceState.DESCRIPTOR, each.state)
         if state == "WANTED":
             state = "READY" if each.node_id else "STARTING"
-        lines.append((each.name, f"{state}, {format_age(each.create_time)}"))
+        text = f"{state}, {format_age(each.create_time)}"
+        if each.only_copies and state == "ENDING":
+            text += f"; {only_copy_of(each.only_copies)} will be lost with it"
+        elif each.only_copies and state != "STOPPING":
+            text += f"; stays, because it has {only_copy_of(each.only_copies)}"
+        lines.append((each.name, text))
     decided = [note for note in group.notes if note.decisions]
     for note in decided[-_DECISIONS_SHOWN:]:
         text = "; ".join(note.decisions)

@@ -107,6 +107,7 @@ def facts(node: pb.Node) -> list[tuple[str, str]]:
         lines.append(("" if position else "Runtimes", words))
     if node.HasField("egress"):
         lines.append(("Networks", "ready" if node.egress.ready else f"none: {node.egress.message}"))
+    lines += listed("Only copy of", node.only_copies)
     if node.images:
         lines.append(("Images", ", ".join(("host", *node.images))))
     return lines + listed("Labels", (f"{key}={node.labels[key]}" for key in sorted(node.labels)))

@@ -99,6 +99,7 @@ export interface Node {
   lastSeenTime?: string;
   createTime?: string;
   drainTime?: string;
+  onlyCopies?: string[];
   /** What the machine has. The node offers more than that. */
   total?: Amounts;
   /** Why the node takes no new sandboxes now. */

@@ -16,6 +16,7 @@ from prism_control.scaling.schedules import parse_schedule
 from prism_control.state.machine import Machine
 from prism_control.state.model import pairs
 from prism_control.state.node_groups import GroupNote, NodeGroupRow, PutNodeGroup, RemoveNodeGroup
+from prism_control.state.only_copies import OnlyCopies
 
 NODES_MAX: Final = 1000
 #: The names of nodes have nine characters more.
@@ -67,8 +68,9 @@ class NodeGroupServicer(node_group_pb2_grpc.NodeGroupServiceServicer):
     ) -> pb.ListNodeGroupsResponse:
         """Return all node groups."""
         machine = await latest_machine(self._api, context)
+        copies = machine.only_copies()
         return pb.ListNodeGroupsResponse(
-            groups=[_proto(machine, row) for row in machine.node_groups()]
+            groups=[_proto(machine, row, copies) for row in machine.node_groups()]
         )
 
     async def DeleteNodeGroup(
@@ -136,7 +138,7 @@ def _parse(group: pb.NodeGroup) -> NodeGroupRow:
 def _find(machine: Machine, name: str, *, with_notes: bool = False) -> pb.NodeGroup:
     for row in machine.node_groups():
         if row.name == name:
-            group = _proto(machine, row)
+            group = _proto(machine, row, machine.only_copies())
             if with_notes:
                 group.notes.extend(map(_note, row.notes))
             return group
@@ -154,7 +156,7 @@ def _note(note: GroupNote) -> pb.NodeGroupNote:
     )
 
 
-def _proto(machine: Machine, row: NodeGroupRow) -> pb.NodeGroup:
+def _proto(machine: Machine, row: NodeGroupRow, copies: OnlyCopies) -> pb.NodeGroup:
     instances = []
     for each in machine.instances():
         if each.group == row.name:
@@ -165,6 +167,7 @@ def _proto(machine: Machine, row: NodeGroupRow) -> pb.NodeGroup:
                     state=pb.InstanceState.ValueType(each.state),
                     create_time=timestamp(each.create_ms),
                     node_id="" if node is None else node.id,
+                    only_copies=() if node is None else copies.on(node),
                 )
             )
     return pb.NodeGroup(

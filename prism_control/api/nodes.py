@@ -29,6 +29,7 @@ from prism_control.state.events import NodeChanged, NodeRemoved
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState, ResourceAmounts
 from prism_control.state.results import NodeOk
+from prism_daemon import caller
 
 Response = TypeVar("Response")
 
@@ -78,7 +79,7 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
 
         async def get(request: node_pb2.GetNodeRequest, left_s: float) -> node_pb2.Node:
             machine = await latest_machine(self._api, context)
-            return self._proto(machine, find_node(machine, request.node))
+            return self._details(machine, find_node(machine, request.node))
 
         return await self._api.forwarder.call(request, context, get)
 
@@ -197,9 +198,16 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
             result = await commit(self._api, command, 256)
             if not isinstance(result, NodeOk):
                 raise TypeError(f"{type(command).__name__} was answered by {type(result).__name__}")
-            return self._proto(self._api.machine(), result.node)
+            return self._details(self._api.machine(), result.node)
 
         return await self._api.forwarder.call(request, context, propose)
+
+    def _details(self, machine: Machine, row: NodeRow) -> node_pb2.Node:
+        """Return a single node. Only operators learn of its data, which is that of all projects."""
+        node = self._proto(machine, row)
+        if caller.identity.get().role >= caller.Role.OPERATOR:
+            node.only_copies.extend(machine.only_copies().on(row))
+        return node
 
     def _proto(self, machine: Machine, row: NodeRow) -> node_pb2.Node:
         # Only the leader knows when it last heard from a node. The replicated time is set when the

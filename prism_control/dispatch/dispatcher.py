@@ -20,7 +20,8 @@ from prism_common.errors import (
     QueueFullError,
     WrongStateError,
 )
-from prism_control.dispatch.messages import parse_images, parse_reports, welcome
+from prism_common.limits import NODE_IMAGES_BYTES_MAX
+from prism_control.dispatch.messages import parse_images, parse_originals, parse_reports, welcome
 from prism_control.dispatch.session import (
     LeaderContext,
     LockedWriter,
@@ -224,6 +225,7 @@ class Dispatcher:
             lease_ms=lease_ms,
             heartbeat_ms=heartbeat_ms,
             reports=parse_reports(register.sandboxes),
+            originals=parse_originals(register.originals),
         )
         size = register.ByteSize()
         context.liveness.registration_started(register.node_id, _monotonic_ms())
@@ -434,7 +436,7 @@ class Dispatcher:
                 case "heartbeat":
                     await self._on_heartbeat(context, session, request.heartbeat, write)
                     if request.heartbeat.HasField("images"):
-                        session.images = parse_images(request.heartbeat.images)
+                        session.images = request.heartbeat.images
                     if session.images is not None:
                         start(self._record_images(context, session, session.images))
                 case "reports":
@@ -481,13 +483,18 @@ class Dispatcher:
         await write(agent_pb2.SessionResponse(heartbeat_ack=ack))
 
     async def _record_images(
-        self, context: LeaderContext, session: Session, images: tuple[str, ...]
+        self, context: LeaderContext, session: Session, images: agent_pb2.NodeImages
     ) -> None:
         """Propose the images of a node. If this fails, the next heartbeat tries again."""
         session.images = None
-        command = commands.SetNodeImages(session.agent.node_id, session.incarnation, images)
+        command = commands.SetNodeImages(
+            session.agent.node_id,
+            session.incarnation,
+            parse_images(images),
+            parse_originals(images.originals),
+        )
         try:
-            await context.submit(command, sum(map(len, images)) + 256)
+            await context.submit(command, min(images.ByteSize(), 2 * NODE_IMAGES_BYTES_MAX) + 256)
         except PrismError as error:
             logger.info("the images of node %s are not recorded: %s", command.node_id, error)
             if session.images is None:

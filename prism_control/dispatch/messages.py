@@ -10,7 +10,7 @@ from prism_common import limits
 from prism_control.dispatch.session import LeaderContext
 from prism_control.encoding.rows import agent_text, duration
 from prism_control.state.commands import Report
-from prism_control.state.model import ObservedState
+from prism_control.state.model import ObservedState, Original, Originals
 
 #: Length limits for texts in a report. They are replicated and shown to every user.
 _REASON_LENGTH_MAX: Final = 64
@@ -42,6 +42,17 @@ def parse_images(message: agent_pb2.NodeImages) -> tuple[str, ...]:
         for image, end in zip(images, ends, strict=True)
         if end <= limits.NODE_IMAGES_BYTES_MAX and image.isprintable()
     )
+
+
+def parse_originals(message: agent_pb2.Originals) -> Originals:
+    """Return the originals of a node. Those beyond the limits are only counted."""
+    listed: list[Original] = []
+    size = 0
+    for each in message.listed[: limits.NODE_IMAGES_MAX]:
+        size += len(each.reference) + len(each.id)
+        if size <= limits.NODE_IMAGES_BYTES_MAX and each.reference.isprintable():
+            listed.append(Original(each.reference, each.id, each.in_registry))
+    return Originals(tuple(listed), message.unlisted + len(message.listed) - len(listed))
 
 
 def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ...]:

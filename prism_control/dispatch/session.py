@@ -104,7 +104,7 @@ class Session:
         #: Why the node takes no new sandboxes now; empty: it takes them.
         self.shortage = ""
         #: Images that the agent has reported, and that are not proposed yet.
-        self.images: tuple[str, ...] | None = None
+        self.images: agent_pb2.NodeImages | None = None
 
     def schedule_send(self, send_at_s: float) -> None:
         """Send new assignments at a loop time, or earlier with those already scheduled."""

@@ -266,13 +266,15 @@ class LeaderDuties:
     def _node_groups(self, scheduler: Scheduler) -> NodeGroups:
         self._providers.cluster = self._cluster_id
         self._providers.control = self._api_addresses
-        return NodeGroups(
+        groups = NodeGroups(
             lambda: self._replica.machine,
             scheduler.waiting,
             self._batcher.submit,
             self._batcher.clock.now_ms,
             self._providers,
         )
+        scheduler.explainer.forecast = groups.forecast
+        return groups
 
     def _observe(self, events: list[Event]) -> None:
         """Pass the changes of an applied entry to everything that follows the state."""

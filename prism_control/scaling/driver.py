@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from prism_common.errors import PrismError
 from prism_control.scaling.policy import Scaler
 from prism_control.scaling.provider import Providers
+from prism_control.scheduler.explanations import Outlook
 from prism_control.scheduler.views import Shape
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
@@ -27,6 +28,7 @@ from prism_control.state.node_groups import (
     InstanceState,
     NodeGroupRow,
 )
+from prism_control.state.only_copies import only_copy_of
 from prism_control.state.results import Result
 
 logger = logging.getLogger(__name__)
@@ -68,6 +70,7 @@ class NodeGroups:
         self._submit = submit
         self._now_ms = now_ms
         self._providers = providers
+        self._scaler = Scaler(random.Random().random, providers.cost_max)  # noqa: S311 - for names
         #: Groups whose provider does not work. They get no new machines.
         self._failing: set[str] = set()
         #: By machine: how often it was started, and when it may be started again if it vanishes.
@@ -75,7 +78,6 @@ class NodeGroups:
 
     async def run(self) -> None:
         """Change the groups until cancelled. A provider that hangs delays only its own group."""
-        scaler = Scaler(random.Random().random, self._providers.cost_max)  # noqa: S311 - for names
         noted_s = 0.0
         async with asyncio.TaskGroup() as tasks:
             keepers: dict[str, asyncio.Task[None]] = {}
@@ -85,7 +87,9 @@ class NodeGroups:
                 groups = {group.name: group for group in self._machine().node_groups()}
                 if groups:
                     waiting = list(self._waiting())
-                    plan = scaler.plan(self._machine(), waiting, self._now_ms(), self._failing)
+                    plan = self._scaler.plan(
+                        self._machine(), waiting, self._now_ms(), self._failing
+                    )
                     is_new = bool(plan.changes or plan.limits)
                     if is_new or time.monotonic() - noted_s >= _NOTE_S:
                         plan = replace(plan, waiting=sum(count for _, count in waiting))
@@ -98,6 +102,14 @@ class NodeGroups:
                     keepers.pop(name).cancel()
                     tasks.create_task(self._stop_rest(removed[name]))
                 await asyncio.sleep(_PLAN_S)
+
+    def forecast(self) -> Outlook:
+        """Return what the next decision does for the sandboxes that wait."""
+        if not self._machine().node_groups():
+            return lambda _: ""
+        return self._scaler.forecast(
+            self._machine(), self._waiting(), self._now_ms(), self._failing
+        )
 
     def _has_news(self, waiting: int) -> bool:
         """Whether the numbers of a group have changed since they were last noted."""
@@ -157,7 +169,12 @@ class NodeGroups:
             # A new leader also finds those that run already.
             or (row.name not in self._starts and machine.node(row.name) is None)
             # Its machine may have been taken away.
-            or ((node := machine.node(row.name)) is not None and node.state is not NodeState.READY)
+            # One that is LOST and only stays for its data can do so for long.
+            or (
+                (node := machine.node(row.name)) is not None
+                and node.state is not NodeState.READY
+                and (node.state, row.state) != (NodeState.LOST, InstanceState.LEAVING)
+            )
             for row in machine.instances()
             if row.group == group.name
         )
@@ -170,6 +187,16 @@ class NodeGroups:
         delay_s = min(_BACKOFF_S * 2**count, _BACKOFF_S_MAX)
         self._starts[name] = count + 1, time.monotonic() + delay_s
         return True
+
+    def _warn(self, names: Iterable[str]) -> None:
+        """Log the data that is lost with machines that their provider takes away."""
+        machine = self._machine()
+        nodes = [node for name in names if (node := machine.node(name)) is not None]
+        if nodes:
+            copies = machine.only_copies()
+            for node in nodes:
+                if only := copies.on(node):
+                    logger.warning("node %s is taken away with %s", node.name, only_copy_of(only))
 
     async def _reconcile(self, group: NodeGroupRow) -> str:
         """Start and stop machines once, and return why one cannot start."""
@@ -184,6 +211,7 @@ class NodeGroups:
         ]
         if ending:
             await self._change(ChangeInstances(tuple(ending)))
+            self._warn(each.name for each in ending)
         alive = {node.name: node for node in machine.nodes() if node.state is not NodeState.LOST}
         # A node that registered and is silent now was taken away. It does not come back.
         lost = {
@@ -193,6 +221,7 @@ class NodeGroups:
         }
         gone = lost | {name for name in rows.keys() - wanted if name not in existing.names}
         if gone:
+            self._warn(lost)
             await self._change(ChangeInstances(gone=tuple(sorted(gone))))
         missing = {
             name for name in wanted - existing.names - lost - alive.keys() if self._may_start(name)

@@ -4,18 +4,21 @@ What waits is packed into the nodes that are starting, then into nodes that were
 then into new ones, cheapest first, all in one step. The room for as many sandboxes as were added
 lately is kept free, because a new node needs a while. A node leaves when the others have had room
 for all that it runs for a while: it takes no new sandboxes, and is stopped when the last one has
-ended. What will soon be taken away gets a replacement at once. Sandboxes that must start together
-get machines only if all of them will have a place.
+ended. A node with the only copy of any data stays. What will soon be taken away gets a replacement
+at once. Sandboxes that must start together get machines only if all of them will have a place. What
+waiting sandboxes are told comes from the same decisions.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from prism_control.scaling.schedules import scheduled_minimum
+from prism_control.scheduler.explanations import Outlook
 from prism_control.scheduler.placement import Uniform
 from prism_control.scheduler.views import NodeView, Shape, view_of_group
 from prism_control.state.machine import Machine
@@ -30,6 +33,8 @@ from prism_control.state.node_groups import (
 
 #: Time over which the growth is measured: about what a new node needs to start.
 _GROWTH_MS: Final = 60_000
+#: The use must have grown in each of so many parts of that time. A burst can fall into two of them.
+_GROWTH_PARTS: Final = 3
 #: Nobody waits longer than this for a machine, or three times as long as the last one needed.
 _PATIENCE_MS: Final = 90_000
 #: Interval between two samples of what is in use.
@@ -80,7 +85,7 @@ class Scaler:
         self._cost_max = cost_max
         #: Since when the others have had room for all that a machine runs.
         self._superfluous: dict[str, int] = {}
-        #: What was in use: (time, amounts).
+        #: What was needed: (time, amounts).
         self._history: deque[tuple[int, _Amounts]] = deque()
 
     def plan(
@@ -98,10 +103,7 @@ class Scaler:
             now_ms: The time, as in the state.
             unavailable: Groups whose provider has failed lately. They get no new machines.
         """
-        state = _State(machine, now_ms, self._uniform, unavailable, self._cost_max)
-        state.stop_empty()
-        for shape, count in _choose(waiting):
-            state.make_room(shape, count)
+        state = self._serve(machine, waiting, now_ms, unavailable)
         state.keep_limits()
         ending = state.ending()
         more = self._growth(state, now_ms).plus(ending)
@@ -114,22 +116,48 @@ class Scaler:
         )
         return ChangeInstances(tuple(state.changes.values()), limits=tuple(limits))
 
+    def forecast(
+        self,
+        machine: Machine,
+        waiting: Iterable[tuple[Shape, int]],
+        now_ms: int,
+        unavailable: Collection[str] = (),
+    ) -> Outlook:
+        """Return what `plan` does for the sandboxes that wait, in words. This changes nothing."""
+        return self._serve(machine, waiting, now_ms, unavailable).outlook
+
+    def _serve(
+        self,
+        machine: Machine,
+        waiting: Iterable[tuple[Shape, int]],
+        now_ms: int,
+        unavailable: Collection[str],
+    ) -> _State:
+        """Return the machines after the decisions for the sandboxes that wait."""
+        state = _State(machine, now_ms, self._uniform, unavailable, self._cost_max)
+        state.stop_empty()
+        for shape, count in _choose(waiting):
+            state.make_room(shape, count)
+        return state
+
     def _growth(self, state: _State, now_ms: int) -> _Amounts:
         """Return how much more will probably be in use in a minute.
 
-        A burst does not count: what it needs, waits already. So the use must have grown in both
-        halves of the last minute.
+        A burst does not count. Its sandboxes are needed from the moment in which machines start for
+        them, so it is one step, however many minutes pass until the last one is placed.
         """
         history = self._history
         if not history or now_ms - history[-1][0] >= _SAMPLE_MS:
-            history.append((now_ms, state.used()))
+            history.append((now_ms, state.needed()))
         while len(history) > 1 and now_ms - history[1][0] >= _GROWTH_MS:
             history.popleft()
         if now_ms - history[0][0] < _GROWTH_MS:
             return _Amounts()
-        middle = next(used for at, used in history if now_ms - at <= _GROWTH_MS / 2)
-        halves = zip(history[-1][1].minus(middle), middle.minus(history[0][1]), strict=True)
-        return _Amounts(*(2 * max(0, min(half)) for half in halves))
+        ages = (_GROWTH_MS * part // _GROWTH_PARTS for part in range(_GROWTH_PARTS + 1))
+        # The latest sample of each age, youngest first.
+        points = [next(it for at, it in reversed(history) if now_ms - at >= age) for age in ages]
+        steps = (later.minus(earlier) for later, earlier in itertools.pairwise(points))
+        return _Amounts(*(_GROWTH_PARTS * max(0, min(each)) for each in zip(*steps, strict=True)))
 
     def _let_leave(self, state: _State, more: _Amounts, now_ms: int) -> None:
         """Empty the machines that have been superfluous for long enough."""
@@ -155,12 +183,18 @@ class _State:
     ) -> None:
         self._machine, self._now_ms, self._uniform = machine, now_ms, uniform
         self._cost_max = cost_max
+        self._cost_limit = f"all groups together would cost more than {cost_max} an hour"
         self.groups = {group.name: group for group in machine.node_groups()}
         self.changes: dict[str, InstanceChange] = {}
         #: Names of the nodes whose free room a group needs as soon as its other machines are there.
         self._awaited: set[str] = set()
         #: By group: why it has no more machines, although sandboxes wait for them.
         self.limits: dict[str, str] = {}
+        #: What was decided for the shapes that wait, in words.
+        self._outlooks: dict[Shape, str] = {}
+        #: The same by the names of their volumes, which have no node yet.
+        self._volume_outlooks: dict[str, str] = {}
+        self._copies = machine.only_copies()
         self._instances = {row.name: row for row in machine.instances()}
         self._running = Counter(
             row.group for row in self._instances.values() if row.state in _RUNNING
@@ -223,16 +257,42 @@ class _State:
         """Stop the machines that are empty and leave, and those that never came or are lost."""
         for row in list(self._instances.values()):
             view = self._views.get(row.name)
+            leaves = row.state is not InstanceState.WANTED
             if row.state is InstanceState.STOPPING:
                 continue
-            leaves = row.state is not InstanceState.WANTED
-            if view is None:
-                if leaves or self._is_silent(row):
-                    self._starting.pop(row.name, None)
-                    why = "not needed" if leaves else "no agent answers"
-                    self.set(row, InstanceState.STOPPING, why)
-            elif leaves and not self._machine.sandboxes_on(view.row.id):
+            if not leaves and (view is not None or not self._is_silent(row)):
+                continue
+            if not self._let_go(row):
+                self._keep_for_data(row)
+            elif view is None:
+                self._starting.pop(row.name, None)
+                self.set(
+                    row, InstanceState.STOPPING, "not needed" if leaves else "no agent answers"
+                )
+            elif not self._machine.sandboxes_on(view.row.id):
                 self.set(row, InstanceState.STOPPING, "no sandboxes are left")
+
+    def _has_only_copies(self, row: InstanceRow) -> bool:
+        node = self._machine.node(row.name)
+        return node is not None and bool(self._copies.on(node))
+
+    def _let_go(self, row: InstanceRow) -> bool:
+        """Return whether a machine can go without a loss. If so, its copies stop counting."""
+        if self._has_only_copies(row):
+            return False
+        if (node := self._machine.node(row.name)) is not None:
+            self._copies.let_go(node)
+        return True
+
+    def _keep_for_data(self, row: InstanceRow) -> None:
+        """Let a machine that must stay work again, or make way for another one if it is lost."""
+        if row.name not in self._views:
+            if row.state is InstanceState.WANTED:
+                self.set(row, InstanceState.LEAVING, "no agent answers, but it has data")
+        elif row.state is InstanceState.LEAVING:
+            wanted = self._members(row.group, InstanceState.WANTED)
+            if len(wanted) < self.groups[row.group].nodes_max:
+                self.set(row, InstanceState.WANTED, "it has the only copy of data")
 
     def _is_silent(self, row: InstanceRow) -> bool:
         node = self._machine.node(row.name)
@@ -241,58 +301,140 @@ class _State:
 
     def make_room(self, shape: Shape, count: int) -> None:
         """Find places for waiting sandboxes on machines that do not run yet, or should leave."""
+        earlier = (self._volume_outlooks.get(name, "") for name in shape.volumes)
+        if self._suitable(shape) and (text := next(filter(None, earlier), "")):
+            self._outlooks[shape] = text  # all sandboxes of a volume are on one node
+            return
+        together = shape.group is not None and shape.group.together
+        text = self._why_not_all(shape, count) if together else None
+        if text is None:
+            coming: list[str] = []
+            left = self._place(shape, count, coming)
+            texts = [self._describe_wait(coming[0])] if coming else []
+            if left and (limit := self._describe_limit(shape)):
+                texts.append(limit)
+            text = ", but not all that wait get one: ".join(texts)
+        self._outlooks[shape] = text
+        self._volume_outlooks.update(dict.fromkeys(shape.volumes, text))
+
+    def outlook(self, shape: Shape) -> str:
+        """Return what was decided for a shape that waits; empty: no group can ever run it."""
+        if shape in self._outlooks:
+            return self._outlooks[shape]
+        return "the node groups serve other sandboxes first" if self._suitable(shape) else ""
+
+    def _describe_wait(self, name: str) -> str:
+        group = self.groups[self._instances[name].group]
+        if name in self._views:
+            return f"waiting for node {name}, which was about to leave"
+        time = f", which takes about {group.boot_ms / 1000:.0f} s" if group.boot_ms else ""
+        return f"waiting for a new node of the group {group.name}{time}"
+
+    def _describe_limit(self, shape: Shape) -> str:
+        """Return why no more machines start for a shape; empty: no group has such machines."""
+        for group in sorted(self._suitable(shape), key=lambda each: each.name in self._unavailable):
+            why = self._limit(group) or self.limits.get(group.name, "its provider fails")
+            return f"the node group {group.name} cannot grow: {why}"
+        return ""
+
+    def _place(self, shape: Shape, count: int, coming: list[str]) -> int:
+        """Allocate sandboxes, and return for how many there is no place.
+
+        Args:
+            shape: What each one needs.
+            count: Their number.
+            coming: Gets the names of the machines for which they wait.
+        """
         used: set[str] = set()
         if shape.group is not None and shape.group.together:
-            if not self._can_place_all(shape, count):
-                return
             for name, view in self._active():
                 if placed := _fill(view, shape, count):
                     used.add(name)
                     count -= placed
             self._awaited |= used
+            coming += (name for name in self._starting if name in used)
         for name, view in self._starting.items():
             if not count:
-                return
+                return 0
             if not self.groups[self._instances[name].group].is_known:
-                return  # it will show what such machines can run
-            if name not in used:
-                count -= _fill(view, shape, count)
+                coming.append(name)
+                return 0  # it will show what such machines can run
+            if name not in used and (placed := _fill(view, shape, count)):
+                coming.append(name)
+                count -= placed
         for row in list(self._instances.values()):
             leaving = self._views.get(row.name)
             if leaving is None or row.state is not InstanceState.LEAVING:
                 continue
+            if self._has_only_copies(row):
+                continue  # the group is too large, or it would have been taken back already
             if placed := _fill(leaving, shape, count):
                 self.set(row, InstanceState.WANTED, "sandboxes wait")
+                coming.append(row.name)
                 count -= placed
         limits = {}
         for group in self._cheapest(shape):
             while count and not (limit := self._limit(group)):
-                view = self._start(group, "sandboxes wait")
+                coming.append(name := self._start(group, "sandboxes wait"))
                 if not group.is_known:
-                    return
-                count -= _fill(view, shape, count)
+                    return 0
+                count -= _fill(self._starting[name], shape, count)
             if count:
                 limits[group.name] = limit
         if count:
             self.limits.update(limits)
+        return count
 
-    def _can_place_all(self, shape: Shape, count: int) -> bool:
-        """Whether the free room and all machines that may still start are enough for a group."""
+    def _why_not_all(self, shape: Shape, count: int) -> str | None:
+        """Return the outlook of sandboxes that must start together; None: all get a place."""
         views = [view for _, view in self._active()]
         for row in self._instances.values():
-            if row.state is InstanceState.LEAVING and row.name in self._views:
+            is_free = row.state is InstanceState.LEAVING and not self._has_only_copies(row)
+            if is_free and row.name in self._views:
                 views.append(self._views[row.name])
-        count -= sum(_room(view, shape) for view in views)
-        cost = self._cost
+        missing = without_cost = count - sum(_room(view, shape) for view in views)
+        cost, too_costly = self._cost, []
         for group in self._cheapest(shape):
             if not group.is_known:
-                return True  # its first machine will show what such machines can run
-            more = max(0, group.nodes_max - self._running[group.name])
+                return None  # its first machine will show what such machines can run
+            more = allowed = max(0, group.nodes_max - self._running[group.name])
             if group.price and self._cost_max:
                 more = min(more, max(0, self._cost_max - cost) // group.price)
             cost += more * group.price
-            count -= more * _room(self._examples[group.name], shape)
-        return count <= 0
+            missing -= more * _room(self._examples[group.name], shape)
+            without_cost -= allowed * _room(self._examples[group.name], shape)
+            if more < allowed:
+                too_costly.append(group.name)
+        if missing <= 0:
+            return None
+        if without_cost <= 0:
+            self.limits.update(dict.fromkeys(too_costly, self._cost_limit))
+            return f"the node group {too_costly[0]} cannot grow enough: {self._cost_limit}"
+        groups = self._suitable(shape)
+        if not groups or self._is_too_large(shape, count):
+            return ""
+        if failing := [each.name for each in groups if each.name in self._unavailable]:
+            why = self.limits.get(failing[0], "its provider fails")
+            return f"the node group {failing[0]} cannot grow: {why}"
+        name, most = groups[0].name, groups[0].nodes_max
+        return f"the node group {name} cannot grow enough: it has at most {most} nodes"
+
+    def _is_too_large(self, shape: Shape, count: int) -> bool:
+        """Whether sandboxes would not fit even into all machines that the groups may have."""
+        if not all(group.is_known for group in self.groups.values()):
+            return False
+        views = [(view, 1) for name, view in self._views.items() if name not in self._instances]
+        views += ((self._examples[name], each.nodes_max) for name, each in self.groups.items())
+        most = 1 if shape.group is not None and shape.group.apart else count
+        return sum(times * min(most, view.capacity_for(shape)) for view, times in views) < count
+
+    def _suitable(self, shape: Shape) -> list[NodeGroupRow]:
+        """Return the groups whose machines can run a shape, as far as that is known."""
+        return [
+            group
+            for group in self.groups.values()
+            if not group.is_known or self._examples[group.name].could_run(shape)
+        ]
 
     def _cheapest(self, shape: Shape) -> list[NodeGroupRow]:
         """Return the groups that can run a shape, by the price of a place."""
@@ -306,18 +448,20 @@ class _State:
     def _limit(self, group: NodeGroupRow) -> str:
         """Return why a group cannot have another machine; empty: it can."""
         if self._running[group.name] >= group.nodes_max:
-            return f"it has all its {group.nodes_max} nodes"
+            most = group.nodes_max
+            return f"it has all its {most} nodes" if most else "it must not have nodes"
         if group.price and self._cost_max and self._cost + group.price > self._cost_max:
-            return f"all groups together would cost more than {self._cost_max} an hour"
+            return self._cost_limit
         return ""
 
-    def _start(self, group: NodeGroupRow, reason: str) -> NodeView:
+    def _start(self, group: NodeGroupRow, reason: str) -> str:
+        """Add a machine, and return its name."""
         name = f"{group.name}-{int(self._uniform() * 16**8):08x}"
         row = InstanceRow(name, group.name, InstanceState.WANTED, self._now_ms)
         self.set(row, InstanceState.WANTED, reason)
         self._cost += group.price
-        view = self._starting[name] = view_of_group(group)
-        return view
+        self._starting[name] = view_of_group(group)
+        return name
 
     def keep_limits(self) -> None:
         """Give each group at least its smallest number of nodes, and at most its largest."""
@@ -325,7 +469,7 @@ class _State:
             wanted = self._members(group.name, InstanceState.WANTED)
             least = self.least(group)
             for row in self._members(group.name, InstanceState.LEAVING):
-                if len(wanted) < least:
+                if len(wanted) < least and row.name in self._views:
                     self.set(row, InstanceState.WANTED, f"the group has at least {least} now")
                     wanted.append(row)
             if group.name not in self._unavailable:
@@ -334,7 +478,10 @@ class _State:
                         self.limits[group.name] = limit
                         break
                     self._start(group, f"the group has at least {least} now")
-            for row in sorted(wanted, key=self._load)[: max(0, len(wanted) - group.nodes_max)]:
+            if len(wanted) <= group.nodes_max:
+                continue
+            wanted.sort(key=lambda row: (self._has_only_copies(row), self._load(row)))
+            for row in wanted[: len(wanted) - group.nodes_max]:
                 self.set(row, InstanceState.LEAVING, f"the group has at most {group.nodes_max} now")
 
     def least(self, group: NodeGroupRow) -> int:
@@ -355,11 +502,12 @@ class _State:
                 yield name, view
         yield from self._starting.items()
 
-    def used(self) -> _Amounts:
-        """Return what all sandboxes use."""
+    def needed(self) -> _Amounts:
+        """Return what all sandboxes use, with those for which `make_room` has found a place."""
         total = _Amounts()
-        for view in self._views.values():
-            total = total.plus(_of(self._machine.allocated(view.row.id)))
+        for view in (*self._views.values(), *self._starting.values()):
+            free = _Amounts(view.cpu_free, view.memory_free, view.disk_free, view.slots_free)
+            total = total.plus(_of(view.capacity).minus(free))
         return total
 
     def ending(self) -> _Amounts:
@@ -394,7 +542,7 @@ class _State:
                 self._start(group, reason)
 
     def superfluous(self, more: _Amounts) -> Iterator[InstanceRow]:
-        """Yield the machines without which the others would still have room for everything."""
+        """Yield the machines without which the others would still have room, and all data."""
         free = self._free()
         counts = {name: len(self._members(name, InstanceState.WANTED)) for name in self.groups}
         least = {name: self.least(group) for name, group in self.groups.items()}
@@ -407,8 +555,9 @@ class _State:
             if row.name in self._awaited:
                 continue
             rest = free.minus(_free(view))
-            if rest.covers(_of(self._machine.allocated(view.row.id)).plus(more)):
-                free = rest.minus(_of(self._machine.allocated(view.row.id)))
+            held = _of(self._machine.allocated(view.row.id))
+            if rest.covers(held.plus(more)) and self._let_go(row):
+                free = rest.minus(held)
                 counts[row.group] -= 1
                 yield row
 

@@ -11,14 +11,13 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from prism_control.scheduler.cluster import ClusterView
-from prism_control.scheduler.explanations import Explainer
+from prism_control.scheduler.explanations import Explainer, need_for_nodes
 from prism_control.scheduler.holds import Holds
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.placement import (
     Uniform,
 )
 from prism_control.scheduler.preemption import Claims, Preemptor
-from prism_control.scheduler.private_networks import whole_shape
 from prism_control.scheduler.shares import Turns, in_turn
 from prism_control.scheduler.views import (
     NodeView,
@@ -37,7 +36,6 @@ from prism_control.state.commands import (
 from prism_control.state.events import (
     Event,
     NodeChanged,
-    NodeGroupsChanged,
     NodeRemoved,
     ProjectChanged,
     ProjectRemoved,
@@ -49,7 +47,6 @@ from prism_control.state.machine import Machine
 from prism_control.state.model import (
     GENERATION_FIRST,
     HOLDS_ALL_RESOURCES,
-    NODE_LABEL,
     SandboxRow,
     holds_all_resources,
     is_waiting,
@@ -92,7 +89,8 @@ class Scheduler:
         self._preemptor = Preemptor(
             machine, self.cluster, self._pending, self._claims, self._holds, uniform
         )
-        self._explainer = Explainer(self.cluster, self._pending, tuple(machine.node_groups()))
+        #: The leader tells it what the node groups will do.
+        self.explainer = Explainer(self.cluster, self._pending)
         #: Number of creates in unapplied log entries for which no node was found.
         self._unplaced = 0
         #: Time of the last decision.
@@ -128,8 +126,6 @@ class Scheduler:
                     self._volume_released(event.row.name)
             elif isinstance(event, VolumeRemoved):
                 self.cluster.volumes.remove(event.row)
-            elif isinstance(event, NodeGroupsChanged):
-                self._explainer.node_groups = event.rows
 
     def cancel_placements(self, sandbox_ids: Iterable[str]) -> None:
         """Cancel placements that were refused or not proposed, and queue their sandboxes again.
@@ -162,21 +158,15 @@ class Scheduler:
     def waiting(self) -> list[tuple[Shape, int]]:
         """Return the shapes for which no node has room, with their numbers, most urgent first.
 
-        Of a private network, there is one that needs the room for all its sandboxes. Sandboxes that
-        can only use a node that exists are left out.
+        They are what `need_for_nodes` returns.
         """
         found: dict[Shape, int] = {}
         for queue in sorted(
             (queue for queue in self._pending.shapes() if queue.parked),
             key=lambda queue: queue.entries[0],
         ):
-            shape, count = queue.shape, queue.members
-            if shape.private is not None:
-                if self.cluster.private_networks.is_bound(shape):
-                    continue
-                shape, count = whole_shape(shape), 1
-            if not shape.volumes and NODE_LABEL not in dict(shape.node_selector):
-                found[shape] = found.get(shape, 0) + count
+            if (need := need_for_nodes(self.cluster, queue)) is not None:
+                found[need[0]] = found.get(need[0], 0) + need[1]
         return list(found.items())
 
     def decide(self, now_ms: int, limit: int = PLACEMENTS_MAX) -> AssignSandboxes | None:
@@ -189,7 +179,7 @@ class Scheduler:
         self._unpark(now_ms)
         placements += self._place_ready(now_ms, limit - len(placements))
         preemptions = self._preemptor.next(now_ms)
-        explanations = self._explainer.next(now_ms)
+        explanations = self.explainer.next(now_ms)
         if not placements and not explanations and not preemptions:
             return None
         return AssignSandboxes(tuple(placements), explanations, preemptions)
@@ -382,9 +372,9 @@ class Scheduler:
         for queue in self._pending.shapes():
             if not queue.parked:
                 return now_ms
-            times.append(min(queue.retry_ms, max(self._explainer.next_ms, queue.explain_ms)))
+            times.append(min(queue.retry_ms, max(self.explainer.next_ms, queue.explain_ms)))
             if len(queue.explained) < queue.members:
-                times.append(self._explainer.next_ms)
+                times.append(self.explainer.next_ms)
         return max(now_ms, min(times)) if times else None
 
     # ── Events ───────────────────────────────────────────────────────────────────────────────

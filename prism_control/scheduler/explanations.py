@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from typing import Final, TypeAlias
 
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.holds import KEPT_MESSAGE
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.private_networks import whole_shape
-from prism_control.scheduler.views import NodeView, Shape, view_of_group
+from prism_control.scheduler.views import NodeView, Shape
 from prism_control.state.commands import Explanation
-from prism_control.state.model import NO_NODE_CAN_RUN, REFUSALS_MAX, PlacementRefusal
-from prism_control.state.node_groups import NodeGroupRow
+from prism_control.state.model import NO_NODE_CAN_RUN, NODE_LABEL, REFUSALS_MAX, PlacementRefusal
 
 #: Maximum sandboxes that get an explanation in one pass. Each explanation changes a row and
 #: increases the revision.
@@ -23,6 +23,32 @@ _EXPLAINED_SHAPES_MAX: Final = 4
 #: Minimum interval between two passes that create explanations.
 _EXPLAIN_PASS_MS: Final = 500
 
+#: Says what the node groups do for a shape of `need_for_nodes`; empty: none can ever run it.
+Outlook: TypeAlias = Callable[[Shape], str]
+
+
+def need_for_nodes(cluster: ClusterView, queue: ShapeQueue) -> tuple[Shape, int] | None:
+    """Return for what new nodes would need room, as a shape and a number.
+
+    None: the sandboxes can only use a node that exists.
+    """
+    shape, count = queue.shape, queue.members
+    if NODE_LABEL in dict(shape.node_selector) or cluster.volumes.nodes_of(shape):
+        return None
+    if shape.private is not None:
+        return None if cluster.private_networks.is_bound(shape) else (whole_shape(shape), 1)
+    if not shape.volumes:
+        return shape, count
+    # The first sandbox decides the node of the volume, so further nodes would be of no use.
+    times = count if queue.is_group else 1
+    return shape._replace(
+        cpu_millicores=times * shape.cpu_millicores,
+        memory_bytes=times * shape.memory_bytes,
+        disk_bytes=times * shape.disk_bytes,
+        devices=tuple((kind, times * each) for kind, each in shape.devices),
+        group=None,
+    ), 1
+
 
 class Explainer:
     """Explains the shapes for which no node has room.
@@ -30,16 +56,14 @@ class Explainer:
     Args:
         cluster: The nodes, and what is on them.
         pending: The sandboxes that wait.
-        node_groups: The cluster can start nodes of these groups.
     """
 
-    def __init__(
-        self, cluster: ClusterView, pending: PendingSandboxes, node_groups: tuple[NodeGroupRow, ...]
-    ) -> None:
+    def __init__(self, cluster: ClusterView, pending: PendingSandboxes) -> None:
         self._cluster = cluster
         self._nodes = cluster.nodes
         self._pending = pending
-        self.node_groups = node_groups
+        #: Returns what the node groups would decide now. By default there are none.
+        self.forecast: Callable[[], Outlook] = lambda: lambda _: ""
         #: When the next explanations are possible.
         self.next_ms = 0
 
@@ -49,6 +73,7 @@ class Explainer:
             return ()
         found: list[Explanation] = []
         budget, shapes = EXPLAINED_MAX, _EXPLAINED_SHAPES_MAX
+        outlook: Outlook | None = None
         for queue in self._pending.shapes():
             if not queue.parked or not budget:
                 continue
@@ -56,22 +81,31 @@ class Explainer:
             if queue.explain_ms <= now_ms and shapes:
                 shapes -= 1
                 queue.explain_ms = now_ms + _EXPLAIN_MS
-                self._pending.set_explanation(queue, *self._explain(queue))
+                coming = ""
+                if (need := need_for_nodes(self._cluster, queue)) is not None:
+                    outlook = outlook or self.forecast()
+                    coming = outlook(need[0])
+                self._pending.set_explanation(queue, *self._explain(queue, coming))
             explanation = self._pending.explain(queue, budget)
             if explanation is not None:
                 budget -= len(explanation.sandbox_ids)
                 found.append(explanation)
         return tuple(found)
 
-    def _explain(self, queue: ShapeQueue) -> tuple[str, tuple[PlacementRefusal, ...]]:
+    def _explain(self, queue: ShapeQueue, coming: str) -> tuple[str, tuple[PlacementRefusal, ...]]:
         """Return why no node can take a shape: a summary, and the reasons of the closest nodes.
 
         Examines all nodes. Nodes that could take the shape are not listed.
+
+        Args:
+            queue: The sandboxes.
+            coming: What the node groups do for them.
         """
         shape, count = queue.shape, queue.members
-        coming = "" if self._is_too_large(queue) else self._coming_node(shape)
         if queue.kept_out:
             return f"{KEPT_MESSAGE}; {coming}" if coming else KEPT_MESSAGE, ()
+        if shape.volumes and (found := self._cluster.volumes.explain(shape, self._nodes)):
+            return found
         if not self._nodes:
             return coming or "no node has registered yet: start prism-agent on a machine", ()
         if shape.private is not None:
@@ -79,18 +113,15 @@ class Explainer:
             if bound is not None:
                 return bound
             shape = whole_shape(shape)
-        if (
-            shape.volumes
-            and (found := self._cluster.volumes.explain(shape, self._nodes)) is not None
-        ):
-            return found
         if coming and not any(view.could_run(shape) for view in self._nodes.values()):
             return coming, ()
         closed, unsuitable, full = [], [], []
         if shape.group is not None and (
             why := self._cluster.groups.explain(shape, self._nodes, count)
         ):
-            return coming if coming and why.startswith(NO_NODE_CAN_RUN) else why, ()
+            if coming and not why.startswith(NO_NODE_CAN_RUN):
+                return f"{why}; {coming}", ()
+            return coming or why, ()
         beginning = NO_NODE_CAN_RUN
         for view in self._nodes.values():
             if not view.could_run(shape):
@@ -116,34 +147,6 @@ class Explainer:
         counts = counts or "their room is kept for older sandboxes"
         text = f"{beginning}: {len(self._nodes)} checked, {counts}"
         return f"{text}; {coming}" if coming else text, refusals
-
-    def _is_too_large(self, queue: ShapeQueue) -> bool:
-        """Whether a group could not start even if all node groups had all their machines."""
-        groups = self.node_groups
-        if not queue.is_group or not groups or not all(group.is_known for group in groups):
-            return False
-        names = {group.name for group in groups}
-        # The name of a machine is that of its node group, with a suffix.
-        views = [
-            one for one in self._nodes.values() if one.row.name.rpartition("-")[0] not in names
-        ]
-        for group in groups:
-            views += [view_of_group(group)] * group.nodes_max
-        return self._cluster.groups.places_for(queue.shape, views) < queue.members
-
-    def _coming_node(self, shape: Shape) -> str:
-        """Say whether a new node will run a shape; empty: no node group has such nodes."""
-        text = ""
-        for group in self.node_groups:
-            if group.is_known and not view_of_group(group).could_run(shape):
-                continue
-            if group.limit or not group.nodes_max:
-                why = group.limit or "it must not have nodes"
-                text = text or f"the node group {group.name} cannot grow: {why}"
-                continue
-            time = f", which takes about {group.boot_ms / 1000:.0f} s" if group.boot_ms else ""
-            return f"waiting for a new node of the group {group.name}{time}"
-        return text
 
 
 def _nearest_first(view: NodeView) -> tuple[float, str]:

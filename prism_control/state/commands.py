@@ -20,8 +20,10 @@ from msgspec import Struct
 from prism_common.errors import PrismError
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.model import (
+    NO_ORIGINALS,
     Egress,
     ObservedState,
+    Originals,
     Pairs,
     PlacementRefusal,
     RegistryLogin,
@@ -236,6 +238,7 @@ class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
     lease_ms: int
     heartbeat_ms: int
     reports: tuple[Report, ...] = ()
+    originals: Originals = NO_ORIGINALS
 
 
 class SuspectNode(Struct, frozen=True, array_like=True, gc=False, tag=8):
@@ -354,7 +357,7 @@ class RemoveNode(Struct, frozen=True, array_like=True, gc=False, tag=55):
     """Forgets a node, and locks its agent out. Result: Applied, or Refused.
 
     Attributes:
-        force: Also if the node is not LOST.
+        force: Also if the node is not LOST, or has the only copy of anything.
     """
 
     node: str
@@ -382,6 +385,7 @@ class SetNodeImages(Struct, frozen=True, array_like=True, gc=False, tag=18):
     node_id: str
     incarnation: str
     images: tuple[str, ...]
+    originals: Originals = NO_ORIGINALS
 
 
 class SetRegistryLogin(Struct, frozen=True, array_like=True, gc=False, tag=19):

@@ -11,7 +11,6 @@ from msgspec import Struct
 from prism_common.errors import CompactedError
 from prism_common.limits import MIB
 from prism_control.state.model import NodeRow, SandboxRow, SandboxState, Spec
-from prism_control.state.node_groups import NodeGroupRow
 from prism_control.state.projects import ProjectRow
 from prism_control.state.sizes import spec_bytes
 from prism_control.state.volumes import VolumeRow
@@ -131,13 +130,8 @@ class VolumeRemoved(Struct, frozen=True, gc=False):
 
 
 class NodeGroupsChanged(Struct, frozen=True, gc=False):
-    """A node group was created, changed or removed, or what its nodes offer has changed.
+    """A node group was created, changed or removed, or what its nodes offer has changed."""
 
-    Attributes:
-        rows: All node groups.
-    """
-
-    rows: tuple[NodeGroupRow, ...]
     revision: int
 
 

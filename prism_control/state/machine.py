@@ -36,6 +36,7 @@ from prism_control.state.node_groups import (
     InstanceRow,
     NodeGroupRow,
 )
+from prism_control.state.only_copies import OnlyCopies
 from prism_control.state.prefixes import MATCHES_MAX, single_match
 from prism_control.state.projects import (
     NO_QUOTA,
@@ -454,6 +455,14 @@ class Machine:
     def instances(self) -> list[InstanceRow]:
         """Return the machines of the node groups, ordered by name."""
         return [row for _, row in sorted(self._tables.instances.items())]
+
+    def instance(self, name: str) -> InstanceRow | None:
+        """Return a machine of a node group by its name."""
+        return self._tables.instances.get(name)
+
+    def only_copies(self) -> OnlyCopies:
+        """Return what would be lost with each node. This examines all nodes and volumes."""
+        return OnlyCopies(self._tables)
 
     def volumes(self) -> list[VolumeRow]:
         """Return all volumes, ordered by name."""

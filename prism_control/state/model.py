@@ -407,6 +407,28 @@ class RuntimeRow(Struct, frozen=True, array_like=True, gc=False):
     version: str = ""
 
 
+class Original(Struct, frozen=True, array_like=True, gc=False):
+    """A snapshot or an image that was made in this region; see prism.agent.v1.Original."""
+
+    reference: str
+    id: str
+    in_registry: bool = False
+
+
+class Originals(Struct, frozen=True, array_like=True, gc=False):
+    """The snapshots and images on a node that cannot be pulled again.
+
+    Attributes:
+        unlisted: The number of those for which the row has no room.
+    """
+
+    listed: tuple[Original, ...] = ()
+    unlisted: int = 0
+
+
+NO_ORIGINALS: Final = Originals()
+
+
 class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     """One node. `Machine.allocated` returns its allocated resources.
 
@@ -435,6 +457,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     last_seen_ms: int
     cordoned: bool = False
     drain_ms: int = 0
+    originals: Originals = NO_ORIGINALS
 
     @property
     def is_certified(self) -> bool:

@@ -10,7 +10,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from prism_control.state.commands import LoseNode
 from prism_control.state.model import NO_RESOURCES, NodeRow, Pairs
 from prism_control.state.node_groups import (
     NOTES_MAX,
@@ -24,12 +23,17 @@ from prism_control.state.node_groups import (
     PutNodeGroup,
     RemoveNodeGroup,
 )
-from prism_control.state.node_handlers import lose
+from prism_control.state.node_handlers import give_up
+from prism_control.state.only_copies import OnlyCopies, only_copy_of
 from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.tables import Tables
 
 #: Options that say where a provider looks for the machines of a group.
 _PLACES: Final = frozenset({"project", "region", "resource_group", "subscription", "zone"})
+#: Nodes whose data a refusal names.
+_NAMED_MAX: Final = 3
+#: The same for a note. The row of a group has hundreds of notes.
+_LOSSES_MAX: Final = 10
 
 
 def put(tables: Tables, command: PutNodeGroup) -> Applied | Refused:
@@ -81,12 +85,28 @@ def remove(tables: Tables, command: RemoveNodeGroup) -> Applied | Refused:
         return Refused(
             RefusalKind.WRONG_STATE,
             f"node group {command.name!r} has {count} nodes: first set the limits --min and --max "
-            "to 0, and wait until they have left",
+            f"to 0, and wait until they have left{_why_some_stay(tables, group)}",
         )
     for row in [row for row in tables.instances.values() if row.group == command.name]:
         del tables.instances[row.name]
     tables.drop_node_group(command.name)
     return Applied()
+
+
+def _why_some_stay(tables: Tables, group: NodeGroupRow) -> str:
+    """Return the end of a refusal that names the nodes with data; empty if there are none."""
+    copies = OnlyCopies(tables)
+    names = sorted(row.name for row in tables.instances.values() if row.group == group.name)
+    texts = [
+        f"; {name} stays, because it has {only_copy_of(only)}"
+        for name in names
+        if (node := _node_of(tables, name)) is not None and (only := copies.on(node))
+    ]
+    if not texts:
+        return ""
+    if len(texts) > _NAMED_MAX:
+        texts[_NAMED_MAX:] = [f"; `prismctl group info {group.name}` names more"]
+    return f"{''.join(texts)}; remove that data, or give it up with `prismctl node rm NODE --force`"
 
 
 def _count_machines(tables: Tables, group: NodeGroupRow) -> int:
@@ -105,19 +125,34 @@ def _not_found(name: str) -> Refused:
 def change(tables: Tables, command: ChangeInstances) -> Applied:
     """Change machines of node groups, as far as that is still right."""
     done: dict[str, Counter[tuple[str, str]]] = {}
+    losses: dict[str, list[str]] = {}
+    ends = (InstanceState.STOPPING, InstanceState.ENDING)
+    # Most commands end no machine, and need not examine the data of all nodes.
+    ending = [*(each.name for each in command.changes if each.state in ends), *command.gone]
+    copies = OnlyCopies(tables) if ending else None
     for each in command.changes:
-        if _set_state(tables, each):
-            done.setdefault(each.group, Counter())[each.state.name.lower(), each.reason] += 1
+        node = _node_of(tables, each.name) if each.state in ends else None
+        only = copies.on(node) if copies and node else []
+        if (only and each.state is InstanceState.STOPPING) or not _set_state(tables, each):
+            continue
+        done.setdefault(each.group, Counter())[each.state.name.lower(), each.reason] += 1
+        if copies and node:
+            copies.let_go(node)
+        if only:
+            text = f"{only_copy_of(only)} will be lost with {each.name}"
+            losses.setdefault(each.group, []).append(text)
     for name in command.gone:
-        row = tables.instances.pop(name, None)
+        row, node = tables.instances.pop(name, None), _node_of(tables, name)
         if row is None:
             continue
         if row.state is not InstanceState.STOPPING:
             done.setdefault(row.group, Counter())["gone", "the machine does not run any more"] += 1
-        node = _node_of(tables, name)
-        if node is not None:
-            lose(tables, LoseNode(node.id, node.incarnation, tables.now_ms))
-            tables.drop_node(tables.nodes[node.id])
+        if copies and node:
+            if row.state is not InstanceState.STOPPING and (only := copies.on(node)):
+                text = f"{only_copy_of(only)} was lost with {name}"
+                losses.setdefault(row.group, []).append(text)
+            copies.let_go(node)
+            give_up(tables, node)
     problems, limits = dict(command.problems), dict(command.limits)
     counts = count_instances(tables)
     for group in list(tables.node_groups.values()):
@@ -127,6 +162,7 @@ def change(tables: Tables, command: ChangeInstances) -> Applied:
             limit=limits.get(group.name, group.limit),
         )
         texts = [_describe(*key, count) for key, count in done.get(group.name, {}).items()]
+        texts += losses.get(group.name, ())[:_LOSSES_MAX]
         if new.problem != group.problem:
             texts.append(f"the provider fails: {new.problem}" if new.problem else "it works again")
         if new.limit != group.limit and new.limit:

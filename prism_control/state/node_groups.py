@@ -100,7 +100,7 @@ class InstanceState(enum.IntEnum):
 
     #: It is to run, and to take sandboxes.
     WANTED = 1
-    #: It takes no new sandboxes, and will be stopped when the last one has ended.
+    #: It takes no new sandboxes, and will be stopped when nothing would be lost with it.
     LEAVING = 2
     #: The provider is to stop it.
     STOPPING = 3
@@ -156,7 +156,8 @@ class InstanceChange(Struct, frozen=True, array_like=True, gc=False):
 class ChangeInstances(Struct, frozen=True, array_like=True, gc=False, tag=54):
     """Changes machines of node groups. Result: Applied.
 
-    A machine is not stopped as long as a sandbox is there, even if a decision came too late.
+    A machine is not stopped as long as it has a sandbox or the only copy of anything, even if a
+    decision came too late.
 
     Attributes:
         changes: The new states.

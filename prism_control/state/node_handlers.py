@@ -44,11 +44,13 @@ from prism_control.state.model import (
     is_placed,
 )
 from prism_control.state.node_groups import InstanceState
+from prism_control.state.only_copies import OnlyCopies, only_copy_of
 from prism_control.state.report_handlers import apply_registration, lose_sandbox, reschedule
 from prism_control.state.results import Applied, NodeOk, RefusalKind, Refused
 from prism_control.state.sandbox_handlers import GRACE_MS_DEFAULT, remove
 from prism_control.state.tables import Tables
 from prism_control.state.transitions import Cause, next_state
+from prism_control.state.volume_handlers import drop_build_caches
 
 NODE_LOST: Final = "NODE_LOST"
 #: A LOST node is kept for this time, so that operators notice it; then it is removed. A cordoned
@@ -102,6 +104,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             last_seen_ms=tables.now_ms,
             cordoned=is_leaving or any(each.cordoned for each in before),
             drain_ms=max((each.drain_ms for each in before), default=0),
+            originals=command.originals,
         )
     )
     if previous is None or _offer(previous) != _offer(node):
@@ -199,14 +202,35 @@ def forget(tables: Tables, command: RemoveNode) -> Applied | Refused:
             return Refused(RefusalKind.NOT_FOUND, f"no node {command.node!r}", "node")
         tables.joining.lock_out(known.name)  # it was LOST for long, or has never registered
         return Applied()
-    if node.state is not NodeState.LOST and not command.force:
-        text = f"node {node.name} is {node.state.name}, not LOST: stop its agent, or use --force"
-        return Refused(RefusalKind.WRONG_STATE, text)
-    lose(tables, LoseNode(node.id, node.incarnation, tables.now_ms))
-    tables.drop_node(tables.nodes[node.id])
+    if not command.force and (refused := _check_removal(tables, node)) is not None:
+        return refused
+    give_up(tables, node)
+    if (instance := tables.instances.get(node.name)) is not None:
+        stopping = replace(instance, state=InstanceState.STOPPING, change_ms=tables.now_ms)
+        tables.instances[node.name] = stopping
     if node.is_certified:
         tables.joining.lock_out(node.name)
     return Applied()
+
+
+def _check_removal(tables: Tables, node: NodeRow) -> Refused | None:
+    """Return why a node is only removed by force; None if nothing speaks against it."""
+    only = OnlyCopies(tables).on(node)
+    if node.state is NodeState.LOST and not only:
+        return None
+    facts = [] if node.state is NodeState.LOST else [f"is {node.state.name}, not LOST"]
+    advice = "stop its agent, or use --force"
+    if only:
+        facts.append(f"has {only_copy_of(only)}")
+        advice = "use --force to give that up"
+    return Refused(RefusalKind.WRONG_STATE, f"node {node.name} {', and '.join(facts)}: {advice}")
+
+
+def give_up(tables: Tables, node: NodeRow) -> None:
+    """Remove a node that does not come back. Its sandboxes are LOST."""
+    lose(tables, LoseNode(node.id, node.incarnation, tables.now_ms))
+    tables.drop_node(tables.nodes[node.id])
+    drop_build_caches(tables, node)
 
 
 def admit(tables: Tables, command: AdmitAgent) -> Applied | Refused:
@@ -243,14 +267,14 @@ def move(tables: Tables, command: MoveSandboxes) -> Applied:
 
 
 def set_images(tables: Tables, command: SetNodeImages) -> Applied:
-    """Replace the labels that list the images of a node."""
+    """Replace the labels that list the images of a node, and its originals."""
     node = tables.nodes.get(command.node_id)
     if node is None or node.incarnation != command.incarnation:
         return Applied()
     others = {label for label in node.labels if not label[0].startswith(IMAGE_LABEL)}
     labels = tuple(sorted(others | {(IMAGE_LABEL + image, "") for image in command.images}))
-    if labels != node.labels:
-        tables.put_node(replace(node, labels=labels))
+    if (labels, command.originals) != (node.labels, node.originals):
+        tables.put_node(replace(node, labels=labels, originals=command.originals))
     return Applied()
 
 

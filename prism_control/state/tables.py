@@ -357,12 +357,12 @@ class Tables:
     def put_node_group(self, row: NodeGroupRow) -> None:
         """Add or replace a node group."""
         self.node_groups[row.name] = row
-        self._emit(NodeGroupsChanged(tuple(self.node_groups.values()), self.revision + 1))
+        self._emit(NodeGroupsChanged(self.revision + 1))
 
     def drop_node_group(self, name: str) -> None:
         """Remove a node group."""
         del self.node_groups[name]
-        self._emit(NodeGroupsChanged(tuple(self.node_groups.values()), self.revision + 1))
+        self._emit(NodeGroupsChanged(self.revision + 1))
 
     def put_volume(self, row: VolumeRow) -> None:
         """Add or replace a volume."""

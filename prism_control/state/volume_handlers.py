@@ -19,6 +19,7 @@ from prism_control.state.model import (
     VolumeMount,
     plain_name,
 )
+from prism_control.state.only_copies import is_build_cache
 from prism_control.state.project_handlers import format_amount, no_project, over_quota
 from prism_control.state.projects import NO_QUOTA, ProjectIndex
 from prism_control.state.results import Applied, RefusalKind, Refused
@@ -88,6 +89,13 @@ def remove(tables: Tables, command: RemoveVolume) -> Applied | Refused:
         )
     tables.drop_volume(row)
     return Applied()
+
+
+def drop_build_caches(tables: Tables, node: NodeRow) -> None:
+    """Remove the caches of builds on a node that is gone, so that they take no quota."""
+    for row in [row for row in tables.volumes.values() if row.node_id == node.id]:
+        if is_build_cache(row) and row.name not in tables.volume_users:
+            tables.drop_volume(row)
 
 
 def users(tables: Tables, name: str) -> list[SandboxRow]:

@@ -2,13 +2,19 @@
 
 import asyncio
 import os
+import shutil
 import signal
 from pathlib import Path
 
 import psutil
 import pytest
+from prism.node.v1 import node_group_pb2 as pb
 
+from prism_agent.images import skopeo
 from prism_client import AsyncPrism
+from tests.image_builder import busybox_image
+from tests.integration.agent.conftest import why_no_sandboxes
+from tests.integration.conftest import prismctl
 from tests.integration.harness import cluster, wait_for
 
 
@@ -67,4 +73,56 @@ async def test_nodes_come_though_a_provider_fails_and_a_killed_agent_leaves_noth
             assert ["sleep", "98765"] not in commands
         node.call("UpdateNodeGroup", group={**good, "nodes_max": 0})
         wait_for("all leave", lambda: not node.call("GetNodeGroup", name="good").instances)
+        assert count_agents(directory) == 0
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="without root, there are no volumes")
+async def test_a_node_comes_for_a_new_volume_and_stays_as_long_as_it_has_the_only_copy_of_anything(
+    tmp_path: Path, directory: Path
+) -> None:
+    if reason := why_no_sandboxes() or skopeo.problem():
+        pytest.skip(reason)
+    group = {"name": "cpu", "provider": "local", "nodes_max": 1, "idle": {"nanos": 1_000_000}}
+    group["options"] = {"runtime": "namespaces"}
+    archive = shutil.make_archive(str(tmp_path / "app"), "tar", busybox_image(tmp_path / "app"))
+    with cluster(tmp_path / "control", 1) as made:
+        (node,) = made.nodes
+
+        def run(command: str) -> str:
+            done = prismctl(node.api, *command.split())
+            return done.stdout + done.stderr
+
+        def state() -> pb.NodeGroup:
+            return node.call("GetNodeGroup", name="cpu")
+
+        node.call("CreateNodeGroup", group=group)
+        try:
+            async with AsyncPrism(node.api, timeout=60) as prism:
+                sandbox = await prism.create(volumes={"data": "/data"})
+                await sandbox.files.write("/data/f", "kept")
+                await sandbox.snapshot("ready")
+                run(f"image import {archive} app")
+                await sandbox.delete()
+                (name,) = (each.name for each in state().instances)
+                node.call("UpdateNodeGroup", group={**group, "nodes_max": 0})
+                wait_for("it is empty", lambda: not node.call("GetNode", node=name).sandboxes)
+                wait_for("it should leave", lambda: node.call("GetNode", node=name).cordoned)
+                data = "the only copy of volume data, image app:latest, snapshot ready"
+                for command in ("group info cpu", "group rm cpu", f"node rm {name}"):
+                    assert data in run(command)
+                node.call("UpdateNodeGroup", group=group)
+                async with prism.create(snapshot="ready") as later:
+                    assert await later.files.read("/data/f") == "kept"
+                assert data in run(f"node drain {name}")
+                node.call("UpdateNodeGroup", group={**group, "nodes_max": 0})
+                await prism.volumes.delete("data")
+                run("snapshot rm ready")
+                left = ["image app:latest"]
+                wait_for("one thing", lambda: state().instances[0].only_copies == left)
+                assert "has lost the only copy of image app:latest" in run(f"node rm {name} -f")
+        finally:
+            node.call("UpdateNodeGroup", group={**group, "nodes_max": 0})
+            for each in node.call("ListNodes").nodes:
+                node.call("DeleteNode", node=each.name, force=True)
+            wait_for("all leave", lambda: not state().instances)
         assert count_agents(directory) == 0

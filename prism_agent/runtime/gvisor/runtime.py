@@ -115,6 +115,8 @@ class GvisorRuntime(CgroupRuntime):
     """
 
     name = "gvisor"
+    #: Its kernel keeps file locks to itself, and has no setting to pass them on to the host.
+    shares_locks = False
 
     def __init__(self, data: DataDirectory, journal: Journal, cgroups: Cgroups | None) -> None:
         # The other runtime claims its ranges for the data directory, this one for a part of it.

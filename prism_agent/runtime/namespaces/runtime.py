@@ -99,6 +99,7 @@ class NamespaceRuntime(CgroupRuntime):
     """
 
     name = "namespaces"
+    shares_locks = True
     #: Only root can read the program. So the kernel protects a process that executes it from the
     #: root of its own user namespace: it belongs to the host's root in /proc, and cannot be traced.
     _program_mode = 0o711

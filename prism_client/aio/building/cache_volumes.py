@@ -17,10 +17,9 @@ from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.volumes import AsyncVolumes, list_volumes
 from prism_common.errors import PrismError
+from prism_common.image_names import BUILD_CACHE_VOLUME
 from prism_common.limits import GIB
 
-#: Begins the names of the volumes. People can remove them with `prismctl volume rm`.
-PREFIX: Final = "build-cache-"
 #: Limits for each project and node. Dockerfiles choose the number of caches, and what is in them.
 _VOLUMES_MAX: Final = 8
 _SIZE_BYTES: Final = 4 * GIB
@@ -120,7 +119,7 @@ class CacheVolumes:
         found = [
             each
             for each in await list_volumes(self._connection)
-            if each.name.startswith(PREFIX) and each.node_id in ("", node_id)
+            if each.name.startswith(BUILD_CACHE_VOLUME) and each.node_id in ("", node_id)
         ]
         missing = names - {each.name for each in found}
         unused = sorted(
@@ -138,7 +137,7 @@ class CacheVolumes:
 
 
 def _name(node_id: str, cache: str) -> str:
-    return PREFIX + sha256(f"{node_id}\n{cache}".encode()).hexdigest()[:24]
+    return BUILD_CACHE_VOLUME + sha256(f"{node_id}\n{cache}".encode()).hexdigest()[:24]
 
 
 def _is_exclusive(options: Mapping[str, str]) -> bool:

@@ -1,12 +1,12 @@
 // The first page: whether the cluster is well, and what fills it.
 import { useEffect, useRef, useState } from "preact/hooks";
-import { link, post } from "../api";
+import { get, link, post } from "../api";
 import { useCluster, useNodes } from "../cluster";
 import { ago, bytes, cores, count, plural, until } from "../format";
 import { attempt, tell } from "../notices";
 import { Regions, useRegions } from "../regions";
 import { useRole } from "../roles";
-import { useClock } from "../state";
+import { useClock, useData } from "../state";
 import type { Cluster, Node, Peer } from "../types";
 import { Dialog, Empty, Field, Heading, Loading, Menu, Meter, Problem, State } from "../ui";
 import { Events } from "./events";
@@ -173,6 +173,7 @@ function Nodes({ nodes }: { nodes: Node[] }) {
             The node gets no new sandboxes. Those that may move start again elsewhere, without their files. The
             others are deleted after this time, with their files.
           </p>
+          <OnlyCopies node={draining} />
           <Field label="Minutes">
             {(id) => <input id={id} name="minutes" type="number" min="0" max="10080" defaultValue="30" required />}
           </Field>
@@ -188,6 +189,17 @@ function Silence({ node }: { node: Node }) {
   return <p class="note">Last heard {ago(node.lastSeenTime)}. If it comes back, so do its sandboxes.</p>;
 }
 
+/** Names what would be lost with a node. Only single nodes come with that. */
+function OnlyCopies({ node }: { node: Node }) {
+  const { data } = useData((signal) => get<Node>(`/v1/nodes/${node.id}`, {}, signal), node.id);
+  if (!data?.onlyCopies?.length) return null;
+  return (
+    <p class="note">
+      It has the only copy of {data.onlyCopies.join(", ")}. A drain does not move that, so keep its disk.
+    </p>
+  );
+}
+
 /** Shows how far a drain is, and says when it has ended. */
 function Drain({ node, until: end }: { node: Node; until: string }) {
   useClock();
@@ -200,7 +212,9 @@ function Drain({ node, until: end }: { node: Node; until: string }) {
     if (before.current && !left) tell(`${node.name} has no sandboxes any more. You can stop it.`);
     before.current = left;
   }, [left]);
-  if (!left) return <p class="note good" role="status">Drained. You can stop this node.</p>;
+  if (!left) {
+    return <><p class="note good" role="status">Drained. You can stop this node.</p><OnlyCopies node={node} /></>;
+  }
   const isOver = Date.parse(end) <= Date.now();
   return (
     <div class="drain">

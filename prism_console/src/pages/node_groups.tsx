@@ -21,6 +21,7 @@ interface NodeGroup {
   problem?: string;
   limit?: string;
   notes?: Note[];
+  instances?: { name: string; state: string; onlyCopies?: string[] }[];
 }
 
 const RELOAD_MS = 5000;
@@ -79,6 +80,12 @@ function Group({ group }: { group: NodeGroup }) {
       </header>
       {group.problem && <p class="note">The provider fails: {group.problem}</p>}
       {group.limit && <p class="note">It cannot grow: {group.limit}</p>}
+      {group.instances?.filter((each) => each.onlyCopies?.length).map((each) => (
+        <p class="note" key={each.name}>
+          {each.name} {each.state === "INSTANCE_STATE_ENDING" ? "will be taken away with" : "stays, because it has"} the
+          only copy of {each.onlyCopies?.join(", ")}.
+        </p>
+      ))}
       <div class="graphs">
         <Graph
           title="Nodes" points={steps(shown, end, ready)} wanted={steps(shown, end, wanted)} start={start}

@@ -54,6 +54,7 @@ from prism_control.api.projects.quota import Room, StoredQuota
 from prism_control.api.waiter import SandboxWaiter
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow
+from prism_control.state.node_groups import InstanceState
 from prism_daemon import caller
 from prism_rpc.call import ServerCall
 
@@ -188,6 +189,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                 response = await only(pass_on(call, row.name))
             imported = image_pb2.ImportImageResponse.FromString(response)
             await check_answer(imported, row.name)
+            await self._check_stays(row, context)
             return [image for image in imported.images if show(image, owner)]
 
         plain = split_owner(first.image)[1]
@@ -201,6 +203,14 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             images = _merge(image for each in answers for image in each)
             room.added.update(image.digest for image in images)
         return image_pb2.ImportImageResponse(images=images, failures=failures)
+
+    async def _check_stays(self, node: NodeRow, context: Context) -> None:
+        """Check that a node group has not given up a node, which was empty, during an import."""
+        if self._api.machine().instance(node.name) is None:
+            return
+        instance = (await latest_machine(self._api, context)).instance(node.name)
+        if instance is None or instance.state is InstanceState.STOPPING:
+            raise WrongStateError(f"node {node.name} is being stopped: import the image again")
 
     async def CommitSandbox(
         self, request: image_pb2.CommitSandboxRequest, context: Context

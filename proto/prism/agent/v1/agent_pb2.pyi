@@ -309,6 +309,7 @@ class Register(_message.Message):
     SHARED_VOLUMES_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    ORIGINALS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node, stored in the agent's data directory."""
     name: _builtins.str
@@ -363,6 +364,10 @@ class Register(_message.Message):
     def total(self) -> _node_pb2.ResourceAmounts:
         """What the machine has."""
 
+    @_builtins.property
+    def originals(self) -> Global___Originals:
+        """What would be lost with the node, unless others have it too."""
+
     def __init__(
         self,
         *,
@@ -386,10 +391,11 @@ class Register(_message.Message):
         shared_volumes: _builtins.str = ...,
         total: _node_pb2.ResourceAmounts | None = ...,
         cluster_id: _builtins.str = ...,
+        originals: Global___Originals | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "egress", b"egress", "total", b"total"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "egress", b"egress", "originals", b"originals", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "has_registry", b"has_registry", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "mounts_volumes", b"mounts_volumes", "name", b"name", "node_id", b"node_id", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shared_volumes", b"shared_volumes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "has_registry", b"has_registry", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "mounts_volumes", b"mounts_volumes", "name", b"name", "node_id", b"node_id", "originals", b"originals", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shared_volumes", b"shared_volumes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -402,24 +408,90 @@ class NodeImages(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     IMAGES_FIELD_NUMBER: _builtins.int
+    ORIGINALS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """References of up to 256 images, the most recently used ones. Those of Docker Hub have their
         short form, such as "python:3.12-slim".
         """
 
+    @_builtins.property
+    def originals(self) -> Global___Originals:
+        """What would be lost with the node, unless others have it too."""
+
     def __init__(
         self,
         *,
         images: _abc.Iterable[_builtins.str] | None = ...,
+        originals: Global___Originals | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["originals", b"originals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "originals", b"originals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeImages: _TypeAlias = NodeImages  # noqa: Y015
+
+@_typing.final
+class Originals(_message.Message):
+    """The snapshots on a node, and its images that were committed, built or imported. Copies from other
+    regions and the cache of builds are left out.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LISTED_FIELD_NUMBER: _builtins.int
+    UNLISTED_FIELD_NUMBER: _builtins.int
+    unlisted: _builtins.int
+    """The number of the others, without those that are in the registry."""
+    @_builtins.property
+    def listed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Original]:
+        """Up to 256 of them."""
+
+    def __init__(
+        self,
+        *,
+        listed: _abc.Iterable[Global___Original] | None = ...,
+        unlisted: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["listed", b"listed", "unlisted", b"unlisted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Originals: _TypeAlias = Originals  # noqa: Y015
+
+@_typing.final
+class Original(_message.Message):
+    """A snapshot or an image that was made in this region."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    IN_REGISTRY_FIELD_NUMBER: _builtins.int
+    reference: _builtins.str
+    """Its reference, as in NodeImages."""
+    id: _builtins.str
+    """Id of the snapshot or of the image. All copies have the same one."""
+    in_registry: _builtins.bool
+    """Whether the registry of the node has a complete copy of the snapshot."""
+    def __init__(
+        self,
+        *,
+        reference: _builtins.str = ...,
+        id: _builtins.str = ...,
+        in_registry: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "in_registry", b"in_registry", "reference", b"reference"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Original: _TypeAlias = Original  # noqa: Y015
 
 @_typing.final
 class RegisterPart(_message.Message):

@@ -35,7 +35,7 @@ class _InstanceStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Instanc
     INSTANCE_STATE_WANTED: _InstanceState.ValueType  # 1
     """It runs, or is starting."""
     INSTANCE_STATE_LEAVING: _InstanceState.ValueType  # 2
-    """It takes no new sandboxes, and is stopped when the last one has ended."""
+    """It takes no new sandboxes, and is stopped when it has none, nor the only copy of anything."""
     INSTANCE_STATE_STOPPING: _InstanceState.ValueType  # 3
     """The provider is stopping it."""
     INSTANCE_STATE_ENDING: _InstanceState.ValueType  # 4
@@ -49,7 +49,7 @@ INSTANCE_STATE_UNSPECIFIED: InstanceState.ValueType  # 0
 INSTANCE_STATE_WANTED: InstanceState.ValueType  # 1
 """It runs, or is starting."""
 INSTANCE_STATE_LEAVING: InstanceState.ValueType  # 2
-"""It takes no new sandboxes, and is stopped when the last one has ended."""
+"""It takes no new sandboxes, and is stopped when it has none, nor the only copy of anything."""
 INSTANCE_STATE_STOPPING: InstanceState.ValueType  # 3
 """The provider is stopping it."""
 INSTANCE_STATE_ENDING: InstanceState.ValueType  # 4
@@ -66,6 +66,7 @@ class NodeInstance(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
+    ONLY_COPIES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name, which its node has too."""
     state: Global___InstanceState.ValueType
@@ -76,6 +77,10 @@ class NodeInstance(_message.Message):
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """Since when the cluster wants to have it."""
 
+    @_builtins.property
+    def only_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What would be lost with it, as in Node. The cluster does not stop such a machine."""
+
     def __init__(
         self,
         *,
@@ -83,10 +88,11 @@ class NodeInstance(_message.Message):
         state: Global___InstanceState.ValueType = ...,
         create_time: _timestamp_pb2.Timestamp | None = ...,
         node_id: _builtins.str = ...,
+        only_copies: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "name", b"name", "node_id", b"node_id", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "name", b"name", "node_id", b"node_id", "only_copies", b"only_copies", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -92,7 +92,7 @@ class DeleteNodeRequest(_message.Message):
     node: _builtins.str
     """Id or name of the node."""
     force: _builtins.bool
-    """Also remove a node whose agent still runs."""
+    """Also remove a node whose agent still runs, or that has the only copy of anything."""
     def __init__(
         self,
         *,
@@ -273,6 +273,7 @@ class Node(_message.Message):
     PULLS_IMAGES_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     SHORTAGE_FIELD_NUMBER: _builtins.int
+    ONLY_COPIES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id. The agent creates it at its first start and stores it in its data directory."""
     name: _builtins.str
@@ -342,6 +343,12 @@ class Node(_message.Message):
         control node that answers, as in a watch that is served by a follower.
         """
 
+    @_builtins.property
+    def only_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What would be lost with the node, such as "volume data" or "snapshot ready of project evals". After
+        ten of them, the last item counts the others. Only for operators, and not in lists and watches.
+        """
+
     def __init__(
         self,
         *,
@@ -365,10 +372,11 @@ class Node(_message.Message):
         pulls_images: _builtins.bool = ...,
         total: Global___ResourceAmounts | None = ...,
         shortage: _builtins.str = ...,
+        only_copies: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "last_seen_time", b"last_seen_time", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "name", b"name", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "name", b"name", "only_copies", b"only_copies", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

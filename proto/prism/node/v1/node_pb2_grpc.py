@@ -129,7 +129,7 @@ class NodeServiceServicer(object):
     def DeleteNode(self, request, context):
         """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
         and so is the join token that it has used. Fails with FAILED_PRECONDITION if the node is not
-        LOST, unless `force` is set.
+        LOST, or has the only copy of anything, unless `force` is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

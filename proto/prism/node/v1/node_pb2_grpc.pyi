@@ -61,7 +61,7 @@ class NodeServiceStub:
     DeleteNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.DeleteNodeRequest, _empty_pb2.Empty]
     """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
     and so is the join token that it has used. Fails with FAILED_PRECONDITION if the node is not
-    LOST, unless `force` is set.
+    LOST, or has the only copy of anything, unless `force` is set.
     """
 
 @_typing.type_check_only
@@ -92,7 +92,7 @@ class NodeServiceAsyncStub(NodeServiceStub):
     DeleteNode: _aio.UnaryUnaryMultiCallable[_node_pb2.DeleteNodeRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
     and so is the join token that it has used. Fails with FAILED_PRECONDITION if the node is not
-    LOST, unless `force` is set.
+    LOST, or has the only copy of anything, unless `force` is set.
     """
 
 class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -174,7 +174,7 @@ class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
         """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
         and so is the join token that it has used. Fails with FAILED_PRECONDITION if the node is not
-        LOST, unless `force` is set.
+        LOST, or has the only copy of anything, unless `force` is set.
         """
 
 def add_NodeServiceServicer_to_server(servicer: NodeServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

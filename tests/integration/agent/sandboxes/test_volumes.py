@@ -5,6 +5,7 @@ import os
 from pathlib import Path
 
 import pytest
+from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.images import skopeo
@@ -14,7 +15,7 @@ from tests.integration.agent import file_calls
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, agent_of_each_runtime, one_runtime
-from tests.integration.agent.steps import FAILED, kill_and_restart, mounted_disks, wait_until
+from tests.integration.agent.steps import FAILED, READY, kill_and_restart, mounted_disks, wait_until
 from tests.registry import Registry
 
 agent = agent_of_each_runtime
@@ -61,6 +62,36 @@ async def test_sandboxes_share_files_which_stay_when_they_are_deleted(
 
 
 @pytest.mark.skipif(bool(skopeo.problem()), reason=skopeo.problem())
+async def test_two_sandboxes_write_to_a_volume_only_if_they_see_the_locks_of_each_other(
+    control_plane: FakeControlPlane, agent: AgentProcess
+) -> None:
+    writer = sandbox_pb2.SandboxSpec(volumes=[volume("/data", "vol-locks")])
+    reader = sandbox_pb2.SandboxSpec(volumes=[volume("/data:ro", "vol-locks")])
+    await control_plane.create("first", spec=writer)
+    if control_plane.reports["first"].runtime == "namespaces":
+        await control_plane.create("second", spec=writer)
+        hold = "exec 9>/data/lock; flock 9; sleep 600 >/dev/null 2>&1 &"
+        await agent.sh("first", hold)
+        assert await agent.sh("second", "flock -n /data/lock true || echo locked") == "locked"
+        return
+    await kill_and_restart(agent, control_plane)
+    control_plane.assign("second", spec=writer)
+    refused = await control_plane.wait_for("second", FAILED)
+    assert "writes to volume data, and the file locks of a gvisor sandbox" in refused.message
+    await control_plane.create("reader", spec=reader)
+    # The next writer waits for one that is being deleted. Of two at once, only one starts.
+    await agent.sh("first", "(trap '' TERM; sleep 600) >/dev/null 2>&1 &")
+    control_plane.set_desired("first", agent_pb2.DESIRED_STATE_DELETED, 0.5)
+    names = "third", "fourth"
+    for name in names:
+        control_plane.assign(name, spec=writer)
+
+    def states() -> set[int]:
+        return {each.state for each in map(control_plane.reports.get, names) if each}
+
+    await control_plane.wait(lambda: states() == {READY, FAILED})
+
+
 async def test_links_of_an_image_do_not_lead_a_volume_out_of_the_sandbox(
     control_plane: FakeControlPlane,
     agent: AgentProcess,

@@ -140,6 +140,6 @@ async def test_a_new_agent_process_restores_the_lease_before_it_reaches_a_leader
         data.state.lease_until_s = time.time() + 1000
         session = Session(["127.0.0.1:9"], data, sandboxes, Mock(), Mock(), Mock(), Mock(), Mock())
         with pytest.raises(InterruptedError):
-            await asyncio.wait_for(session.run(agent_pb2.Register(), list), 20)
+            await asyncio.wait_for(session.run(agent_pb2.Register()), 20)
     (until_s,) = sandboxes.restore_lease.call_args.args
     assert 900 < until_s - time.monotonic() < 1001

@@ -11,7 +11,9 @@ from prism_control.scheduler.drains import DrainPlanner
 from prism_control.scheduler.views import shape_of
 from prism_control.state import commands as c
 from prism_control.state.model import (
+    NODE_LABEL,
     PRIVATE_NETWORKS_LABEL,
+    VOLUMES_LABEL,
     Group,
     NodeState,
     ObservedState,
@@ -20,6 +22,7 @@ from prism_control.state.model import (
     ResourceAmounts,
     RuntimeRow,
     SandboxState,
+    VolumeMount,
 )
 from prism_control.state.node_groups import (
     ChangeInstances,
@@ -46,6 +49,10 @@ class Fleet(Leader):
     def __init__(self, *groups: NodeGroupRow) -> None:
         super().__init__()
         self.scaler = Scaler(random.Random(1).random)
+        machine = self.driver.machine
+        self.scheduler.explainer.forecast = lambda: self.scaler.forecast(
+            machine, self.scheduler.waiting(), machine.now_ms
+        )
         self.run(*(PutNodeGroup(group, is_new=True) for group in groups))
 
     def plan(self, after_ms: int = 0, **options) -> Counter[tuple[str, InstanceState]]:
@@ -189,6 +196,56 @@ def test_room_for_steady_growth_is_made_ahead_but_not_for_a_burst():
     assert not fleet.scheduler.waiting()
 
 
+@pytest.mark.parametrize("boot_s", [10, 20, 45])
+@pytest.mark.parametrize("create_s", [1, 10])
+def test_no_machine_starts_after_a_burst_that_was_placed_in_steps(boot_s, create_s):
+    fleet = Fleet(group(nodes_max=50, capacity=ResourceAmounts(), idle_ms=60 * MINUTE))
+    started, count = 0, 0
+    for second in range(240):
+        if 62 <= second < 62 + create_s:
+            fleet.run(*(create(f"s{count + k}") for k in range(20 // create_s)))
+            count += 20 // create_s
+        started += fleet.plan(1000)["cpu", WANTED]
+        if second % boot_s == 0:  # the machines come in several waves
+            machine = fleet.driver.machine
+            for row in [row for row in machine.instances() if not machine.node(row.name)][:4]:
+                fleet.run(register(f"id-{row.name}", name=row.name, capacity=SMALL))
+    assert not fleet.scheduler.waiting()
+    assert started == 10
+
+
+def test_a_new_volume_gets_one_machine_for_all_its_sandboxes():
+    fleet = Fleet(group(labels=((VOLUMES_LABEL, ""),)))
+    data, other = ((VolumeMount(name, "/data", size_bytes=1),) for name in ("data", "other"))
+    fleet.run(*(create(f"s{k}", volumes=data) for k in range(5)))
+    fleet.run(create("larger", volumes=data, cpu_millicores=900))
+    assert fleet.plan() == {("cpu", WANTED): 1}
+    for key in ("s0", "larger"):
+        assert fleet.driver.sandbox(key).message == "waiting for a new node of the group cpu"
+    (row,) = fleet.driver.machine.instances()
+    fleet.run(register("a", name=row.name, capacity=SMALL, labels=((VOLUMES_LABEL, ""),)))
+    assert len(fleet.placed(1000)) == 2
+    assert fleet.plan(10_000) == {}, "a new node would not have the volume"
+    assert fleet.driver.sandbox("s4").message.startswith(f"waiting for node {row.name}, which has")
+    fleet.run(create("t", volumes=other))
+    assert fleet.plan(1000) == {("cpu", WANTED): 1}
+
+
+def test_nobody_is_told_to_wait_for_a_node_that_does_not_start():
+    fleet = Fleet(group(nodes_max=1))
+    fleet.run(create("a"), create("b"), create("c"))
+    fleet.run(create("tied", node_selector=((NODE_LABEL, "gone"),)))
+    assert fleet.plan() == {("cpu", WANTED): 1}
+    assert fleet.driver.sandbox("c").message == (
+        "waiting for a new node of the group cpu, but not all that wait get one: "
+        "the node group cpu cannot grow: it has all its 1 nodes"
+    )
+    assert "group" not in fleet.driver.sandbox("tied").message
+    fleet.run(PutNodeGroup(group(), is_new=False), ChangeInstances(problems=(("cpu", "broken"),)))
+    fleet.step(10_000)
+    assert fleet.driver.sandbox("c").message == "the node group cpu cannot grow: its provider fails"
+
+
 def test_sandboxes_of_a_machine_that_was_taken_away_are_lost_at_once():
     fleet = Fleet(group())
     fleet.grow_for("s")
@@ -230,6 +287,9 @@ def test_no_machine_starts_for_a_group_that_would_cost_too_much():
     fleet.scaler = Scaler(random.Random(1).random, cost_max=10)
     fleet.run(all_or_nothing(7))
     assert fleet.plan() == {}
+    why = "all groups together would cost more than 10 an hour"
+    assert fleet.driver.sandbox("g0").message == f"the node group cpu cannot grow enough: {why}"
+    assert fleet.driver.machine.node_groups()[0].limit == why
     fleet.run(c.DeleteSandbox("", b"", "g6"))
     assert fleet.plan() == {("cpu", WANTED): 3}
 
@@ -239,6 +299,7 @@ def test_machines_start_for_a_group_only_when_the_others_have_left_enough_room()
     fleet.grow_for("s")
     fleet.run(all_or_nothing(6))
     assert fleet.plan(1000) == {}
+    assert fleet.driver.sandbox("g0").message.endswith("enough: it has at most 3 nodes")
     fleet.end("s")
     assert fleet.plan(1000) == {("cpu", WANTED): 2}
     assert fleet.plan(MINUTE + 1000) == {}, "the empty node stays for the group"

@@ -1,0 +1,96 @@
+"""Lets only one sandbox write to a volume if its file locks reach no other (docs/adr/0133)."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Final
+
+from prism_agent.errors import StartError
+from prism_agent.reconciler.model import Desired, Phase
+from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.sandboxes.state import AgentState
+
+#: How long a start waits for a writer that is being stopped or deleted: longer than the usual grace
+#: periods. A delete is answered before the processes have ended.
+_END_S: Final = 35.0
+_POLL_INTERVAL_S: Final = 0.02
+
+
+class VolumeWriters:
+    """Knows which sandboxes can write to volumes now.
+
+    Args:
+        state: The sandboxes on this node.
+    """
+
+    def __init__(self, state: AgentState) -> None:
+        self._state = state
+        #: Ids of the writers that are being launched, and thus have no processes yet.
+        self._launching: set[str] = set()
+
+    @contextlib.asynccontextmanager
+    async def admit(self, handle: SandboxHandle) -> AsyncIterator[None]:
+        """Let a sandbox be launched during the block. Its record must have its runtime.
+
+        Raises:
+            StartError: Another sandbox writes to one of its volumes, and they share no locks.
+        """
+        loop = asyncio.get_running_loop()
+        end_s = loop.time() + _END_S
+        while (conflict := self._conflict(handle)) is not None:
+            other, volume = conflict
+            if not self._is_ending(other) or loop.time() > end_s:
+                runtime = (other if self._shares_locks(handle) else handle).record.runtime
+                name = other.record.wanted.name or other.record.sandbox_id
+                raise StartError(
+                    f"sandbox {name} writes to volume {volume}, and the file locks of a {runtime} "
+                    f"sandbox reach no other sandbox: mount the volume with :ro, stop {name}, or "
+                    "give both the runtime namespaces"
+                )
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        self._launching.add(handle.record.sandbox_id)
+        try:
+            yield
+        finally:
+            self._launching.discard(handle.record.sandbox_id)
+
+    def _conflict(self, handle: SandboxHandle) -> tuple[SandboxHandle, str] | None:
+        """Return a writer beside which a sandbox must not run, and the name of the volume."""
+        own = _written(handle)
+        if not own:
+            return None
+        shares_locks = self._shares_locks(handle)
+        for key, other in self._state.handles.items():
+            if other is handle or (shares_locks and self._shares_locks(other)):
+                continue
+            common = own.keys() & _written(other).keys()
+            if common and self._may_run(key, other):
+                return other, own[min(common)]
+        return None
+
+    def _may_run(self, key: str, handle: SandboxHandle) -> bool:
+        if handle.running is not None or key in self._launching:
+            return True
+        # Its processes are killed after `running` is cleared.
+        sandbox = self._state.reconciler.sandboxes.get(key)
+        return sandbox is not None and sandbox.phase in (Phase.STOPPING, Phase.DELETING)
+
+    def _is_ending(self, handle: SandboxHandle) -> bool:
+        sandbox = self._state.reconciler.sandboxes.get(handle.record.sandbox_id)
+        return sandbox is not None and (
+            sandbox.phase in (Phase.STOPPING, Phase.DELETING)
+            or sandbox.wanted.desired in (Desired.STOPPED, Desired.DELETED)
+        )
+
+    def _shares_locks(self, handle: SandboxHandle) -> bool:
+        runtime = self._state.runtimes.get(handle.record.runtime)
+        return runtime is None or runtime.shares_locks
+
+
+def _written(handle: SandboxHandle) -> dict[str, str]:
+    """Return the names of the volumes to which a sandbox can write, by their ids."""
+    return {
+        mount.volume_id: mount.name.rpartition("/")[2]
+        for mount in handle.spec.volumes
+        if not mount.read_only
+    }

@@ -1,0 +1,101 @@
+"""Finds the data that would be lost with a node (docs/adr/0132).
+
+Messages written here are part of the replicated state; see `machine` before you change one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from prism_common.image_names import BUILD_CACHE_VOLUME, SHARED, SNAPSHOT, split_owner
+from prism_control.state.model import REGISTRY_LABEL, NodeRow, NodeState, Original, plain_name
+from prism_control.state.node_groups import InstanceState
+from prism_control.state.tables import Tables
+from prism_control.state.volumes import VolumeRow
+
+#: Things that are named for one node. The others are only counted, to keep messages readable.
+_NAMED_MAX: Final = 10
+#: Machines in these states do not stay, whatever they have.
+_GOING: Final = (InstanceState.STOPPING, InstanceState.ENDING)
+
+
+class OnlyCopies:
+    """Knows what only one node has. Create a new one after each change of the state.
+
+    A copy on another node counts only if that node answers, and is not about to go.
+    """
+
+    def __init__(self, tables: Tables) -> None:
+        #: By the id of the node.
+        self._volumes: dict[str, list[VolumeRow]] = {}
+        for row in tables.volumes.values():
+            if row.node_id and not row.directory and not is_build_cache(row):
+                self._volumes.setdefault(row.node_id, []).append(row)
+        #: Ids of the nodes whose copies count.
+        self._staying: set[str] = set()
+        #: How many of them have each image and snapshot, by its reference and id.
+        self._copies = Counter[tuple[str, str]]()
+        #: Those of them that can read snapshots in the registry.
+        self._readers: set[str] = set()
+        for node in tables.nodes.values():
+            instance = tables.instances.get(node.name)
+            is_going = node.drain_ms or (instance is not None and instance.state in _GOING)
+            if node.state is NodeState.READY and not is_going:
+                self._staying.add(node.id)
+                self._copies.update(_keys(node))
+                if (REGISTRY_LABEL, "") in node.labels:
+                    self._readers.add(node.id)
+
+    def on(self, node: NodeRow) -> list[str]:
+        """Return what would be lost with a node, such as "volume data"; empty: nothing."""
+        own = node.id in self._staying
+        has_reader = len(self._readers) > (node.id in self._readers)
+        found = sorted(map(_describe_volume, self._volumes.get(node.id, ())))
+        found += sorted(
+            _describe(each)
+            for each in node.originals.listed
+            if self._copies[each.reference, each.id] <= own
+            and not (each.in_registry and has_reader)
+        )
+        more = len(found[_NAMED_MAX:]) + node.originals.unlisted
+        return [*found[:_NAMED_MAX], f"{more} more"] if more else found
+
+    def let_go(self, node: NodeRow) -> None:
+        """Do not count the copies of a node any more, because it was chosen to leave."""
+        if node.id in self._staying:
+            self._staying.remove(node.id)
+            self._readers.discard(node.id)
+            self._copies.subtract(_keys(node))
+
+
+def is_build_cache(volume: VolumeRow) -> bool:
+    """Return whether builds have made a volume for one node, and can fill it again."""
+    return plain_name(volume.name).startswith(BUILD_CACHE_VOLUME)
+
+
+def only_copy_of(things: Sequence[str]) -> str:
+    """Return a result of `OnlyCopies.on` as a part of a sentence."""
+    return f"the only copy of {', '.join(things)}"
+
+
+def _keys(node: NodeRow) -> set[tuple[str, str]]:
+    return {(each.reference, each.id) for each in node.originals.listed}
+
+
+def _describe_volume(row: VolumeRow) -> str:
+    project, _, name = row.name.rpartition("/")
+    return f"volume {name}{_of(project)}"
+
+
+def _describe(original: Original) -> str:
+    owner, name = split_owner(original.reference)
+    kind = "snapshot" if name.startswith(SNAPSHOT) else "image"
+    if owner == SHARED:
+        return f"shared {kind} {name}"
+    return f"{kind} {name.removeprefix(SNAPSHOT)}{_of(owner.rpartition('.')[0])}"
+
+
+def _of(project: str) -> str:
+    return f" of project {project}" if project else ""

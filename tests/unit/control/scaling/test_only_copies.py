@@ -1,0 +1,160 @@
+"""A node that has the only copy of anything stays."""
+
+import pytest
+from prism.agent.v1 import agent_pb2
+
+from prism_control.dispatch.messages import parse_originals
+from prism_control.state import commands as c
+from prism_control.state.model import (
+    REGISTRY_LABEL,
+    VOLUMES_LABEL,
+    Original,
+    Originals,
+    VolumeMount,
+)
+from prism_control.state.node_groups import ChangeInstances, InstanceChange, PutNodeGroup
+from prism_control.state.results import Refused
+from prism_control.state.volumes import CreateVolume, RemoveVolume
+from tests.unit.control.scaling.test_policy import (
+    ENDING,
+    LEAVING,
+    MINUTE,
+    SMALL,
+    STOPPING,
+    WANTED,
+    Fleet,
+    group,
+)
+from tests.unit.control.state.builders import create, register
+
+READY = Original("snapshot://evals.17/ready", "snap-1")
+LABELS = ((REGISTRY_LABEL, ""), (VOLUMES_LABEL, ""))
+
+
+def fleet_with(**nodes: tuple[Original, ...]) -> Fleet:
+    """Return a group with empty nodes, whose ids are their names."""
+    fleet = Fleet(group())
+    for name, originals in nodes.items():
+        fleet.run(ChangeInstances((InstanceChange(name, "cpu", WANTED),)))
+        fleet.run(register(name, name=name, capacity=SMALL, labels=LABELS))
+        report(fleet, name, Originals(originals))
+    return fleet
+
+
+def report(fleet: Fleet, name: str, originals: Originals) -> None:
+    fleet.run(c.SetNodeImages(name, fleet.driver.machine.node(name).incarnation, (), originals))
+
+
+def idle(fleet: Fleet) -> list[str]:
+    """Let all machines go that can, and return the names of the others."""
+    for _ in range(3):
+        fleet.plan(10 * MINUTE)
+    assert fleet.plan(MINUTE) == {}
+    return [row.name for row in fleet.driver.machine.instances() if row.state is not STOPPING]
+
+
+def use_volume(fleet: Fleet, name: str) -> None:
+    fleet.run(create("s", volumes=(VolumeMount(name, "/data", size_bytes=1),)))
+    assert fleet.placed(1000)
+    fleet.end("s")
+
+
+def decisions(fleet: Fleet) -> tuple[str, ...]:
+    return fleet.driver.machine.node_groups()[0].notes[-1].decisions
+
+
+def test_a_node_with_a_volume_takes_sandboxes_until_the_volume_is_removed():
+    fleet = fleet_with(a=())
+    use_volume(fleet, "data")
+    assert idle(fleet) == ["a"]
+    assert not fleet.driver.machine.node("a").cordoned
+    fleet.run(RemoveVolume("data"))
+    assert idle(fleet) == []
+
+
+def test_the_cache_of_builds_goes_with_its_node():
+    fleet = fleet_with(a=())
+    use_volume(fleet, "build-cache-1")
+    fleet.run(CreateVolume("unused", "vol-2", 1))
+    assert idle(fleet) == []
+    fleet.boot()
+    assert [row.name for row in fleet.driver.machine.volumes()] == ["unused"]
+
+
+@pytest.mark.parametrize(
+    ("other", "staying"),
+    [(READY, 1), (Original(READY.reference, "snap-2"), 2), (Original("app:1", READY.id), 2)],
+)
+def test_one_node_stays_for_each_thing(other, staying):
+    assert len(idle(fleet_with(a=(READY,), b=(other,), c=()))) == staying
+
+
+def test_the_state_machine_never_stops_the_last_copy():
+    fleet = fleet_with(a=(READY,), b=(READY,))
+    fleet.run(ChangeInstances(tuple(InstanceChange(name, "cpu", STOPPING) for name in "ab")))
+    fleet.run(ChangeInstances((InstanceChange("b", "cpu", STOPPING),)))
+    assert fleet.states() == [STOPPING, WANTED]
+
+
+def test_a_copy_on_a_node_that_is_lost_drained_or_taken_away_does_not_count():
+    for command in (
+        c.LoseNode("b", "i1", 0),
+        c.DrainNode("b", 0),
+        ChangeInstances((InstanceChange("b", "cpu", ENDING),)),
+    ):
+        fleet = fleet_with(a=(READY,), b=(READY,))
+        fleet.run(command)
+        assert "a" in idle(fleet)
+
+
+def test_a_copy_in_the_registry_counts_while_another_node_can_read_it():
+    first, second = (Original(f"snapshot://{name}", name, in_registry=True) for name in "xy")
+    assert len(idle(fleet_with(a=(first,), b=(second,)))) == 1
+
+
+def test_a_node_with_more_than_its_row_can_list_stays():
+    many = [agent_pb2.Original(reference=f"app:{k}", id="1") for k in range(300)]
+    originals = parse_originals(agent_pb2.Originals(listed=many, unlisted=1))
+    fleet = fleet_with(a=(), b=())
+    report(fleet, "a", originals)
+    report(fleet, "b", originals)
+    assert idle(fleet) == ["a", "b"]
+    machine = fleet.driver.machine
+    assert machine.only_copies().on(machine.node("a")) == ["45 more"]
+
+
+def test_a_leaving_node_that_gets_data_is_taken_back_unless_the_group_is_too_large():
+    fleet = fleet_with(a=(), b=())
+    fleet.run(ChangeInstances((InstanceChange("a", "cpu", LEAVING),)))
+    report(fleet, "a", Originals((READY,)))
+    assert fleet.plan(1000) == {("cpu", WANTED): 1}
+    fleet.run(PutNodeGroup(group(nodes_max=1), is_new=False))
+    fleet.plan(1000)
+    assert fleet.states() == [WANTED, STOPPING]
+    fleet.run(PutNodeGroup(group(nodes_max=0), is_new=False), create("waits", cpu_millicores=2000))
+    assert idle(fleet) == ["a"]
+    assert fleet.states() == [LEAVING, STOPPING]
+
+
+def test_a_silent_machine_with_data_is_replaced_but_only_an_operator_stops_it():
+    fleet = fleet_with(a=(READY,))
+    fleet.run(PutNodeGroup(group(nodes_min=1), is_new=False), c.LoseNode("a", "i1", 0))
+    assert fleet.plan(11 * MINUTE) == {("cpu", LEAVING): 1, ("cpu", WANTED): 1}
+    fleet.boot()
+    assert "a" in idle(fleet)
+    (refused,) = fleet.run(c.RemoveNode("a"))
+    assert isinstance(refused, Refused)
+    assert "has the only copy of snapshot ready of project evals" in refused.message
+    fleet.run(c.RemoveNode("a", force=True))
+    assert fleet.states() == [STOPPING, WANTED]
+
+
+def test_the_notice_of_a_spot_machine_names_what_is_lost_with_it():
+    fleet = fleet_with(a=(Original("shared//app:1", "1"),))
+    use_volume(fleet, "data")
+    data = "the only copy of volume data, shared image app:1"
+    fleet.run(ChangeInstances((InstanceChange("a", "cpu", ENDING),)))
+    assert f"{data} will be lost with a" in decisions(fleet)
+    assert idle(fleet) == ["a"], "until the last moment, people can save the data"
+    fleet.run(ChangeInstances(gone=("a",)))
+    assert f"{data} was lost with a" in decisions(fleet)
