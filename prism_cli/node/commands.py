@@ -202,7 +202,7 @@ def rm(
         typer.Option(
             "--force",
             "-f",
-            help="Also remove a node whose agent still runs, or that has the only copy of anything.",
+            help="Also remove a node that still runs, or that has the only copy of anything.",
         ),
     ] = False,
 ) -> None:

@@ -302,8 +302,8 @@ class _State:
     def make_room(self, shape: Shape, count: int) -> None:
         """Find places for waiting sandboxes on machines that do not run yet, or should leave."""
         earlier = (self._volume_outlooks.get(name, "") for name in shape.volumes)
-        if self._suitable(shape) and (text := next(filter(None, earlier), "")):
-            self._outlooks[shape] = text  # all sandboxes of a volume are on one node
+        if (first := next(filter(None, earlier), "")) and self._suitable(shape):
+            self._outlooks[shape] = first  # all sandboxes of a volume are on one node
             return
         together = shape.group is not None and shape.group.together
         text = self._why_not_all(shape, count) if together else None

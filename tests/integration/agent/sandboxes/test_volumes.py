@@ -128,15 +128,17 @@ async def test_a_link_in_a_shared_volume_does_not_choose_where_another_volume_is
 ) -> None:
     """Otherwise one sandbox could replace the programs of another one."""
     inner = volume("/data/deep/inner", "vol-inner")
-    await control_plane.create("k", spec=spec("/data"))
     await control_plane.create("l", spec=sandbox_pb2.SandboxSpec(volumes=[volume("/data"), inner]))
     assert await agent.sh("l", "echo 1 > /data/deep/inner/f; ls /data/deep/inner") == "f"
     await control_plane.delete("l", grace_s=0)
     for number, (path, target) in enumerate(
         (("/data/deep/inner", "/opt"), ("/data/deep", "/"), ("/data/deep", "../srv"))
     ):
-        assert await agent.sh("k", f"rm -rf /data/deep; mkdir -p $(dirname {path})") == ""
-        assert await agent.sh("k", f"ln -s {target} {path}") == ""
+        evil = f"k{number}"
+        await control_plane.create(evil, spec=spec("/data"))
+        assert await agent.sh(evil, f"rm -rf /data/deep; mkdir -p $(dirname {path})") == ""
+        assert await agent.sh(evil, f"ln -s {target} {path}") == ""
+        await control_plane.delete(evil, grace_s=0)
         victim = sandbox_pb2.SandboxSpec(volumes=[volume("/data"), inner])
         control_plane.assign(f"m{number}", spec=victim)
         failed = await control_plane.wait_for(f"m{number}", FAILED)
