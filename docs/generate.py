@@ -70,12 +70,10 @@ _CLIENT_CONFIGURATION: Final = """\
 | environment | key in `context.toml` | meaning |
 |---|---|---|
 | `PRISM_API` | `api` | control nodes to try in turn: `HOST:PORT[,HOST:PORT…]` |
-| `PRISM_TOKEN` | none | the token; by default the one that `prismctl login` has stored for these addresses |
+| `PRISM_TOKEN` | none | the token; by default the one that `prismctl login` has stored for these addresses, or else that of a control node of this machine |
 | `PRISM_PROJECT` | `project` | the project of all calls; by default that of the token |
 | `PRISM_GATEWAY` | `gateway` | URL of the gateway, for the URLs of ports; `http://localhost:8080` by default. Add `/ports` if it has no wildcard DNS entry |
-| `PRISM_TLS_CERT` | `tls-cert` | PEM file with the client's certificate; an empty value turns TLS off |
-| `PRISM_TLS_KEY` | `tls-key` | PEM file with its private key |
-| `PRISM_TLS_CA` | `tls-ca` | PEM file with the certificate authority of the cluster |
+| `PRISM_TLS_CA` | `tls-ca` | PEM file with the only certificate authorities to trust; by default the one that the token names |
 
 ## `make up`
 
@@ -87,7 +85,6 @@ _CLIENT_CONFIGURATION: Final = """\
 | `PRISM_PORT_BASE` | none | lowest port B: Raft uses B, the API B+10, agents B+20, metrics B+30 and B+40, the gateway B+50 |
 | `PRISM_REGISTRIES` | `deploy/registries.toml` | the [registries](operations.md#private-registries) on private addresses that agents may use; the default has `localhost:5000` |
 | `PRISM_RUN_DIR` | `.run` | directory of the cluster's data and logs; another one allows a second cluster |
-| `PRISM_TOKENS` | 1; 0 if `PRISM_RUN_DIR` is set | 1: create a token for this user, so that other users of the machine cannot use the cluster |
 | `PYTHON` | `/usr/bin/python3` | the Python (3.11 or newer) from which `.venv` is created |
 """
 

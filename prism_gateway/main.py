@@ -8,12 +8,14 @@ import logging
 import os
 import re
 import sys
+import time
+from functools import partial
 from typing import Any, Final, NoReturn
 
 import click
 import uvloop
 
-from prism_client.config import SOCKET_PREFIX, load_config
+from prism_client.config import SOCKET_PREFIX, ClientConfig, load_config
 from prism_common.addresses import parse_address
 from prism_common.errors import InvalidArgumentError, StartupError
 from prism_daemon import log, process, settings, tracing
@@ -108,6 +110,11 @@ You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the 
 @settings.boolean_option(
     "--insecure", False, "Allow connections from other machines, although they are not encrypted."
 )
+@settings.boolean_option(
+    "--wait-for-token",
+    False,
+    "If the gateway has no token, wait until a control node of this machine has stored one.",
+)
 @click.option(
     "--tls-ca",
     default="",
@@ -138,8 +145,8 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     domain = flags["domain"].lower()
     if not _DOMAIN.fullmatch(domain):
         raise InvalidArgumentError(f"--domain: {domain} is not a domain, such as example.org")
-    # Each client works in the project of its token, not in that of whoever starts the gateway.
-    cluster = load_config(flags["api"], project="", region="")
+    log.configure(log_level, log_format, log_file)
+    cluster = _find_cluster(flags["api"], wait=flags["wait_for_token"])
     if any(each.startswith(SOCKET_PREFIX) for each in cluster.addresses):
         raise InvalidArgumentError(
             "--api: use HOST:PORT; through a socket, each client would be an operator"
@@ -158,11 +165,20 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     )
     # Its tokens and keys are not for the processes that build templates.
     process.hide_memory()
-    log.configure(log_level, log_format, log_file)
     tracing.configure(flags["traces"], "prism-gateway")
     # Modules are never freed, so the garbage collector need not scan them.
     gc.freeze()
     return uvloop.run(serve(gateway))
+
+
+def _find_cluster(api: str | None, *, wait: bool) -> ClientConfig:
+    # Each client works in the project of its token, not in that of whoever starts the gateway.
+    find = partial(load_config, api, project="", region="")
+    if wait and not find().token:
+        logger.info("waiting for a token: set PRISM_TOKEN, or start prismd on this machine")
+        while not find().token:
+            time.sleep(0.2)
+    return find()
 
 
 def main() -> NoReturn:

@@ -9,9 +9,6 @@ import pytest
 from prism.node.v1 import node_group_pb2 as pb
 
 from prism_client import AsyncPrism
-from prism_common.rpc import tls
-from prism_common.rpc.tls import PeerRole
-from tests import certificates
 from tests.integration import harness
 
 
@@ -31,15 +28,8 @@ async def check_burst(
         jobs: Returns the jobs that wait or run.
         end: Ends a job as the scheduler does when it needs the machine.
     """
-    made, nodes = directory / "certificates", directory / "nodes"
+    nodes = directory / "nodes"
     nodes.mkdir()
-    certificates.make(made)
-    monkeypatch.setattr(tls, "_identity", None)
-    client = certificates.files(made, "client")
-    tls.set_identity(PeerRole.CLIENT, client)
-    monkeypatch.setenv("PRISM_TLS_CERT", client.certificate)
-    monkeypatch.setenv("PRISM_TLS_KEY", client.key)
-    monkeypatch.setenv("PRISM_TLS_CA", client.authorities)
     agent = directory / "prism-agent"
     agent.write_text(
         f"#!/bin/sh\nexport PYTHONPATH={harness.environment()['PYTHONPATH']}\n"
@@ -49,8 +39,7 @@ async def check_burst(
     monkeypatch.setenv("AGENT_PROGRAM", str(agent))
     group.name, group.nodes_max, group.idle.seconds = "jobs", 4, 1
     group.options.update(directory=str(nodes), runtime="fake", slots="5")
-    flags = (*certificates.flags(made, "control"), f"--tls-ca-key={made / 'ca-key.pem'}")
-    with harness.cluster(directory / "control", 1, *flags) as cluster:
+    with harness.cluster(directory / "control", 1, harness.OWN_TLS) as cluster:
         (node,) = cluster.nodes
         async with AsyncPrism(node.api) as prism:
             node.call("CreateNodeGroup", group=group)

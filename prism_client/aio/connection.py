@@ -353,7 +353,9 @@ class Connection:
             region = next((each for each in answer.regions if each.is_here), region_pb2.Region())
             if link.address in region.api_addresses or link.address.startswith(SOCKET_PREFIX):
                 return
-            authority = Authorities(region.authority.encode()) if region.authority else None
+            # Who names the authorities in a file trusts no others.
+            shown = Authorities(region.authority.encode()) if region.authority else None
+            authority = self._authorities or shown
             for address in region.api_addresses:
                 # From here, the address may lead to a stranger, who must not get the token.
                 if authority is None and not (is_local(address) and is_local(link.address)):

@@ -11,7 +11,7 @@ from google.protobuf.descriptor import Descriptor, MethodDescriptor, ServiceDesc
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from prism.access.v1 import access_pb2, login_pb2
-from prism.cluster.v1 import cluster_pb2
+from prism.cluster.v1 import cluster_pb2, join_pb2
 from prism.image.v1 import image_pb2
 from prism.node.v1 import node_group_pb2, node_pb2
 from prism.project.v1 import project_pb2
@@ -39,6 +39,7 @@ SERVICES: Final[dict[str, ServiceDescriptor]] = {
     "regions": region_pb2.DESCRIPTOR.services_by_name["RegionService"],
     "nodes": node_pb2.DESCRIPTOR.services_by_name["NodeService"],
     "cluster": cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"],
+    "joining": join_pb2.DESCRIPTOR.services_by_name["JoinService"],
 }
 VARIABLE: Final = re.compile(r"\{([\w.]+)(=\*\*)?\}")
 

@@ -46,7 +46,8 @@ def test_no_certificate_gets_another_role(tmp_path: Path, monkeypatch: pytest.Mo
         ("issue root", "NAME: 'root' is not valid"),
         ("issue control/a", "NAME: 'control/a' is not valid"),
         ("issue agent/a_b", "NAME"),
-        ("issue guest --host Control.Prism", "--host"),
+        ("issue agent --host Control.Prism", "--host"),
+        ("issue client", "clients need no certificate"),
         ("issue agent/a --host b.agent.prism", "--host"),
     ):
         refused = CliRunner().invoke(app, ["cert", *line.split()])

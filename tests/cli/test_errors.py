@@ -109,11 +109,10 @@ def test_settings_come_from_the_option_then_the_environment_then_the_file(
         assert line_of(inline("ls", "--api", wrong), 2).startswith("--api: ")
     assert line_of(inline("ls", env={"PRISM_API": ","}), 2).startswith("PRISM_API: no address")
 
-    # The TLS files also apply to an address from the option.
-    file.write_text(f'api = "{fake.address}"\ntls-cert = "c"\ntls-key = "k"\ntls-ca = "/none"')
-    assert "tls-cert: " in line_of(inline("ls", "--api", fake.address))
-    assert inline("ls", env={"PRISM_TLS_CERT": ""}).returncode == 0
-    assert "tls-key is missing" in line_of(inline("ls", env={"PRISM_TLS_CERT": "c"}))
+    # The authorities also apply to an address from the option.
+    file.write_text(f'api = "{fake.address}"\ntls-ca = "/none"')
+    assert "tls-ca: /none" in line_of(inline("ls", "--api", fake.address))
+    assert inline("ls", env={"PRISM_TLS_CA": ""}).returncode == 0
 
     # An invalid file matters only if no address is given.
     for text, problem in (("api = 5", str(file)), ("api = ", "not valid TOML")):

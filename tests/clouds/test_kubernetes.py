@@ -238,14 +238,10 @@ def test_a_cluster_runs_its_agents_as_pods(api: SimulatedApi, tmp_path: Path) ->
         *certificates.flags(made, "control"), f"--tls-ca-key={made / 'ca-key.pem'}",
         f"--providers={programs}",
     )  # fmt: skip
-    given = certificates.files(made, "client")
     with harness.cluster(tmp_path / "control", 1, *flags) as cluster:
 
         def prismctl(*arguments: str) -> str:
-            done = harness.run_prismctl(
-                *arguments, PRISM_API=cluster.nodes[0].api, PRISM_TLS_CERT=given.certificate,
-                PRISM_TLS_KEY=given.key, PRISM_TLS_CA=given.authorities,
-            )  # fmt: skip
+            done = harness.run_prismctl(*arguments, PRISM_API=cluster.nodes[0].api)
             assert done.returncode == 0, done.stderr
             return done.stdout
 

@@ -24,7 +24,7 @@ from typing import Any, Final, TypeVar
 import grpc
 from google.protobuf.message_factory import GetMessageClass
 from prism.access.v1 import access_pb2
-from prism.cluster.v1 import cluster_pb2
+from prism.cluster.v1 import cluster_pb2, join_pb2
 from prism.image.v1 import image_pb2
 from prism.node.v1 import node_group_pb2, node_pb2, node_pb2_grpc
 from prism.project.v1 import project_pb2
@@ -51,8 +51,8 @@ T = TypeVar("T")
 _METHODS: Final = {
     method.name: method
     for file in (
-        access_pb2, cluster_pb2, image_pb2, node_group_pb2, node_pb2, project_pb2, region_pb2,
-        sandbox_pb2, secret_pb2, snapshot_pb2, volume_pb2,
+        access_pb2, cluster_pb2, image_pb2, join_pb2, node_group_pb2, node_pb2, project_pb2,
+        region_pb2, sandbox_pb2, secret_pb2, snapshot_pb2, volume_pb2,
     )
     for service in file.DESCRIPTOR.services_by_name.values()
     if "Transfer" not in service.name
@@ -117,22 +117,14 @@ def _decoded(done: subprocess.CompletedProcess[bytes]) -> subprocess.CompletedPr
     return subprocess.CompletedProcess(done.args, done.returncode, output, errors)
 
 
-def open_blocking_channel(address: str, options: Sequence[tuple[str, Any]]) -> grpc.Channel:
-    """Return a channel to a control node, with TLS if the tests use it."""
-    credentials = tls.channel_credentials(tls.PeerRole.CONTROL)
-    if credentials is None:
-        return grpc.insecure_channel(address, options=options)
-    secured = (*options, tls.target_name_option(tls.PeerRole.CONTROL))
-    return grpc.secure_channel(address, credentials, options=secured)
-
-
 class ControlNode:
     """One `prismd`: its directory, its ports, and its process while it runs.
 
     The ports stay the same over restarts. `data` may be moved before the first start.
 
     It starts no agent. Most tests are not about access, so it has --insecure, unless its flags have
-    `CLOSED` or a certificate. Then the calls of this class go to its socket.
+    `CLOSED` or a certificate. Then `call` uses the token of its machine, unless it gets other
+    metadata.
     """
 
     def __init__(self, directory: Path, name: str, flags: Sequence[str] = ()) -> None:
@@ -266,15 +258,33 @@ class ControlNode:
 
     # ── API ──
 
+    def open_channel(self, options: Sequence[tuple[str, Any]] = (), port: str = "") -> grpc.Channel:
+        """Return a new channel to the API, or to another address, with TLS if the node uses it."""
+        authorities = self.authorities
+        if authorities is None:
+            return grpc.insecure_channel(port or self.api, options=options)
+        secured = (*options, tls.target_name_option(tls.PeerRole.CONTROL))
+        credentials = grpc.ssl_channel_credentials(authorities.read_bytes())
+        return grpc.secure_channel(port or self.api, credentials, options=secured)
+
+    @property
+    def authorities(self) -> Path | None:
+        """The file with the authorities that the node trusts; None without TLS."""
+        given = (flag.partition("=")[2] for flag in self.flags if flag.startswith("--tls-ca="))
+        path = Path(next(given, self.data / "tls" / "ca.pem"))
+        return path if path.exists() else None
+
+    @property
+    def agent_flags(self) -> tuple[str, ...]:
+        """The flags with which one more agent joins a cluster that has made its own authority."""
+        return (f"--join-token={self.call('CreateJoinToken').secret}",)
+
     @property
     def channel(self) -> grpc.Channel:
         """The channel to the API, opened on first use."""
-        if self._channel is None and self.is_closed:
-            self._channel = grpc.insecure_channel(f"unix:{self.data / 'api.sock'}")
         if self._channel is None:
-            self._channel = open_blocking_channel(
-                self.api,
-                options=(
+            self._channel = self.open_channel(
+                (
                     ("grpc.enable_http_proxy", 0),
                     ("grpc.initial_reconnect_backoff_ms", 50),
                     # Despite its name, this is how long one attempt to connect may take.
@@ -310,6 +320,8 @@ class ControlNode:
         path = f"/{method.containing_service.full_name}/{name}"
         send = kind(path, response_deserializer=GetMessageClass(method.output_type).FromString)
         request = GetMessageClass(method.input_type)(**fields).SerializeToString()
+        if metadata == () and self.is_closed:
+            metadata = (("authorization", f"Bearer {self.token}"),)
         try:
             return send(request, timeout=timeout_s, metadata=metadata)
         except grpc.RpcError as error:

@@ -14,7 +14,6 @@ from typing import Final
 import pytest
 
 from tests.integration import harness
-from tests.integration.conftest import prismctl
 from tests.ports import free_port
 from tests.unit.test_deployments import render
 
@@ -23,6 +22,7 @@ _RAFT, _API, _METRICS = "4200", "8008", "9420"
 _ADDRESS: Final = re.compile(
     r"(?:prism-control-(\d)\.prism-control\.default\.svc|0\.0\.0\.0):(\d+)"
 )
+TOKEN: Final = "0123456789abcdefghijABCDEFGHIJ0123456789"
 
 
 class Pod:
@@ -55,6 +55,8 @@ class Pod:
             for each in container["args"]
             if not each.startswith(("--advertise", "--tls-", "--secrets-key"))
         ]
+        command.append(f"--operator-token-file={self.data.parent / 'token'}")
+        (self.data.parent / "token").write_text(TOKEN)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self._process = subprocess.Popen(
             command, env={**harness.environment(), **variables, "PATH": path}
@@ -94,6 +96,10 @@ def pods(tmp_path: Path) -> Iterator[list[Pod]]:
         each.kill()
 
 
+def prismctl(api: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return harness.run_prismctl(*arguments, PRISM_API=api, PRISM_TOKEN=TOKEN)
+
+
 def members(pods: list[Pod]) -> list[str]:
     listed = prismctl(",".join(each.api for each in pods), "peer", "ls", "-o", "name")
     return sorted(listed.stdout.split())
@@ -111,8 +117,8 @@ def test_pods_form_a_cluster_that_others_join_later(pods: list[Pod]) -> None:
     lost = founders[1]
     lost.kill()
     shutil.rmtree(lost.data)
+    lost.start()
     assert prismctl(founders[0].api, "peer", "rm", lost.name).returncode == 0
-    lost.start("--set=control.founders=0")
     lost.wait_ready()
 
     later.start("--set=control.replicas=5")

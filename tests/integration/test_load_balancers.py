@@ -43,7 +43,7 @@ class LoadBalancer:
             changes[f"node{index}:8008"] = node.api
         directory = self.directory
         create_authority(directory / "authority", 1)
-        certificate = issue(directory / "authority", "client", [f"*.{DOMAIN}"], 1)
+        certificate = issue(directory / "authority", "control", [f"*.{DOMAIN}"], 1)
         key = certificate.with_name("client-key.pem")
         both = directory / "sandboxes.pem"
         both.write_bytes(certificate.read_bytes() + key.read_bytes())

@@ -41,8 +41,7 @@ class LocalCluster:
             "PRISM_AGENTS": str(AGENTS),
             # Settings of prismctl for another cluster, which must not affect this one.
             "PRISM_TLS_CA": "/no/such/file",
-            "PRISM_TLS_CERT": "/no/such/file",
-            "PRISM_TLS_KEY": "/no/such/file",
+            "PRISM_TOKEN": "wrong",
         }
 
     def command(self, name: str, **changes: str) -> subprocess.CompletedProcess[str]:

@@ -18,7 +18,6 @@ import pytest
 import pytest_asyncio
 import yaml
 
-from tests import certificates
 from tests.integration import harness
 from tests.integration.agent.conftest import why_no_cgroups, why_no_sandboxes
 from tests.integration.agent.process import AgentProcess
@@ -104,18 +103,18 @@ async def prometheus(
     if reason := why_no_sandboxes() or why_no_cgroups():
         pytest.skip(reason)
     directory = tmp_path_factory.mktemp("prometheus")
-    certificates.make(directory)
-    flags = {role: certificates.flags(directory, role) for role in ("control", "agent", "client")}
     with (
         mock.patch.dict(os.environ, LOCAL_NODES_DIRECTORY=str(directory / "nodes")),
-        harness.cluster(directory, 3, *flags["control"]) as cluster,
+        harness.cluster(directory, 3, harness.OWN_TLS) as cluster,
     ):
         api = ",".join(node.api for node in cluster.nodes)
+        first = cluster.nodes[0]
         agent = AgentProcess(
-            directory / "agent", api, "--runtime=namespaces", "--on-exit=delete", *flags["agent"]
+            directory / "agent", api, "--runtime=namespaces", "--on-exit=delete", *first.agent_flags
         )
         await agent.start()
-        with run_gateway(api, *flags["client"]) as gateway:
+        with run_gateway(api, token=first.token) as gateway:
+            gateway.headers = {"Authorization": f"Bearer {first.token}"}
             quota = {"name": "evals", "quota": {"sandboxes": 10}}
             assert gateway.request("POST", "/v1/projects", quota).status == 200
             group = {"name": "cpu", "provider": "local", "nodesMax": 0}

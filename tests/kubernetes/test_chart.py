@@ -53,7 +53,7 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KubernetesN
         node.kubectl("create", "namespace", NAMESPACE)
         node.kubectl("apply", "-f", "-", stdin=yaml.safe_dump_all(_volumes(directory)))
         create_authority(directory / "authority", 1)
-        for role in ("control", "agent", "client"):
+        for role in ("control", "agent"):
             certificate = issue(directory / "authority", role, [], 1)
             files = {"ca.crt": certificate.with_name("ca.pem"), "tls.crt": certificate,
                      "tls.key": certificate.with_name(f"{role}-key.pem")}  # fmt: skip
@@ -130,7 +130,7 @@ def test_chart_survives_upgrades_and_lost_pods(kubernetes: KubernetesNode) -> No
     kinds = "all,pvc,secrets,configmaps,networkpolicies,poddisruptionbudgets,ingresses"
     left = set(_kubectl(node, "get", kinds, "-o", "name").split())
     volumes = {f"persistentvolumeclaim/data-prism-control-{index}" for index in range(3)}
-    certificates = {f"secret/prism-{role}-tls" for role in ("control", "agent", "client")}
+    certificates = {f"secret/prism-{role}-tls" for role in ("control", "agent")}
     assert left == {
         *volumes, *certificates, "secret/prism-secrets-key", "configmap/kube-root-ca.crt",
     }  # fmt: skip

@@ -41,6 +41,7 @@ class Host(Machine):
         self.module = "prism_control.main"
         self.log = directory / f"{self.name}.log"
         self._disk = directory / self.name
+        self.data = self._disk / "data"
         self._ballast = self._disk / "ballast"
         self.injector = FaultInjector(library, directory / f"{self.name}.faults")
         self._process: subprocess.Popen[bytes] | None = None
@@ -65,9 +66,10 @@ class Host(Machine):
         join = ",".join(f"{member.address}:4200" for member in members)
         argv = (
             "ip", "netns", "exec", self.namespace, sys.executable, "-m", self.module,
-            f"--name={self.name}", f"--data-dir={self._disk / 'data'}",
+            f"--name={self.name}", f"--data-dir={self.data}",
             f"--raft={self.address}:4200", f"--api={self.api}", f"--metrics={self.address}:9420",
-            f"--bootstrap-expect={len(members)}", f"--join={join}", *self.flags,
+            f"--bootstrap-expect={len(members)}", f"--join={join}", "--agent=false",
+            *self.flags,
         )  # fmt: skip
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(

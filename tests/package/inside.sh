@@ -92,12 +92,13 @@ wait_for prismctl sandbox exec web -- true
 step "upgrade, and replace a dead control node, while clients work"
 join() { # join NAME NUMBER: starts a control node as on another machine
   systemd-run --quiet --unit="$1" -p User=prism -p StateDirectory="$1" -E "PRISM_NAME=$1" \
-    -E "PRISM_DATA_DIR=/var/lib/$1" -E PRISM_JOIN=127.0.0.1:4200 -E "PRISM_RAFT=127.0.0.1:420$2" \
-    -E "PRISM_API=127.0.0.1:801$2" -E "PRISM_METRICS=127.0.0.1:943$2" \
+    -E "PRISM_DATA_DIR=/var/lib/$1" -E PRISM_JOIN=127.0.0.1:4200 -E "PRISM_RAFT=0.0.0.0:420$2" \
+    -E "PRISM_JOIN_TOKEN=$invitation" -E PRISM_AGENT=false -E "PRISM_API=0.0.0.0:801$2" -E "PRISM_METRICS=127.0.0.1:943$2" \
     -E PRISM_SECRETS_KEY=/etc/prism/secrets.key /opt/prism/bin/prismd
   is_member "$1"
 }
 first=$(prismctl peer ls -o name)
+invitation=$(prismctl invite control-node | sed 's/.*--join-token=//')
 is_member() { wait_for sh -c "prismctl peer info $1 | grep -qE 'FOLLOWER|LEADER'"; }
 work() { # work FILE: runs commands in new sandboxes, one after the other, and writes how long each took
   while [ -e /run/clients-work ]; do
@@ -138,25 +139,8 @@ unset PRISM_API
 wait_for prismctl sandbox exec web -- true
 [ "$(started)" = "$before" ] || fail "the sandbox did not survive"
 
-step "enable TLS"
-mkdir -p /root/tls
-cd /root/tls
-prismctl cert init
-for name in control agent client; do prismctl cert issue "$name"; done
-cd certificates
-install -D -o prism -m 600 -t /etc/prism/tls ca.pem control.pem control-key.pem
-install -D -m 600 -t /etc/prism/tls agent.pem agent-key.pem
-for each in prismd:control prism-agent:agent; do
-  file=/etc/prism/tls/${each#*:}
-  printf 'PRISM_TLS_CA=%s\nPRISM_TLS_CERT=%s\nPRISM_TLS_KEY=%s\n' \
-    /etc/prism/tls/ca.pem "$file.pem" "$file-key.pem" >>"/etc/prism/${each%:*}.env"
-done
-systemctl stop prism-gateway
-systemctl restart prismd prism-agent
-export PRISM_TLS_CA=$PWD/ca.pem PRISM_TLS_CERT=$PWD/client.pem PRISM_TLS_KEY=$PWD/client-key.pem
-wait_for prismctl sandbox exec web -- true
-[ "$(started)" = "$before" ] || fail "the sandbox did not survive"
-cd /
+step "other users of the machine get nothing"
+if setpriv --reuid=nobody --regid=nogroup --clear-groups prismctl sandbox ls; then fail "nobody is an operator"; fi
 
 step "remove"
 apt-get remove -q -y prism-sandboxes

@@ -1,8 +1,8 @@
 """Three real regions in network namespaces, for `make regions` and `make chaos`.
 
-They use mutual TLS, each with its own authority. Within a region, and for this process, machines
-are reached over a bridge without delay. Between regions, all packets pass `distance`. For the
-addresses that regions tell each other, this process is in the region `east`.
+They use TLS, each with the authority that it has made. Within a region, and for this process,
+machines are reached over a bridge without delay. Between regions, all packets pass `distance`. For
+the addresses that regions tell each other, this process is in the region `east`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from prism_agent.storage.file_remover import remove_tree
 from prism_client import AsyncPrism, PrismError
 from prism_client.aio.connection import Connection, Stubs
 from prism_client.config import load_config
-from tests import certificates
+from prism_common import operator_file
+from prism_common.tokens import split_token, with_fingerprint
 from tests.chaos.waiting import wait_until
 from tests.integration.agent.process import AgentProcess
 from tests.nemesis.hosts import START_TIMEOUT_S, Host, Hosts
@@ -42,21 +43,18 @@ class Region:
     def __init__(self, name: str, directory: Path) -> None:
         self.name = name
         self.directory = directory
-        self.tls = directory / "tls"
-        certificates.make(self.tls, "control", "agent", "client", "guest")
-        #: Only the authority of this region. The usual file gets those of all.
-        self.own_authority = shutil.copy(self.tls / "ca.pem", self.tls / "own-ca.pem")
+        directory.mkdir(parents=True, exist_ok=True)
         self.hosts = Hosts(_SIZES[name], directory, _FIRST_MACHINE + 10 * NAMES.index(name))
         self.far_apis = [f"{far_address(name, host.number)}:8008" for host in self.hosts.all]
         self.api = ",".join(host.api for host in self.hosts.all)
         for host in self.hosts.all:
             host.flags = (
-                *certificates.flags(self.tls, "control"), "--api=0.0.0.0:8008",
+                "--api=0.0.0.0:8008",
                 f"--advertise={host.address}", f"--region-api={','.join(self.far_apis)}",
             )  # fmt: skip
         first = self.hosts.all[0]
         self.agent = AgentProcess(
-            directory / "agent", self.api, *certificates.flags(self.tls, "agent"),
+            directory / "agent", self.api, f"--join-token-file={first.data / 'agent.token'}",
             f"--name={name}-1", f"--listen={first.address}:7117", "--runtime=namespaces",
             "--on-exit=delete",
             # `ip netns exec` would hide the cgroups.
@@ -84,13 +82,12 @@ class Region:
         """Return the control node that leads. The cluster must be healthy."""
         return next(host for host in self.hosts.all if host.leads)
 
-    def environment(self, role: str = "guest") -> dict[str, str]:
-        """Return the variables for a client in this region. A guest needs a token too."""
-        files = certificates.files(self.tls, role)
-        return {
-            "PRISM_API": self.api, "PRISM_TLS_CERT": files.certificate,
-            "PRISM_TLS_KEY": files.key, "PRISM_TLS_CA": files.authorities,
-        }  # fmt: skip
+    @property
+    def token(self) -> str:
+        """The token that its first control node has made for its own machine."""
+        login = operator_file.read(self.hosts.all[0].data / operator_file.FILE_NAME)
+        assert login is not None
+        return login.token
 
 
 class Federation:
@@ -108,10 +105,6 @@ class Federation:
         self.token = ""
         self._stack = AsyncExitStack()
         self._clients: list[AsyncPrism | Connection] = []
-        trusted = [region.tls / "ca.pem" for region in self.regions.values()]
-        authorities = b"".join(path.read_bytes() for path in trusted)
-        for path in trusted:
-            path.write_bytes(authorities)
 
     async def start(self) -> None:
         """Run the clusters. They do not know each other yet."""
@@ -199,17 +192,18 @@ class Federation:
         return self._open(lambda **it: Connection(load_config(**it)), at, region=region, **options)
 
     def _open(self, make: Callable[..., Any], at: Region, direct: bool = True, **given: Any) -> Any:
-        variables = at.environment()
+        variables = {"PRISM_API": at.api}
+        # The token may be one of another region.
+        token = with_fingerprint(given.pop("token", self.token), split_token(at.token)[1])
         if not direct:  # a client that does not trust other regions lets its own pass calls on
-            variables["PRISM_TLS_CA"] = str(at.own_authority)
+            variables["PRISM_TLS_CA"] = str(at.hosts.all[0].data / "tls/ca.pem")
         with mock.patch.dict(os.environ, variables):
-            self._clients.append(make(**{"token": self.token} | given))
+            self._clients.append(make(token=token, **given))
         return self._clients[-1]
 
     async def call(self, at: Region, method: Callable[[Stubs], Any], request: Any) -> Any:
-        """Call a region as its own operator, who has a certificate instead of a token."""
-        with mock.patch.dict(os.environ, at.environment("client")):
-            connection = Connection(load_config(token="", region=""))
+        """Call a region as its own operator, with the token of a control node."""
+        connection = Connection(load_config(at.api, token=at.token, region=""))
         try:
             return await connection.call(method, request)
         finally:

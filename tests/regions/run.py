@@ -137,7 +137,7 @@ async def measure_distance(federation: Federation, far: Region) -> None:
 async def best_of_eight(federation: Federation, *, cut: bool) -> None:
     """Run the example. With `cut`, asia is cut off as soon as it has its sandboxes."""
     started, asia = time.monotonic(), federation.client(federation.asia)
-    settings = federation.east.environment() | {"PRISM_TOKEN": federation.token}
+    settings = {"PRISM_API": federation.east.api, "PRISM_TOKEN": federation.token}
     example = await asyncio.create_subprocess_exec(
         sys.executable, str(EXAMPLE), stdout=asyncio.subprocess.PIPE,
         env=harness.environment() | settings,

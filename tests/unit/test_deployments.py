@@ -42,7 +42,8 @@ def test_chart_uses_flags_that_exist(name: str) -> None:
     helpers = (CHART / "templates" / "_helpers.tpl").read_text()
     common = helpers.partition('define "prism.tls-arguments"')[2].partition("end }}")[0]
     assert "--tls-cert" in common
-    assert unknown(template + common, DAEMONS[name]) == set()
+    used = template + (common if "prism.tls-arguments" in template else "")
+    assert unknown(used, DAEMONS[name]) == set()
 
 
 def test_compose_file_uses_flags_and_variables_that_exist() -> None:
@@ -66,7 +67,7 @@ def test_settings_of_the_systemd_units_exist(name: str) -> None:
 OPTIONS = {
     "default": [],
     "all": ["tls.certManager=true", "gateway.ingress.enabled=true", "gateway.ingress.tlsSecret=web",
-            "gateway.tokenSecret=token", "image.pullSecrets={a,b}", "agent.flags.egress=true",
+            "control.tokenSecret=token", "image.pullSecrets={a,b}", "agent.flags.egress=true",
             "agent.registries=networks=[]", "nodeGroups.cpu.resources.limits.memory=32Gi",
             "control.storage.className=fast",
             "networkPolicy.monitoring[0].podSelector.matchLabels.x=y"],
@@ -101,17 +102,6 @@ def test_a_network_policy_protects_each_pod() -> None:
     assert len(pods) == 4
     for pod in pods:
         assert any(each.items() <= pod["metadata"]["labels"].items() for each in protected)
-
-
-def test_pods_of_control_nodes_stay_when_the_founders_change() -> None:
-    """A lost member can only be replaced while the other two stay: both are the majority."""
-
-    def pods(*options: str) -> dict[str, Any]:
-        (found,) = (each for each in render(*options) if each["kind"] == "StatefulSet")
-        template: dict[str, Any] = found["spec"]["template"]
-        return template
-
-    assert pods("--set=control.founders=0") == pods()
 
 
 def test_only_control_nodes_with_node_groups_may_use_the_api_of_kubernetes() -> None:

@@ -17,9 +17,8 @@ def test_each_call_for_clients_has_a_route() -> None:
     routes = {
         f"/{route.rpc.containing_service.full_name}/{route.rpc.name}" for route in read_routes()
     }
-    public = {path for path in PUBLIC if path.startswith("/prism.")}
-    clients = {path for path in ROLES if not re.search("Region(Exchange|Transfer)Service", path)}
-    assert routes == (clients | public) - AGENTS
+    of_daemons = re.compile("^/grpc|Region(Exchange|Transfer)Service|JoinAgent|SetMachineTokens")
+    assert routes == {path for path in (*ROLES, *PUBLIC) if not of_daemons.search(path)} - AGENTS
     assert SERVICES.keys() == vars(Stubs(_Channel())).keys()  # type: ignore[arg-type]
 
 

@@ -9,14 +9,13 @@ image:
 # The certificates with which the processes of the cluster trust each other.
 tls:
   # Let cert-manager create and renew them. Otherwise create these secrets yourself, with the files ca.crt,
-  # tls.crt and tls.key: RELEASE-control-tls, RELEASE-agent-tls and RELEASE-client-tls.
+  # tls.crt and tls.key: RELEASE-control-tls and RELEASE-agent-tls.
   certManager: false
 
 # Control nodes: they store the state of the cluster, and decide where sandboxes run.
 control:
   replicas: 3 # an odd number
-  # How many pods form the cluster at the first start. Later pods join it. Set this to 0 before you replace a
-  # pod that has lost its disk.
+  # How many pods form the cluster at the first start. Later pods join it.
   founders: 3
   storage:
     size: 10Gi
@@ -24,6 +23,9 @@ control:
   # Secret with the file secrets.key, which encrypts secrets on the disks: openssl rand -base64 32. Without a
   # name, the chart creates RELEASE-secrets-key. Tools that only render the chart, such as Argo CD, need a name.
   secretsKey: ""
+  # Secret with the key `token`: 20 or more random characters, which become the first token of an operator. Without
+  # a name, the chart creates RELEASE-token. Tools that only render the chart need a name here too.
+  tokenSecret: ""
   resources:
     requests: {cpu: "1", memory: 1Gi}
     limits: {memory: 2Gi}
@@ -62,8 +64,6 @@ gateway:
   replicas: 2 # 0: none
   # Port 3000 of a sandbox is at 3000-SANDBOX.DOMAIN. This needs a wildcard DNS entry.
   domain: sandboxes.example.org
-  # Secret with the key `token`, if the cluster needs tokens: prismctl token create gateway --role operator
-  tokenSecret: ""
   resources:
     requests: {cpu: 250m, memory: 256Mi}
     limits: {memory: 2560Mi} # 512 MiB, and 256 MiB for each of --e2b-builds

@@ -9,6 +9,7 @@ from prism.cluster.v1 import cluster_pb2
 from prism_common.errors import PrismError
 from tests.integration.conftest import prismctl
 from tests.integration.harness import (
+    OWN_TLS,
     STALE,
     ControlNode,
     cluster,
@@ -141,8 +142,8 @@ def test_single_node_with_a_new_address_can_be_joined(tmp_path: Path) -> None:
 
 
 def test_runbooks_replace_a_dead_control_node_and_remove_one(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3) as made:
-        made.nodes[0].create("kept")
+    with cluster(tmp_path, 3, OWN_TLS) as made:
+        made.nodes[0].call("CreateSandbox", name="kept")
         lost = made.followers()[0]
         lost.kill()
         made.nodes.remove(lost)
@@ -152,19 +153,17 @@ def test_runbooks_replace_a_dead_control_node_and_remove_one(tmp_path: Path) -> 
             "node2": lost.name,
             "node1:4200": others[0].raft,
             "node3:4200": others[1].raft,
-            "0.0.0.0:4200": fresh.raft,
-            "0.0.0.0:8008": fresh.api,
-            "ADVERTISE=node4": "ADVERTISE=127.0.0.1",
+            "prism_…": others[0].call("CreateJoinToken", for_control_nodes=True).secret,
         }
         machine = Machine(fresh, names, PRISM_API=others[0].api)
         machine.follow("Replace a dead machine")
         assert "node4" in machine.follow("Add a control node")
         wait_for("it votes", lambda: voters(others[0]) == {"node4", *(n.name for n in others)})
-        assert [s.name for s in fresh.list_all()] == ["kept"]
+        assert [s.name for s in fresh.call("ListSandboxes").sandboxes] == ["kept"]
         machine.follow("Remove a control node")
         assert voters(others[0]) == {node.name for node in others}
         assert not fresh.data.exists()
-        assert [s.name for s in others[0].list_all()] == ["kept"]
+        assert [s.name for s in others[0].call("ListSandboxes").sandboxes] == ["kept"]
         lost.close()
 
 

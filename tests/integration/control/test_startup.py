@@ -20,14 +20,13 @@ def test_startup_error_is_one_line_that_names_the_flag(tmp_path: Path) -> None:
         (line,) = ended.stderr.splitlines()
         assert re.search(pattern, line), line
 
-    check("--api.*--insecure", "--api=0.0.0.0:1", "--advertise=h")
     check("--log-file.*No such file", "--log-file=/no/such/directory/log")
     check("--audit-log", "--audit-log=/no/such/directory/log")
     check("--data-dir.*Not a directory", "--data-dir=/dev/null/x")
     doubtful = run_prismd(
         "--insecure", "--api=0.0.0.0:1", "--advertise=h", "--data-dir=/dev/null/x"
     )
-    assert "can run code here without authentication" in doubtful.stderr
+    assert "--insecure: nothing is encrypted" in doubtful.stderr
     with cluster(tmp_path, 1) as one:
         (node,) = one.nodes
         for flag in ("--raft", "--api", "--metrics"):

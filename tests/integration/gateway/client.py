@@ -29,6 +29,8 @@ class GatewayClient:
         self.address = address
         #: The process of the gateway, if a test has started it.
         self.pid = 0
+        #: For requests that have no headers of their own.
+        self.headers: dict[str, str] = {}
 
     def is_ready(self) -> bool:
         try:
@@ -43,7 +45,7 @@ class GatewayClient:
         connection = http.client.HTTPConnection(self.address, timeout=60)
         data = body if body is None or isinstance(body, bytes) else json.dumps(body)
         try:
-            connection.request(method, path, data, headers or {})
+            connection.request(method, path, data, headers or self.headers)
             reply = connection.getresponse()
             named = {name.lower(): value for name, value in reply.getheaders()}
             cookies = reply.headers.get_all("set-cookie", [])

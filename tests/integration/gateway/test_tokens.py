@@ -9,10 +9,8 @@ import pytest
 from prism.access.v1 import access_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_common.rpc import tls
 from prism_daemon.tokens import create_token
 from prism_gateway.rest.routes import read_routes
-from tests import certificates
 from tests.identity_provider import IdentityProvider, identity_provider, write_login_config
 from tests.integration import harness
 from tests.integration.agent.conftest import why_no_sandboxes
@@ -31,29 +29,23 @@ class Secured:
     user: str
     sandbox: str
     api: str
-    certificates: Path
+    node: harness.ControlNode
 
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
-    """A gateway whose certificate and token both make its own calls those of an operator."""
+    """A gateway whose token makes its own calls those of an operator."""
     directory = tmp_path_factory.mktemp("cluster")
-    made = directory / "certificates"
-    certificates.make(made, "control", "agent/test-node", "client")
-    with pytest.MonkeyPatch.context() as patch, identity_provider() as provider:
-        patch.setattr(tls, "_identity", None)
-        tls.set_identity(tls.PeerRole.CLIENT, certificates.files(made, "client"))
+    with identity_provider() as provider:
         login = f"--login-config={write_login_config(provider, directory)}"
-        with harness.cluster(directory, 1, login, *certificates.flags(made, "control")) as cluster:
+        with harness.cluster(directory, 1, login, harness.OWN_TLS) as cluster:
             (node,) = cluster.nodes
             operator = create(node, "operator", access_pb2.ROLE_OPERATOR)
             viewer = create(node, "viewer", access_pb2.ROLE_VIEWER, by=operator)
             user = create(node, "user", access_pb2.ROLE_USER, by=operator)
             sandbox = node.sandboxes.CreateSandbox(pb.CreateSandboxRequest(), metadata=bearer(user))
-            with run_gateway(
-                node.api, *certificates.flags(made, "client"), token=operator
-            ) as client:
-                yield Secured(client, provider, operator, viewer, user, sandbox.id, node.api, made)
+            with run_gateway(node.api, token=operator) as client:
+                yield Secured(client, provider, operator, viewer, user, sandbox.id, node.api, node)
 
 
 def test_only_tokens_are_valid_keys(secured: Secured) -> None:
@@ -222,7 +214,7 @@ async def test_ports_lead_directly_to_the_node_with_tls(secured: Secured, tmp_pa
         headers = {"Host": "8000-web.localhost", "Prism-Token": secured.user}
         return secured.gateway.request("GET", "/file", headers=headers).body
 
-    flags = certificates.flags(secured.certificates, "agent-test-node")
+    flags = secured.node.agent_flags
     agent = AgentProcess(
         tmp_path / "agent", secured.api, "--runtime=namespaces", "--on-exit=delete", *flags
     )

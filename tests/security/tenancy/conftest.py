@@ -7,16 +7,14 @@ import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
 import grpc
 import pytest
 import pytest_asyncio
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_common.rpc import tls
+from prism_common.rpc.trust import Authorities
 from prism_daemon.caller import Role
-from tests import certificates
 from tests.integration import harness
 from tests.integration.agent.conftest import running, why_no_sandboxes
 from tests.integration.agent.process import AgentProcess
@@ -64,46 +62,33 @@ class Red:
     sandbox: str
 
 
-@pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Let this process use TLS, and return the directory with the certificates."""
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def arena(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Arena]:
     if reason := why_no_sandboxes():
         pytest.skip(reason)
-    made = tmp_path_factory.mktemp("certificates")
-    certificates.make(made, "control", "agent", "client", "guest")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(tls, "_identity", None)
-        tls.set_identity(tls.PeerRole.CLIENT, certificates.files(made, "client"))
-        yield made
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def arena(secured: Path, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Arena]:
     directory = tmp_path_factory.mktemp("cluster")
-    with harness.cluster(directory, 1, *certificates.flags(secured, "control")) as cluster:
+    with harness.cluster(directory, 1, harness.OWN_TLS) as cluster:
         (node,) = cluster.nodes
         operator = teams.operator(node)
         agent = AgentProcess(
             directory / "agent", node.api, "--runtime=namespaces", "--on-exit=delete",
-            *certificates.flags(secured, "agent"),
+            *node.agent_flags,
         )  # fmt: skip
-        with _gateway(node, secured, operator) as gateway:
+        with _gateway(node, operator) as gateway:
             async with running(agent):
                 node.wait_for_nodes(1, bearer(operator.secret))
                 blue = teams.add_project(operator, "blue")
                 names = teams.furnish(blue, tmp_path_factory.mktemp("blue"))
                 harness.wait_for("the gateway", gateway.is_ready)
-                guest = tls.Identity(tls.PeerRole.GUEST, certificates.files(secured, "guest"))
-                credentials = guest.current().channel_credentials()
+                credentials = Authorities.read(str(node.authorities)).channel_credentials()
                 yield Arena(node, agent, gateway, operator, blue, names, credentials)
 
 
 @contextmanager
-def _gateway(node: harness.ControlNode, made: Path, operator: Team) -> Iterator[GatewayClient]:
+def _gateway(node: harness.ControlNode, operator: Team) -> Iterator[GatewayClient]:
     """Start a gateway that may do everything itself, and stop it after the block."""
     address = f"127.0.0.1:{free_port()}"
-    flags = (f"--listen={address}", f"--api={node.api}", "--log-level=warning",
-             *certificates.flags(made, "client"))  # fmt: skip
+    flags = (f"--listen={address}", f"--api={node.api}", "--log-level=warning")
     process = subprocess.Popen(
         [sys.executable, "-m", "prism_gateway.main", *flags],
         env=harness.environment() | {"PRISM_TOKEN": operator.secret},

@@ -27,7 +27,7 @@ from prism_daemon import settings
         (["--runtime=docker"], "--runtime"),
         (["--dns-servers=dns.example"], "--dns-servers"),
         (["--nonsense"], "--nonsense"),
-        (["--listen=0.0.0.0:7117", "--insecure", "--control=a:1"], "--advertise"),
+        (["--join-token=prism_abc", "--control=a:1"], "--join-token"),
     ],
 )
 def test_an_invalid_flag_is_reported_in_one_line_with_status_2(

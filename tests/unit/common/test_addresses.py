@@ -1,8 +1,7 @@
 import pytest
 
-from prism_common.addresses import Address, parse_address
-from prism_common.errors import InvalidArgumentError, StartupError
-from prism_daemon.listening import require_loopback
+from prism_common.addresses import Address, is_local, parse_address
+from prism_common.errors import InvalidArgumentError
 
 
 @pytest.mark.parametrize(
@@ -35,10 +34,10 @@ def test_invalid_address_is_refused_and_names_the_field(text: str) -> None:
     assert len(caught.value.message) < 300
 
 
-def test_remote_access_needs_tls_or_insecure() -> None:
+def test_only_loopback_addresses_are_taken_for_local() -> None:
     for host in ("localhost", "127.8.8.8", "::1"):
-        require_loopback(Address(host, 1), "--api", allow_remote=False)
-    for host in ("0.0.0.0", "::", "10.0.0.1", "localhost.evil.com"):
-        require_loopback(Address(host, 1), "--api", allow_remote=True)
-        with pytest.raises(StartupError, match="--insecure"):
-            require_loopback(Address(host, 1), "--api", allow_remote=False)
+        assert Address(host, 1).is_loopback
+        assert is_local(str(Address(host, 1)))
+    for host in ("0.0.0.0", "::", "10.0.0.1", "localhost.evil.com", "127.0.0.1.evil.com"):
+        assert not Address(host, 1).is_loopback
+        assert not is_local(str(Address(host, 1)))

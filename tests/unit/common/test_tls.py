@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 
 from prism_common.addresses import Address
 from prism_common.errors import InvalidArgumentError, StartupError
-from prism_common.rpc import channels, tls
+from prism_common.rpc import channels, tls, trust
 from prism_common.rpc.status import from_rpc_error
 from prism_common.rpc.tls import PeerRole
 from prism_daemon import caller, listening
@@ -23,6 +23,8 @@ from prism_rpc.call_guard import CallMetrics
 from prism_rpc.server import RpcServer
 from tests import certificates
 from tests.unit.rpc.servers import add_functions, serving
+
+_OWN_POOL = ("grpc.use_local_subchannel_pool", 1)
 
 
 @pytest.fixture(scope="module")
@@ -50,11 +52,11 @@ class _Servicer(cluster_pb2_grpc.ClusterServiceServicer):
 
 @pytest.fixture
 async def address(made: Path) -> AsyncIterator[str]:
-    """Address of a control node's server with a service for clients."""
+    """Address of a control node's server with a service for daemons."""
     tls.set_identity(PeerRole.CONTROL, certificates.files(made, "control"))
     servicer = _Servicer()  # type: ignore[abstract]  # the others answer UNIMPLEMENTED
     add = cluster_pb2_grpc.add_ClusterServiceServicer_to_server
-    async with serving(add, servicer, PeerRole.CLIENT, PeerRole.CONTROL) as server:
+    async with serving(add, servicer, PeerRole.AGENT, PeerRole.CONTROL) as server:
         yield str(server.address)
 
 
@@ -72,7 +74,7 @@ async def _failure(channel: grpc.aio.Channel) -> grpc.aio.AioRpcError:
 
 async def test_only_a_control_node_can_say_for_whom_it_calls(made: Path, address: str) -> None:
     clients = []
-    for role in (PeerRole.CLIENT, PeerRole.CONTROL):
+    for role in (PeerRole.AGENT, PeerRole.CONTROL):
         tls.set_identity(role, certificates.files(made, role.value))
         async with channels.open_channel(address) as channel:
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
@@ -85,41 +87,49 @@ async def test_only_a_control_node_can_say_for_whom_it_calls(made: Path, address
     assert clients[1] == "ipv4:10.0.0.1:5"
 
 
-async def test_agent_certificate_does_not_allow_client_calls(made: Path, address: str) -> None:
-    tls.set_identity(PeerRole.AGENT, certificates.files(made, "agent"))
-    async with channels.open_channel(address) as channel:
+async def test_caller_without_a_certificate_is_no_daemon(address: str) -> None:
+    authority = await trust.fetch_authority(address, tls.fingerprint())
+    async with channels.open_without_certificate(address, authority) as channel:
         failure = await _failure(channel)
         assert failure.code() is grpc.StatusCode.PERMISSION_DENIED
         assert from_rpc_error(failure).reason == "PERMISSION_DENIED"
-        assert "client.prism or control.prism" in (failure.details() or "")
+        assert "agent.prism or control.prism" in (failure.details() or "")
         backup = cluster_pb2_grpc.ClusterServiceStub(channel).Backup(
             cluster_pb2.BackupRequest(), timeout=30
         )
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await backup.read()
         assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
-        # Health checks are allowed with every certificate.
+        # Health checks are allowed without one.
         await _check_health(channel)
 
 
-async def test_caller_without_a_certificate_of_this_ca_is_refused(
+async def test_certificate_of_another_authority_proves_no_role_here(
     address: str, tmp_path: Path, made: Path
 ) -> None:
     async with grpc.aio.insecure_channel(address) as channel:
         assert (await _failure(channel)).code() is grpc.StatusCode.UNAVAILABLE
     expected = (tls.target_name_option(PeerRole.CONTROL),)
     authorities = (made / "ca.pem").read_bytes()
-    no_certificate = grpc.ssl_channel_credentials(authorities)
-    async with grpc.aio.secure_channel(address, no_certificate, expected) as channel:
-        assert (await _failure(channel)).code() is grpc.StatusCode.UNAVAILABLE
-    certificates.make(tmp_path, "client")
+    certificates.make(tmp_path, "agent")
     other_ca = grpc.ssl_channel_credentials(
         authorities,
-        (tmp_path / "client-key.pem").read_bytes(),
-        (tmp_path / "client.pem").read_bytes(),
+        (tmp_path / "agent-key.pem").read_bytes(),
+        (tmp_path / "agent.pem").read_bytes(),
     )
     async with grpc.aio.secure_channel(address, other_ca, expected) as channel:
         assert (await _failure(channel)).code() is grpc.StatusCode.UNAVAILABLE
+    # Also if it is the authority of another region.
+    identity = tls.current_identity()
+    assert identity is not None
+    identity.trust_regions((tmp_path / "ca.pem").read_bytes())
+    async with grpc.aio.secure_channel(address, other_ca, (*expected, _OWN_POOL)) as channel:
+        assert (await _failure(channel)).code() is grpc.StatusCode.PERMISSION_DENIED
+
+
+async def test_token_is_for_one_authority_only(address: str) -> None:
+    with pytest.raises(trust.UntrustedError, match="another cluster"):
+        await trust.fetch_authority(address, "0" * 32)
 
 
 async def test_channel_refuses_a_server_with_another_role_or_of_another_node(
@@ -149,13 +159,13 @@ async def test_new_connections_use_the_current_files(
     server = RpcServer(Address("127.0.0.1", 0), "--api", CallMetrics(CollectorRegistry()))
     address = str(server.bind())
     await server.start()
-    tls.set_identity(PeerRole.CLIENT, certificates.files(live, "client"))
+    tls.set_identity(PeerRole.AGENT, certificates.files(live, "agent"))
     pool = channels.ChannelPool()
     first = pool.get(address)
 
     await _check_health(first)
     # A key without its certificate is not used.
-    shutil.copy(new / "client-key.pem", live)
+    shutil.copy(new / "agent-key.pem", live)
     assert pool.get(address) is first
     assert "the previous certificate remains in use: --tls-key" in caplog.text
     shutil.copytree(new, live, dirs_exist_ok=True)
@@ -163,9 +173,11 @@ async def test_new_connections_use_the_current_files(
     assert second is not first
     await _check_health(second)
     await _check_health(first)  # its connection remains
-    own = (("grpc.use_local_subchannel_pool", 1), tls.target_name_option(PeerRole.CONTROL))
-    before = tls.Identity(PeerRole.CLIENT, certificates.files(old, "client")).current()
-    async with grpc.aio.secure_channel(address, before.channel_credentials(), own) as channel:
+    own = (_OWN_POOL, tls.target_name_option(PeerRole.CONTROL))
+    before = tls.Identity(PeerRole.AGENT, certificates.files(old, "agent")).current()
+    async with grpc.aio.secure_channel(
+        address, before.channel_credentials(PeerRole.CONTROL), own
+    ) as channel:
         assert (await _failure(channel)).code() is grpc.StatusCode.UNAVAILABLE
     await pool.close()
     await server.stop(0)
@@ -187,7 +199,7 @@ def test_invalid_certificate_files_are_refused_at_startup(made: Path, tmp_path: 
     certificates.make(tmp_path, "agent")
     agent, other = certificates.files(made, "agent"), certificates.files(tmp_path, "agent")
     for changes, message in (
-        (asdict(certificates.files(made, "client")), "cert: .* valid for agent.prism"),
+        (asdict(certificates.files(made, "control")), "cert: .* valid for agent.prism"),
         ({"certificate": other.certificate, "key": other.key}, "cert: .*signed by --tls-ca"),
         ({"key": other.key}, "key: .* is not the key"),
         ({"key": str(tmp_path / "missing")}, "key: .* cannot be read"),

@@ -56,7 +56,7 @@ class Control:
                 submit=self.submit,
                 record_usage=self.usage.put,
                 record_load=self.record_load,
-                control_addresses=["a:1", "b:2"],
+                control_addresses=lambda: ["a:1", "b:2"],
                 now_ms=lambda: 5_000,
             )
         )

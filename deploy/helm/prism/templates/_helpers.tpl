@@ -67,6 +67,10 @@ resources: {{ toYaml (index . 2).resources | nindent 2 }}
 {{- end }}
 {{- end }}
 
+{{- define "prism.token-secret" -}}
+{{ .Values.control.tokenSecret | default (printf "%s-token" .Release.Name) }}
+{{- end }}
+
 {{/* The certificate of a pod. Renewed files are used without a restart. */}}
 {{- define "prism.tls-arguments" -}}
 - --tls-ca=/tls/ca.crt

@@ -26,7 +26,7 @@ metadata:
   name: {{ $name }}-authority
 spec:
   ca: {secretName: {{ $name }}-authority}
-{{- range list "control" "agent" "client" }}
+{{- range list "control" "agent" }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
@@ -37,8 +37,7 @@ spec:
   dnsNames: [{{ . }}.prism]
   duration: 2160h
   usages: [digital signature, server auth, client auth]
-  # Gateways derive the access tokens of E2B sandboxes from the key, so it stays the same.
-  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: {{ eq . "client" | ternary "Never" "Always" }}}
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   issuerRef: {name: {{ $name }}-authority}
 {{- end }}
 {{- end }}

@@ -93,6 +93,8 @@ spec:
             - --metrics=0.0.0.0:9420
             - --data-dir=/var/lib/prism
             - --log-format=json
+            - --agent=false
+            - --operator-token-file=/token/token
             - --secrets-key=/secrets-key/secrets.key
             {{- include "prism.tls-arguments" . | nindent 12 }}
             {{- if .Values.nodeGroups }}
@@ -115,6 +117,7 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/prism}
             - {name: tls, mountPath: /tls, readOnly: true}
+            - {name: token, mountPath: /token, readOnly: true}
             - {name: secrets-key, mountPath: /secrets-key, readOnly: true}
             {{- if .Values.nodeGroups }}
             - {name: authority, mountPath: /authority, readOnly: true}
@@ -122,6 +125,10 @@ spec:
             - {name: tmp, mountPath: /tmp}
       volumes:
         {{- include "prism.tls-volume" $labels | nindent 8 }}
+        - name: token
+          secret:
+            secretName: {{ include "prism.token-secret" . }}
+            defaultMode: 0440
         - name: secrets-key
           secret:
             secretName: {{ .Values.control.secretsKey | default (printf "%s-secrets-key" .Release.Name) }}

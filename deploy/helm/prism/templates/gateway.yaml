@@ -47,12 +47,8 @@ spec:
             - name: PRISM_GATEWAY
               value: https://{{ .Values.gateway.domain }}
             - {name: PRISM_TLS_CA, value: /tls/ca.crt}
-            - {name: PRISM_TLS_CERT, value: /tls/tls.crt}
-            - {name: PRISM_TLS_KEY, value: /tls/tls.key}
-            {{- with .Values.gateway.tokenSecret }}
             - name: PRISM_TOKEN
-              valueFrom: {secretKeyRef: {name: {{ . }}, key: token}}
-            {{- end }}
+              valueFrom: {secretKeyRef: {name: {{ include "prism.token-secret" . }}, key: token}}
           args:
             - prism-gateway
             - --domain={{ .Values.gateway.domain }}
@@ -77,7 +73,10 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        {{- include "prism.tls-volume" (list $ "client") | nindent 8 }}
+        - name: tls
+          secret:
+            secretName: {{ .Release.Name }}-control-tls
+            items: [{key: ca.crt, path: ca.crt}]
         - {name: tmp, emptyDir: {}}
 {{- with .Values.gateway.ingress }}
 {{- if .enabled }}

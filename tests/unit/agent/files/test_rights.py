@@ -74,5 +74,5 @@ def test_each_path_leads_to_the_same_file_or_error_as_in_the_kernel(root: int) -
 
 def test_links_cannot_make_a_path_arbitrarily_long(root: int, tmp_path: Path) -> None:
     (tmp_path / "long").symlink_to("d/../" * 800 + "f")
-    find = partial(FileRights(root, SandboxIds(FIRST_ID)).find_or_create, root, "/long", 0o644)
+    find = partial(FileRights(root, SandboxIds(FIRST_ID)).find, root, "/long")
     assert outcome(find) == os.strerror(errno.ENAMETOOLONG)

@@ -20,6 +20,7 @@ from prism_agent.ports.direct import DirectPorts
 from prism_agent.ports.forward import PortForward, port_closed_error
 from prism_common.addresses import Address, parse_address
 from prism_common.rpc import tls
+from prism_common.rpc.trust import Authorities
 from prism_daemon.direct_ports import GREETING_BYTES, agent_name, greet, new_secret, prove
 from prism_gateway.answers import RefusedError
 from prism_gateway.ports.direct import DirectStream, Permission
@@ -89,7 +90,7 @@ async def expect_end(reader: asyncio.StreamReader) -> None:
 @pytest.fixture(scope="module")
 def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("certificates")
-    certificates.make(directory, "agent/test-node", "agent", "client")
+    certificates.make(directory, "agent/test-node")
     return directory
 
 
@@ -102,8 +103,7 @@ def context(request: pytest.FixtureRequest, keys: Path) -> Iterator[ssl.SSLConte
             yield None
             return
         tls.set_identity(tls.PeerRole.AGENT, certificates.files(keys, "agent-test-node"))
-        identity = tls.Identity(tls.PeerRole.CLIENT, certificates.files(keys, "client"))
-        yield identity.current().client
+        yield Authorities.read(str(keys / "ca.pem")).context
 
 
 @pytest_asyncio.fixture
@@ -206,18 +206,6 @@ async def test_silent_clients_are_disconnected_and_do_not_keep_gateways_out(
     await expect_end(silent[-1][0])
     for _, writer in silent:
         writer.close()
-
-
-@ENCRYPTED
-async def test_only_gateways_with_a_certificate_can_connect(node: Node, keys: Path) -> None:
-    stranger = ssl.create_default_context()
-    stranger.check_hostname, stranger.verify_mode = False, ssl.CERT_NONE
-    agent = tls.Identity(tls.PeerRole.AGENT, certificates.files(keys, "agent"))
-    for context in (stranger, agent.current().client):
-        node.context = context
-        # Either the handshake fails, or the connection ends without a proof.
-        with node.ports.allow(SANDBOX, PORT) as secret, contextlib.suppress(OSError):
-            assert not await (await node.connect(secret)).wait_open()
 
 
 @ENCRYPTED

@@ -20,7 +20,9 @@ from prism_daemon import settings
         (["--join=a:b:c"], ["--join", "HOST:PORT"]),
         (["--name=Not_A_Name"], ["--name", "a-z"]),
         (["--advertise=0.0.0.0"], ["--advertise"]),
-        (["--insecure", "--api=0.0.0.0:1"], ["--advertise: required"]),
+        (["--insecure", f"--join-secret={'x' * 20}"], ["--insecure", "--join-secret"]),
+        (["--join-secret=hunter2"], ["--join-secret", "20 random characters"]),
+        (["--join=a", "--join-token=prism_abc"], ["--join-token", "incomplete"]),
         (["--config=/no/such/file"], ["--config", "No such file"]),
     ],
 )

@@ -7,6 +7,7 @@ import resource
 from pathlib import Path
 from typing import Any
 
+from prism_client.failures import Deadline
 from prism_gateway.e2b.templates import worker
 
 
@@ -34,7 +35,8 @@ async def _build(connection: Any, _root: Path, image: str, options: Any, _more: 
             options["on_output"](f"{os.getpid()}\n")
             await asyncio.Event().wait()
         case "certificate":
-            options["on_output"](f"{len(connection.certificate.key)}\n")
+            link = await connection.connect(Deadline(30))
+            options["on_output"](f"{link.authorities and len(link.authorities.pem)}\n")
         case "rights":
             options["on_output"](f"{json.dumps(_find_rights())}\n")
 

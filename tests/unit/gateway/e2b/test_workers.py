@@ -13,6 +13,7 @@ import pytest
 
 from prism_client.config import ClientConfig
 from prism_common.errors import PrismError
+from prism_common.rpc import tls
 from prism_gateway.e2b.templates import workers as workers_module
 from prism_gateway.e2b.templates.labels import Details
 from prism_gateway.e2b.templates.recipes import make_recipe
@@ -20,6 +21,7 @@ from prism_gateway.e2b.templates.workers import Message, Order, Workers
 from tests import certificates
 from tests.integration.harness import wait_for
 from tests.rights import assert_has_no_rights
+from tests.unit.rpc.servers import add_functions, serving
 
 _PROGRAM = "tests.unit.gateway.e2b.hostile_build"
 
@@ -57,12 +59,17 @@ async def test_build_has_no_rights_and_no_secrets() -> None:
     assert found["files"] == ["Dockerfile"]
 
 
-async def test_build_can_use_the_certificate_of_the_gateway(tmp_path: Path) -> None:
-    certificates.make(tmp_path, "client")  # only its owner can enter this directory
-    files = certificates.files(tmp_path, "client")
-    cluster = ClientConfig(tls_cert=files.certificate, tls_key=files.key, tls_ca=files.authorities)
-    first, _ = await run("certificate", cluster)
-    assert first.line == str(os.stat(files.key).st_size)
+@pytest.mark.parametrize("has_file", [True, False])
+async def test_build_trusts_what_the_gateway_trusts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_file: bool
+) -> None:
+    certificates.make(tmp_path, "control")  # only its owner can enter this directory
+    files = certificates.files(tmp_path, "control")
+    monkeypatch.setattr(tls, "_identity", tls.Identity(tls.PeerRole.CONTROL, files))
+    trust = {"tls_ca": files.authorities} if has_file else {"fingerprint": tls.fingerprint()}
+    async with serving(add_functions, {}) as server:
+        first, _ = await run("certificate", ClientConfig((str(server.address),), **trust))
+    assert first.line == str(os.stat(files.authorities).st_size)
 
 
 def test_build_ends_with_its_gateway() -> None:

@@ -1,0 +1,308 @@
+"""Which machines a cluster with an authority of its own lets in, and how it locks them out."""
+
+import asyncio
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+
+import grpc
+import pytest
+from prism.node.v1 import node_pb2
+
+from prism_client import Prism
+from prism_common.errors import StartupError
+from prism_common.rpc import tls
+from prism_common.rpc.tls import CertificateFiles, PeerRole
+from prism_control.api.access import rules
+from prism_control.api.agent_calls import method_kind
+from prism_control.node.own_authority import OwnAuthority
+from prism_daemon import certificates
+from tests.integration import harness
+from tests.integration.agent.process import AgentProcess
+from tests.integration.control.tokens import Method, bearer, call, methods
+from tests.integration.harness import OWN_TLS, ControlNode, wait_for
+from tests.runbooks import Machine
+
+_OPTIONS = (("grpc.use_local_subchannel_pool", 1), tls.target_name_option(PeerRole.CONTROL))
+_FORWARDED = (("prism-origin", "ipv4:127.0.0.1:1"),)
+NOBODY = 65534
+
+
+@pytest.fixture(scope="module")
+def control(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlNode]:
+    directory = tmp_path_factory.mktemp("cluster")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LOCAL_NODES_DIRECTORY", str(directory / "nodes"))
+        with harness.cluster(directory, 1, OWN_TLS) as made:
+            yield made.nodes[0]
+
+
+def prismctl(
+    node: ControlNode, *arguments: str, **variables: str
+) -> subprocess.CompletedProcess[str]:
+    """Run prismctl as the user of a control node, who has set nothing up."""
+    return harness.run_prismctl(f"--api={node.api}", *arguments, **variables)
+
+
+def reasons(server: ControlNode, files: CertificateFiles, paths: frozenset[str]) -> set[str]:
+    """Return how a control node answers calls that are made with a certificate."""
+    contents = (Path(each).read_bytes() for each in (files.key, files.certificate))
+    assert server.authorities is not None
+    credentials = grpc.ssl_channel_credentials(server.authorities.read_bytes(), *contents)
+    with grpc.secure_channel(server.api, credentials, _OPTIONS) as channel:
+        errors = [call(channel, Method(path, method_kind(path))) for path in paths]
+    return {error.reason if error else "" for error in errors}
+
+
+def files_of(agent: AgentProcess) -> CertificateFiles:
+    """Return a copy of the certificate of an agent, as a thief has it."""
+    copy = shutil.copytree(agent.data_dir / "tls", agent.data_dir.with_suffix(".stolen"))
+    return CertificateFiles(*(str(copy / name) for name in ("agent.pem", "agent.pem", "ca.pem")))
+
+
+def is_ready(node: ControlNode, name: str) -> bool:
+    found = {each.name: each.state for each in node.call("ListNodes").nodes}
+    return found.get(name) == node_pb2.NODE_STATE_READY
+
+
+@asynccontextmanager
+async def joined(node: ControlNode, data: Path, *flags: str) -> AsyncIterator[AgentProcess]:
+    """Run an agent with the name of its directory. The block begins when it has registered."""
+    agent = AgentProcess(data, node.api, "--runtime=fake", f"--name={data.name}", *flags)
+    try:
+        await agent.start()
+        await asyncio.to_thread(wait_for, data.name, partial(is_ready, node, data.name))
+        yield agent
+    finally:
+        await agent.end()
+
+
+def refusal_of_agent(node: ControlNode, data: Path, *flags: str) -> str:
+    arguments = ["-m", "prism_agent.main", "--runtime=fake", f"--data-dir={data}", *flags]
+    done = harness.forks.run(
+        "prism-agent", [*arguments, f"--control={node.api}"], harness.environment()
+    )
+    assert done.returncode == 1
+    return done.stderr.decode()
+
+
+async def test_a_removed_node_is_locked_out_until_it_is_invited_again(
+    control: ControlNode, tmp_path: Path
+) -> None:
+    (invitation,) = control.agent_flags
+    token_file = tmp_path / "token"
+    token_file.write_text(invitation.partition("=")[2])
+    async with joined(control, tmp_path / "worker", f"--join-token-file={token_file}") as agent:
+        stolen = files_of(agent)
+        assert "NODE_LOCKED_OUT" not in reasons(control, stolen, rules.AGENTS)
+        # Whoever has the invitation cannot take the name of a node that is there.
+        other = tmp_path / "other"
+        assert "has a node worker already" in refusal_of_agent(
+            control, other, "--name=worker", invitation
+        )
+
+        assert "use --force" in prismctl(control, "node", "rm", "worker").stderr
+        assert prismctl(control, "node", "rm", "worker", "--force").returncode == 0
+        wait_for("it knows", lambda: "was removed from this cluster" in agent.log.read_text())
+        assert reasons(control, stolen, rules.AGENTS) == {"NODE_LOCKED_OUT"}
+        assert "was revoked" in refusal_of_agent(control, other, "--name=disguise", invitation)
+        assert not is_ready(control, "worker")
+
+        token_file.write_text(control.call("CreateJoinToken").secret)
+        wait_for("it is back", partial(is_ready, control, "worker"))
+        assert reasons(control, stolen, rules.AGENTS) == {"NODE_LOCKED_OUT"}
+    control.call("DeleteNode", node="worker", force=True)
+
+
+def test_a_join_token_allows_only_what_it_is_for(control: ControlNode, tmp_path: Path) -> None:
+    def new_control_node(token: str) -> str:
+        late = ControlNode(
+            tmp_path / "late", "late", [f"--join={control.raft}", f"--join-token={token}"]
+        )
+        with harness.logs_on_failure(late):
+            assert late.start().wait() == 1
+        return late.log
+
+    for_agents, for_control = (
+        control.call("CreateJoinToken", for_control_nodes=each).secret for each in (False, True)
+    )
+    short = control.call("CreateJoinToken", ttl={"nanos": 1_000_000}).secret
+    for token in (for_agents, for_control):
+        assert control.reason("ListSandboxes", bearer(token)) == "UNAUTHENTICATED"
+    for token in (for_control, short, control.token):
+        assert "not for agents" in refusal_of_agent(
+            control, tmp_path / "a", f"--join-token={token}"
+        )
+    assert "not for control nodes" in new_control_node(for_agents)
+    assert prismctl(control, "invite", "revoke").returncode == 0
+    assert "was revoked" in refusal_of_agent(control, tmp_path / "a", f"--join-token={for_agents}")
+    assert control.log.count("gave the certificate authority") == 0
+    new_control_node(for_control)
+    assert control.log.count("gave the certificate authority") == 0
+
+
+async def test_a_certificate_makes_nobody_an_operator(control: ControlNode, tmp_path: Path) -> None:
+    names = ("control.pem", "control-key.pem", "ca.pem")
+    of_control = CertificateFiles(*(str(control.data / "tls" / name) for name in names))
+    # Also the token that a control node makes for the agent of its own machine works only once.
+    flag = f"--join-token-file={control.data / 'agent.token'}"
+    async with joined(control, tmp_path / "beside", flag) as agent:
+        for files in (of_control, files_of(agent)):
+            assert reasons(control, files, frozenset(rules.ROLES)) <= {
+                "UNAUTHENTICATED",
+                "PERMISSION_DENIED",
+            }
+        assert "not valid any more" in refusal_of_agent(control, tmp_path / "second", flag)
+    control.call("DeleteNode", node="beside", force=True)
+
+
+def test_a_machine_of_a_group_is_renewed_and_ends_with_its_group(control: ControlNode) -> None:
+    nodes = control.directory.parent / "nodes"
+    options = ("--provider=local", "--max=1", "--option=runtime=fake", "--idle=1s")
+    assert prismctl(control, "group", "create", "cpu", *options).returncode == 0
+    assert prismctl(control, "create", "one").returncode == 0
+    (directory,) = nodes.iterdir()
+    copy = control.directory / "copy"
+    copy.mkdir()
+    files = CertificateFiles(*(str(copy / f"{kind}.pem") for kind in ("cert", "key", "ca")))
+
+    def is_renewed() -> bool:
+        for file in directory.glob("*.pem"):
+            shutil.copy(file, copy)
+        try:
+            return tls.Identity(PeerRole.AGENT, files).current().expire_time_s > in_a_month_s
+        except StartupError:  # only one of the files is new
+            return False
+
+    in_a_month_s = time.time() + 30 * 86400
+    wait_for("a longer certificate", is_renewed)
+    assert "NODE_LOCKED_OUT" not in reasons(control, files, rules.AGENTS)
+    assert prismctl(control, "rm", "one").returncode == 0
+    wait_for("no machine", lambda: not control.call("GetNodeGroup", name="cpu").instances)
+    control.call("DeleteNodeGroup", name="cpu")
+    assert reasons(control, files, rules.AGENTS) == {"NODE_LOCKED_OUT"}
+
+
+async def test_regions_learn_each_others_authority_but_not_each_others_agents(
+    tmp_path: Path,
+) -> None:
+    with (
+        harness.cluster(tmp_path / "eu", 1, OWN_TLS) as first,
+        harness.cluster(tmp_path / "us", 1, OWN_TLS) as second,
+    ):
+        eu, us = first.nodes[0], second.nodes[0]
+        join = partial(prismctl, eu, "region", "join", "us", us.api, "--here=eu")
+        assert "another cluster than the token" in join(f"--token={eu.token}").stderr
+        assert join(f"--token={us.token}").returncode == 0
+        async with joined(us, tmp_path / "worker", *us.agent_flags) as agent:
+            assert reasons(eu, files_of(agent), rules.AGENTS) == {"PERMISSION_DENIED"}
+            assert prismctl(eu, "create", "us/web").returncode == 0
+            # The other region answers that it has none. Otherwise the message would go on.
+            assert prismctl(eu, "snapshot", "info", "none").stderr.endswith("snapshot ls`\n")
+        assert "us/web" in prismctl(eu, "ls", "--all-regions").stdout
+        assert prismctl(us, "ls", "--region=eu").returncode == 0
+
+        # A token of one region works at the other, when the client knows that one's authority.
+        home = {"XDG_CONFIG_HOME": str(tmp_path)}
+        login = ("login", f"--token={eu.token}")
+        assert "another cluster" in prismctl(us, "--timeout=1s", *login, **home).stderr
+        assert prismctl(us, *login, f"--fingerprint={us.token[-32:]}", **home).returncode == 0
+        assert prismctl(us, "ls", "-o", "name", **home).stdout == "web\n"
+
+
+def test_a_running_client_learns_of_new_members_and_a_removed_one_loses_its_token(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    for module in ("members", "aio.connection"):
+        monkeypatch.setattr(f"prism_client.{module}.ASK_INTERVAL_S", 0.2)
+    with harness.cluster(tmp_path, 1, OWN_TLS) as made:
+        (first,) = made.nodes
+        token = first.call("CreateToken", name="sdk", role="ROLE_USER").secret
+        with Prism(first.api, token=token) as prism:
+            assert list(prism.sandboxes()) == []
+            second = ControlNode(tmp_path / "n2", "n2", [f"--join={first.raft}", OWN_TLS])
+            made.nodes.append(second.start())
+            second.wait_ready()
+            remembered = partial((tmp_path / "prism/members").glob, "?" * 32)
+            wait_for("it knows", lambda: any(second.api in e.read_text() for e in remembered()))
+            wait_for("the removal", lambda: not second.reason("RemovePeer", peer="n1"))
+            first.kill()
+            assert list(prism.sandboxes()) == []
+        wait_for("the end of its token", lambda: second.reason("GetCaller", bearer(first.token)))
+
+
+def test_the_operator_keeps_the_token_until_it_is_revoked(tmp_path: Path) -> None:
+    with harness.cluster(tmp_path, 1, OWN_TLS) as made:
+        (node,) = made.nodes
+        token = node.token
+        node.stop()
+        assert node.start().wait_ready() and node.token == token  # noqa: PT018
+        assert prismctl(node, "token", "rm", "root@n1").returncode == 0
+        node.stop()
+        node.start().wait_ready()
+        assert node.reason("GetCaller", bearer(token)) == "UNAUTHENTICATED"
+        assert prismctl(node, "whoami", "-o", "name").stdout == "root@n1\n"
+
+
+async def test_the_authority_of_the_cluster_is_replaced_as_documented(tmp_path: Path) -> None:
+    with harness.cluster(tmp_path, 1, OWN_TLS) as made:
+        (node,) = made.nodes
+        flag = f"--join-token-file={node.data / 'agent.token'}"
+        async with joined(node, tmp_path / "beside", flag):
+            old = node.token
+            node.stop()
+            Machine(node, {}).follow("Replace the authority that the cluster has made")
+            node.start().wait_ready()
+            wait_for("the agent follows", lambda: not node.reason("GetHealth", node="beside"))
+            assert "another cluster" in prismctl(node, "--timeout=1s", "ls", PRISM_TOKEN=old).stderr
+
+
+def test_a_control_node_renews_its_own_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tls, "_identity", None)
+    with monkeypatch.context() as patch:
+        short = certificates.Validity(timedelta(days=29), certificates.CLOCK_SKEW)
+        patch.setattr("prism_control.node.own_authority.USUAL_VALIDITY", short)
+        own, before = OwnAuthority(tmp_path, ["node1"]), tls.fingerprint()
+    own.renew_if_due()
+    assert tls.expire_time_s() == pytest.approx(time.time() + 90 * 86400, abs=600)
+    assert tls.fingerprint() == before
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="connects as another user")
+def test_without_tls_other_users_of_the_machine_get_nothing(tmp_path: Path) -> None:
+    with harness.cluster(tmp_path, 3, harness.CLOSED, start=False) as made:
+        node = made.nodes[0].start()
+        node.wait_readyz(503, "found 1 of 3")
+        assert node.reason("CreateToken", None, name="x", role="ROLE_OPERATOR") == "NO_LEADER"
+        made.nodes[1].start()
+        made.nodes[2].start()
+        made.wait_ready()
+        os.seteuid(NOBODY)
+        try:
+            allowed = []
+            for port in (node.api, node.raft):
+                with grpc.insecure_channel(port, _OPTIONS[:1]) as channel:
+                    errors = {m.path: call(channel, m, _FORWARDED) for m in methods(channel)}
+                allowed += [
+                    path
+                    for path, error in errors.items()
+                    if not error or error.reason not in ("UNAUTHENTICATED", "PERMISSION_DENIED")
+                ]
+        finally:
+            os.seteuid(0)
+        assert all("LoginService" in path for path in allowed), allowed
+        # Without a leader, an operator can still see which members are missing.
+        made.nodes[1].kill()
+        made.nodes[2].kill()
+        wait_for("no leader", lambda: node.reason("ListSandboxes") == "NO_LEADER")
+        assert len(node.call("ListPeers").peers) == 3
+        assert node.reason("ListPeers", None) == "UNAUTHENTICATED"
