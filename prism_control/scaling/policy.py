@@ -22,7 +22,7 @@ from prism_control.scheduler.explanations import Outlook
 from prism_control.scheduler.placement import Uniform
 from prism_control.scheduler.views import NodeView, Shape, view_of_group
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeState, ResourceAmounts
+from prism_control.state.model import THE_NODE_GROUP, NodeState, ResourceAmounts
 from prism_control.state.node_groups import (
     ChangeInstances,
     InstanceChange,
@@ -321,7 +321,7 @@ class _State:
         """Return what was decided for a shape that waits; empty: no group can ever run it."""
         if shape in self._outlooks:
             return self._outlooks[shape]
-        return "the node groups serve other sandboxes first" if self._suitable(shape) else ""
+        return "waiting until others have their nodes" if self._suitable(shape) else ""
 
     def _describe_wait(self, name: str) -> str:
         group = self.groups[self._instances[name].group]
@@ -334,7 +334,7 @@ class _State:
         """Return why no more machines start for a shape; empty: no group has such machines."""
         for group in sorted(self._suitable(shape), key=lambda each: each.name in self._unavailable):
             why = self._limit(group) or self.limits.get(group.name, "its provider fails")
-            return f"the node group {group.name} cannot grow: {why}"
+            return f"{THE_NODE_GROUP} {group.name} cannot grow: {why}"
         return ""
 
     def _place(self, shape: Shape, count: int, coming: list[str]) -> int:
@@ -409,15 +409,15 @@ class _State:
             return None
         if without_cost <= 0:
             self.limits.update(dict.fromkeys(too_costly, self._cost_limit))
-            return f"the node group {too_costly[0]} cannot grow enough: {self._cost_limit}"
+            return f"{THE_NODE_GROUP} {too_costly[0]} cannot grow enough: {self._cost_limit}"
         groups = self._suitable(shape)
         if not groups or self._is_too_large(shape, count):
             return ""
         if failing := [each.name for each in groups if each.name in self._unavailable]:
             why = self.limits.get(failing[0], "its provider fails")
-            return f"the node group {failing[0]} cannot grow: {why}"
+            return f"{THE_NODE_GROUP} {failing[0]} cannot grow: {why}"
         name, most = groups[0].name, groups[0].nodes_max
-        return f"the node group {name} cannot grow enough: it has at most {most} nodes"
+        return f"{THE_NODE_GROUP} {name} cannot grow enough: it has at most {most} nodes"
 
     def _is_too_large(self, shape: Shape, count: int) -> bool:
         """Whether sandboxes would not fit even into all machines that the groups may have."""

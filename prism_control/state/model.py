@@ -290,6 +290,8 @@ class PlacementRefusal(Struct, frozen=True, array_like=True, gc=False):
 #: the nodes were empty. Such a sandbox gets the reason NO_SUITABLE_NODE when it is sent to clients.
 NO_NODE_CAN_RUN: Final = "no node can run it"
 NO_SUITABLE_NODE: Final = "NO_SUITABLE_NODE"
+#: Beginning of the message of a PENDING sandbox that needs a node group which cannot grow.
+THE_NODE_GROUP: Final = "the node group"
 #: Reason of a sandbox whose node does not have its image or snapshot yet.
 PULLING_IMAGE: Final = "PULLING_IMAGE"
 #: Reason of a running sandbox whose new limits the node cannot enforce yet.

@@ -9,6 +9,7 @@ from prism_control.state.machine import Machine
 from prism_control.state.model import (
     NO_RESOURCES,
     NODE_LABEL,
+    THE_NODE_GROUP,
     SandboxRow,
     SandboxState,
     has_no_suitable_node,
@@ -37,6 +38,9 @@ def _explain_wait(machine: Machine, row: SandboxRow) -> Iterator[str]:
     yield _sentence(row.message or "the scheduler is choosing a node")
     if has_no_suitable_node(row):
         yield "It starts when a node joins that can run it."
+        return
+    if row.message.startswith(THE_NODE_GROUP):
+        yield "It starts when that changes, or when a node joins that can run it."
         return
     before = _count_before(machine, row)
     yield (

@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from prism_control.api.sandboxes.explaining import explain
 from prism_control.scaling.policy import Scaler
 from prism_control.scheduler.drains import DrainPlanner
 from prism_control.scheduler.views import shape_of
@@ -290,6 +291,7 @@ def test_no_machine_starts_for_a_group_that_would_cost_too_much():
     why = "all groups together would cost more than 10 an hour"
     assert fleet.driver.sandbox("g0").message == f"the node group cpu cannot grow enough: {why}"
     assert fleet.driver.machine.node_groups()[0].limit == why
+    assert "It starts when that" in explain(fleet.driver.machine, fleet.driver.sandbox("g0"))[-1]
     fleet.run(c.DeleteSandbox("", b"", "g6"))
     assert fleet.plan() == {("cpu", WANTED): 3}
 
