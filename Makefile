@@ -16,7 +16,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 # With this variable, every new process compiles its code again: a third of the test time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: regions help up down status test check lint format cgroup2 proto sync docs console providers clouds sim mutants fuzz nemesis chaos kills attack bench gvisor install install-dev deb package-test image constraints clean
+.PHONY: regions help up down status test test-all check lint format cgroup2 proto sync docs console providers clouds sim mutants fuzz nemesis chaos kills attack bench gvisor install install-dev deb package-test image constraints clean
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -41,6 +41,9 @@ install-dev:
 test: install-dev ## Run lint and all tests, like CI.
 	@$(BIN)/python -m tests.prepare & $(MAKE) --no-print-directory lint; status=$$?; wait; exit $$status
 	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0
+
+test-all: install-dev ## Run all kinds of tests that this machine can run, and print one table: make test-all KINDS="chaos fuzz".
+	@$(BIN)/python -m tests.everything $(KINDS)
 
 check: install-dev ## Check style, types and imports, and run the unit tests of what you changed: under a minute.
 	$(BIN)/ruff check .

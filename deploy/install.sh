@@ -189,7 +189,7 @@ if [ ! -x .venv/bin/python ] || [ "$(cat "$installed" 2>/dev/null)" != "$stamp" 
     extract nginx nginx
     extract libnginx-mod-stream ngx_stream_module.so
     extract_helm
-    deploy/fetch_gvisor.sh || echo "install: gVisor is not available; its tests will be skipped"
+    deploy/fetch_gvisor.sh || echo "install: gVisor is not available, so make test will fail"
   fi
   echo "$stamp" >"$installed"
 fi

@@ -244,11 +244,16 @@ async def node_disk_slow(cluster: ChaosCluster) -> float:
 async def runtime_missing(cluster: ChaosCluster) -> float:
     """Start an agent on a machine without the program that isolates sandboxes."""
     flags = ("--runtime=namespaces",)
-    empty = ("env", "PATH=/nonexistent")
+    # The agent looks there also if PATH does not have the directory.
+    script = 'mount -t tmpfs none /usr/sbin && exec "$@"'
+    empty = ("unshare", "--mount", "sh", "-c", script, "sh")
     process = AgentProcess(cluster.directory / "bare", cluster.apis[0], *flags, prefix=empty)
     begin = time.monotonic()
     await process.spawn()
-    assert await process.wait() == 1
+    try:
+        assert await process.wait() == 1
+    finally:
+        await process.end()  # otherwise the next scenarios would meet this agent
     took_s = time.monotonic() - begin
     assert "is not installed (Debian: apt install" in process.log.read_text()
     return took_s
