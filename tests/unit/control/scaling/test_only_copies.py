@@ -1,8 +1,13 @@
 """A node that has the only copy of anything stays."""
 
+import dataclasses
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 from prism.agent.v1 import agent_pb2
+from prism.node.v1 import node_pb2
 
+from prism_control.api.nodes import NodeServicer
 from prism_control.dispatch.messages import parse_originals
 from prism_control.state import commands as c
 from prism_control.state.model import (
@@ -15,6 +20,7 @@ from prism_control.state.model import (
 from prism_control.state.node_groups import ChangeInstances, InstanceChange, PutNodeGroup
 from prism_control.state.results import Refused
 from prism_control.state.volumes import CreateVolume, RemoveVolume
+from prism_daemon import caller
 from tests.unit.control.scaling.test_policy import (
     ENDING,
     LEAVING,
@@ -158,3 +164,15 @@ def test_the_notice_of_a_spot_machine_names_what_is_lost_with_it():
     assert idle(fleet) == ["a"], "until the last moment, people can save the data"
     fleet.run(ChangeInstances(gone=("a",)))
     assert f"{data} was lost with a" in decisions(fleet)
+
+
+@pytest.mark.parametrize("role", [caller.Role.VIEWER, caller.Role.ADMIN, caller.Role.OPERATOR])
+async def test_only_operators_learn_of_the_data_of_all_projects(role):
+    machine = fleet_with(a=(READY,)).driver.machine
+    api = Mock(machine=lambda: machine, read_barrier=AsyncMock(), last_seen_ms=lambda _: 0)
+    api.forwarder.call = lambda request, context, serve: serve(request, 1.0)
+    caller.identity.set(dataclasses.replace(caller.identity.get(), role=role))
+    request, context = node_pb2.GetNodeRequest(node="a"), Mock(time_remaining=lambda: 10.0)
+    node = await NodeServicer(api, Mock()).GetNode(request, context)
+    is_operator = role is caller.Role.OPERATOR
+    assert node.only_copies == (["snapshot ready of project evals"] if is_operator else [])
