@@ -1,6 +1,5 @@
 """The commands of `prismctl node`."""
 
-import contextlib
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -31,7 +30,7 @@ from prism_client.aio.options import to_duration
 from prism_client.failures import Deadline
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
-from prism_common.errors import NotFoundError, PrismError
+from prism_common.errors import PrismError
 
 _EVERY_S_DEFAULT: Final = 2.0
 
@@ -216,10 +215,8 @@ def rm(
     with Client(settings.client_config()) as client:
         lost: Sequence[str] = ()
         if force:
-            # A name that has only joined can be locked out too.
-            with contextlib.suppress(NotFoundError):
-                get = node_pb2.GetNodeRequest(node=node)
-                lost = client.call(lambda stubs: stubs.nodes.GetNode, get).only_copies
+            get = node_pb2.GetNodeRequest(node=node)
+            lost = client.call(lambda stubs: stubs.nodes.GetNode, get).only_copies
         client.call(lambda stubs: stubs.nodes.DeleteNode, request)
     if lost:
         print_message(f"the cluster has lost {only_copy_of(lost)}")
