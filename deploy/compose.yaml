@@ -73,6 +73,8 @@ services:
   gateway:
     <<: *daemon
     command: [prism-gateway, --listen=0.0.0.0:8080, --insecure, --wait-for-token]
+    # As root, it builds templates as the user nobody, who cannot read the volume.
+    user: "0"
     depends_on: [node1]
     # Only this machine can connect. For others, put a proxy with TLS in front of it.
     ports: ["127.0.0.1:8080:8080"]

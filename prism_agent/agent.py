@@ -106,7 +106,9 @@ class Agent:
         data = DataDirectory(settings.data_dir)
         try:
             name = data.choose_name(settings.name)
-            self._settings = replace(settings, name=name)
+            self._settings = replace(
+                settings, name=name, control=settings.control or data.read_members()
+            )
             tracing.name_instance(name)
             if shared:
                 data.shared_volumes = SharedDirectory(shared, directory_id, name)
@@ -421,7 +423,7 @@ def _listen_address(settings: Settings) -> Address:
     elif not listen.is_loopback:
         raise StartupError(
             f"other machines could connect to {listen}, and this agent has no certificate: add the "
-            "--join-token that `prismctl invite agent` prints, or listen on 127.0.0.1, or give "
+            "PRISM_JOIN_TOKEN that `prismctl invite agent` prints, or listen on 127.0.0.1, or give "
             "--insecure if you trust the network"
         )
     return listen

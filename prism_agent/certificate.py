@@ -6,6 +6,7 @@ See docs/adr/0116 and docs/adr/0122.
 import asyncio
 import logging
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -73,7 +74,7 @@ class AgentCertificate:
         except StartupError as error:
             if token is None:
                 raise StartupError(
-                    f"{error.message}; to get a new one, add the --join-token that `prismctl "
+                    f"{error.message}; to get a new one, add the PRISM_JOIN_TOKEN that `prismctl "
                     "invite agent` prints"
                 ) from None
         if token is not None and not self._fits(token):
@@ -115,6 +116,10 @@ class AgentCertificate:
                 except (OSError, PrismError) as error:
                     if getattr(error, "reason", "") in _REFUSALS:
                         raise StartupError(f"cannot join: {error}") from None
+                    if getattr(error, "reason", "") == "UNIMPLEMENTED":
+                        raise StartupError(
+                            f"--control: {address} is not the API port, which is usually 8008"
+                        ) from None
                     if (text := f"{address}: {error or 'timed out'}") not in logged:
                         logged.add(text)
                         logger.warning("cannot join yet: %s", text)
@@ -142,23 +147,26 @@ class AgentCertificate:
 
     async def keep(self, session: Session) -> None:
         """Renew the certificate before it expires, and join again with a new token, for ever."""
-        refused, next_renewal_s = "", 0.0
+        #: A token that the agent had while it was in the cluster does not undo a removal.
+        spent: str | None = None
+        next_renewal_s = 0.0
         while tls.is_enabled():
             left_s = (tls.expire_time_s() or 0.0) - time.time()
             if left_s <= RENEW_S and session.connected_to and time.monotonic() >= next_renewal_s:
                 await self._renew(session.connected_to, left_s)
                 next_renewal_s = time.monotonic() + min(_RETRY_S, left_s / 10)
-            elif not session.connected_to and self._settings.tls_files is None:
-                token = ""
-                try:
-                    token = self._token() or refused
-                    if token != refused and (session.is_locked_out or not self._fits(token)):
+            token = None
+            with suppress(PrismError):  # a control node may be writing the file
+                token = self._token()
+            if token and token != spent and self._settings.tls_files is None:
+                if session.is_locked_out or not self._fits(token):
+                    spent = token
+                    try:
                         await self._join(token)
-                        refused = token  # a token that has worked ends with a removal
-                except PrismError as error:
-                    if token:
+                    except PrismError as error:
                         logger.warning("%s", error.message)
-                        refused = token
+                elif session.connected_to:
+                    spent = token
             await asyncio.sleep(_CHECK_S)
 
     async def _renew(self, address: str, left_s: float) -> None:

@@ -210,14 +210,15 @@ def _find_namespace(data_dir: Path) -> int | None:
     "--control",
     multiple=True,
     metavar="A,B,C",
-    help="API addresses of control nodes; the default port is 8008.",
+    help="API addresses of control nodes; the default port is 8008.  "
+    "[default: those that the agent remembers]",
 )
 @click.option(
     "--join-token",
     default="",
     metavar="TOKEN",
     help="With it, the agent gets its certificate at the first start. `prismctl invite agent` "
-    "prints it.",
+    "prints it. Prefer the variable PRISM_JOIN_TOKEN: other users can see flags.",
 )
 @click.option(
     "--join-token-file",
@@ -355,6 +356,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     # The agent runs tools such as mkfs.ext4. PATH often lacks their directories, also for root.
     os.environ["PATH"] = f"{os.environ.get('PATH') or os.defpath}:/usr/sbin:/sbin"
     should_purge, should_probe = flags.pop("purge"), flags.pop("probe")
+    settings.hide_join_secrets()
     tls_files = settings.configure_tls(flags, PeerRole.AGENT)
     audit, traces = settings.open_audit_log(flags), flags.pop("traces")
     agent_settings = replace(_to_settings(flags), audit=audit, tls_files=tls_files)

@@ -50,7 +50,7 @@ _HEARTBEATS_MAX: Final = 1000
 
 
 class SessionRefusedError(PrismError):
-    """The session must end: because of the control node, or to register other devices."""
+    """The session must end: because of the control node, or to register again."""
 
     reason = "SESSION_REFUSED"
 
@@ -111,6 +111,8 @@ class Session:
         self.connected_to = ""
         #: Why there is no session; empty: there is one.
         self.last_error = "no session yet"
+        #: The certificate with which the session has begun; None without TLS.
+        self._certificate: tls.Certificate | None = None
         #: Whether a control node has said that this node was removed.
         self.is_locked_out = False
         #: The last error of each address since the last successful session, to log it only once.
@@ -169,6 +171,7 @@ class Session:
     async def _connect(self, address: str) -> bool:
         """Run a session with one control node; return whether it was the leader."""
         channel = open_channel(address)
+        self._certificate = tls.current_certificate()
         self.connected_to = ""
         failure: BaseException | None = None
         try:
@@ -370,11 +373,14 @@ class Session:
         self._sandboxes.assign(batch.term, assignments, batch.complete)
 
     async def _send_heartbeats(self, write: "_Write", devices: dict[str, int]) -> None:
-        """Send heartbeats until the node has other devices than it has registered."""
+        """Send heartbeats until the node has other devices, or another certificate."""
         sequence = 0
         while True:
             if self._node.capacity.devices != devices:
                 raise SessionRefusedError("the devices of this node have changed")
+            # For a machine of a node group, this registration ends its first certificate.
+            if tls.current_certificate() is not self._certificate:
+                raise SessionRefusedError("this node has a new certificate")
             sequence += 1
             used, load_per_core, shortage = self._load()
             # Take the time before the write: the leader's lease begins at the send time.

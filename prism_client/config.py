@@ -133,15 +133,18 @@ def load_config(
         context = {}
     addresses, source = _find_addresses(api, context)
     chosen = _choose_token(token, addresses)
-    is_open = not chosen and token is None and "PRISM_TOKEN" not in os.environ
-    local = operator_file.find(addresses) if is_open else None
-    chosen = local.token if local else chosen
     tls_ca = os.environ.get("PRISM_TLS_CA")
+    tls_ca = (_text_of(context, "tls-ca") or "") if tls_ca is None else tls_ca
+    members: tuple[str, ...] = ()
+    is_open = not chosen and token is None and "PRISM_TOKEN" not in os.environ
+    if is_open and (found := operator_file.find(addresses, checks_fingerprint=not tls_ca)):
+        login, allowed = found
+        chosen, addresses, members = login.token, tuple(allowed), tuple(login.members)
     return ClientConfig(
         addresses,
         source,
-        members=tuple(local.members) if local else (),
-        tls_ca=(_text_of(context, "tls-ca") or "") if tls_ca is None else tls_ca,
+        members=members,
+        tls_ca=tls_ca,
         fingerprint=split_token(chosen)[1],
         token=chosen,
         project=_choose_name("project", project, context),

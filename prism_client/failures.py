@@ -168,7 +168,13 @@ def explain(
             )
         elif _CONNECT_FAILED in grpc_message:
             error.reason = NOT_CONNECTED
-            if not uses_tls:
+            if not uses_tls and is_local(address):
+                error.message += (
+                    "; a control node stores the token for its own user when its cluster is "
+                    "formed, and its log says what it waits for; others need a token: `prismctl "
+                    "invite laptop`"
+                )
+            elif not uses_tls:
                 error.message += (
                     "; if the cluster uses TLS, you need a token of it: on the machine of a "
                     "control node, `prismctl invite laptop NAME` prints the command that logs you "

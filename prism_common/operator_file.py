@@ -57,16 +57,33 @@ def read(path: Path) -> OperatorLogin | None:
         return None
 
 
-def find(addresses: Sequence[str]) -> OperatorLogin | None:
-    """Return the login of a control node of this machine that may belong to some addresses."""
-    logins, wanted = list(_read_all()), set(addresses)
+def find(
+    addresses: Sequence[str], *, checks_fingerprint: bool
+) -> tuple[OperatorLogin, list[str]] | None:
+    """Return the login of a control node of this machine, and the addresses that may get its token.
+
+    Args:
+        addresses: Those that the client is to use.
+        checks_fingerprint: The client sends a token with a fingerprint only to servers of that
+            authority. Then such a token can be tried at any address, since machines have many
+            names.
+    """
+    # Another user can listen on the IPv6 address of localhost.
+    wanted = [
+        each.replace("localhost:", "127.0.0.1:", 1) if is_local(each) else each
+        for each in addresses
+    ]
+    logins = list(_read_all())
+    safe = [each for each in logins if checks_fingerprint and split_token(each.token)[1]]
     candidates = (
-        *(each for each in logins if wanted.intersection(each.own)),
-        *(each for each in logins if wanted.intersection(each.members)),
-        # Machines have many names. Such a token is only sent to a server of its own cluster.
-        *(e for e in logins if split_token(e.token)[1] and not any(map(is_local, addresses))),
+        *(each for each in logins if set(wanted).intersection(each.own)),
+        *(each for each in logins if set(wanted).intersection(each.members)),
+        *(() if any(map(is_local, wanted)) else safe),
     )
-    return candidates[0] if candidates else None
+    if not candidates:
+        return None
+    login = candidates[0]
+    return login, [each for each in wanted if login in safe or each in login.own + login.members]
 
 
 def _read_all() -> Iterator[OperatorLogin]:

@@ -109,7 +109,9 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     "--join-token",
     default="",
     metavar="TOKEN",
-    help="Admits this control node to a running cluster. `prismctl invite control-node` prints it.",
+    help="Admits this control node to a running cluster. "
+    "`prismctl invite control-node` prints it. Prefer the variable PRISM_JOIN_TOKEN: other users "
+    "can see flags.",
 )
 @click.option(
     "--join-secret",
@@ -240,6 +242,7 @@ def command(
     if click.get_current_context().invoked_subcommand is not None:
         log.configure(log_level, log_format, log_file)
         return 0
+    settings.hide_join_secrets()
     settings.configure_tls(flags, PeerRole.CONTROL)
     # The agent logs in the same way.
     logs = [f"--log-level={log_level}", f"--log-format={log_format}"]

@@ -4,6 +4,7 @@ A setting comes from the first of these that has it: the flag, the environment v
 the TOML file given by --config, the default.
 """
 
+import os
 import signal
 import sys
 import tomllib
@@ -184,6 +185,12 @@ def configure_tls(flags: dict[str, Any], role: tls.PeerRole) -> tls.CertificateF
     if files is not None:
         tls.set_identity(role, files)
     return files
+
+
+def hide_join_secrets() -> None:
+    """Keep the variables that admit machines from the programs that this daemon starts."""
+    for name in ("JOIN_TOKEN", "JOIN_SECRET"):
+        os.environ.pop(f"{ENV_PREFIX}_{name}", None)
 
 
 def check_join_token(text: str) -> str:

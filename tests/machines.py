@@ -33,14 +33,14 @@ class Machine:
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         }
 
-    def _argv(self, line: str) -> list[str]:
+    def _argv(self, *words: str) -> list[str]:
         return [
             "nsenter",
             f"--target={self.pid}",
             "--net",
             "--mount",
             f"--wdns={self.home}",
-            *shlex.split(line),
+            *words,
         ]
 
     def start(self, line: str) -> subprocess.Popen[bytes]:
@@ -48,8 +48,8 @@ class Machine:
         with self.log.open("ab") as log:
             self._daemons.append(
                 subprocess.Popen(
-                    self._argv(line), env=self._environment, stdin=subprocess.DEVNULL,
-                    stdout=log, stderr=log,
+                    self._argv("env", *shlex.split(line)), env=self._environment,
+                    stdin=subprocess.DEVNULL, stdout=log, stderr=log,
                 )
             )  # fmt: skip
         return self._daemons[-1]
@@ -57,7 +57,7 @@ class Machine:
     def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
         """Run a command to its end."""
         return subprocess.run(
-            self._argv(line), env=self._environment, stdin=subprocess.DEVNULL,
+            self._argv("sh", "-c", line), env=self._environment, stdin=subprocess.DEVNULL,
             capture_output=True, text=True, timeout=WAIT_S, check=False,
         )  # fmt: skip
 

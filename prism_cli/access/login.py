@@ -51,15 +51,6 @@ def login(
             "standard input is not a terminal]",
         ),
     ] = None,
-    token: Annotated[
-        str,
-        typer.Option(
-            "--token",
-            metavar="TOKEN",
-            help="The token. Other users of this machine can see it for a moment, unlike one on "
-            "standard input.",
-        ),
-    ] = "",
     fingerprint: Annotated[
         str,
         typer.Option(
@@ -80,12 +71,12 @@ def login(
     """
     if fingerprint and not FINGERPRINT.fullmatch(fingerprint):
         raise InvalidArgumentError("--fingerprint: must be 32 hexadecimal digits")
-    if token or (way is None and not sys.stdin.isatty()):
+    if way is None and not sys.stdin.isatty():
         way = "token"
     known = load_config(settings.api)  # an earlier login, or this machine, knows the authority
     config = replace(settings.client_config(""), fingerprint=fingerprint or known.fingerprint)
     if way == "token" or not _try_provider(settings, config, way):
-        _log_in_with_token(settings, token, fingerprint)
+        _log_in_with_token(settings, fingerprint)
     if is_default:
         store_default_api(config.addresses)
 
@@ -184,10 +175,10 @@ def _log_in_with_provider(
         )
 
 
-def _log_in_with_token(settings: Settings, text: str, fingerprint: str) -> None:
-    if not text and sys.stdin.isatty():
+def _log_in_with_token(settings: Settings, fingerprint: str) -> None:
+    if sys.stdin.isatty():
         text = typer.prompt("Token", hide_input=True, err=True)
-    elif not text:
+    else:
         text = sys.stdin.read(_TOKEN_CHARACTERS_MAX)
     if not text.strip():
         raise InvalidArgumentError("no token: write it to standard input")

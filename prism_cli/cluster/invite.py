@@ -2,7 +2,6 @@
 
 import shlex
 import sys
-from collections.abc import Sequence
 from typing import Annotated
 
 from prism.access.v1 import access_pb2
@@ -56,8 +55,8 @@ def laptop(settings: Settings, name: Name, role: RoleOption = "user", ttl: Ttl =
         if not me.tokens_required:
             raise CliError(f"this cluster needs no tokens; on the laptop: export PRISM_API={api}")
         secret = create_token(client, name, role, ttl).secret
-    words = ("prismctl", "login", f"--api={api}", "--default", f"--token={secret}")
-    _write(settings, words, secret, f"To take it back: prismctl token rm {name}")
+    line = f"echo {secret} | prismctl login --api={shlex.quote(api)} --default"
+    _write(settings, line, secret, f"To take it back: prismctl token rm {name}")
 
 
 @command("revoke", examples=["prismctl invite revoke"])
@@ -83,9 +82,11 @@ def _invite(settings: Settings, ttl: float | None, *, for_control_nodes: bool) -
     if made.secret:
         end = format_time(made.expire_time)
         advice = f"Keep it secret. It works until {end}. To name the machine, add --name=NAME."
-        _write(settings, [*words, f"--join-token={made.secret}"], made.secret, advice)
+        # All users of a machine can read the arguments of its processes, but not the variables.
+        line = f"PRISM_JOIN_TOKEN={made.secret} {shlex.join(words)}"
+        _write(settings, line, made.secret, advice)
     else:
-        _write(settings, [*words, "--insecure"], "", "This cluster does not use TLS.")
+        _write(settings, shlex.join([*words, "--insecure"]), "", "This cluster does not use TLS.")
 
 
 def _peers(client: Client) -> list[cluster_pb2.Peer]:
@@ -99,8 +100,7 @@ def _peers(client: Client) -> list[cluster_pb2.Peer]:
     return sorted(peers, key=lambda peer: peer.name)
 
 
-def _write(settings: Settings, words: Sequence[str], token: str, advice: str) -> None:
-    line = shlex.join(words)
+def _write(settings: Settings, line: str, token: str, advice: str) -> None:
     write_change(settings.format, {"command": line, "token": token}, line)
     if settings.format is Format.TABLE:
         sys.stderr.write(f"Run this command on the other machine. {advice}\n")

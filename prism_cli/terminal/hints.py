@@ -205,6 +205,8 @@ def find_hint(error: PrismError, code: str) -> str:
             return ""  # it is not about what exists in the cluster, or has a hint
         return f"see what exists: {_list_command(_noun(error.message))}"
     if code == "ALREADY_EXISTS":
+        if "prismctl " in error.message:
+            return ""  # it has a hint
         if _noun(error.message) == "secret":
             return "choose another name, or give it a new value with --replace"
         if not (found := _QUOTED_NAME.search(error.message)):
@@ -212,7 +214,7 @@ def find_hint(error: PrismError, code: str) -> str:
         command = f"{_LIST_COMMANDS[_noun(error.message)].removesuffix('ls')}rm {found[1]}"
         return f"choose another name, or remove the old one: {command}"
     if code == "UNIMPLEMENTED" and "not supported" not in error.message:
-        return "this server does not support it; it may be older than prismctl"
+        return "this server does not support it: is it the API port, and as new as prismctl?"
     if code == "OUT_OF_RANGE":
         return "repeat the command"
     if code == "DEADLINE_EXCEEDED":

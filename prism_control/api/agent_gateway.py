@@ -2,7 +2,9 @@
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, Protocol
 
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
@@ -14,11 +16,13 @@ from prism_common.errors import (
     InvalidArgumentError,
     NotServedError,
     PermissionDeniedError,
+    TooManyCallsError,
 )
 from prism_common.names import validate_device_kind, validate_id, validate_labels, validate_name
 from prism_common.rpc import tls
 from prism_control.api.forward import Context, LeaderView, not_leader, wait_for_leader
-from prism_control.scaling.authority import NodeAuthority
+from prism_control.scaling.authority import NodeAuthority, admission_of
+from prism_control.state.joining import GROUP_ADMISSION
 from prism_control.state.machine import Machine
 from prism_control.state.model import CERTIFIED_LABEL
 from prism_daemon import caller
@@ -36,6 +40,9 @@ _NODE_BYTES_MAX: Final = 64 * 1024
 _REGISTER_BYTES_MAX: Final = 16 * limits.MIB
 #: Sandboxes in a registration. Each takes the leader about 2 µs, even if it is small.
 _SANDBOXES_MAX: Final = 200_000
+#: Streams of one node. An agent needs one, but the leader may not know yet that earlier ones are
+#: dead.
+_STREAMS_MAX: Final = 3
 #: A stream is closed if the agent has not registered within this time.
 _REGISTER_TIMEOUT_S: Final = 10.0
 #: How long an agent waits here during an election. Otherwise the agents would ask all control nodes
@@ -76,18 +83,34 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
         self._view = view
         self._sessions = sessions
         self._machine = machine
+        self._streams: Counter[str] = Counter()
 
     async def Session(  # type: ignore[override]  # uses context.write and yields nothing
         self, request_iterator: AsyncIterator[agent_pb2.SessionRequest], context: Context
     ) -> None:
         """Serve an agent's session while this member leads."""
-        await wait_for_leader(self._view, _ELECTION_WAIT_S)
-        async with asyncio.timeout(_REGISTER_TIMEOUT_S):
-            register = await _read_register(request_iterator, self._check_leads)
-        _validate(register)
-        self._check_leads()
-        self._authenticate(register, context)
-        await self._sessions.serve(register, request_iterator, context.write)
+        with self._counted(" ".join(caller.certified_nodes(context))):
+            await wait_for_leader(self._view, _ELECTION_WAIT_S)
+            async with asyncio.timeout(_REGISTER_TIMEOUT_S):
+                register = await _read_register(request_iterator, self._check_leads)
+            _validate(register)
+            self._check_leads()
+            self._authenticate(register, context)
+            await self._sessions.serve(register, request_iterator, context.write)
+
+    @contextmanager
+    def _counted(self, node: str) -> Iterator[None]:
+        """Count a stream of the node that a certificate names. Each can hold a registration."""
+        if node and self._streams[node] >= _STREAMS_MAX:
+            text = f"node {node} has {_STREAMS_MAX} sessions already"
+            raise TooManyCallsError(text, retry_after_s=1.0)
+        self._streams[node] += 1
+        try:
+            yield
+        finally:
+            self._streams[node] -= 1
+            if not self._streams[node]:
+                del self._streams[node]
 
     async def RenewCertificate(
         self, request: agent_pb2.RenewCertificateRequest, context: Context
@@ -99,6 +122,8 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
         if not any(self._machine().node(name) is not None for name in nodes):
             raise PermissionDeniedError("this certificate names no node of the cluster")
         admission = caller.certified_admission(context)
+        if admission == GROUP_ADMISSION:
+            admission += f"-{admission_of(request.request)}"
         certificate = self._authority.sign(request.request, nodes, admission)
         return agent_pb2.RenewCertificateResponse(certificate=certificate)
 

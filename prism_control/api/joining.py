@@ -75,7 +75,12 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
                     "--tls-cert, --tls-key and --tls-ca, and it needs no join token"
                 )
             secret, expire_ms = tokens.create_token(), time.time_ns() // 1_000_000 + ttl_ms
-            token = JoinToken(tokens.digest(secret), request.for_control_nodes, expire_ms)
+            token = JoinToken(
+                tokens.digest(secret),
+                request.for_control_nodes,
+                expire_ms,
+                authority=tls.fingerprint(),
+            )
             await commit(self._api, PutJoinToken(token), _COMMAND_BYTES)
             return pb.CreateJoinTokenResponse(
                 secret=with_fingerprint(secret, tls.fingerprint()), expire_time=timestamp(expire_ms)
@@ -119,7 +124,7 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
         if tokens.is_token(token):
             await self._confirm()
             digest, joining = tokens.digest(token), self._api.machine().joining
-            if joining.find(digest, time.time() * 1000, is_for_control=False):
+            if joining.find(digest, tls.fingerprint(), time.time() * 1000, is_for_control=False):
                 return digest
         raise UnauthenticatedError(
             "the token has expired, was revoked, or is not for agents: get another one with "
@@ -163,7 +168,9 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
             # All control nodes have the same one. No user can choose this name.
             await self._put_operator("@given", request.given_digest)
             if request.agent_digest:
-                token = JoinToken(request.agent_digest, member=request.member)
+                token = JoinToken(
+                    request.agent_digest, member=request.member, authority=tls.fingerprint()
+                )
                 await commit(self._api, PutJoinToken(token), _COMMAND_BYTES)
             return empty_pb2.Empty()
 

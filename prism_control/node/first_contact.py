@@ -168,7 +168,10 @@ class FirstContact(join_pb2_grpc.AuthorityServiceServicer):
         if error.reason == UnauthenticatedError.reason and self._settings.join_token:
             raise StartupError(f"--join-token: {error.message}")
         if error.reason == "UNIMPLEMENTED":
-            return f"{address} has its certificate from --tls-cert, so this one needs that flag too"
+            return (
+                f"{address} is not a Raft port, which is usually 4200; or it has its certificate "
+                "from --tls-cert, and then this control node needs that flag too"
+            )
         return "" if error.reason == "UNAVAILABLE" else f"{address}: {error.message}"
 
     def _mac(self, kind: str, server: str, caller: str) -> bytes:
@@ -210,7 +213,7 @@ class FirstContact(join_pb2_grpc.AuthorityServiceServicer):
         if self._has_cluster() and tokens.is_token(token):
             await self._confirm()
             joining, now_ms = self._machine().joining, time.time() * 1000
-            if joining.find(tokens.digest(token), now_ms, is_for_control=True):
+            if joining.find(tokens.digest(token), tls.fingerprint(), now_ms, is_for_control=True):
                 return
         raise UnauthenticatedError(
             "the token has expired, was revoked, or is not for control nodes: get another one with "
@@ -227,8 +230,8 @@ class FirstContact(join_pb2_grpc.AuthorityServiceServicer):
         if self._has_cluster():
             raise PermissionDeniedError(
                 "its cluster does not expect this control node: on the machine of a member, run "
-                "`prismctl peer add {address}`; or add the flag --join-token that `prismctl invite "
-                "control-node` prints"
+                "`prismctl peer add {address}`; or add the PRISM_JOIN_TOKEN that `prismctl invite "
+                "control-node` prints; if it has lost its data, run `prismctl peer rm` first"
             )
         if self._settings.join_secret:
             raise PermissionDeniedError("it has --join-secret, so this one needs the same")

@@ -184,6 +184,12 @@ class ClusterFormation:
                     f"{peer.member.name} at {peer.member.raft_address} belongs to cluster "
                     f"{peer.cluster_id}: use the data directory of that cluster, or correct --join"
                 )
+        members = [peer.configuration.ids() for peer in peers if peer.member.id != self._me.id]
+        if any(members) and not any(self._me.id in each for each in members):
+            logger.warning(
+                "the others do not know this control node as a member; if it was removed, it can "
+                "only join again with an empty --data-dir"
+            )
 
     async def _try_to_form(self, pool: channels.ChannelPool) -> bool:
         """Ask all peers once and take the next step; return whether the cluster is formed."""

@@ -23,6 +23,8 @@ def load_identity(settings: NodeSettings, store: LogStore) -> Identity:
     identity = store.identity
     if identity is None:
         identity = Identity(secrets.randbits(63) or 1, settings.name or generate_name(digits=0))
+    elif settings.name and not identity.cluster_id and store.formation is None:
+        identity = replace(identity, name=settings.name)  # nobody knows the earlier one
     elif settings.name and settings.name != identity.name:
         raise StartupError(
             f"--name: --data-dir {settings.data_dir} belongs to node {identity.name!r}; use "

@@ -16,7 +16,7 @@ from prism_common.errors import PrismError
 from prism_common.operator_file import OperatorLogin
 from prism_common.rpc import tls
 from prism_common.rpc.status import from_rpc_error
-from prism_common.tokens import with_fingerprint
+from prism_common.tokens import split_token, with_fingerprint
 from prism_control.node.settings import SOCKET_NAME, NodeSettings
 from prism_control.raft.types import Member
 from prism_control.state.tokens import TokenTable
@@ -36,7 +36,7 @@ _UPDATE_S: Final = 1.0
 class MachineTokens:
     """Creates the tokens at each start, and keeps the operator's file up to date.
 
-    The operator's token stays the same, unless it was revoked.
+    The operator's token stays the same, unless it was revoked, or the authority was replaced.
 
     Args:
         settings: The flags.
@@ -86,6 +86,8 @@ class MachineTokens:
         settings, operator, agent = self._settings, "", ""
         if not settings.insecure:
             table, known = await self._confirm(), operator_file.read(self._file)
+            if known is not None and split_token(known.token)[1] != tls.fingerprint():
+                known = None  # whoever had the earlier authority may have this token too
             is_valid = known is not None and bool(table.with_digest(tokens.digest(known.token)))
             operator = known.token if known and is_valid else tokens.create_token()
             agent = tokens.create_token() if tls.is_enabled() else ""
@@ -121,8 +123,8 @@ class MachineTokens:
 
     def _write(self, token: str) -> None:
         own, api = [self._me.api_address], self._settings.api
-        if api.is_wildcard or api.is_loopback:
-            own += (f"{host}:{self._port}" for host in ("127.0.0.1", "localhost"))
+        if api.is_wildcard or api.host == "localhost":
+            own.append(f"127.0.0.1:{self._port}")
         login = OperatorLogin(with_fingerprint(token, tls.fingerprint()), own, self._members())
         if operator_file.read(self._file) != login:
             write_atomically(self._file, login.encode(), durable=True)

@@ -1,6 +1,7 @@
 """Sets up TLS for a control node, and decides who may call its Raft port."""
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Final
 
@@ -20,10 +21,13 @@ from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
 from prism_control.transport.service import RaftServicer
 from prism_daemon.caller import STRANGER, Caller
+from prism_daemon.listening import own_host
 from prism_rpc.call import ServerCall
 from prism_rpc.call_limiter import CallLimiter
 from prism_rpc.local_user import is_local_daemon
 from prism_rpc.server import RpcServer
+
+logger = logging.getLogger(__name__)
 
 _RAFT_SERVICE: Final = "/prism.raft."
 _PEER: Final = Caller("(control node)")
@@ -61,7 +65,14 @@ class Security:
         self.signer = NodeAuthority(settings.authority_key) if settings.authority_key else None
         if settings.makes_authority:
             listen = (each.host for each in (settings.raft, settings.api) if not each.is_wildcard)
-            self._own = OwnAuthority(settings.data_dir, (identity.host, identity.name, *listen))
+            if identity.cluster_id and not (settings.data_dir / "tls").exists():
+                logger.warning(
+                    "this control node makes an authority now, although it belongs to a cluster "
+                    "already: if it ran with --insecure, --tls-cert or on loopback, and is to go "
+                    "on like that, start it with the same flags as before"
+                )
+            hosts = (identity.host, identity.name, *listen, own_host())
+            self._own = OwnAuthority(settings.data_dir, hosts)
             self.signer = NodeAuthority(self._own.file, is_own=True)
             self._contact = FirstContact(
                 self._own,

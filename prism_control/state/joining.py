@@ -5,18 +5,22 @@ See `state.commands` before you change a command, and `state.model` before you c
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Mapping
 from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from prism_control.state.node_groups import InstanceRow
 from prism_control.state.results import Applied, RefusalKind, Refused
 
 #: The admission in the certificates of the machines of node groups. It holds as long as the group
-#: has the machine, so these machines need no rows.
+#: has the machine, so these machines need no rows. A renewal appends an id. When the machine has
+#: registered with that, its first certificate, which others may have seen, is not valid any more.
 GROUP_ADMISSION: Final = "group"
-#: Join tokens that are valid at the same time.
+#: An agent that has joined must register within this time. Until then, operators do not see it.
+REGISTER_MS: Final = 600_000
+#: Join tokens that are valid at the same time; also agents that have joined, but not registered.
 JOIN_TOKENS_MAX: Final = 1000
 
 
@@ -30,6 +34,7 @@ class JoinToken(Struct, frozen=True, array_like=True, gc=False):
         member: Name of the control node that has made it for its own machine. Then it admits only
             one agent.
         address: It has no secret, and admits the control node at this Raft address.
+        authority: Fingerprint of the cluster's authority. The token ends when that is replaced.
         used_by: With `member`: the admission of the agent that has used it.
     """
 
@@ -38,6 +43,7 @@ class JoinToken(Struct, frozen=True, array_like=True, gc=False):
     expire_ms: int = 0
     member: str = ""
     address: str = ""
+    authority: str = ""
     used_by: str = ""
 
     def is_expired(self, now_ms: float) -> bool:
@@ -53,12 +59,14 @@ class Admission(Struct, frozen=True, array_like=True, gc=False):
         id: The certificates must contain it. Empty: the node was removed, and none is valid.
         token: Digest of the token with which the agent has joined.
         authority: Fingerprint of the authority that has signed its certificate.
+        register_ms: Until when the agent must register; 0: it has.
     """
 
     name: str
     id: str = ""
     token: bytes = b""
     authority: str = ""
+    register_ms: int = 0
 
 
 class PutJoinToken(Struct, frozen=True, array_like=True, gc=False, tag=70):
@@ -86,25 +94,41 @@ class JoinTable:
         self.tokens: dict[bytes, JoinToken] = {}
         self.admissions: dict[str, Admission] = {}
 
-    def find(self, digest: bytes, now_ms: float, *, is_for_control: bool) -> JoinToken | None:
-        """Return a valid token for a kind of machine."""
+    def find(
+        self, digest: bytes, authority: str, now_ms: float, *, is_for_control: bool
+    ) -> JoinToken | None:
+        """Return a valid token for a kind of machine, while the cluster has an authority."""
         token = self.tokens.get(digest)
-        if token is None or token.is_expired(now_ms) or token.is_for_control != is_for_control:
+        if token is None or (token.is_for_control, token.authority) != (is_for_control, authority):
             return None
-        return token
+        return None if token.is_expired(now_ms) else token
 
-    def admits(self, name: str, admission: str, instances: Container[str]) -> bool:
+    def admits(
+        self, name: str, admission: str, instances: Mapping[str, InstanceRow], now_ms: int
+    ) -> bool:
         """Return whether a certificate for the name of a node is still valid.
 
         Args:
             name: The name.
             admission: The one in the certificate; empty if an operator has issued the certificate.
-            instances: Names of the machines of node groups.
+            instances: The machines of node groups, by name.
+            now_ms: The time of the cluster.
         """
         known = self.admissions.get(name)
         if known is not None:
-            return bool(known.id) and known.id == admission
-        return not admission or (admission == GROUP_ADMISSION and name in instances)
+            return bool(known.id) and known.id == admission and not 0 < known.register_ms <= now_ms
+        if admission.startswith(GROUP_ADMISSION):
+            return name in instances and instances[name].admission in ("", admission)
+        return not admission
+
+    def note_registration(self, name: str) -> None:
+        """Record that an agent has registered, so that operators see it."""
+        known = self.admissions.get(name)
+        if known is not None and known.register_ms:
+            self.admissions[name] = replace(known, register_ms=0)
+
+    def _waiting(self) -> list[Admission]:
+        return [each for each in self.admissions.values() if each.register_ms]
 
     def put(self, command: PutJoinToken, now_ms: int) -> Applied | Refused:
         """Add a token, and remove those that have expired or that it replaces."""
@@ -121,44 +145,60 @@ class JoinTable:
         return Applied()
 
     def remove(self, command: RemoveJoinTokens) -> Applied:
-        """Remove tokens."""
+        """Remove tokens, and the agents that have used them but have not registered."""
         for digest in command.digests:
             self.tokens.pop(digest, None)
+        for each in self._waiting():
+            if each.token in command.digests:
+                del self.admissions[each.name]
         return Applied()
 
-    def admit(self, command: AdmitAgent, now_ms: int, *, is_taken: bool) -> Applied | Refused:
+    def admit(
+        self, command: AdmitAgent, now_ms: int, *, is_taken: bool, is_lost: bool
+    ) -> Applied | Refused:
         """Give a name to an agent.
 
         Args:
             command: The command.
             now_ms: The time of the cluster.
             is_taken: The cluster has a node or a machine of this name.
+            is_lost: That node is LOST.
         """
         new = command.admission
-        token = self.find(new.token, now_ms, is_for_control=False)
+        token = self.find(new.token, new.authority, now_ms, is_for_control=False)
         if token is None or token.used_by not in ("", new.id):
             text = "the join token is not valid any more: get another one with `prismctl invite`"
             return Refused(RefusalKind.WRONG_STATE, text, "token")
         known = self.admissions.get(new.name)
+        if known is not None and known.id == new.id:
+            return Applied()
         # The certificate of an earlier authority is worthless, so its node may get another one.
-        is_free = known is not None and (known.id == new.id or known.authority != new.authority)
-        if is_taken and not is_free:
+        is_outdated = known is not None and known.authority != new.authority
+        # A control node that has lost its disk starts a new agent with the old name.
+        is_own = is_lost and token.member == new.name
+        if is_taken and not is_own and not (is_outdated and (is_lost or token.member)):
             return Refused(
                 RefusalKind.ALREADY_EXISTS,
                 f"the cluster has a node {new.name} already: use another --name, or remove it "
                 f"first with `prismctl node rm {new.name}`",
                 "name",
             )
+        for each in self._waiting():
+            if each.register_ms <= now_ms:
+                del self.admissions[each.name]
+        if len(self._waiting()) >= JOIN_TOKENS_MAX:
+            text = f"{JOIN_TOKENS_MAX} agents have joined, but not registered: try again later"
+            return Refused(RefusalKind.WRONG_STATE, text)
         if token.member:
             self.tokens[token.digest] = replace(token, used_by=new.id)
-        self.admissions[new.name] = new
+        self.admissions[new.name] = replace(new, register_ms=now_ms + REGISTER_MS)
         return Applied()
 
     def lock_out(self, name: str) -> None:
         """Refuse all certificates for a name, and the token with which its agent has joined."""
         known = self.admissions.get(name)
         if known is not None:
-            self.tokens.pop(known.token, None)
+            self.remove(RemoveJoinTokens((known.token,)))
         self.admissions[name] = Admission(name)
 
 

@@ -394,7 +394,8 @@ class Machine:
 
     def admits(self, name: str, admission: str) -> bool:
         """Return whether a certificate for a node is still valid; see `JoinTable.admits`."""
-        return self._tables.joining.admits(name, admission, self._tables.instances)
+        tables = self._tables
+        return tables.joining.admits(name, admission, tables.instances, tables.now_ms)
 
     def node_groups(self) -> list[NodeGroupRow]:
         """Return all node groups, ordered by name."""

@@ -113,6 +113,7 @@ class InstanceRow(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         change_ms: Since when it has its state.
+        admission: The only one that its certificates may have; empty: it is not known yet.
     """
 
     name: str
@@ -120,6 +121,7 @@ class InstanceRow(Struct, frozen=True, array_like=True, gc=False):
     state: InstanceState
     create_ms: int
     change_ms: int = 0
+    admission: str = ""
 
 
 class PutNodeGroup(Struct, frozen=True, array_like=True, gc=False, tag=52):

@@ -26,7 +26,7 @@ from prism_control.state.commands import (
     SuspectNode,
     UnknownCommandError,
 )
-from prism_control.state.joining import AdmitAgent, locked_out_message
+from prism_control.state.joining import GROUP_ADMISSION, AdmitAgent, locked_out_message
 from prism_control.state.model import (
     CERTIFIED_LABEL,
     IMAGE_LABEL,
@@ -51,8 +51,8 @@ from prism_control.state.tables import Tables
 from prism_control.state.transitions import Cause, next_state
 
 NODE_LOST: Final = "NODE_LOST"
-#: A LOST node is kept for this time, so that operators notice it; then it is removed. A cordoned
-#: one stays, because it must not come back without its cordon.
+#: A LOST node is kept for this time, so that operators notice it; then it is removed. One that is
+#: cordoned or has joined with a token stays: it can come back, and operators must know that.
 LOST_NODE_KEPT_MS: Final = 24 * 3600 * 1000
 
 
@@ -60,7 +60,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
     """Add a node, or update it when its agent returns, and apply the agent's reports."""
     admission = dict(command.labels).get(CERTIFIED_LABEL)
     if admission is not None and not tables.joining.admits(
-        command.name, admission, tables.instances
+        command.name, admission, tables.instances, tables.now_ms
     ):
         return Refused(RefusalKind.WRONG_STATE, locked_out_message(command.name), "name")
     previous = tables.nodes.get(command.node_id)
@@ -83,6 +83,9 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
     # An agent chooses its id, and perhaps its name. A new one of either does not end a cordon.
     before = [each for each in (previous, holder) if each is not None]
     instance = tables.instances.get(command.name)
+    tables.joining.note_registration(command.name)
+    if instance is not None and admission and admission != GROUP_ADMISSION:
+        tables.instances[instance.name] = replace(instance, admission=admission)
     is_leaving = instance is not None and instance.state is not InstanceState.WANTED
     node = tables.put_node(
         NodeRow(
@@ -193,12 +196,9 @@ def cordon(tables: Tables, command: CordonNode) -> NodeOk | Refused:
 
 def forget(tables: Tables, command: RemoveNode) -> Applied | Refused:
     """Forget a node, and refuse its certificates from now on. Its sandboxes are LOST."""
-    node, known = tables.node(command.node), tables.joining.admissions.get(command.node)
+    node = tables.node(command.node)
     if node is None:
-        if known is None or not known.id:
-            return Refused(RefusalKind.NOT_FOUND, f"no node {command.node!r}", "node")
-        tables.joining.lock_out(known.name)  # it was LOST for long, or has never registered
-        return Applied()
+        return Refused(RefusalKind.NOT_FOUND, f"no node {command.node!r}", "node")
     if node.state is not NodeState.LOST and not command.force:
         text = f"node {node.name} is {node.state.name}, not LOST: stop its agent, or use --force"
         return Refused(RefusalKind.WRONG_STATE, text)
@@ -213,7 +213,9 @@ def admit(tables: Tables, command: AdmitAgent) -> Applied | Refused:
     """Give a name to an agent that has a join token."""
     name = command.admission.name
     is_taken = name in tables.node_names or name in tables.instances
-    return tables.joining.admit(command, tables.now_ms, is_taken=is_taken)
+    node = tables.nodes.get(tables.node_names.get(name, ""))
+    is_lost = node is not None and node.state is NodeState.LOST
+    return tables.joining.admit(command, tables.now_ms, is_taken=is_taken, is_lost=is_lost)
 
 
 def drain(tables: Tables, command: DrainNode) -> NodeOk | Refused:
@@ -301,5 +303,6 @@ def _drop_old_lost_nodes(tables: Tables, node_id: str) -> None:
     horizon = tables.now_ms - LOST_NODE_KEPT_MS
     for node in list(tables.nodes.values()):
         is_old = node.state is NodeState.LOST and node.last_seen_ms < horizon
-        if is_old and not node.cordoned and node.id != node_id:
+        is_kept = node.cordoned or node.name in tables.joining.admissions
+        if is_old and not is_kept and node.id != node_id:
             tables.drop_node(node)

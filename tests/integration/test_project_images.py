@@ -99,8 +99,11 @@ async def teams(
         made.append(Team(control, create(control, name, Role.ADMIN, first, name)))
     red, blue = made
     agent = AgentProcess(directory / "data", control.api, "--runtime=namespaces")
+    layout = busybox_image(directory / "layout", command=["blue"])
+    assert "no node is READY" in refusal(blue.import_image, layout, APP)
     async with running(agent):
-        image = blue.import_image(busybox_image(directory / "layout", command=["blue"]), APP)
+        control.wait_for_nodes(1, bearer(first))
+        image = blue.import_image(layout, APP)
         sandbox = blue.create("web", APP)
         saved = blue.call("CreateSnapshot", sandbox="web", name="saved")
         assert (saved.name, saved.image, saved.spec.image) == ("saved", APP, "snapshot://saved")

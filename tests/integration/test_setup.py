@@ -130,7 +130,7 @@ def test_three_machines_grow_to_seven_and_lose_the_first_three(tmp_path: Path) -
         laptop.run(node1.run("prismctl invite laptop ada --role operator"))
         invitation = node1.run("prismctl invite control-node")
         node4.start(f"{guide(5, 'node4')} {NO_AGENT}")
-        node5.start(f"{guide(5, 'node5')} {NO_AGENT} {invitation.split()[-1]}")
+        node5.start(f"{invitation.split()[0]} {guide(5, 'node5')} {NO_AGENT}")
         node4.wait_for_log("prismctl peer add node4:4200")
         wait_for_voters(laptop, 4)
         laptop.run("prismctl peer add node4:4200")
@@ -140,6 +140,9 @@ def test_three_machines_grow_to_seven_and_lose_the_first_three(tmp_path: Path) -
             each.wait_ready(9420)
         wait_for_voters(laptop, 7)
         worker.wait_ready()
+        assert not any(
+            "prism_" in word for word in psutil.Process(agent.pid).cmdline()[1:] if "=" in word
+        )
         members_file = worker.home / "prism-agent-data/members"
         wait_for("the agent knows all", lambda: len(members_file.read_text().split()) == 7)
 
@@ -148,7 +151,7 @@ def test_three_machines_grow_to_seven_and_lose_the_first_three(tmp_path: Path) -
             each.stop()
         agent.terminate()  # also a new process remembers the members
         agent.wait()
-        worker.start("prism-agent --control=node1:8008")
+        worker.start("prism-agent")
         worker.wait_ready()
         for each in first:
             laptop.run(f"prismctl node cordon {each.name}")

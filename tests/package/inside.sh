@@ -36,10 +36,11 @@ if systemctl is-active --quiet prismd; then fail "it started by itself"; fi
 step "start a cluster on this machine"
 systemctl enable --now prismd prism-agent prism-gateway
 [ "$(stat -c %U:%a /var/lib/prism)" = prism:700 ] || fail "the data directory is not private"
-for unit in prismd prism-gateway; do
-  pid=$(systemctl show -p MainPID --value "$unit")
-  [ "$(stat -c %U "/proc/$pid")" = prism ] || fail "$unit runs as root"
+for each in prismd:prism prism-gateway:prism-gateway; do
+  pid=$(systemctl show -p MainPID --value "${each%:*}")
+  [ "$(ps -o user:20= "$pid")" = "${each#*:}" ] || fail "${each%:*} has the wrong user"
 done
+wait_for /opt/prism/bin/python3 -c 'import urllib.request as u; u.urlopen("http://127.0.0.1:8080/readyz")'
 pid=$(systemctl show -p MainPID --value prismd)
 [ "$(ps -o nice= "$pid" | tr -d ' ')" = -3 ] || fail "prismd has no priority"
 systemd-analyze security --no-pager | grep prism
@@ -98,7 +99,7 @@ join() { # join NAME NUMBER: starts a control node as on another machine
   is_member "$1"
 }
 first=$(prismctl peer ls -o name)
-invitation=$(prismctl invite control-node | sed 's/.*--join-token=//')
+invitation=$(prismctl invite control-node | sed 's/^PRISM_JOIN_TOKEN=//; s/ .*//')
 is_member() { wait_for sh -c "prismctl peer info $1 | grep -qE 'FOLLOWER|LEADER'"; }
 work() { # work FILE: runs commands in new sandboxes, one after the other, and writes how long each took
   while [ -e /run/clients-work ]; do

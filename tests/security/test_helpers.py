@@ -91,7 +91,7 @@ def test_the_worker_for_images_has_only_its_input_and_its_output(has_root: bool)
             assert not (top / "cwd/etc").exists()
 
 
-@pytest.mark.parametrize("user", [0, UID])
+@pytest.mark.parametrize("user", [0, UID], ids=["root", "other"])
 def test_a_helper_keeps_no_capability_of_its_daemon(user: int) -> None:
     """A daemon without root can have some too, such as for a low port."""
     if not python_command():

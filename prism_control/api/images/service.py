@@ -179,6 +179,8 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             row.id: _Copy()
             for row in ([find_node(machine, node)] if node else ready_nodes(machine))
         }
+        if not copies:
+            raise WrongStateError("no node is READY to store the image: see `prismctl node ls`")
 
         async def send(row: NodeRow) -> Sequence[image_pb2.Image]:
             with contextlib.closing(copies[row.id]) as copy:

@@ -45,17 +45,14 @@ def why_no_cgroups() -> str:
 
 
 def why_no_gvisor() -> str:
-    """Return why sandboxes of gVisor cannot run here."""
+    """Return why this user or this machine cannot run sandboxes of gVisor."""
     if os.geteuid() != 0:
         return "needs root"
     if not os.access(SUPERVISOR, os.X_OK):
         return "the supervisor is not built: pip install -e ."
     if reason := why_no_cgroups():
         return reason
-    try:
-        release.find_runsc()
-    except release.NoRunscError as error:
-        return str(error)
+    release.find_runsc()  # without it, the tests must fail: `make gvisor` installs it
     return ""
 
 

@@ -22,6 +22,7 @@ from prism_common.rpc.tls import CertificateFiles, PeerRole
 from prism_control.api.access import rules
 from prism_control.api.agent_calls import method_kind
 from prism_control.node.own_authority import OwnAuthority
+from prism_control.scaling.authority import NodeAuthority
 from prism_daemon import certificates
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
@@ -182,7 +183,20 @@ def test_a_machine_of_a_group_is_renewed_and_ends_with_its_group(control: Contro
 
     in_a_month_s = time.time() + 30 * 86400
     wait_for("a longer certificate", is_renewed)
+    wait_for(
+        "it registers with it", lambda: (directory / "log").read_text().count(": session ") > 1
+    )
     assert "NODE_LOCKED_OUT" not in reasons(control, files, rules.AGENTS)
+    # The first one was in the settings of the machine, where others may have read it.
+    (copy / "first").mkdir()
+    first = CertificateFiles(*(str(copy / "first" / f"{k}.pem") for k in ("cert", "key", "ca")))
+    with pytest.MonkeyPatch.context() as patch:
+        own = (str(control.data / "tls" / n) for n in ("control.pem", "control-key.pem", "ca.pem"))
+        patch.setattr(tls, "_identity", tls.Identity(PeerRole.CONTROL, CertificateFiles(*own)))
+        signer = NodeAuthority(control.data / "tls/authority.pem")
+        for kind, text in signer.new_certificate(directory.name, 0).items():
+            (copy / "first" / f"{kind}.pem").write_text(text)
+    assert reasons(control, first, rules.AGENTS) == {"NODE_LOCKED_OUT"}
     assert prismctl(control, "rm", "one").returncode == 0
     wait_for("no machine", lambda: not control.call("GetNodeGroup", name="cpu").instances)
     control.call("DeleteNodeGroup", name="cpu")
@@ -210,9 +224,9 @@ async def test_regions_learn_each_others_authority_but_not_each_others_agents(
 
         # A token of one region works at the other, when the client knows that one's authority.
         home = {"XDG_CONFIG_HOME": str(tmp_path)}
-        login = ("login", f"--token={eu.token}")
-        assert "another cluster" in prismctl(us, "--timeout=1s", *login, **home).stderr
-        assert prismctl(us, *login, f"--fingerprint={us.token[-32:]}", **home).returncode == 0
+        home["text"] = eu.token
+        assert "another cluster" in prismctl(us, "--timeout=1s", "login", **home).stderr
+        assert prismctl(us, "login", f"--fingerprint={us.token[-32:]}", **home).returncode == 0
         assert prismctl(us, "ls", "-o", "name", **home).stdout == "web\n"
 
 
@@ -256,12 +270,15 @@ async def test_the_authority_of_the_cluster_is_replaced_as_documented(tmp_path: 
         (node,) = made.nodes
         flag = f"--join-token-file={node.data / 'agent.token'}"
         async with joined(node, tmp_path / "beside", flag):
-            old = node.token
+            old, invitation = node.token, node.call("CreateJoinToken").secret
             node.stop()
             Machine(node, {}).follow("Replace the authority that the cluster has made")
             node.start().wait_ready()
             wait_for("the agent follows", lambda: not node.reason("GetHealth", node="beside"))
             assert "another cluster" in prismctl(node, "--timeout=1s", "ls", PRISM_TOKEN=old).stderr
+        # A thief can ignore the fingerprint.
+        assert node.reason("GetCaller", bearer(old)) == "UNAUTHENTICATED"
+        assert node.reason("JoinAgent", None, token=invitation, name="thief") == "UNAUTHENTICATED"
 
 
 def test_a_control_node_renews_its_own_certificate(

@@ -182,3 +182,19 @@ async def test_node_of_another_cluster_is_not_registered(
     error = await _refused(gateway[1], agent_pb2.SessionRequest(register=message))
     assert "use a new --data-dir" in error.message
     assert control.machine.nodes() == []
+
+
+async def test_a_node_cannot_fill_the_leader_with_unfinished_registrations(
+    control: Control, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certificates.make(tmp_path, "control", "agent/worker")
+    monkeypatch.setattr(tls, "_identity", None)
+    tls.set_identity(PeerRole.CONTROL, certificates.files(tmp_path, "control"))
+    async with _served(control) as address:
+        tls.set_identity(PeerRole.AGENT, certificates.files(tmp_path, "agent-worker"))
+        async with channels.open_channel(address) as channel:
+            stub = agent_pb2_grpc.AgentGatewayStub(channel)
+            unfinished = [stub.Session(timeout=30) for _ in range(3)]
+            for call in unfinished:
+                await call.write(agent_pb2.SessionRequest(register_part={}))
+            assert (await failure(stub.Session(timeout=30).read())).reason == "TOO_MANY_CALLS"

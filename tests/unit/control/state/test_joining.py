@@ -43,11 +43,26 @@ def test_a_registration_that_was_on_its_way_does_not_undo_a_removal() -> None:
     assert list(restored.joining.tokens) == [b"t2"]
 
 
-def test_a_node_that_was_forgotten_long_ago_can_still_be_locked_out() -> None:
+def test_a_node_cannot_keep_a_name_in_secret() -> None:
     driver = Driver()
     join(driver, "first", b"t1")
     driver.run(certified("first"), c.LoseNode("n1", "i1", 0))
+    driver.run(AdmitAgent(Admission("late", "k", b"t1")))
     driver.run(register("other"), after_ms=2 * LOST_NODE_KEPT_MS)
-    assert driver.machine.node("w") is None
-    driver.run(c.RemoveNode("w"))
+    assert not driver.machine.admits("late", "k")
+    assert driver.machine.admits("w", "first")
+    driver.run(AdmitAgent(Admission("spare", "k", b"t1")))
+    assert driver.machine.admits("spare", "k")
+    driver.run(c.RemoveNode("w"))  # so it was still listed
     assert not driver.machine.admits("w", "first")
+    assert not driver.machine.admits("spare", "k")
+
+
+def test_after_a_new_authority_an_invitation_takes_only_the_names_of_lost_nodes() -> None:
+    driver = Driver()
+    join(driver, "first", b"t1")
+    driver.run(certified("first"), PutJoinToken(JoinToken(b"t2", authority="new")))
+    again = AdmitAgent(Admission("w", "second", b"t2", "new"))
+    assert isinstance(driver.run_one(again), Refused)
+    driver.run(c.LoseNode("n1", "i1", 0), again)
+    assert driver.machine.admits("w", "second")

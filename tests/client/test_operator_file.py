@@ -1,0 +1,42 @@
+"""The token that a control node leaves for its machine goes only to its own cluster."""
+
+from pathlib import Path
+
+import pytest
+
+from prism_client.config import load_config
+from prism_common.operator_file import OperatorLogin, links_directory
+
+PLAIN, SECURED = "prism_secret", f"prism_secret_{'a' * 32}"
+
+
+@pytest.mark.parametrize(
+    ("token", "api", "tls_ca", "gets_it"),
+    [
+        (PLAIN, "127.0.0.1:8008", "", ["127.0.0.1:8008"]),
+        (PLAIN, "localhost:8008", "", ["127.0.0.1:8008"]),
+        (PLAIN, "stranger:8008,127.0.0.1:8008", "", ["127.0.0.1:8008"]),
+        (PLAIN, "stranger:8008", "", []),
+        (PLAIN, "127.0.0.1:9000", "", []),
+        # The server has to show the authority that the token names.
+        (SECURED, "other-name:8008", "", ["other-name:8008"]),
+        (SECURED, "stranger:8008", "of-the-stranger.pem", []),
+        (SECURED, "stranger:8008,node2:8008", "both.pem", ["node2:8008"]),
+    ],
+)
+def test_which_addresses_get_the_token(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    token: str,
+    api: str,
+    tls_ca: str,
+    gets_it: list[str],
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setenv("PRISM_TLS_CA", tls_ca)
+    monkeypatch.delenv("PRISM_TOKEN", raising=False)
+    links_directory().mkdir(parents=True)
+    login = OperatorLogin(token, ["127.0.0.1:8008"], ["node2:8008"])
+    (links_directory() / "node").write_bytes(login.encode())
+    config = load_config(api)
+    assert (list(config.addresses) if config.token else []) == gets_it
