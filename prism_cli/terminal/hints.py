@@ -214,8 +214,7 @@ def find_hint(error: PrismError, code: str) -> str:
         command = f"{_LIST_COMMANDS[_noun(error.message)].removesuffix('ls')}rm {found[1]}"
         return f"choose another name, or remove the old one: {command}"
     if code == "UNIMPLEMENTED" and "not supported" not in error.message:
-        return "this server does not support it;
-        it may be older than prismctl, or not the API port (8008)"
+        return "this server does not support it: is it the API port, and as new as prismctl?"
     if code == "OUT_OF_RANGE":
         return "repeat the command"
     if code == "DEADLINE_EXCEEDED":
