@@ -74,6 +74,10 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             "is alive: give this agent another --name",
             "name",
         )
+    instance = tables.instances.get(command.name)
+    if instance is not None and instance.state is InstanceState.STOPPING:
+        text = f"{command.name} is being stopped by its node group {instance.group!r}"
+        return Refused(RefusalKind.WRONG_STATE, text, "name")
     for group in tables.node_groups.values():
         is_named_so = re.fullmatch(f"{re.escape(group.name)}-[0-9a-f]{{8}}", command.name)
         if is_named_so and command.name not in tables.instances:
@@ -84,7 +88,6 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
     _drop_old_lost_nodes(tables, command.node_id)
     # An agent chooses its id, and perhaps its name. A new one of either does not end a cordon.
     before = [each for each in (previous, holder) if each is not None]
-    instance = tables.instances.get(command.name)
     tables.joining.note_registration(command.name)
     if instance is not None and admission and admission != GROUP_ADMISSION:
         tables.instances[instance.name] = replace(instance, admission=admission)

@@ -153,6 +153,8 @@ def test_a_silent_machine_with_data_is_replaced_but_only_an_operator_stops_it():
     assert "has the only copy of snapshot ready of project evals" in refused.message
     fleet.run(c.RemoveNode("a", force=True))
     assert fleet.states() == [STOPPING, WANTED]
+    (refused,) = fleet.run(register("a", name="a", capacity=SMALL))
+    assert isinstance(refused, Refused), "its sandboxes would return, and keep it from stopping"
 
 
 def test_the_notice_of_a_spot_machine_names_what_is_lost_with_it():
