@@ -45,6 +45,7 @@ ARGUMENTS = {
     "project create": "a", "project ls": "", "project info": "a", "project update": "a --cpu 0",
     "project usage": "", "project rm": "a",
     "token create": "a --role user", "token ls": "", "token rotate": "a", "token rm": "a",
+    "invite control-node": "", "invite agent": "", "invite laptop": "a", "invite revoke": "",
     "cert init": "", "cert issue": "control",
     "node ls": "", "node info": "a", "node top": "", "node cordon": "a", "node uncordon": "a",
     "node drain": "a", "node rm": "a",
@@ -107,7 +108,7 @@ def test_every_command_writes_the_format_that_is_asked_for(
     fake.logs = [pb.StreamLogsResponse(data=b"a line")]
     fake.answers |= {
         "GetCaller": access_pb2.Caller(tokens_required=True),
-        "ListPeers": cluster_pb2.ListPeersResponse(peers=[{"name": "a"}]),
+        "ListPeers": cluster_pb2.ListPeersResponse(peers=[{"name": "a", "api_address": "a:1"}]),
         "ListRegions": region_pb2.ListRegionsResponse(regions=[{"name": "a", "is_here": True}]),
         "PullImage": [image_pb2.PullImageResponse(image={"references": [APP]})],
     }

@@ -62,6 +62,12 @@ class _DataDirectory:
     def __init__(self, node_id: str) -> None:
         self.state = NodeState(node_id=node_id)
 
+    def read_members(self) -> list[str]:
+        return []
+
+    def write_members(self, addresses: list[str]) -> None:
+        """The simulated clusters keep their members."""
+
     def save(self, durable: bool) -> None:
         """Do nothing: the state object itself survives a crash."""
 

@@ -29,7 +29,8 @@ WRITES_MAX = 60
 PROGRAM = f"""
 import itertools, os
 from prism_agent.execs import exec as exec_record
-from prism_agent.storage import directory, journal
+from prism_agent.storage import journal
+from prism_daemon import files
 sandbox, number, when = os.environ["{CRASH_AT}"].split(":")
 counter = itertools.count(1)
 commit = journal.commit
@@ -38,9 +39,9 @@ def is_last(named):
 def write(descriptor, content):
     last = is_last(f"/sandboxes/{{sandbox}}/" in os.readlink(f"/proc/self/fd/{{descriptor}}"))
     if last and when == "within":
-        directory.write_all(descriptor, content[: len(content) // 2])
+        files.write_all(descriptor, content[: len(content) // 2])
         os._exit({EXIT_STATUS})
-    directory.write_all(descriptor, content)
+    files.write_all(descriptor, content)
     if last:
         os._exit({EXIT_STATUS})
 def change(connection, records, forgotten):
