@@ -85,8 +85,8 @@ providers: install-dev ## Test the providers for agent frameworks: make provider
 sim: install-dev ## Run the Raft simulator: make sim SEEDS=1000.
 	$(BIN)/python -m tests.sim.run --seeds $(SEEDS)
 
-mutants: install-dev ## Check that the Raft simulator detects known bugs.
-	$(BIN)/python -m tests.sim.mutants
+mutants: install-dev ## Check that tests find known bugs and broken promises: make mutants ONLY=security.
+	$(BIN)/python -m tests.sim.mutants $(ONLY)
 
 fuzz: ## Send changed inputs to all code that reads hostile input: make fuzz SECONDS=300 ONLY=archive.
 	@deploy/install.sh fuzz

@@ -4,12 +4,13 @@ import os
 import socket
 import string
 import zlib
+from unittest.mock import Mock
 
 import pytest
 
 from prism_common.addresses import Address
 from prism_daemon import tokens
-from prism_rpc.local_user import user_of_connection
+from prism_rpc.local_user import is_local_daemon, user_of_connection
 
 BASE62 = string.digits + string.ascii_uppercase + string.ascii_lowercase
 
@@ -52,3 +53,13 @@ def test_client_that_has_disconnected_is_nobody() -> None:
         with accepted:
             # The kernel still knows the connection, without a process.
             assert user_of_connection(client, here) is None
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="connects as another user")
+def test_another_user_of_the_machine_is_no_daemon() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        here = Address(*server.getsockname())
+        for user in (0, 65534):
+            with _connect_as(user, here) as connection:
+                call = Mock(**{"peer.return_value": f"ipv4:{Address(*connection.getsockname())}"})
+                assert is_local_daemon(call, here) is (user == 0)

@@ -16,7 +16,8 @@ _ARCHITECTURES = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
 @pytest.mark.parametrize(
     "call",
     ["mount", "bpf", "keyctl", "io_uring_setup", "userfaultfd", "setns", "unshare", "kexec_load",
-     "init_module", "open_by_handle_at", "perf_event_open", "pidfd_getfd", "clone3"],
+     "init_module", "open_by_handle_at", "perf_event_open", "pidfd_getfd", "clone3",
+     "io_setup"],
 )  # fmt: skip
 def test_dangerous_calls_are_not_allowed(call: str) -> None:
     assert call not in seccomp.ALLOWED
@@ -64,3 +65,30 @@ def test_filter_result_of_each_call_matches_the_lists() -> None:
     ]
     assert wrong == []
     assert _decide(filters[0], resolve(b"personality"), 0x0400000, 0, 0, 0, 0, 0) != 0x7FFF0000
+
+
+@pytest.mark.skipif(platform.machine() not in _ARCHITECTURES, reason="unknown architecture")
+@pytest.mark.parametrize(
+    ("call", "arguments", "error"),
+    [
+        ("clone", (0x11,), None),
+        ("clone", (0x1000_0011,), errno.EPERM),  # CLONE_NEWUSER
+        ("mknodat", (0, 0, 0o010600), None),
+        ("mknodat", (0, 0, 0o020600), errno.EPERM),
+        ("mknodat", (0, 0, 0o060600), errno.EPERM),
+        ("sync", (), 0),
+        ("prlimit64", (2,), None),
+        ("prlimit64", (1,), errno.EPERM),
+        ("prlimit64", (1 << 32 | 1,), errno.EPERM),  # the kernel ignores the upper half
+        ("setpriority", (0, 1), errno.EPERM),
+        ("setpriority", (2, 0), errno.EPERM),  # all processes of the user
+        ("socket", (2,), None),
+        ("socket", (40,), errno.EAFNOSUPPORT),  # AF_VSOCK
+        ("socket", (16, 0, 12), errno.EPROTONOSUPPORT),  # NETLINK_NETFILTER
+    ],
+)
+def test_rules_for_arguments(call: str, arguments: tuple[int, ...], error: int | None) -> None:
+    result = _decide(
+        seccomp.build_filters()[1], seccomp.number_of(call), *(*arguments, *[0] * 6)[:6]
+    )
+    assert result == (0x7FFF0000 if error is None else 0x50000 | error)

@@ -33,6 +33,8 @@ class _Server(asyncio.DatagramProtocol):
         answer = dns.message.make_response(question)
         kind = question.question[0].rdtype
         found = ["9.9.9.9"] if kind == dns.rdatatype.A else [f"2600::{n:x}" for n in range(20)]
+        if name.startswith("internal."):
+            found += ["10.0.0.1", "127.0.0.1", "169.254.169.254"]
         answer.answer.append(dns.rrset.from_text_list(name, 300, "IN", kind, found))
         self._transport.sendto(answer.to_wire(), peer)
 
@@ -99,3 +101,15 @@ async def test_only_the_question_of_a_short_query_is_parsed(sandbox: _Sandbox) -
         assert dns.message.from_wire(await ask(1, rest)).answer
     for questions, rest in ((0, b""), (2, _QUESTION), (1, _RECORD * 60)):
         assert await ask(questions, rest) == b""
+
+
+async def test_other_names_are_refused(sandbox: _Sandbox) -> None:
+    for name in ("example.com", "badexample.org", "a.example.org.evil.com"):
+        assert await sandbox.query(name) == dns.rcode.REFUSED
+
+
+async def test_a_name_cannot_point_at_the_internal_network(sandbox: _Sandbox) -> None:
+    query = dns.message.make_query("internal.example.org", "A")
+    (answer,) = dns.message.from_wire(await sandbox.responder.answer(query.to_wire())).answer
+    assert [str(each) for each in answer] == ["9.9.9.9"]
+    assert [str(each) for _, addresses in sandbox.opened for each in addresses] == ["9.9.9.9"]

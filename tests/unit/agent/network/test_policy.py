@@ -56,3 +56,9 @@ def test_nftables_accepts_large_policies_with_overlapping_ports() -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
+
+
+def test_addresses_of_a_name_are_open_for_six_minutes() -> None:
+    text = policy.rules(_policy(names=[pb.EgressName(name="a.org")]))
+    sets = [line for line in text.splitlines() if line.startswith("add set inet prism names")]
+    assert ["timeout 360s" in line for line in sets] == [True, True]

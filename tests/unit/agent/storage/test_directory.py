@@ -33,3 +33,8 @@ def test_the_data_directory_is_locked_and_keeps_its_state(tmp_path: Path) -> Non
     second = DataDirectory(tmp_path / "data")
     assert (second.state.node_id, second.state.term) == (node_id, 9)
     second.close()
+
+
+def test_other_users_cannot_enter_the_data_directory(tmp_path: Path) -> None:
+    DataDirectory(tmp_path / "data").close()
+    assert (tmp_path / "data").stat().st_mode & 0o077 == 0

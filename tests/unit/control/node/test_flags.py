@@ -48,3 +48,8 @@ def test_flags_have_short_forms() -> None:
     made = make_settings(command.make_context("prismd", flags).params, None)
     assert made.metrics == Address("::1", 9420)
     assert (made.join, made.advertise) == (("a:4200", "b:1"), "::1")
+
+
+def test_metrics_are_on_loopback_by_default() -> None:
+    made = make_settings(command.make_context("prismd", ["--bootstrap"]).params, None)
+    assert made.metrics.is_loopback

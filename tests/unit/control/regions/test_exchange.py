@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from prism.region.v1 import region_pb2 as pb
 from prism.region.v1 import region_pb2_grpc
 
-from prism_common.errors import InvalidArgumentError
+from prism_common.errors import InvalidArgumentError, WrongStateError
 from prism_common.limits import AMOUNT_MAX, MIB
 from prism_common.rpc.channels import ChannelPool
 from prism_control.api.regions.service import RegionServicer
@@ -22,14 +22,15 @@ from prism_control.regions.directory import (
     Part,
     encode_regions,
     new_secret,
+    read_directory,
     read_regions,
     read_summary,
 )
-from prism_control.regions.exchange import LEASE_MS, RegionExchange
+from prism_control.regions.exchange import RegionExchange
 from prism_control.state.model import ResourceAmounts
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
-from prism_control.state.tokens import TokenRow
+from prism_control.state.tokens import RemoveToken, TokenRow
 from tests.integration.harness import until
 from tests.unit.control.api.leader import Leader
 from tests.unit.control.state.builders import Driver, create, register, spec
@@ -42,12 +43,16 @@ EAST = RegionRow("east", "cl-e", ("127.0.0.1:2",), b"east", 5)
 WEST = RegionRow("west", "cl-w", ("127.0.0.1:1",), b"west", 5)
 
 
-async def run_until(leader: Leader, is_done: Callable[[RegionExchange], bool]) -> None:
-    """Let east ask the other regions, until a condition is true."""
-    exchange = RegionExchange(
+def exchange_of(leader: Leader) -> RegionExchange:
+    return RegionExchange(
         "cl-e", leader.api.machine, leader.api.submit, lambda: leader.machine.now_ms,
         SecretCipher(), ChannelPool(), lambda: EAST.api,
     )  # fmt: skip
+
+
+async def run_until(leader: Leader, is_done: Callable[[RegionExchange], bool]) -> None:
+    """Let east ask the other regions, until a condition is true."""
+    exchange = exchange_of(leader)
     async with asyncio.TaskGroup() as tasks:
         task = tasks.create_task(exchange.run())
         await until(AsyncMock(side_effect=lambda: is_done(exchange)))
@@ -64,7 +69,7 @@ async def test_tokens_of_a_silent_region_are_refused_after_an_hour():
     leader = Leader()
     access = RegionAccess("cl-w", (TOKEN,), confirm_ms=leader.machine.now_ms)
     leader.run(PutRegions((EAST, WEST)), access)
-    leader.run(after_ms=LEASE_MS + 1)
+    leader.run(after_ms=3_600_001)
     assert leader.machine.tokens.find(TOKEN.id) == TOKEN
     await run_until(leader, lambda _: leader.machine.tokens.find(TOKEN.id) is None)
     assert leader.machine.tokens.of_region("cl-w") == [TOKEN], "it can still be revoked"
@@ -133,3 +138,20 @@ async def test_revocations_do_not_depend_on_the_summary(summary):
         leader.run(RegionAccess("cl-w", (TOKEN,), confirm_ms=leader.machine.now_ms))
         await run_until(leader, lambda it: any(each.seen_ms for each in it.contacts.values()))
     assert leader.machine.tokens.find(TOKEN.id) is None
+
+
+async def test_another_cluster_at_the_address_of_a_region_brings_no_tokens():
+    leader = Leader()
+    leader.run(PutRegions((EAST, WEST, RegionRow("asia", "cl-a", ("127.0.0.1:3",), b"asia", 5))))
+    with pytest.raises(WrongStateError, match="another cluster answers"):
+        await exchange_of(leader).accept(pb.ExchangeRegionResponse.FromString(with_token()), "cl-a")
+    assert leader.machine.tokens.find(TOKEN.id) is None
+
+
+def test_a_region_tells_the_others_what_it_has_revoked():
+    driver = Driver()
+    driver.run(PutRegions((EAST, WEST)), RegionAccess("cl-w", (TOKEN,)))
+    own = OwnRegion(lambda: driver.machine, lambda: "cl-e")
+    assert read_directory(own.directory().content).revoked == ()
+    driver.run(RemoveToken(TOKEN.id))
+    assert read_directory(own.directory().content).revoked == (TOKEN.id,)

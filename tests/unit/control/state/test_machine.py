@@ -65,7 +65,7 @@ def test_request_ids_are_removed_after_an_hour_in_small_steps_or_above_the_limit
         return [k for k in range(100) if driver.machine.is_answered(f"r{k}", "")]
 
     driver.run(*(create(f"s{k}", f"r{k}") for k in range(100)))
-    driver.run(after_ms=requests.REQUEST_KEPT_MS - 1)
+    driver.run(after_ms=3_600_000 - 1)
     assert len(kept()) == 100
     monkeypatch.setattr(requests, "REQUESTS_MAX", 90)
     driver.run()

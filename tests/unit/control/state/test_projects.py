@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from prism_common.errors import NotFoundError, QuotaExceededError
 from prism_control.state import commands as c
-from prism_control.state.model import ObservedState
+from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.projects import (
     NO_QUOTA,
     UNCHANGED,
@@ -20,7 +20,7 @@ from prism_control.state.projects import (
 )
 from prism_control.state.results import Ok, RefusalKind, Refused
 from prism_control.state.tokens import PutToken, TokenRow
-from tests.unit.control.state.builders import MIB, Driver, create, register, restored
+from tests.unit.control.state.builders import MIB, Driver, create, register, restored, spec
 
 KEEP = Quota(*[UNCHANGED] * len(Quota.__struct_fields__))
 
@@ -162,3 +162,17 @@ def test_a_sandbox_counts_until_its_node_has_deleted_it() -> None:
     assert driver.run_one(create("s2", project="a")).kind is RefusalKind.QUOTA_EXCEEDED
     driver.run(c.ReportSandboxes("n1", "i1", (c.Report("s1", 1, ObservedState.DELETED),)))
     assert isinstance(driver.run_one(create("s2", project="a")), Ok)
+
+
+def test_disks_of_sandboxes_count_also_while_these_are_stopped() -> None:
+    driver = driver_with("a", quota=Quota(disk_bytes=500 * MIB))
+    driver.create_in_state(SandboxState.STOPPED, project="a")
+    assert "256 MiB of 500 MiB of disk in use" in driver.run_one(create("s2", project="a")).message
+
+
+def test_a_group_over_the_quota_gets_nothing() -> None:
+    driver = driver_with("a", quota=Quota(sandboxes=2))
+    members = tuple(c.Member(f"r{number}", b"f", f"s{number}", f"n{number}") for number in range(3))
+    refused = driver.run_one(c.CreateGroup(members, spec(), project="a"))
+    assert refused.kind is RefusalKind.QUOTA_EXCEEDED
+    assert driver.machine.sandbox_count == 0

@@ -2,13 +2,15 @@
 
 from msgspec.structs import replace
 
-from prism_control.state.commands import CreateGroup, Member
+from prism_control.state.commands import CreateGroup, Member, UpdateSandbox
+from prism_control.state.model import SandboxState
 from prism_control.state.projects import (
     NO_QUOTA,
     CreateProject,
     DeleteProject,
     ProjectAmounts,
     Quota,
+    UpdateProject,
 )
 from prism_control.state.regions import (
     LeaveRegions,
@@ -22,6 +24,7 @@ from prism_control.state.regions import (
 from prism_control.state.requests import REQUEST_KEPT_MS
 from prism_control.state.results import Ok, Refused
 from prism_control.state.tokens import PutToken, RemoveToken, TokenRow
+from prism_control.state.volumes import CreateVolume
 from tests.unit.control.state.builders import Driver, create, restored, spec
 
 WEST = RegionRow("west", "cl-w", ("w1:8008",), b"west's secret", 5)
@@ -179,3 +182,23 @@ def test_a_region_learns_of_a_revocation_from_any_other_one():
     # Asia has heard from west that the token is removed, but this region has not.
     driver.run(RegionAccess("cl-a"))
     assert [driver.machine.tokens.find(each.id) for each in (TOKEN, own)] == [None, None]
+
+
+def test_volumes_and_larger_limits_count_with_those_of_other_regions():
+    driver = Driver()
+    limited = replace(SEARCH, quota=Quota(cpu_millicores=2000, volumes=1))
+    used = ProjectAmounts(cpu_millicores=1000, volumes=1)
+    driver.run(PutRegions((WEST,)), replace(ACCESS, projects=(limited,)))
+    driver.run(SetRegionUse("cl-w", (("pj-1", used),)))
+    driver.create_in_state(SandboxState.READY, project="search")
+    refused = driver.run_one(UpdateSandbox("", b"", "s1", cpu_millicores=1001, project="search"))
+    assert "1.5 cores of 2 cores in use" in refused.message
+    refused = driver.run_one(CreateVolume("search/data", "v1", 1 << 30))
+    assert "1 of 1 volumes in use" in refused.message
+
+
+def test_a_project_is_changed_only_in_its_own_region():
+    driver = Driver()
+    *_, refused = driver.run(PutRegions((WEST,)), ACCESS, UpdateProject("search", NO_QUOTA, 1))
+    assert isinstance(refused, Refused)
+    assert driver.machine.project("search").quota == SEARCH.quota

@@ -26,6 +26,7 @@ from prism_daemon import caller, tickets, tokens
 from prism_daemon.caller import Caller, Role
 
 LIST = "/prism.sandbox.v1.SandboxService/ListSandboxes"
+SANDBOX = f"sb-{'0' * 20}"
 
 CALL = Mock(peer=lambda: "ipv4:10.0.0.1:5")
 
@@ -165,3 +166,120 @@ async def test_stopping_member_is_not_asked_without_a_pause(
     with pytest.raises(NoLeaderError):
         await bench.identify(secret)
     assert bench.confirm.await_count <= 2
+
+
+class Clocks:
+    """Both clocks of the authority. A test can put them forward."""
+
+    def __init__(self) -> None:
+        self.ahead_s = 0.0
+
+    def time(self) -> float:
+        return time.time() + self.ahead_s
+
+    def monotonic(self) -> float:
+        return time.monotonic() + self.ahead_s
+
+
+@pytest.fixture
+def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
+    monkeypatch.setattr(authority, "time", made := Clocks())
+    return made
+
+
+def ticket_for(secret: str, valid_s: int) -> str:
+    ticket = tickets.Ticket(SANDBOX, 80, int(time.time()) + valid_s, "tk-1")
+    return ticket.sign(tokens.digest(secret), b"key")
+
+
+@pytest.mark.parametrize(
+    ("token_s", "ticket_s"),
+    [(600, 0), (600, 9000), (9000, 600)],
+    ids=["token", "token of a ticket", "ticket"],
+)
+async def test_open_and_new_calls_end_when_the_time_is_over(
+    tmp_path: Path, clocks: Clocks, token_s: int, ticket_s: int
+) -> None:
+    bench, secret = Bench(tmp_path), tokens.create_token()
+    expire_ms = int(time.time() + token_s) * 1000
+    row = TokenRow("tk-1", "ci", Role.OPERATOR, "", tokens.digest(secret), 0, expire_ms)
+    bench.table.put(PutToken(row), 0)
+    proof, call = ticket_for(secret, ticket_s) if ticket_s else secret, Mock(peer=CALL.peer)
+    await bench.identify(proof, rules.FORWARD_PORT, call)
+    for clocks.ahead_s in (300, 600):
+        call.fail.assert_not_called()
+        async with asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(bench.authority.run())
+            await asyncio.sleep(0)  # it has made its first check
+            running.cancel()
+    call.fail.assert_called_once()
+    with pytest.raises(UnauthenticatedError):
+        await bench.identify(proof, rules.FORWARD_PORT)
+
+
+async def test_a_ticket_opens_one_port_until_its_token_is_rotated(tmp_path: Path) -> None:
+    bench, secret = Bench(tmp_path), tokens.create_token()
+    bench.table.put(PutToken(TokenRow("tk-1", "ci", Role.OPERATOR, "", tokens.digest(secret))), 0)
+    ticket = ticket_for(secret, 600)
+    holder = await bench.identify(ticket, rules.FORWARD_PORT)
+    holder.check_port(SANDBOX, 80)
+    for other in ((SANDBOX, 81), (f"sb-{'1' * 20}", 80)):
+        with pytest.raises(PermissionDeniedError, match="another port"):
+            holder.check_port(*other)
+    with pytest.raises(UnauthenticatedError):
+        await bench.identify(ticket.replace(".80.", ".81."), rules.FORWARD_PORT)
+    bench.table.put(PutToken(TokenRow("tk-1", "ci", Role.OPERATOR, "", b"new"), rotate=True), 0)
+    with pytest.raises(UnauthenticatedError):
+        await bench.identify(ticket, rules.FORWARD_PORT)
+
+
+async def test_a_revocation_on_another_control_node_counts_after_a_second(
+    tmp_path: Path, clocks: Clocks
+) -> None:
+    bench = Bench(tmp_path)
+    secret = bench.add("root")
+    await bench.identify(secret)
+    bench.confirm.side_effect = lambda: bench.table.remove(RemoveToken("id-root"))
+    clocks.ahead_s = 1
+    with pytest.raises(UnauthenticatedError, match="revoked"):
+        await bench.identify(secret)
+
+
+async def test_a_token_allows_its_role_in_its_project(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    bench.add("root")
+    viewer, call = bench.add("ann", Role.VIEWER), Mock(peer=CALL.peer, edit_answer=None)
+    await bench.identify(viewer, call=call)
+    assert call.edit_answer is not None, "it hides the values of variables"
+    for method in (rules.FORWARD_PORT, "/prism.sandbox.v1.SandboxService/NotInTheTable"):
+        with pytest.raises(PermissionDeniedError):
+            await bench.identify(viewer, method)
+    caller.metadata.set([tokens.to_metadata(viewer), (caller.PROJECT, "other")])
+    with pytest.raises(PermissionDeniedError, match="not for other"):
+        await bench.authority.identify(LIST, CALL)
+
+
+@pytest.mark.parametrize("method", [LIST, *sorted(rules.AGENTS)])
+async def test_a_stranger_cannot_claim_to_be_a_daemon(tmp_path: Path, method: str) -> None:
+    caller.metadata.set([(caller.ORIGIN, "ipv4:127.0.0.1:1")])
+    with pytest.raises(UnauthenticatedError):
+        await Bench(tmp_path).authority.identify(method, CALL)
+
+
+async def test_with_tls_only_a_control_node_passes_on_calls_without_a_token(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("prism_common.rpc.tls.is_enabled", lambda: True)
+
+    async def identify(certified: bytes, *metadata: tuple[str, str]) -> Caller:
+        caller.metadata.set(metadata)
+        names = {"x509_subject_alternative_name": [certified]}
+        call = Mock(peer=CALL.peer, auth_context=lambda: names)
+        return await Bench(tmp_path).authority.identify(LIST, call)
+
+    origin = caller.ORIGIN, "unix:api.sock"
+    assert (await identify(b"control.prism", origin)).role is Role.OPERATOR
+    with pytest.raises(UnauthenticatedError):
+        await identify(b"agent.prism", origin)
+    with pytest.raises(UnauthenticatedError):
+        await identify(b"control.prism")

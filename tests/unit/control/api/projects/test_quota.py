@@ -129,3 +129,36 @@ def test_removed_nodes_and_projects_without_creates_take_no_memory() -> None:
     assert not expected.is_on_node(node.machine, "new:1")
     expected.update(Leader().machine, "p")
     assert items_in(expected) == 0
+
+
+@pytest.mark.parametrize("kind", ["images", "snapshots"])
+async def test_what_is_stored_and_what_is_in_progress_counts_once(kind: str) -> None:
+    node = Node(Quota(images=2, snapshots=2))
+    node.run(register("n2"))  # it has the same
+    is_image = kind == "images"
+    node.stored[add_owner(node.owner, "sha256:old") if is_image else f"{node.owner}/old"] = 1
+
+    def add() -> contextlib.AbstractAsyncContextManager[object]:
+        machine, quota = node.machine, node.quota
+        return quota.image(machine, "p", "") if is_image else quota.snapshot(machine, "p")
+
+    for _ in range(2):  # a call that has stored nothing gives its room back
+        async with add():
+            with pytest.raises(QuotaExceededError, match=f"2 of 2 {kind} in use"):
+                async with add():
+                    pass
+
+
+async def test_images_of_others_do_not_count() -> None:
+    node = Node(Quota(images=1))
+    node.stored[add_owner("other.1", "sha256:a")] = 1
+    assert (await node.quota.measure(node.machine, "p")).images == {}
+
+
+@pytest.mark.parametrize("quota", [Quota(snapshots=2), Quota(snapshot_bytes=10)])
+async def test_a_copy_from_another_region_needs_room(quota: Quota) -> None:
+    node = Node(quota)
+    node.stored[f"{node.owner}/old"] = 5
+    await node.quota.check_copy(node.machine, "p", "new", 5, {}, is_snapshot=True)
+    with pytest.raises(QuotaExceededError):
+        await node.quota.check_copy(node.machine, "p", "new", 5, {"coming": 1}, is_snapshot=True)

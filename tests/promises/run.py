@@ -1,0 +1,75 @@
+"""Breaks promises in a copy of the tree, one at a time, and runs the test that guards each."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from importlib.util import cache_from_source
+from pathlib import Path
+from typing import Final
+from xml.etree import ElementTree
+
+from tests.promises.table import ROOT, Promise
+
+FOUND: Final = "found"
+_NOT_COPIED: Final = shutil.ignore_patterns(".*", "node_modules", "build", "dist")
+
+
+def check(promises: Sequence[Promise]) -> Iterator[tuple[Promise, str]]:
+    """Yield each promise with `FOUND`, or with the reason why its test does not guard it."""
+    with tempfile.TemporaryDirectory(prefix="prism-mutants-") as directory:
+        tree = Path(directory)
+        shutil.copytree(ROOT, tree, symlinks=True, ignore=_NOT_COPIED, dirs_exist_ok=True)
+        # A test that fails anyway proves nothing. This also compiles the modules of the copy.
+        before = _run(tree, *dict.fromkeys(each.test for each in promises))
+        for promise in promises:
+            outcomes = before.get(promise.test, set())
+            if outcomes & {"failure", "error"}:
+                yield promise, "FAILS WITHOUT THE BUG"
+            elif "passed" not in outcomes:
+                yield promise, "DOES NOT RUN HERE"
+            else:
+                yield promise, _break(tree, promise)
+
+
+def _break(tree: Path, promise: Promise) -> str:
+    path = tree / promise.file
+    source = path.read_text()
+    if source.count(promise.old) != 1:
+        return "THE CODE HAS CHANGED"
+    _write(path, source.replace(promise.old, promise.new))
+    try:
+        outcomes = _run(tree, "--exitfirst", promise.test).get(promise.test, set())
+    finally:
+        _write(path, source)
+    if "failure" in outcomes:
+        return FOUND
+    return "SURVIVED" if "passed" in outcomes else "THE BUG STOPS THE SET-UP"
+
+
+def _write(path: Path, source: str) -> None:
+    path.write_text(source)
+    # Python knows a compiled module only by the size and the second of its source.
+    Path(cache_from_source(str(path))).unlink(missing_ok=True)
+
+
+def _run(tree: Path, *arguments: str) -> dict[str, set[str]]:
+    """Run pytest, and return the outcomes of each test function, with all its parameters."""
+    report = tree / "report.xml"
+    report.unlink(missing_ok=True)
+    subprocess.run(
+        [sys.executable, "-m", "pytest", "--tb=no", f"--junitxml={report}", *arguments],
+        cwd=tree,
+        env=os.environ | {"PYTHONPATH": f"{tree}:{tree / 'proto'}", "PYTHONDONTWRITEBYTECODE": ""},
+        stdout=subprocess.DEVNULL,
+        check=False,
+    )
+    found: dict[str, set[str]] = {}
+    for case in ElementTree.parse(report).iter("testcase"):
+        file, function = case.attrib["classname"].replace(".", "/"), case.attrib["name"]
+        problems = {each.tag for each in case} & {"failure", "error", "skipped"}
+        outcomes = found.setdefault(f"{file}.py::{function.partition('[')[0]}", set())
+        outcomes |= problems or {"passed"}
+    return found

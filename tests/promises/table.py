@@ -1,0 +1,43 @@
+"""Reads the table of promises. `security.toml` has those of `docs/security.md`, and so on."""
+
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).parents[2]
+
+
+@dataclass(frozen=True, slots=True)
+class Promise:
+    """A sentence of the documentation, a change that makes it false, and the test that notices.
+
+    Attributes:
+        name: The page and the key in its table, such as `security.expired-token`.
+        says: The words of the page. Line breaks do not count.
+        file: The source file to change.
+        old: A text of one to three lines that occurs once in this file.
+        new: The text that replaces it.
+        test: What pytest runs: `FILE::FUNCTION`.
+    """
+
+    name: str
+    says: str
+    file: str
+    old: str
+    new: str
+    test: str
+
+    @property
+    def page(self) -> str:
+        """The file that makes the promise."""
+        return f"docs/{self.name.partition('.')[0]}.md"
+
+
+def read_promises() -> list[Promise]:
+    """Return the promises of all pages."""
+    return [
+        Promise(f"{path.stem}.{key}", **fields)
+        for path in sorted(Path(__file__).parent.glob("*.toml"))
+        for key, fields in tomllib.loads(path.read_text()).items()
+    ]

@@ -1,0 +1,31 @@
+"""The numbers in the documentation are those of the code.
+
+Other tests import these constants, so they pass with any value.
+"""
+
+import pytest
+
+from prism_agent import limits as agent
+from prism_common.limits import MIB
+from prism_control.scheduler.liveness import LivenessConfig
+from prism_control.state import requests
+from prism_rpc.connection import STRANGERS_MAX
+from tests.promises.table import ROOT
+
+_LIVENESS = LivenessConfig()
+_LOST_S = (_LIVENESS.lease_ms_min * 11 // 10 + _LIVENESS.margin_ms) // 1000
+
+
+@pytest.mark.parametrize(
+    ("page", "words"),
+    [
+        ("concepts", f"(at most {requests.REQUESTS_MAX:,})"),
+        ("concepts", f"last {agent.REQUESTS_KEPT_MAX:,} execs of each sandbox"),
+        ("concepts", f"After about {_LOST_S} s its sandboxes are `LOST`"),
+        ("security", f"of a daemon, and {STRANGERS_MAX:,} connections"),
+        ("security", f"| {agent.LIST_ENTRIES_MAX:,} entries in a list"),
+        ("security", f"| {agent.RING_BYTES // MIB} MiB for each command"),
+    ],
+)
+def test_a_page_has_the_number_of_the_code(page: str, words: str) -> None:
+    assert words in " ".join((ROOT / f"docs/{page}.md").read_text().split())

@@ -1,0 +1,85 @@
+"""AccessServicer: who may manage which token."""
+
+import hashlib
+from unittest.mock import Mock
+
+import pytest
+from prism.access.v1 import access_pb2 as pb
+
+from prism_common.errors import NotFoundError, PermissionDeniedError, WrongStateError
+from prism_control.api.access.service import AccessServicer
+from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
+from prism_control.state.tokens import PutToken, TokenRow
+from prism_daemon import caller
+from prism_daemon.caller import Caller, Role
+from tests.unit.control.api.leader import CALL, Leader
+
+
+class Tokens(Leader):
+    """A leader with an operator's token, and a user's token in each of two projects."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.run(
+            CreateProject("r", "evals", NO_QUOTA, 1),
+            PutToken(TokenRow("tk-0", "root", Role.OPERATOR, "", b"0")),
+            PutToken(TokenRow("tk-1", "ann", Role.USER, "", b"1", 0, self.now_ms + 60_000)),
+            PutToken(TokenRow("tk-2", "evals/bob", Role.USER, "evals", b"2")),
+        )
+        self.service = AccessServicer(self.api, Mock(last_uses=Mock(times_s={})), Mock(), tuple)
+
+
+@pytest.mark.parametrize(
+    ("token", "error"), [("root", PermissionDeniedError), ("tk-2", NotFoundError)]
+)
+async def test_an_admin_cannot_touch_tokens_of_operators_and_other_projects(
+    token: str, error: type[Exception]
+) -> None:
+    leader = Tokens()
+    # The token of an operator has the same, empty project as this admin.
+    caller.identity.set(Caller("admin", Role.ADMIN, ""))
+    with pytest.raises(error):
+        await leader.service.RotateToken(pb.RotateTokenRequest(token=token), CALL)
+    with pytest.raises(error):
+        await leader.service.RevokeToken(pb.RevokeTokenRequest(token=token), CALL)
+    listed = await leader.service.ListTokens(pb.ListTokensRequest(), CALL)
+    assert [each.name for each in listed.tokens] == ["ann"]
+
+
+async def test_an_admin_cannot_create_a_token_with_more_rights() -> None:
+    leader = Tokens()
+    caller.identity.set(Caller("admin", Role.ADMIN, ""))
+    for request in (
+        pb.CreateTokenRequest(name="more", role=pb.ROLE_OPERATOR),
+        pb.CreateTokenRequest(name="more", role=pb.ROLE_VIEWER, project="evals"),
+    ):
+        with pytest.raises(PermissionDeniedError):
+            await leader.service.CreateToken(request, CALL)
+
+
+async def test_a_rotated_token_still_expires_and_only_its_digest_is_stored() -> None:
+    leader = Tokens()
+    rotated = await leader.service.RotateToken(pb.RotateTokenRequest(token="ann"), CALL)
+    row = leader.machine.tokens.rows["tk-1"]
+    assert row.expire_ms
+    assert row.digest == hashlib.sha256(rotated.secret.encode()).digest()
+
+
+async def test_a_token_with_the_id_of_another_one_as_its_name_does_not_protect_it() -> None:
+    leader = Tokens()
+    leader.run(PutToken(TokenRow("tk-3", "evals/tk-2", Role.USER, "evals", b"3")))
+    await leader.service.RevokeToken(pb.RevokeTokenRequest(token="tk-2"), CALL)
+    assert list(leader.machine.tokens.rows) == ["tk-0", "tk-1", "tk-3"]
+
+
+async def test_a_token_of_another_region_is_revoked_here_but_rotated_there() -> None:
+    leader = Tokens()
+    leader.run(
+        PutRegions((RegionRow("west", "cl-w", ("w1:8008",), b"west", 5),)),
+        RegionAccess("cl-w", (TokenRow("tk-w", "far", Role.USER, "", b"w"),)),
+    )
+    with pytest.raises(WrongStateError, match="use --region west"):
+        await leader.service.RotateToken(pb.RotateTokenRequest(token="far"), CALL)
+    await leader.service.RevokeToken(pb.RevokeTokenRequest(token="far"), CALL)
+    assert leader.machine.tokens.with_digest(b"w") is None

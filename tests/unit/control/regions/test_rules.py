@@ -1,0 +1,127 @@
+"""What stays in a region, and what another region may read."""
+
+from dataclasses import replace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from google.protobuf import empty_pb2
+from prism.image.v1 import image_pb2
+from prism.snapshot.v1 import snapshot_pb2
+
+from prism_common.errors import NotFoundError, PermissionDeniedError, WrongStateError
+from prism_common.image_names import SNAPSHOT
+from prism_common.regions import matches
+from prism_control.api.images.search import digest_of
+from prism_control.api.regions import transfers
+from prism_control.api.regions.router import RegionRouter
+from prism_control.api.snapshots import search
+from prism_control.scheduler.regions import is_tied
+from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.regions import PutRegions, RegionRow
+from prism_daemon import caller, tokens
+from prism_daemon.caller import Caller
+from tests.unit.control.api.leader import CALL, Leader
+from tests.unit.control.state.builders import spec
+
+
+class East(Leader):
+    """The region `east`. Its node has an image and a snapshot, and `west` calls for a project."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, regions: str = "") -> None:
+        super().__init__()
+        self.run(
+            PutRegions((RegionRow("west", "cl-w", ("w1:8008",), tokens.digest("of-west"), 5),)),
+            CreateProject("r", "p", NO_QUOTA, 1, regions, project_id="pj-1"),
+        )
+        self.image = image_pb2.FindImageResponse(config=b"{}")
+        self.snapshot = snapshot_pb2.Snapshot(name="ready")
+        #: Whether a name of the project leads to the image.
+        self.is_named = True
+        monkeypatch.setattr(transfers, "find_images", self._find_images)
+        monkeypatch.setattr(search, "find_snapshot", AsyncMock(return_value=(self.snapshot, None)))
+        self.service = transfers.RegionTransferServicer(replace(self.api, region=lambda: "east"))
+        call_as("of-west", "pj-1")
+
+    async def _find_images(self, _api: Any, _machine: Any, request: Any) -> Any:
+        return [(self.image, Mock(id="n1"))] if self.is_named or request.digest else []
+
+    async def read(self, kind: str) -> object:
+        if kind == "image":
+            return await self.service.FindImage(image_pb2.FindImageRequest(image="app:1"), CALL)
+        return await self.service.GetSnapshot(snapshot_pb2.GetSnapshotRequest(name="ready"), CALL)
+
+
+def call_as(secret: str, project_id: str) -> None:
+    caller.identity.set(Caller(project="p"))
+    caller.metadata.set([tokens.to_metadata(secret), (transfers.PROJECT_ID, project_id)])
+
+
+both_kinds = pytest.mark.parametrize("kind", ["image", "snapshot"])
+
+
+@both_kinds
+async def test_only_a_region_with_the_same_project_gets_its_data(monkeypatch, kind):
+    east = East(monkeypatch)
+    await east.read(kind)
+    call_as("of-an-operator", "pj-1")
+    with pytest.raises(PermissionDeniedError):
+        await east.read(kind)
+    call_as("of-west", "pj-2")
+    with pytest.raises(NotFoundError, match="another project with this name"):
+        await east.read(kind)
+
+
+@both_kinds
+async def test_data_is_not_sent_to_a_region_that_the_project_may_not_use(monkeypatch, kind):
+    with pytest.raises(WrongStateError, match="not copied to west"):
+        await East(monkeypatch, "east,eu-*").read(kind)
+
+
+@both_kinds
+async def test_a_copy_is_not_passed_on(monkeypatch, kind):
+    east = East(monkeypatch)
+    east.image.origin = east.snapshot.origin = "asia"
+    with pytest.raises(NotFoundError):
+        await east.read(kind)
+
+
+async def test_a_digest_only_opens_images_of_the_project(monkeypatch):
+    """Digests are no secrets. A node has the image, but no reference of this project names it."""
+    east = East(monkeypatch)
+    east.is_named = False
+    request = image_pb2.FindImageRequest(image="app:1", digest=digest_of(east.image))
+    for request.snapshot in ("", "of-another-image"):
+        with pytest.raises(NotFoundError):
+            await east.service.FindImage(request, CALL)
+    east.snapshot.image_digest = request.digest
+    assert await east.service.FindImage(request, CALL) == east.image
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/prism.volume.v1.VolumeService/CreateVolume",
+        "/prism.secret.v1.SecretService/CreateSecret",
+        "/prism.image.v1.RegistryService/Login",
+        "/prism.image.v1.ImageService/PullImage",
+        "/prism.image.v1.ImageService/ImportImage",
+    ],
+)
+async def test_a_region_stores_nothing_of_a_project_that_must_stay_elsewhere(monkeypatch, path):
+    east = East(monkeypatch, "west")
+    router = RegionRouter(lambda: east.machine, east.read_barrier, lambda: "east", Mock())
+    with pytest.raises(WrongStateError) as caught:
+        await router.route(path, empty_pb2.Empty(), CALL, None)
+    assert caught.value.reason == "REGION_NOT_ALLOWED"
+
+
+def test_a_pattern_matches_the_whole_name():
+    names = ("eu-1", "west", "us-a", "not-eu-1", "west-2", "us-ab")
+    assert [name for name in names if matches(name, "eu-*,west,*-a")] == ["eu-1", "west", "us-a"]
+
+
+@pytest.mark.parametrize("field", ["volumes", "secrets", "private", "node_selector", "image"])
+def test_a_sandbox_that_needs_something_of_its_region_stays(field):
+    assert not is_tied(spec())
+    assert is_tied(spec(**{field: f"{SNAPSHOT}ready" if field == "image" else (Mock(),)}))
