@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
 
+import pytest
+
 from tests.promises.table import ROOT, Promise
 
 FOUND: Final = "found"
@@ -59,13 +61,16 @@ def _run(tree: Path, *arguments: str) -> dict[str, set[str]]:
     """Run pytest, and return the outcomes of each test function, with all its parameters."""
     report = tree / "report.xml"
     report.unlink(missing_ok=True)
-    subprocess.run(
-        [sys.executable, "-m", "pytest", "--tb=no", f"--junitxml={report}", *arguments],
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "--tb=short", f"--junitxml={report}", *arguments],
         cwd=tree,
         env=os.environ | {"PYTHONPATH": f"{tree}:{tree / 'proto'}", "PYTHONDONTWRITEBYTECODE": ""},
-        stdout=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
         check=False,
     )
+    if done.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
+        print(done.stdout, done.stderr, file=sys.stderr)
     found: dict[str, set[str]] = {}
     for case in ElementTree.parse(report).iter("testcase"):
         file, function = case.attrib["classname"].replace(".", "/"), case.attrib["name"]

@@ -6,9 +6,12 @@ Other tests import these constants, so they pass with any value.
 import pytest
 
 from prism_agent import limits as agent
-from prism_common.limits import MIB
+from prism_agent.images.worker import main as worker
+from prism_common.archive.reader import HEADER_BYTES_MAX
+from prism_common.limits import MESSAGE_BYTES_MAX, MIB
 from prism_control.scheduler.liveness import LivenessConfig
 from prism_control.state import requests
+from prism_gateway.e2b.templates import workers as builds
 from prism_rpc.connection import STRANGERS_MAX
 from tests.promises.table import ROOT
 
@@ -25,6 +28,10 @@ _LOST_S = (_LIVENESS.lease_ms_min * 11 // 10 + _LIVENESS.margin_ms) // 1000
         ("security", f"of a daemon, and {STRANGERS_MAX:,} connections"),
         ("security", f"| {agent.LIST_ENTRIES_MAX:,} entries in a list"),
         ("security", f"| {agent.RING_BYTES // MIB} MiB for each command"),
+        ("security", f"| {MESSAGE_BYTES_MAX // MIB} MiB for a message"),
+        ("security", f"| {HEADER_BYTES_MAX // MIB} MiB of headers for each file"),
+        ("security", f"| {worker.MEMORY_BYTES // MIB} MiB of memory, and {worker.CPU_S} s of CPU"),
+        ("security", f"| {builds.MEMORY_BYTES // MIB} MiB of memory, and {builds.CPU_S // 60} min"),
     ],
 )
 def test_a_page_has_the_number_of_the_code(page: str, words: str) -> None:

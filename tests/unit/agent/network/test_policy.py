@@ -62,3 +62,8 @@ def test_addresses_of_a_name_are_open_for_six_minutes() -> None:
     text = policy.rules(_policy(names=[pb.EgressName(name="a.org")]))
     sets = [line for line in text.splitlines() if line.startswith("add set inet prism names")]
     assert ["timeout 360s" in line for line in sets] == [True, True]
+
+
+def test_the_firewall_limits_dns_queries_to_100_per_second() -> None:
+    text = policy.rules(_policy(names=[pb.EgressName(name="a.org")]))
+    assert "udp dport 53 limit rate over 100/second" in text

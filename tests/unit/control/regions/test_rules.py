@@ -12,6 +12,7 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_common.errors import NotFoundError, PermissionDeniedError, WrongStateError
 from prism_common.image_names import SNAPSHOT
 from prism_common.regions import matches
+from prism_control.api.copies.regions import OtherRegions
 from prism_control.api.images.search import digest_of
 from prism_control.api.regions import transfers
 from prism_control.api.regions.router import RegionRouter
@@ -125,3 +126,11 @@ def test_a_pattern_matches_the_whole_name():
 def test_a_sandbox_that_needs_something_of_its_region_stays(field):
     assert not is_tied(spec())
     assert is_tied(spec(**{field: f"{SNAPSHOT}ready" if field == "image" else (Mock(),)}))
+
+
+def test_regions_that_the_project_may_not_use_are_not_asked(monkeypatch):
+    for regions, asked in (("", ["west"]), ("east", [])):
+        east = East(monkeypatch, regions)
+        others = OtherRegions(replace(east.api, region=lambda: "east"), Mock())
+        found = others.to_ask(east.machine, east.machine.image_owner("p"))
+        assert [row.name for row in found] == asked

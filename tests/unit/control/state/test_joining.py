@@ -3,11 +3,18 @@
 import pytest
 
 from prism_control.state import commands as c
-from prism_control.state.joining import Admission, AdmitAgent, JoinToken, PutJoinToken
+from prism_control.state.joining import (
+    GROUP_ADMISSION,
+    Admission,
+    AdmitAgent,
+    JoinTable,
+    JoinToken,
+    PutJoinToken,
+)
 from prism_control.state.machine import Machine
 from prism_control.state.model import CERTIFIED_LABEL, SandboxState
 from prism_control.state.node_handlers import LOST_NODE_KEPT_MS
-from prism_control.state.results import Refused
+from prism_control.state.results import Applied, Refused
 from prism_control.state.snapshot import encode_snapshot
 from tests.unit.control.state.builders import Driver, register
 
@@ -51,3 +58,39 @@ def test_a_node_that_was_forgotten_long_ago_can_still_be_locked_out() -> None:
     assert driver.machine.node("w") is None
     driver.run(c.RemoveNode("w"))
     assert not driver.machine.admits("w", "first")
+
+
+def test_an_invitation_does_not_give_the_name_of_another_node() -> None:
+    driver = Driver()
+    join(driver, "first", b"t1")
+    driver.run(certified("first"))
+    refused = driver.run_one(AdmitAgent(Admission("w", "second", b"t1")))
+    assert "has a node w already" in refused.message
+
+
+def test_an_invitation_must_be_for_agents_in_time_and_unused() -> None:
+    driver = Driver()
+    tokens = (
+        JoinToken(b"short", expire_ms=driver.now_ms + 1000),
+        JoinToken(b"control", is_for_control=True),
+        JoinToken(b"once", member="c1"),
+    )
+    driver.run(*map(PutJoinToken, tokens))
+    for name in ("short", "once"):
+        assert driver.run_one(AdmitAgent(Admission(name, name, name.encode()))) == Applied()
+    driver.run(after_ms=1000)
+    for token in tokens:
+        late = AdmitAgent(Admission("late", "late", token.digest))
+        assert isinstance(driver.run_one(late), Refused), token
+
+
+def test_a_removed_name_takes_no_certificate_of_an_operator_either() -> None:
+    table = JoinTable()
+    assert table.admits("w", "", ())
+    table.lock_out("w")
+    assert not table.admits("w", "", ())
+
+
+def test_a_certificate_of_a_machine_ends_when_it_leaves_its_group() -> None:
+    assert JoinTable().admits("cpu-1", GROUP_ADMISSION, {"cpu-1"})
+    assert not JoinTable().admits("cpu-1", GROUP_ADMISSION, {"cpu-2"})
