@@ -176,3 +176,21 @@ def test_a_group_over_the_quota_gets_nothing() -> None:
     refused = driver.run_one(c.CreateGroup(members, spec(), project="a"))
     assert refused.kind is RefusalKind.QUOTA_EXCEEDED
     assert driver.machine.sandbox_count == 0
+
+
+def test_a_snapshot_keeps_projects_with_their_names_quotas_and_request_ids() -> None:
+    driver = driver_with("a", quota=Quota(sandboxes=2))
+    driver.run(create("s1", request_id="r", name="web", project="a"), create("s2", name="web"))
+    copy = restored(driver.machine)
+    assert copy.projects() == driver.machine.projects()
+    commands = (
+        create("s3", request_id="r", name="web", project="a"),
+        create("s4", project="a"),
+        create("s5", project="a"),
+    )
+    proposal = c.Proposal(2_000_000, commands)
+    first, second, third = copy.apply(copy.applied_index + 1, proposal)[0]
+    assert isinstance(first, Ok)
+    assert first.sandbox.id == "s1"
+    assert isinstance(second, Ok)
+    assert isinstance(third, Refused)

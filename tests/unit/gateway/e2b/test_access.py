@@ -50,3 +50,23 @@ async def test_a_signature_expires() -> None:
         await access.check_url(ONE, url(expiration=earlier))
     with pytest.raises(RefusedError, match="not valid"):  # the expiration cannot be removed
         await access.check_url(ONE, url(signature=sign("/a", "read", later)))
+
+
+async def test_a_token_is_valid_for_its_sandbox_only() -> None:
+    await access.check_token(ONE, access.token(ONE, KEY))
+    of_others = Access(b"other secret", AsyncMock()).token(ONE, KEY)
+    for token in (access.token(OTHER, KEY), of_others, "", "é"):
+        with pytest.raises(RefusedError):
+            await access.check_token(ONE, token)
+
+
+async def test_tokens_and_signatures_end_with_their_api_key() -> None:
+    others = KEYS - {KEY}
+    keys = AsyncMock(
+        valid=AsyncMock(return_value=others), admit=AsyncMock(side_effect=others.__contains__)
+    )
+    later = Access(b"secret", keys)
+    with pytest.raises(RefusedError, match="not valid"):
+        await later.check_token(ONE, access.token(ONE, KEY))
+    with pytest.raises(RefusedError, match="not valid"):
+        await later.check_url(ONE, url())
