@@ -15,6 +15,7 @@ from prism_common.errors import (
     StoppingError,
     WrongStateError,
 )
+from prism_control.dispatch.session import NodePace
 from prism_control.encoding.rows import node_proto
 from prism_control.state import commands
 from prism_control.state.model import (
@@ -267,3 +268,16 @@ async def test_a_node_that_floods_the_leader_must_wait_also_in_a_new_session(
     await Agent(control, other).get("welcome")
     assert agent.has_read_all
     assert [type(each) for each in control.submitted] == [commands.RegisterNode] * 2
+
+
+@pytest.mark.parametrize(
+    ("kind", "messages", "items", "size"),
+    [("heartbeat", 50, 0, 0), ("reports", 1, 20_000, 0), ("reports", 1, 0, 4 << 20)],
+)
+async def test_a_node_may_send_so_much_per_second(
+    kind: str, messages: int, items: int, size: int
+) -> None:
+    pace = NodePace()
+    for _ in range(100 * messages):
+        pace.count("node", kind, items, size)
+    assert 80 < pace.wait_s("node") < 91, "it may be ten seconds ahead"

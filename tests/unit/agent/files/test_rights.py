@@ -76,3 +76,10 @@ def test_links_cannot_make_a_path_arbitrarily_long(root: int, tmp_path: Path) ->
     (tmp_path / "long").symlink_to("d/../" * 800 + "f")
     find = partial(FileRights(root, SandboxIds(FIRST_ID)).find, root, "/long")
     assert outcome(find) == os.strerror(errno.ENAMETOOLONG)
+
+
+def test_no_path_leads_out_of_the_root_directory(root: int, tmp_path: Path) -> None:
+    for path in ("/f", "../../f", "up/f", "d/absolute"):
+        assert (
+            outcome(partial(open_inside, root, path, os.O_PATH)) == (tmp_path / "f").stat().st_ino
+        )

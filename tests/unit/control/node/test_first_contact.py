@@ -77,9 +77,9 @@ async def test_only_a_valid_token_for_control_nodes_gets_the_key() -> None:
     node = Node(has_cluster=True)
     valid, for_agents, expired, unknown = (tokens.create_token() for _ in range(4))
     node.run(
-        PutJoinToken(JoinToken(tokens.digest(valid), is_for_control=True)),
-        PutJoinToken(JoinToken(tokens.digest(for_agents))),
-        PutJoinToken(JoinToken(tokens.digest(expired), True, node.now_ms + 1)),
+        PutJoinToken(JoinToken(tokens.digest(valid), True, authority=MINE)),
+        PutJoinToken(JoinToken(tokens.digest(for_agents), authority=MINE)),
+        PutJoinToken(JoinToken(tokens.digest(expired), True, node.now_ms + 1, authority=MINE)),
     )
     given = [await node.gives_key(token=each) for each in (valid, for_agents, expired, unknown)]
     assert given == [True, False, False, False]
