@@ -75,11 +75,11 @@ def test_each_path_leads_to_the_same_file_or_error_as_in_the_kernel(root: int) -
 def test_links_cannot_make_a_path_arbitrarily_long(root: int, tmp_path: Path) -> None:
     (tmp_path / "long").symlink_to("d/../" * 800 + "f")
     find = partial(FileRights(root, SandboxIds(FIRST_ID)).find, root, "/long")
-    assert outcome(find) == os.strerror(errno.ENAMETOOLONG)
+    with ThreadPoolExecutor(1, initializer=become_user, initargs=(FIRST_ID,)) as thread:
+        assert thread.submit(outcome, find).result() == os.strerror(errno.ENAMETOOLONG)
 
 
 def test_no_path_leads_out_of_the_root_directory(root: int, tmp_path: Path) -> None:
+    inside = (tmp_path / "f").stat().st_ino
     for path in ("/f", "../../f", "up/f", "d/absolute"):
-        assert (
-            outcome(partial(open_inside, root, path, os.O_PATH)) == (tmp_path / "f").stat().st_ino
-        )
+        assert outcome(partial(open_inside, root, path, os.O_PATH)) == inside
