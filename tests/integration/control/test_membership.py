@@ -77,7 +77,7 @@ def test_member_that_lost_its_disk_is_refused_until_it_was_removed(tmp_path: Pat
         other.create("kept")
         wiped.kill()
         shutil.rmtree(wiped.data)
-        assert "remove the old member" in wiped.start().wait_readyz(503, "formed without this")
+        wiped.start().wait_readyz(503, f"remove it first: prismctl peer rm {wiped.name}")
         assert wiped.cluster().id == ""
         assert wiped.cluster().warnings
         listed = prismctl(f"{wiped.api},{other.api}", "peer", "ls", "-o", "name")

@@ -336,7 +336,7 @@ async def test_open_streams_end_with_their_token_in_all_doors(setup: Setup, slac
             if revoked.wait(0.05):
                 break
         for _ in range(60 * slack):
-            time.sleep(0.05)
+            time.sleep(0.05)  # a slow client
             yield b"x" * 1000
 
     def is_cut_off(method: str, path: str, headers: dict[str, str]) -> bool:
