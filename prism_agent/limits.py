@@ -41,6 +41,8 @@ ATTACH_GRACE_S: Final = 10.0
 #: After this time, an exec does not wait any more for a client that does not read its output, if
 #: the client wants that.
 UNREAD_GRACE_S: Final = 10.0
+#: The same if the client says that nobody reads. It may be about to say the opposite.
+NOT_READING_GRACE_S: Final = 0.5
 
 # ── supervisors ──
 

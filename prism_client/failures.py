@@ -81,8 +81,8 @@ _CALL_OF_STATE: Final = {"STOPPED": "restart()", "PAUSED": "resume()"}
 def _to_text(error: RemoteError) -> str:
     """Return the message, and the method of the SDK that helps; prismctl names its own commands."""
     call = _CALL_OF_STATE.get(error.metadata.get("state", ""))
-    # With a cause, the sandbox could not start. So another start would not help.
-    if call is None or "cause" in error.metadata:
+    # If the sandbox could not start, another start would not help.
+    if call is None or error.metadata.get("during") == "start":
         return error.message
     return f"{error.message}; call {call} on the sandbox first"
 

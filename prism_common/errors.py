@@ -1,7 +1,20 @@
 """Errors that Prism reports to its users. `rpc/status.py` maps each class to a gRPC status."""
 
 import sys
-from typing import Any
+from typing import Any, Final
+
+#: Values of `PrismError.retry`.
+REPEAT: Final = "repeat"
+RECREATE: Final = "recreate"
+#: After these errors, the same call can succeed although no time for it is known.
+_TEMPORARY: Final = frozenset(
+    {
+        "UNAVAILABLE", "UNREACHABLE", "NOT_CONNECTED", "CONNECTION_LOST", "STALLED", "CANCELLED",
+        "DEADLINE_EXCEEDED", "START_TIMEOUT", "WAIT_TIMEOUT", "NOT_LEADER", "NO_LEADER", "STOPPING",
+        "OUTCOME_UNKNOWN", "NODE_UNREACHABLE", "REGION_UNREACHABLE", "REGISTRY_UNREACHABLE",
+        "IDENTITY_PROVIDER_FAILED", "INPUT_INCOMPLETE", "QUEUE_FULL", "TOO_MANY_CALLS",
+    }
+)  # fmt: skip
 
 
 def _restore(kind: type[Exception], arguments: tuple[object, ...]) -> Exception:
@@ -39,6 +52,18 @@ class PrismError(Exception):
         self.retry_after_s = retry_after_s
         self.reason = reason or type(self).reason
         self.metadata = metadata or {}
+
+    @property
+    def cause(self) -> str:
+        """Why the sandbox does not run, such as PREEMPTED; empty if that is not the problem."""
+        return self.metadata.get("cause", "")
+
+    @property
+    def retry(self) -> str | None:
+        """What helps: "repeat" the call, or "recreate" the sandbox; None: neither does."""
+        if (retry := self.metadata.get("retry")) is not None:
+            return retry if retry in (REPEAT, RECREATE) else None
+        return REPEAT if self.retry_after_s is not None or self.reason in _TEMPORARY else None
 
     def __str__(self) -> str:
         # Clients replace some messages by better ones.
@@ -179,7 +204,7 @@ class IdentityProviderError(PrismError):
 
 
 class SandboxGoneError(PrismError):
-    """The sandbox ended during the call. Get the sandbox to see the reason."""
+    """The sandbox ended during the call. `cause` says why, and `retry` what helps."""
 
     reason = "SANDBOX_GONE"
 

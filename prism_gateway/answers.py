@@ -80,6 +80,12 @@ def http_status(error: PrismError) -> int:
     return _STATUS_OF_WAIT.get(error.reason) or _STATUS.get(grpc_code(error).name, 500)
 
 
+def describe(error: PrismError, status: int) -> dict[str, object]:
+    """Return the JSON of an error as E2B has it; if a sandbox does not run, with the cause."""
+    known = {key: error.metadata[key] for key in ("cause", "retry") if key in error.metadata}
+    return {"code": status, "message": error.message, **known}
+
+
 class BodyMemory:
     """The memory for the body of one request, while the gateway collects it.
 
@@ -188,7 +194,7 @@ async def send_json(
 async def send_error(send: Send, error: PrismError) -> None:
     """Answer with an error, as E2B's API describes it."""
     status = http_status(error)
-    await send_json(send, status, {"code": status, "message": error.message})
+    await send_json(send, status, describe(error, status))
 
 
 async def send_stream(

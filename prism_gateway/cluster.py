@@ -13,6 +13,7 @@ from prism.access.v1 import access_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.watching import condition_of
 from prism_client.config import ClientConfig
 from prism_common.errors import NotFoundError, TooManyCallsError, UnauthenticatedError
 from prism_common.limits import project_limit
@@ -235,9 +236,19 @@ async def get_sandbox(
     sandbox_id = split_public_id(sandbox_id)[1]
     request = pb.GetSandboxRequest(sandbox=sandbox_id, with_usage=with_usage)
     sandbox: pb.Sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
-    if sandbox.id != sandbox_id or sandbox.state in _GONE:
+    if sandbox.id != sandbox_id:
         raise _not_found(sandbox_id)
+    if sandbox.state in _GONE:
+        raise not_running(sandbox)
     return sandbox
+
+
+def not_running(sandbox: pb.Sandbox) -> NotFoundError:
+    """Return the error with which E2B's API says that a sandbox does not run, with the cause."""
+    error = _not_found(sandbox.id)
+    if sandbox.state not in _GONE:
+        error.message = f"a running {error.message}"
+    return condition_of(sandbox).explain(error)
 
 
 def check_id(sandbox_id: str) -> None:

@@ -4,7 +4,7 @@
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
 import grpc.aio
@@ -266,11 +266,16 @@ async def _stream(
     task, because the task may be waiting inside gRPC at that time.
     """
     failure: Exception | None = None
+    is_reading = not start.not_reading
+
+    def set_reading(value: bool) -> None:
+        nonlocal is_reading
+        is_reading = value
 
     async def handle_requests() -> None:
         nonlocal failure
         try:
-            await _handle_requests(execs, exec_, requests)
+            await _handle_requests(execs, exec_, requests, set_reading)
         except (PrismError, TimeoutError) as error:
             failure = error
             exec_.notify()
@@ -280,15 +285,16 @@ async def _stream(
             raise failure
 
     async with Beside(handle_requests()):
-        following = streams.follow(
-            execs, exec_, after_sequence, check, skips_unread=start.skip_unread_output
-        )
-        async for response in following:
+        reads = (lambda: is_reading) if start.skip_unread_output else None
+        async for response in streams.follow(execs, exec_, after_sequence, check, is_reading=reads):
             yield response
 
 
 async def _handle_requests(
-    execs: ExecManager, exec_: Exec, requests: AsyncIterator[_ClientRequest]
+    execs: ExecManager,
+    exec_: Exec,
+    requests: AsyncIterator[_ClientRequest],
+    set_reading: Callable[[bool], None] = lambda _: None,
 ) -> None:
     """Handle a client's requests to an exec, such as input, until it has sent the last one.
 
@@ -308,6 +314,8 @@ async def _handle_requests(
             case "resize":
                 size = _validate_size(request.resize, "resize")
                 execs.resize(exec_, size.rows, size.columns)
+            case "reading":
+                set_reading(request.reading)
             case "start":
                 raise InvalidArgumentError(
                     "start: only allowed in the first request", field="start"

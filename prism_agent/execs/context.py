@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from prism_agent.devices.pool import environment as device_environment
 from prism_agent.runtime.base import RunningSandbox
-from prism_agent.runtime.users import User, find_user_of, is_root
+from prism_agent.runtime.users import ID_TOO_LARGE, User, find_user_of, is_root
 from prism_common.errors import InvalidArgumentError, SandboxGoneError
 from prism_common.names import shorten
 
@@ -77,8 +77,11 @@ def find_context(
     variables = {**running.config.environment, **of_devices, **environment}
     try:
         found = find_user_of(running, user or running.config.user)
-    except InvalidArgumentError:
+    except InvalidArgumentError as error:
         if user:
+            raise
+        if error.reason == ID_TOO_LARGE:
+            error.message += "; this is the image's user: change the image, or name another user"
             raise
         raise InvalidArgumentError(
             f"the image's user {shorten(running.config.user)} is not in the sandbox's /etc/passwd "

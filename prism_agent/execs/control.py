@@ -10,7 +10,7 @@ want that the exec also goes on when they have stopped reading (`skip_unread_out
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from signal import SIGKILL
 from typing import Final
 
@@ -120,10 +120,22 @@ class ExecControl:
             self._set_window(exec_, window)
 
     @contextlib.contextmanager
-    def sending(self, exec_: Exec, token: object) -> Iterator[None]:
-        """Let the exec go on if a client does not take its output in the block for some time."""
+    def sending(self, exec_: Exec, token: object, is_reading: Callable[[], bool]) -> Iterator[None]:
+        """Let the exec go on if a client does not take its output in the block for some time.
+
+        The time is short while the client says that nobody reads.
+        """
         loop = asyncio.get_running_loop()
-        timer = loop.call_later(limits.UNREAD_GRACE_S, self._pass_reader, exec_, token)
+        end_s = loop.time() + limits.UNREAD_GRACE_S
+
+        def check() -> None:
+            nonlocal timer
+            if is_reading() and loop.time() < end_s:
+                timer = loop.call_later(limits.NOT_READING_GRACE_S, check)
+            else:
+                self._pass_reader(exec_, token)
+
+        timer = loop.call_later(limits.NOT_READING_GRACE_S, check)
         try:
             yield
         finally:

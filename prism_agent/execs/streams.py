@@ -87,7 +87,7 @@ async def follow(
     after_sequence: int,
     check: Callable[[], None],
     *,
-    skips_unread: bool = False,
+    is_reading: Callable[[], bool] | None = None,
 ) -> AsyncIterator[sandbox_pb2.ExecResponse | bytes]:
     """Yield the output of an exec as serialized responses, then its exit status.
 
@@ -98,8 +98,8 @@ async def follow(
         exec_: The exec to follow.
         after_sequence: Skip output up to this sequence number.
         check: Called after each change of the exec. An exception that it raises ends the stream.
-        skips_unread: The exec goes on if the caller takes no response for 10 s, which then misses
-            output.
+        is_reading: Lets the exec go on if the caller takes no response for some time, which then
+            misses output; see `ExecManager.sending`. None: the exec always waits.
 
     Raises:
         DiskFullError: The exec's output waits for disk space. Nothing of it is lost.
@@ -112,7 +112,7 @@ async def follow(
         if ring is not None:
             async for outputs in _follow_ring(execs, exec_, ring, token, check):
                 is_new = False
-                with execs.sending(exec_, token) if skips_unread else nullcontext():
+                with execs.sending(exec_, token, is_reading) if is_reading else nullcontext():
                     for response in encode_outputs(outputs, after_sequence):
                         is_new = True
                         yield response

@@ -25,9 +25,13 @@ _PASSWD: Final = re.compile(
     r"^([^:\n\0]+):([^:\n\0]*):([0-9]{1,5}):([0-9]{1,5}):([^:\n\0]*):([^:\n\0]*):[^:\n\0]*$", re.M
 )
 _GROUP: Final = re.compile(r"^([^:\n\0]+):([^:\n\0]*):([0-9]{1,5}):([^:\n\0]*)$", re.M)
+#: The beginning of a line of either file, whatever its ids are.
+_ANY_IDS: Final = re.compile(r"^([^:\n]+):([^:\n]*):([0-9]+):([0-9]*)", re.M)
 #: The supervisor sets at most this number of supplementary groups.
 _GROUPS_MAX: Final = 64
 _ID_MAX: Final = 65_535
+#: Reason of the error for a user or group with an id above this.
+ID_TOO_LARGE: Final = "ID_TOO_LARGE"
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,12 +86,12 @@ def find_user(root: int, text: str, field: str = "start.user") -> User:
         # A number needs no entry. Such a user has the group 0, as in Docker.
         uid, gid, home = int(name), 0, "/"
     else:
-        raise _not_found("user", name, "/etc/passwd", field)
+        raise _not_found(root, "user", name, "/etc/passwd", field)
     groups = _read_entries(root, "etc/group", _GROUP)
     if separator:
         entry = _find_by_name_or_id(groups, group)
         if entry is None and not _is_id(group):
-            raise _not_found("group", group, "/etc/group", field)
+            raise _not_found(root, "group", group, "/etc/group", field)
         return User(uid, int(entry[2] if entry is not None else group), (), home)
     supplementary = [int(entry[2]) for entry in groups if name in entry[3].split(",")]
     return User(uid, gid, tuple(supplementary[:_GROUPS_MAX]), home)
@@ -133,7 +137,17 @@ def _names_of(entries: list[tuple[str, ...]]) -> dict[int, str]:
     return {int(entry[2]): entry[0] for entry in reversed(entries)}
 
 
-def _not_found(kind: str, name: str, file: str, field: str) -> InvalidArgumentError:
+def _not_found(root: int, kind: str, name: str, file: str, field: str) -> InvalidArgumentError:
+    entry = _find_by_name_or_id(_ANY_IDS.findall(_read(root, file.removeprefix("/"))), name)
+    ids = [name] if entry is None else entry[2:]
+    if large := [each for each in ids if each.isascii() and each.isdecimal() and not _is_id(each)]:
+        whose = "" if entry is None or name == large[0] else f" of the {kind} {shorten(name)}"
+        return InvalidArgumentError(
+            f"{field}: the id {shorten(large[0])}{whose} is too large: users and groups in a "
+            f"sandbox have the ids 0 to {_ID_MAX}",
+            field=field,
+            reason=ID_TOO_LARGE,
+        )
     return InvalidArgumentError(
         f"{field}: the sandbox has no {kind} {shorten(name)} in {file}; use a name from that "
         "file, or a number",
@@ -157,6 +171,11 @@ def _find_by_name_or_id(entries: list[tuple[str, ...]], text: str) -> tuple[str,
 
 def _read_entries(root: int, path: str, pattern: re.Pattern[str]) -> list[tuple[str, ...]]:
     """Return the fields of the valid lines of a passwd or group file."""
+    entries: list[tuple[str, ...]] = pattern.findall(_read(root, path))
+    return [each for each in entries if _is_id(each[2]) and (len(each) == 4 or _is_id(each[3]))]
+
+
+def _read(root: int, path: str) -> str:
     content = b""
     with contextlib.suppress(OSError):
         # The agent's root could also read the kernel's files in /proc, so a link there is refused.
@@ -166,5 +185,4 @@ def _read_entries(root: int, path: str, pattern: re.Pattern[str]) -> list[tuple[
                 content = os.read(file, _FILE_BYTES_MAX)
         finally:
             os.close(file)
-    entries: list[tuple[str, ...]] = pattern.findall(content.decode("utf-8", "replace"))
-    return [each for each in entries if _is_id(each[2]) and (len(each) == 4 or _is_id(each[3]))]
+    return content.decode("utf-8", "replace")

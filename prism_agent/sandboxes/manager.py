@@ -76,6 +76,9 @@ from prism_common.errors import (
 #: Phases in which a sandbox has a disk that can be copied.
 _WITH_DISK: Final = frozenset({Phase.READY, Phase.PAUSED, Phase.STOPPED})
 _WAITING: Final = frozenset({Phase.QUEUED, Phase.PULLING, Phase.STARTING})
+_ENDING: Final = frozenset({Phase.STOPPING, Phase.STOPPED, Phase.FAILED})
+#: Metadata of an error for which the control node must find the cause.
+_ENDED: Final = {"ended": "true"}
 
 
 class _ClosedError(Exception):
@@ -402,13 +405,15 @@ class SandboxManager:
         sandbox = self.reconciler.sandboxes.get(sandbox_id)
         handle = self._state.handles.get(sandbox_id)
         if sandbox is None or sandbox.phase is Phase.DELETED:
-            raise NotFoundError(f"sandbox {sandbox_id} is not on this node", field="sandbox")
+            text = f"sandbox {sandbox_id} is not on this node"
+            raise NotFoundError(text, field="sandbox", metadata=_ENDED)
         if phases is not None and sandbox.phase is Phase.DELETING:
             raise SandboxGoneError(f"sandbox {sandbox_id} was deleted")
         if handle is None or (phases is not None and sandbox.phase not in phases):
             raise WrongStateError(
                 f"sandbox {sandbox_id} is {sandbox.phase.value}, not ready"
-                + (f": {sandbox.message}" if sandbox.message else "")
+                + (f": {sandbox.message}" if sandbox.message else ""),
+                metadata=_ENDED if sandbox.phase in _ENDING else None,
             )
         if sandbox.runtime == "fake":
             raise WrongStateError(

@@ -172,13 +172,14 @@ def drain(
     nodes. All others keep running until the deadline, and are then removed.
     """
     with Client(settings.client_config()) as client:
-        if not deadline and (names := sandboxes_to_delete(client, node)):
-            if deadline is None and sys.stdin.isatty() and sys.stderr.isatty():
-                typer.confirm(f"Remove {describe(names)} now?", abort=True, err=True)
-            else:
-                print_message(f"removing {describe(names)}, because they are not rescheduled")
+        names = [] if deadline else sandboxes_to_delete(client, node)
+        asks = deadline is None and sys.stdin.isatty() and sys.stderr.isatty()
+        if names and asks:
+            typer.confirm(f"Remove {describe(names)} now?", abort=True, err=True)
         request = node_pb2.DrainNodeRequest(node=node, deadline=to_duration(deadline))
         found = client.call(lambda stubs: stubs.nodes.DrainNode, request)
+        if names and not asks:
+            print_message(f"removing {describe(names)}, because they are not rescheduled")
         if wait:
             found = wait_until_empty(
                 client, found.id, Deadline((deadline or 0.0) + client.connection.timeout_s)

@@ -29,7 +29,7 @@ from prism_client.aio.watching import PAUSED, READY, list_sandboxes, wait_until
 from prism_client.errors import UnreachableError
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
-from prism_common.errors import PrismError
+from prism_common.errors import NotFoundError, PrismError
 
 _STOPPED: Final = sandbox_pb2.SANDBOX_STATE_STOPPED
 
@@ -205,7 +205,8 @@ def rm(
 ) -> None:
     """Remove sandboxes and their files: by name, by label, or all.
 
-    If some cannot be removed, the errors are listed and the exit status is 1.
+    If some cannot be removed, the errors are listed and the exit status is 1. One that is gone
+    already is no error, unless you have given its name without --force.
     """
     choices = [bool(names), bool(selector), remove_all]
     if sum(choices) != 1:
@@ -218,7 +219,7 @@ def rm(
         chosen, is_complete = _find(settings, quantities.parse_selector(selector), all_regions)
         if remove_all and chosen and not yes:
             _confirm(len(chosen))
-    _remove(settings, chosen, force=force, wait=wait)
+    _remove(settings, chosen, force=force, wait=wait, must_exist=bool(names) and not force)
     if not is_complete:
         raise typer.Exit(1)
 
@@ -251,7 +252,9 @@ def _confirm(count: int) -> None:
     typer.confirm(f"Remove all {count} sandboxes?", abort=True, err=True)
 
 
-def _remove(settings: Settings, chosen: list[tuple[str, str]], *, force: bool, wait: bool) -> None:
+def _remove(
+    settings: Settings, chosen: list[tuple[str, str]], *, force: bool, wait: bool, must_exist: bool
+) -> None:
     """Remove sandboxes and write the results.
 
     Args:
@@ -259,9 +262,10 @@ def _remove(settings: Settings, chosen: list[tuple[str, str]], *, force: bool, w
         chosen: For each sandbox the name to print, and the name or id to send.
         force: Whether to kill the processes without a grace period.
         wait: Whether to wait until the sandboxes are removed.
+        must_exist: Whether an unknown name is an error, because it may be mistyped.
     """
     client = Client(settings.client_config())
-    if len(chosen) == 1:
+    if len(chosen) == 1 and must_exist:
         ((name, reference),) = chosen
         with client, spinner(f"removing {name}"):
             removed = remove_sandbox(client, reference, force=force, wait=wait)
@@ -270,18 +274,23 @@ def _remove(settings: Settings, chosen: list[tuple[str, str]], *, force: bool, w
     requests = [_delete_request(reference, force=force, wait=wait) for _, reference in chosen]
     batch = delete_sandboxes(client.connection, requests)
 
+    def find_failures() -> list[tuple[str, PrismError]]:
+        return [
+            (chosen[position][0], error)
+            for position, error in sorted(batch.failed.items())
+            if must_exist or not isinstance(error, NotFoundError)
+        ]
+
     def write() -> None:
         removed = sorted(batch.succeeded)
         names = [chosen[position][0] for position in removed]
         write_each(settings.format, [batch.succeeded[position] for position in removed], names)
-        failed = sorted(batch.failed)
-        failures = [(chosen[position][0], batch.failed[position]) for position in failed]
-        print_failures(settings, failures)
+        print_failures(settings, find_failures())
 
     with client, write_results_at_end(batch, write, "removed"):
         send_all(batch, "removing sandboxes")
-    if batch.failed:
-        raise typer.Exit(exit_status(batch.failed.values()))
+    if failures := find_failures():
+        raise typer.Exit(exit_status(error for _, error in failures))
 
 
 def remove_sandbox(client: Client, name: str, *, force: bool, wait: bool) -> sandbox_pb2.Sandbox:

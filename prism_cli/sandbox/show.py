@@ -110,7 +110,7 @@ def info(settings: Settings, name: Name, stale: Stale = False) -> None:
     examples=["prismctl sandbox explain web", "prismctl sandbox explain web -o json"],
 )
 def explain(settings: Settings, name: Name) -> None:
-    """Say what a sandbox waits for and when it may start, or why it is on its node."""
+    """Say why a sandbox has ended, what it waits for and how long, or why it is on its node."""
     request = sandbox_pb2.GetSandboxRequest(sandbox=name, with_explanation=True)
     sandbox = call(settings, lambda stubs: stubs.sandboxes.GetSandbox, request)
     if settings.format is not Format.TABLE:

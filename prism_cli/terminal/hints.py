@@ -197,9 +197,11 @@ def find_hint(error: PrismError, code: str) -> str:
     if "neither manifest.json nor index.json" in error.message:
         return "for a tar file with a root file system, add --rootfs"
     state = error.metadata.get("state", "")
-    # With a cause, the sandbox could not start. So another start would not help.
-    if state in _COMMAND_OF_STATE and "cause" not in error.metadata:
+    # If the sandbox could not start, another start would not help.
+    if state in _COMMAND_OF_STATE and error.metadata.get("during") != "start":
         return hint_of_state(state, error.metadata["sandbox"])
+    if error.cause:
+        return ""  # the message says what helps
     if code == "NOT_FOUND":
         if "registry" in error.message or "`prismctl " in error.message:
             return ""  # it is not about what exists in the cluster, or has a hint

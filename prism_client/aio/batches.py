@@ -281,8 +281,8 @@ async def create_copies(
 
 
 async def delete_all(connection: Connection, ids: Iterable[str]) -> Iterable[PrismError]:
-    """Delete sandboxes with few calls, and return the errors."""
+    """Delete sandboxes with few calls, and return the errors. One that is gone is none."""
     requests = [pb.DeleteSandboxRequest(sandbox=each, force=True) for each in ids]
     batch = delete_sandboxes(connection, requests)
     await batch.send()
-    return batch.failed.values()
+    return [error for error in batch.failed.values() if error.reason != "NOT_FOUND"]

@@ -18,6 +18,7 @@ from prism_client.aio.options import (
 )
 from prism_client.aio.watching import (
     READY,
+    condition_of,
     starts_now,
     tell_refusals,
     wait_until,
@@ -110,7 +111,7 @@ async def find_sandbox(connection: Connection, name: str) -> tuple[Connection, p
         raise NotFoundError(f"no sandbox {name!r}; did you mean {sandbox.name}?")
     # The server still knows the id for a while.
     if sandbox.state in (pb.SANDBOX_STATE_DELETING, pb.SANDBOX_STATE_DELETED):
-        raise NotFoundError(f"sandbox {name} was deleted")
+        raise condition_of(sandbox).explain(NotFoundError(f"sandbox {name} was deleted"))
     return connection, sandbox
 
 

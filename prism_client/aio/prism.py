@@ -129,8 +129,7 @@ class AsyncPrism:
     async def delete_many(self, sandboxes: Iterable[AsyncSandbox]) -> None:
         """Delete sandboxes with few calls."""
         for error in await delete_all(self._connection, (each.id for each in sandboxes)):
-            if error.reason != "NOT_FOUND":
-                raise error
+            raise error
 
     @opening
     async def connect(self, name: str) -> AsyncSandbox:

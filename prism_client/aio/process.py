@@ -1,7 +1,8 @@
 """A command that runs in a sandbox."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -27,8 +28,9 @@ class AsyncProcess:
     """A command that runs in a sandbox.
 
     Iterate over it to get its output as it arrives, or call `wait` for its end. If nobody reads the
-    output, the command goes on, and the last 16 MiB are kept. If the connection breaks, the object
-    attaches to the command again, and no output is missing.
+    output, the command goes on, and the last 16 MiB are kept. During an iteration, it waits up to
+    10 s for a slow reader. If the connection breaks, the object attaches to the command again, and
+    no output is missing.
 
     `async with` kills the command at the end of the block, if it still runs. Without it, the
     command runs until it ends, or as `on_disconnect` says.
@@ -48,6 +50,8 @@ class AsyncProcess:
         self._line = b""
         #: Several tasks can wait for the command, such as a reader and the end of a `with` block.
         self._receiving = asyncio.Lock()
+        #: Number of iterations and waits in progress.
+        self._readers = 0
 
     @property
     def id(self) -> str:
@@ -64,8 +68,9 @@ class AsyncProcess:
 
     async def __aiter__(self) -> AsyncIterator[Output]:
         """Yield the output until the command ends. A later iteration continues where this stops."""
-        while (output := await self._receive()) is not None:
-            yield output
+        with self._reading():
+            while (output := await self._receive()) is not None:
+                yield output
 
     async def lines(self) -> AsyncIterator[str]:
         """Yield the output line by line, without the ends of the lines.
@@ -75,20 +80,32 @@ class AsyncProcess:
                 if "listening" in line:
                     break
         """
-        while True:
-            line, newline, rest = self._line.partition(b"\n")
-            if newline:
-                self._line = rest
-                yield line.removesuffix(b"\r").decode(errors="replace")
-                continue
-            output = await self._receive()
-            if output is not None:
-                self._line += output.data
-                continue
-            if line:
-                self._line = b""
-                yield line.decode(errors="replace")
-            return
+        with self._reading():
+            while True:
+                line, newline, rest = self._line.partition(b"\n")
+                if newline:
+                    self._line = rest
+                    yield line.removesuffix(b"\r").decode(errors="replace")
+                    continue
+                output = await self._receive()
+                if output is not None:
+                    self._line += output.data
+                    continue
+                if line:
+                    self._line = b""
+                    yield line.decode(errors="replace")
+                return
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Let the command wait for this program in the block, if that reads slowly."""
+        self._readers += 1
+        self._stream.set_reading(True)
+        try:
+            yield
+        finally:
+            self._readers -= 1
+            self._stream.set_reading(self._readers > 0)
 
     async def _receive(self) -> Output | None:
         """Return the next part of the output; None after the end."""
@@ -117,12 +134,13 @@ class AsyncProcess:
         """
         kept = {"stdout": bytearray(), "stderr": bytearray()}
         is_truncated = False
-        while (output := await self._receive()) is not None:
-            tail = kept[output.stream]
-            tail += output.data
-            if len(tail) > output_limit:
-                del tail[: len(tail) - output_limit]
-                is_truncated = True
+        with self._reading():
+            while (output := await self._receive()) is not None:
+                tail = kept[output.stream]
+                tail += output.data
+                if len(tail) > output_limit:
+                    del tail[: len(tail) - output_limit]
+                    is_truncated = True
         ended = self._exit or pb.ExecExit()
         return Result(
             exit_code=_exit_code(ended),
@@ -158,7 +176,8 @@ class AsyncProcess:
                 if error.reason != "COMMAND_ENDED":
                     raise
 
-        _, result = await asyncio.gather(send(), self.wait(output_limit=output_limit))
+        with self._reading():  # the node must learn it before the input
+            _, result = await asyncio.gather(send(), self.wait(output_limit=output_limit))
         return result
 
     async def write(self, data: str | bytes) -> None:

@@ -251,6 +251,7 @@ class AsyncSandbox:
             self.id,
             request,
             skips_unread=on_disconnect == "keep",
+            is_reading=False,
             may_lose_input=terminal is not None,
         )
         await stream.open()
@@ -271,6 +272,7 @@ class AsyncSandbox:
             exec_id=check_text("process_id", process_id),
             after_sequence=after,
             skips_unread=True,
+            is_reading=False,
         )
         await stream.open()
         return AsyncProcess(self._connection, self.id, stream)

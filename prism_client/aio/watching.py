@@ -13,6 +13,7 @@ from prism_client.aio.connection import Connection, Reconnection
 from prism_client.enums import state_name
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import Deadline
+from prism_common.causes import Condition
 from prism_common.errors import PrismError, SandboxGoneError
 from prism_common.rpc.status import RemoteError
 
@@ -45,6 +46,8 @@ _FAILED_CHANGE_REASONS: Final = frozenset({"PAUSE_FAILED", "RESUME_FAILED"})
 NO_SUITABLE_NODE: Final = "NO_SUITABLE_NODE"
 #: The node does not have the image of a new sandbox yet.
 PULLING_IMAGE: Final = "PULLING_IMAGE"
+#: The sandbox starts when others have given way.
+_PREEMPTING: Final = "PREEMPTING"
 _NUMBER: Final = re.compile(r"[0-9.]+")
 #: Beginning of a message that only counts the nodes.
 _CHECKED: Final = "waiting for a node"
@@ -100,8 +103,8 @@ async def wait_until(
         wanted: The state to wait for.
         starting_from: End states that the sandbox leaves now, such as STOPPED when it starts.
         on_change: Called with the sandbox after each change.
-        timeout_s: Limit for the wait, without the time in which the node pulls the sandbox's image.
-            The node ends a pull that makes no progress. None: the connection's timeout.
+        timeout_s: Limit for the wait, without the time in which `will_start` is true. None: the
+            connection's timeout.
         waits_for_node: If no existing node can run the sandbox, wait for one that joins.
         is_enough: Ends the wait earlier, such as `starts_now`.
 
@@ -115,11 +118,13 @@ async def wait_until(
     limit_s = connection.timeout_s if timeout_s is None else timeout_s
     deadline = Deadline(limit_s)
     revision = sandbox.revision
+    has_more_time = False
     while True:
         try:
             async for seen in _changes_of(connection, sandbox, revision, deadline):
                 sandbox = seen
                 sandbox.region = region
+                has_more_time = has_more_time or will_start(sandbox)
                 if sandbox.reason == NO_SUITABLE_NODE and not waits_for_node:
                     raise _unsuitable(sandbox)
                 on_change(sandbox)
@@ -131,10 +136,10 @@ async def wait_until(
                     raise _wrong_end(sandbox)
         except RemoteError as error:
             if error.status_code is grpc.StatusCode.DEADLINE_EXCEEDED:
-                if sandbox.reason != PULLING_IMAGE:
+                if not has_more_time:
                     latest = await get_latest(connection, sandbox)
                     raise wait_timeout(limit_s, latest, wanted) from None
-                deadline = Deadline(limit_s)
+                deadline, has_more_time = Deadline(limit_s), False
             elif error.status_code is not grpc.StatusCode.OUT_OF_RANGE:
                 raise
         # The server may have no changes from the sandbox's own revision on, and a watch from there
@@ -157,9 +162,9 @@ async def wait_for_all(
 ) -> AsyncIterator[tuple[pb.Sandbox, PrismError | None]]:
     """Yield each sandbox when it is in the wanted state, or with an error when it cannot be.
 
-    The remaining sandboxes fail if none of them changes for `timeout_s`, except those whose image
-    is being pulled. `on_change` is called with each that has not failed. For the other arguments
-    see `wait_until`.
+    The remaining sandboxes fail if none of them changes for `timeout_s`, except those for which
+    `will_start` is true. `on_change` is called with each that has not failed. For the other
+    arguments see `wait_until`.
     """
     limit_s = connection.timeout_s if timeout_s is None else timeout_s
     for region in sorted({sandbox.region for sandbox in sandboxes}):
@@ -196,7 +201,8 @@ async def _wait_in_region(
             is_final = is_final or is_enough(seen)
             if error is None:
                 on_change(seen)
-            if is_late and not is_final and seen.reason != PULLING_IMAGE:
+            has_more_time, waiting[sandbox.id] = will_start(seen) or will_start(sandbox), seen
+            if is_late and not is_final and not has_more_time:
                 is_final, error = True, wait_timeout(limit_s, seen, wanted)
             if is_final:
                 del waiting[sandbox.id]
@@ -204,6 +210,8 @@ async def _wait_in_region(
                 yield seen, error
         if not waiting:
             return
+        if is_late:
+            deadline = Deadline(limit_s)
         request = pb.WatchSandboxesRequest(revision=revision)
         try:
             async for sandbox in watch(connection, request, deadline):
@@ -263,6 +271,19 @@ async def list_and_watch(
                 raise
 
 
+def will_start(sandbox: pb.Sandbox) -> bool:
+    """Whether a sandbox waits for something that has an end of its own, so that no timeout applies.
+
+    A node ends a pull that makes no progress, and sandboxes that give way have a limited time.
+    """
+    return sandbox.reason in (PULLING_IMAGE, _PREEMPTING)
+
+
+def condition_of(sandbox: pb.Sandbox) -> Condition:
+    """Return what explains why a sandbox does not run."""
+    return Condition(sandbox.name, state_name(sandbox.state), sandbox.reason)
+
+
 def starts_now(sandbox: pb.Sandbox) -> bool:
     """Whether a node starts the sandbox at this moment, without pulling its image first.
 
@@ -299,16 +320,13 @@ def _unsuitable(sandbox: pb.Sandbox) -> ClientError:
 def _wrong_end(sandbox: pb.Sandbox) -> PrismError:
     """Return the error for a sandbox that reached an end state instead of the wanted state."""
     message = f"sandbox {sandbox.name} is {_describe(sandbox)}"
-    metadata = {
-        "sandbox": sandbox.name,
-        "state": state_name(sandbox.state),
-        "cause": sandbox.reason,
-    }
+    error: PrismError = ClientError(message, reason=sandbox.reason or "FAILED")
     if sandbox.state == pb.SANDBOX_STATE_LOST:
-        return SandboxGoneError(message, reason="SANDBOX_LOST", metadata=metadata)
-    if sandbox.state in (pb.SANDBOX_STATE_DELETING, pb.SANDBOX_STATE_DELETED):
-        return SandboxGoneError(message, metadata=metadata)
-    return ClientError(message, reason=sandbox.reason or "FAILED", metadata=metadata)
+        error = SandboxGoneError(message, reason="SANDBOX_LOST")
+    elif sandbox.state in (pb.SANDBOX_STATE_DELETING, pb.SANDBOX_STATE_DELETED):
+        error = SandboxGoneError(message)
+    error.metadata["during"] = "start"
+    return condition_of(sandbox).explain(error)
 
 
 async def _changes_of(
@@ -344,7 +362,7 @@ def tell_refusals(
         # Numbers, such as the free memory of a node, change all the time.
         if reason and (key := _NUMBER.sub("", reason)) not in told:
             told.add(key)
-            verb = "" if sandbox.preemption else "waits for a node: "
+            verb = "" if sandbox.reason == _PREEMPTING else "waits for a node: "
             tell(f"sandbox {sandbox.name} {verb}{reason}")
 
     return on_change
@@ -384,12 +402,13 @@ def wait_timeout(timeout_s: float, sandbox: pb.Sandbox, wanted: int) -> ClientEr
     elif sandbox.node_name:
         explanation = f"node {sandbox.node_name}"
     details = f" ({explanation})" if explanation else ""
-    return ClientError(
+    error = ClientError(
         f"sandbox {sandbox.name} is still {state_name(sandbox.state)} after {timeout_s:g} s"
         f"{details} and not {state_name(wanted)}",
         reason="WAIT_TIMEOUT",
         metadata={"sandbox": sandbox.name},
     )
+    return condition_of(sandbox).explain(error) if wanted == READY else error
 
 
 async def wait_for_start(connection: Connection, sandbox: pb.Sandbox) -> pb.Sandbox:

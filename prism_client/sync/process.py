@@ -14,8 +14,9 @@ class Process:
     """A command that runs in a sandbox.
 
     Iterate over it to get its output as it arrives, or call `wait` for its end. If nobody reads the
-    output, the command goes on, and the last 16 MiB are kept. If the connection breaks, the object
-    attaches to the command again, and no output is missing.
+    output, the command goes on, and the last 16 MiB are kept. During an iteration, it waits up to
+    10 s for a slow reader. If the connection breaks, the object attaches to the command again, and
+    no output is missing.
 
     `with` kills the command at the end of the block, if it still runs. Without it, the
     command runs until it ends, or as `on_disconnect` says.

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
+from prism.region.v1 import region_pb2
 
 from prism_common.addresses import parse_address
 from prism_common.errors import NoLeaderError, NotLeaderError, PrismError
@@ -52,6 +53,8 @@ class ClusterView:
         backup: Returns the current state as records. Iterate over them in another thread, because
             each step encodes a record.
         expect: Returns when the control node at a Raft address has got the authority.
+        is_region: Returns whether the cluster is a region.
+        list_regions: Serves ListRegions, here or on the leader.
     """
 
     cluster: Callable[[], cluster_pb2.Cluster]
@@ -61,6 +64,8 @@ class ClusterView:
     read_barrier: Callable[[], Awaitable[None]]
     backup: Callable[[], Iterable[bytes]]
     expect: Callable[[str], Awaitable[None]]
+    is_region: Callable[[], bool]
+    list_regions: Callable[[region_pb2.ListRegionsRequest, Context], Awaitable[Any]]
 
 
 class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
@@ -74,7 +79,9 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.GetClusterRequest, context: Context
     ) -> cluster_pb2.Cluster:
         """Return the status of the cluster as this member sees it."""
-        return self._view.cluster()
+        status = self._view.cluster()
+        await self._add_silent_regions(status, context)
+        return status
 
     async def WatchCluster(
         self, request: cluster_pb2.WatchClusterRequest, context: Context
@@ -90,11 +97,30 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
                     status = self._view.cluster()
                     if status.leader_id not in ("", status.member_id):
                         await self._add_match_indexes(status, context)
+                    await self._add_silent_regions(status, context)
                     watched.update(status)
             if sent != watched.changes:
                 sent = watched.changes
                 yield watched.status
             await asyncio.sleep(watched.due_s - time.monotonic())
+
+    async def _add_silent_regions(self, status: cluster_pb2.Cluster, context: Context) -> None:
+        """Add a warning for each region that does not answer. Only the leader calls them."""
+        if not status.leader_id or not self._view.is_region():
+            return
+        try:
+            async with asyncio.timeout(_LEADER_TIMEOUT_S):
+                answer = await self._view.list_regions(region_pb2.ListRegionsRequest(), context)
+        except (PrismError, TimeoutError):
+            return
+        if isinstance(answer, bytes):  # from the leader
+            answer = region_pb2.ListRegionsResponse.FromString(answer)
+        status.warnings.extend(
+            f"region {region.name} is silent, so its sandboxes cannot be used from here: see "
+            f"`prismctl region info {region.name}`"
+            for region in answer.regions
+            if region.problem
+        )
 
     async def _add_match_indexes(self, status: cluster_pb2.Cluster, context: Context) -> None:
         """Add what only the leader knows, if it answers in time."""

@@ -1,9 +1,11 @@
 """Waits until sandboxes reach a state."""
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Collection
 from typing import Final, cast
 
+from prism_common.causes import REQUESTED, Condition
 from prism_common.errors import (
     DeadlineError,
     NodeUnreachableError,
@@ -14,18 +16,23 @@ from prism_common.errors import (
 from prism_control.api.context import ApiContext
 from prism_control.state.model import (
     NO_SUITABLE_NODE,
+    PREEMPTED,
     PULLING_IMAGE,
     SandboxRow,
     SandboxState,
     has_no_suitable_node,
     is_placed,
+    is_waiting,
     will_return,
 )
 
 #: A call is answered this long before its deadline, so that the client gets a reason instead of a
 #: plain timeout.
 DEADLINE_MARGIN_S: Final = 0.05
+#: How long an error waits for the report that says why a sandbox has ended. It takes milliseconds.
+_REPORT_WAIT_S: Final = 2.0
 _READY: Final = (SandboxState.READY, SandboxState.PAUSED)
+_STOPPED: Final = (SandboxState.STOPPED, SandboxState.QUEUED)
 _GONE: Final = frozenset({SandboxState.DELETING, SandboxState.DELETED})
 #: States from which a sandbox does not become READY by itself.
 _NEVER_READY: Final = frozenset(
@@ -86,9 +93,9 @@ class SandboxWaiter:
         return await self.wait_ready(row.id, asyncio.get_running_loop().time() + left_s)
 
     async def wait_placed(self, sandbox_id: str, deadline_s: float) -> SandboxRow:
-        """Return a sandbox when it has a node. Raises the same errors as `wait_ready`."""
+        """Return a sandbox when a node starts it. Raises the same errors as `wait_ready`."""
         return await self._wait_start(
-            sandbox_id, lambda row: row.state is not SandboxState.PENDING, deadline_s
+            sandbox_id, lambda row: not is_waiting(row) and not will_return(row), deadline_s
         )
 
     async def wait_start_failure(self, placed: SandboxRow, deadline_s: float) -> PrismError:
@@ -102,12 +109,45 @@ class SandboxWaiter:
         except DeadlineError as error:
             return error
         if row is not None and not _has_ended(row):
-            return NodeUnreachableError(
-                f"sandbox {row.name} no longer runs on node {placed.node_name} and is being placed "
-                "on another node",
-                retry_after_s=0.1,
-            )
+            text = f"sandbox {row.name} has had to leave node {placed.node_name}"
+            return condition_of(row).explain(NodeUnreachableError(text))
         return _not_ready(placed.id, row)
+
+    async def find_cause(
+        self, before: SandboxRow, error: PrismError, *, is_resumed: bool = False
+    ) -> PrismError:
+        """Return the error for a call that an agent has failed, with the cause if there is one.
+
+        An agent only knows that the sandbox has ended. The replicated state says why, and whether
+        the sandbox comes back.
+
+        Args:
+            before: The sandbox when the call began.
+            error: The agent's error.
+            is_resumed: Whether the call attaches to a command.
+        """
+
+        def is_known(row: SandboxRow | None) -> bool:
+            return row is None or row.state not in _READY or row.generation != before.generation
+
+        row = self._api.machine().sandbox_by_id(before.id)
+        if error.reason == SandboxGoneError.reason or error.metadata.get("ended"):
+            deadline_s = asyncio.get_running_loop().time() + _REPORT_WAIT_S
+            with contextlib.suppress(DeadlineError):
+                row = await self._wait_until(before.id, is_known, deadline_s)
+            if row is None or not is_known(row):
+                return error
+            if error.reason != SandboxGoneError.reason:
+                return gone_error(row) or state_error(row)
+            if before.state in _STOPPED and row.state is SandboxState.STARTING:
+                return error  # the start has ended a call for the files of a stopped sandbox
+            text = f"sandbox {row.name} ended during the call: {_why(row) or _requested(row)}"
+            return condition_of(row).explain(SandboxGoneError(text))
+        if row is not None and row.interrupted_by and is_resumed and error.reason == "NOT_FOUND":
+            text = f"sandbox {row.name} has begun anew, without its earlier commands"
+            condition = Condition(row.name, row.state.name, row.interrupted_by)
+            return condition.explain(SandboxGoneError(text))
+        return error
 
     async def _wait_start(
         self,
@@ -174,10 +214,11 @@ def _has_ended(row: SandboxRow) -> bool:
 def _deadline_error(sandbox_id: str, row: SandboxRow | None) -> DeadlineError:
     if row is None:
         return DeadlineError(f"sandbox {sandbox_id}: the deadline passed")
-    return DeadlineError(
+    error = DeadlineError(
         f"sandbox {row.name} is still {row.state.name} at the deadline of the call{_refusals(row)}",
         metadata={"sandbox": row.name},
     )
+    return error if _has_ended(row) else condition_of(row).explain(error)
 
 
 def _refusals(row: SandboxRow) -> str:
@@ -186,28 +227,53 @@ def _refusals(row: SandboxRow) -> str:
     return f": {why}" if why else ""
 
 
+def condition_of(row: SandboxRow) -> Condition:
+    """Return what explains to clients why a sandbox does not run."""
+    if has_no_suitable_node(row):
+        return Condition(row.name, row.state.name, NO_SUITABLE_NODE)
+    has_moved = row.state in (SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY)
+    reason = row.interrupted_by if has_moved and row.interrupted_by else row.reason
+    return Condition(row.name, row.state.name, reason)
+
+
+def _why(row: SandboxRow) -> str:
+    """Return why a sandbox is in its state. The message of a waiting one says what it waits for."""
+    return row.preemption if row.reason == PREEMPTED and row.preemption else row.message
+
+
+def _requested(row: SandboxRow) -> str:
+    if condition_of(row).cause != REQUESTED:
+        return "it had to leave its node"
+    return "it was deleted" if row.state in _GONE else "it was stopped"
+
+
 def gone_error(row: SandboxRow) -> SandboxGoneError | None:
     """Return the error for a sandbox that is LOST or deleted; None if it is neither."""
     why = f": {row.message}" if row.message else ""
     if row.state is SandboxState.LOST:
-        return SandboxGoneError(
-            f"sandbox {row.name} is LOST{why or ': its node is lost'}", reason="SANDBOX_LOST"
-        )
+        text = f"sandbox {row.name} is LOST{why or ': its node is lost'}"
+        return condition_of(row).explain(SandboxGoneError(text, reason="SANDBOX_LOST"))
     if row.state in _GONE:
-        return SandboxGoneError(f"sandbox {row.name} was deleted{why}")
+        return condition_of(row).explain(SandboxGoneError(f"sandbox {row.name} was deleted{why}"))
     return None
+
+
+def state_error(row: SandboxRow, required: str = "") -> WrongStateError:
+    """Return the error for a sandbox in the wrong state; `required` names the right ones."""
+    text = f"sandbox {row.name} is {row.state.name}"
+    if why := _why(row):
+        text += f": {why}"
+    if required:
+        text += f"; this call needs {required}"
+    return condition_of(row).explain(WrongStateError(text))
 
 
 def _not_ready(sandbox_id: str, row: SandboxRow | None) -> WrongStateError | SandboxGoneError:
     if row is None:
         return SandboxGoneError(f"sandbox {sandbox_id} was deleted")
-    if (gone := gone_error(row)) is not None:
-        return gone
-    why = row.message or row.reason
-    return WrongStateError(
-        f"sandbox {row.name} is {row.state.name}" + (f": {why}" if why else ""),
-        metadata={"sandbox": row.name, "state": row.state.name, "cause": row.reason},
-    )
+    error = gone_error(row) or state_error(row)
+    error.metadata["during"] = "start"
+    return error
 
 
 async def wait_if_leaving(api: ApiContext, users: Collection[SandboxRow], left_s: float) -> None:

@@ -363,6 +363,8 @@ class ControlNode:
             region=self._region,
         )
         joining = JoinServicer(context, security.signer, authority.confirmed)
+        own = OwnRegion(context.machine, self._cluster_id)
+        regions = RegionServicer(context, own, self._cluster_id, self._regions, self._peers)
         view = ClusterView(
             cluster=self._cluster,
             peers=self._peer_protos,
@@ -371,8 +373,9 @@ class ControlNode:
             read_barrier=self._read_barrier,
             backup=lambda: encode_records(self._replica.backup()),
             expect=joining.expect,
+            is_region=lambda: bool(self._region()),
+            list_regions=regions.ListRegions,
         )
-        own = OwnRegion(context.machine, self._cluster_id)
         add_services(
             server,
             context,
@@ -382,7 +385,7 @@ class ControlNode:
             joining,
             NodeServicer(context, dispatcher.add_reported),
             GatewayServicer(self, dispatcher, context.machine, security.signer),
-            RegionServicer(context, own, self._cluster_id, self._regions, self._peers),
+            regions,
             RegionPlacer(context, own, self._regions, self._region_calls),
             self._peers,
         )

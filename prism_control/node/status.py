@@ -112,7 +112,7 @@ class NodeStatus:
         if not ready:
             warnings.append(text)
         unreachable = self._unreachable()
-        if unreachable and ready and self._driver.leads:
+        if unreachable and ready:
             voters = len(self._driver.configuration.voters)
             spare = voters - len(unreachable) - (voters // 2 + 1)
             names = ", ".join(member.name for member in unreachable)

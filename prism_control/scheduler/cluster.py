@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final, TypeAlias
 
 from prism_common.image_names import SNAPSHOT
-from prism_control.scheduler.groups import GroupNodes
+from prism_control.scheduler.groups import GroupMembers, GroupNodes
 from prism_control.scheduler.pending import ShapeQueue
 from prism_control.scheduler.placement import Candidates, Uniform, choose_best, choose_from_sample
 from prism_control.scheduler.private_networks import PrivateNetworks
@@ -53,6 +53,7 @@ class ClusterView:
         self.shares = ProjectShares(self.nodes)
         self.private_networks = PrivateNetworks(self.nodes, self.shares, uniform)
         self.groups = GroupNodes()
+        self.members = GroupMembers()
         self.volumes = VolumeNodes()
         #: Number of placed sandboxes with each priority.
         self.priorities: Counter[int] = Counter()
@@ -72,6 +73,7 @@ class ClusterView:
             self.shares.allocate(row.project, held_resources(row), 1)
             if row.spec.private is not None or row.spec.group is not None:
                 self._bind(row.id, shape_of(row.spec, row.project), row.node_id)
+                self.members.update(row)
 
     # ── Nodes ────────────────────────────────────────────────────────────────────────────────
 
@@ -202,9 +204,21 @@ class ClusterView:
     def has_room(self, queue: ShapeQueue) -> bool:
         """Whether the next sandbox of a shape can be placed, or a whole group."""
         if queue.is_group:
+            if self.members.is_leaving(queue.shape):
+                return False
+            if queue.shape.returns:
+                return not self.full_homes(queue.shape)
             room = self.groups.room_for(queue.shape, self.usable(queue.shape))
             return room >= queue.members
         return self.choose(queue.shape) is not None
+
+    def full_homes(self, shape: Shape) -> list[NodeView]:
+        """Return the nodes that cannot take their part of a group that waits to return."""
+        return [
+            view
+            for key, count in self.members.homes(shape).items()
+            if not (view := self.nodes[key]).is_schedulable or view.room_for(shape) < count
+        ]
 
     def ask_for_kept_room(self, shape: Shape, now_ms: int) -> None:
         """Let private networks of other projects give up room that a shape waits for."""

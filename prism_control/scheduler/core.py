@@ -50,6 +50,7 @@ from prism_control.state.model import (
     GENERATION_FIRST,
     HOLDS_ALL_RESOURCES,
     NODE_LABEL,
+    PREEMPTING,
     SandboxRow,
     holds_all_resources,
     is_waiting,
@@ -97,11 +98,12 @@ class Scheduler:
         self._unplaced = 0
         #: Time of the last decision.
         self._now_ms = 0
-        places = {row.displaced_by: row.node_id for row in machine.giving_way()}
         for sandbox in machine.pending():
             entry, shape = queue_entry(sandbox), shape_of_waiting(sandbox)
-            if sandbox.id in places:  # an earlier leader has chosen it
-                self._claims.add(entry, shape, places[sandbox.id], now_ms)
+            view = self.cluster.nodes.get(sandbox.claimed_node_id)
+            if sandbox.reason == PREEMPTING and view is not None:  # by an earlier leader
+                self._claims.add(entry, shape, view.row.id, now_ms)
+                self.cluster.capacity_freed(view)
             else:
                 self._pending.add(entry, shape)
 
@@ -175,7 +177,7 @@ class Scheduler:
                 if self.cluster.private_networks.is_bound(shape):
                     continue
                 shape, count = whole_shape(shape), 1
-            if not shape.volumes and NODE_LABEL not in dict(shape.node_selector):
+            if not (shape.volumes or shape.returns or NODE_LABEL in dict(shape.node_selector)):
                 found[shape] = found.get(shape, 0) + count
         return list(found.items())
 
@@ -281,8 +283,16 @@ class Scheduler:
         if limit <= 0 or not self.cluster.has_room(queue):
             return placements
         count = queue.members if queue.is_group else min(queue.members, limit)
-        while len(placements) < count and (view := self.cluster.choose(queue.shape)) is not None:
+        shape = queue.shape
+        while len(placements) < count:
             entry = self._pending.first_parked(queue)
+            if shape.returns and shape.group is not None:
+                home = self.cluster.members.of(shape.group.id)[entry[3]].node_id
+                view = self.cluster.nodes.get(home)
+            else:
+                view = self.cluster.choose(shape)
+            if view is None:
+                break
             self._pending.pop_parked(queue)
             placements.append(self._reserve(entry[3], entry, queue, view))
         return placements
@@ -311,6 +321,7 @@ class Scheduler:
             self._reserved[key] = Reservation(*claim[:4])
             self.cluster.shares.allocate(claim.shape.project, claim.held, 1)
             self.cluster.volumes.reserve(claim.shape, claim.node_id)
+            self.cluster.groups.add(key, claim.shape, claim.node_id)
         return placements
 
     def _give_up(self, sandbox_id: str) -> None:
@@ -390,6 +401,8 @@ class Scheduler:
     # ── Events ───────────────────────────────────────────────────────────────────────────────
 
     def _sandbox_changed(self, row: SandboxRow, previous: SandboxRow | None) -> None:
+        if row.spec.group is not None:
+            self.cluster.members.update(row)
         if (
             previous is not None
             and HOLDS_ALL_RESOURCES[previous.state]

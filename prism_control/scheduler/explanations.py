@@ -22,6 +22,7 @@ _EXPLAIN_MS: Final = 5000
 _EXPLAINED_SHAPES_MAX: Final = 4
 #: Minimum interval between two passes that create explanations.
 _EXPLAIN_PASS_MS: Final = 500
+_NOT_ALL: Final = "has room for only a part of its sandboxes"
 
 
 class Explainer:
@@ -69,6 +70,13 @@ class Explainer:
         Examines all nodes. Nodes that could take the shape are not listed.
         """
         shape, count = queue.shape, queue.members
+        if queue.is_group and self._cluster.members.is_leaving(shape):
+            return "waiting until the rest of its group has given way", ()
+        if shape.returns and not queue.kept_out:
+            return f"waiting until its group of {count} has room on its nodes again", tuple(
+                PlacementRefusal(view.row.id, view.row.name, view.refusal(shape) or _NOT_ALL)
+                for view in self._cluster.full_homes(shape)[:REFUSALS_MAX]
+            )
         coming = "" if self._is_too_large(queue) else self._coming_node(shape)
         if queue.kept_out:
             return f"{KEPT_MESSAGE}; {coming}" if coming else KEPT_MESSAGE, ()

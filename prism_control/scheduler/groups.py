@@ -6,7 +6,14 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 
 from prism_control.scheduler.views import NodeView, Shape
-from prism_control.state.model import NO_NODE_CAN_RUN
+from prism_control.state.model import (
+    NO_NODE_CAN_RUN,
+    SandboxRow,
+    SandboxState,
+    group_of,
+    is_placed,
+    will_return,
+)
 
 
 class GroupNodes:
@@ -61,6 +68,43 @@ class GroupNodes:
         suitable = (view for view in others if view.is_schedulable and view.matches(shape))
         room = _sum(shape, (view.room_for(shape) for view in suitable))
         return f"waiting for room for its group of {count}: there is room for {room}"
+
+
+class GroupMembers:
+    """The placed sandboxes of each group that starts, gives way and returns as a whole."""
+
+    def __init__(self) -> None:
+        #: By group, then by id.
+        self._rows: dict[str, dict[str, SandboxRow]] = {}
+
+    def update(self, row: SandboxRow) -> None:
+        """Record the latest row of a sandbox. One without such a group is ignored."""
+        if group := group_of(row):
+            rows = self._rows.setdefault(group, {})
+            rows[row.id] = row
+            if not is_placed(row):
+                del rows[row.id]
+            if not rows:
+                del self._rows[group]
+
+    def of(self, group: str) -> Mapping[str, SandboxRow]:
+        """Return the placed sandboxes of a group, by id."""
+        return self._rows.get(group, {})
+
+    def is_leaving(self, shape: Shape) -> bool:
+        """Whether sandboxes of the group still give way. The others do not start without them."""
+        return any(row.displaced_by and will_return(row) for row in self._of_shape(shape))
+
+    def homes(self, shape: Shape) -> Counter[str]:
+        """Return for each node how many sandboxes of the group wait to return to it."""
+        return Counter(
+            row.node_id
+            for row in self._of_shape(shape)
+            if row.displaced_by and row.state is SandboxState.QUEUED
+        )
+
+    def _of_shape(self, shape: Shape) -> Iterable[SandboxRow]:
+        return () if shape.group is None else self.of(shape.group.id).values()
 
 
 def _sum(shape: Shape, rooms: Iterable[int]) -> int:

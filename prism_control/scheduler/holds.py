@@ -175,6 +175,10 @@ class Holds:
         queue = turn.queue
         if not queue.members or not self._may_keep(turn, projects):
             return False
+        if queue.shape.returns:
+            homes = self._cluster.members.homes(queue.shape)
+            turn.places = [(self._cluster.nodes[key], count) for key, count in homes.items()]
+            return all(view.is_schedulable for view, _ in turn.places)
         count = queue.members if queue.is_group else 1
         # More than one only as far as they would be placed before the others if there were room.
         while count < min(queue.members, _NODES_MAX) and self._is_poorest(

@@ -133,6 +133,8 @@ class PendingSandboxes:
         elif queue.entries and entry[0] < queue.entries[0][0]:
             # The others may wait only because room is held for somebody more important than them.
             queue.parked = False
+        elif queue.is_group:  # they may have waited only for this one
+            queue.parked = False
         heapq.heappush(queue.entries, entry)
         queue.members += 1
         self._members[key] = (entry[2], queue)

@@ -4,16 +4,21 @@ Only sandboxes with a lower priority give way, the least important ones first, a
 those that started last, because they lose the least work. A project keeps its share of the cluster:
 of the resource that another project lacks, it loses only what it has beyond that share.
 
+A group that starts together gives way as a whole, and only if single sandboxes of its priority do
+not free enough. It takes places only if it gets one for each of its sandboxes.
+
 Until the others have ended, the place is a *claim*: its capacity is allocated, so that nobody else
 gets it and no further sandboxes have to end for the same one.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from prism_control.scheduler.cluster import ClusterView
+from prism_control.scheduler.groups import GroupMembers
 from prism_control.scheduler.holds import Holds
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.placement import Uniform
@@ -21,7 +26,7 @@ from prism_control.scheduler.shares import ProjectShares
 from prism_control.scheduler.views import NodeView, QueueEntry, Shape
 from prism_control.state.commands import Preemption
 from prism_control.state.machine import Machine
-from prism_control.state.model import ResourceAmounts, SandboxRow, needed_resources
+from prism_control.state.model import ResourceAmounts, SandboxRow, group_of, needed_resources
 from prism_control.state.transitions import Cause, next_state
 
 #: Maximum sandboxes in one pass for which others must end.
@@ -39,6 +44,9 @@ _NODES_MAX: Final = 32
 #: After this time, a claim whose place is still not free is given up: its node may be stuck. The
 #: others have 30 s to end.
 CLAIM_MS_MAX: Final = 60_000
+
+#: Sandboxes that give way together: a single one, or a group.
+_Unit: TypeAlias = tuple[SandboxRow, ...]
 
 
 class Claim(NamedTuple):
@@ -68,6 +76,10 @@ class Claims:
         self._claims: dict[str, Claim] = {}
         #: The ids of these sandboxes, by node.
         self._by_node: dict[str, dict[str, None]] = {}
+        #: The same by group. The claims of a group are used together, or given up together.
+        self._by_group: dict[str, dict[str, None]] = {}
+        #: Ids of the nodes on which a place has not become free in time.
+        self.stuck: set[str] = set()
 
     def __contains__(self, sandbox_id: str) -> bool:
         return sandbox_id in self._claims
@@ -79,6 +91,8 @@ class Claims:
         """Allocate what a sandbox needs on a node that does not have it yet."""
         self._claims[entry[3]] = Claim(node_id, shape.needs, shape, entry, now_ms + CLAIM_MS_MAX)
         self._by_node.setdefault(node_id, {})[entry[3]] = None
+        if shape.group is not None:
+            self._by_group.setdefault(shape.group.id, {})[entry[3]] = None
         self._nodes[node_id].allocate(shape.needs, 1)
 
     def drop(self, sandbox_id: str) -> Claim | None:
@@ -91,47 +105,73 @@ class Claims:
     def _forget(self, sandbox_id: str) -> Claim | None:
         claim = self._claims.pop(sandbox_id, None)
         if claim is not None:
-            members = self._by_node[claim.node_id]
-            del members[sandbox_id]
-            if not members:
-                del self._by_node[claim.node_id]
+            _discard(self._by_node, claim.node_id, sandbox_id)
+            if claim.shape.group is not None:
+                _discard(self._by_group, claim.shape.group.id, sandbox_id)
         return claim
+
+    def _together(self, sandbox_id: str) -> list[str]:
+        """Return the id of a sandbox with a claim; if it has a group, those of the whole group."""
+        claim = self._claims.get(sandbox_id)
+        if claim is None or claim.shape.group is None:
+            return [] if claim is None else [sandbox_id]
+        return list(self._by_group[claim.shape.group.id])
 
     def take_free(self, nodes: Iterable[NodeView]) -> list[tuple[str, Claim]]:
         """Remove and return the claims on some nodes whose places are free now.
 
         What they need stays allocated.
         """
-        found: list[tuple[str, Claim]] = []
+        free: dict[str, dict[str, None]] = {}
+
+        def free_on(node_id: str) -> dict[str, None]:
+            if node_id not in free:
+                free[node_id] = self._free_on(node_id)
+            return free[node_id]
+
+        taken: list[str] = []
+        seen: set[str] = set()
         for view in nodes:
-            members = self._by_node.get(view.row.id)
-            if not members or not view.is_schedulable:
-                continue
-            claims = [(key, self._claims[key]) for key in members]
-            for _, claim in claims:
-                view.allocate(claim.held, -1)
-            free = []
-            for item in claims:
-                if view.fits(item[1].shape):
-                    view.allocate(item[1].held, 1)
-                    free.append(item)
-            for key, _ in free:
-                self._forget(key)
-            for key in self._by_node.get(view.row.id, ()):
-                view.allocate(self._claims[key].held, 1)
-            found += free
-        return found
+            for key in free_on(view.row.id) if view.row.id in self._by_node else ():
+                if key not in seen:
+                    keys = self._together(key)
+                    seen.update(keys)
+                    if all(each in free_on(self._claims[each].node_id) for each in keys):
+                        taken += keys
+        return [(key, claim) for key in taken if (claim := self._forget(key)) is not None]
+
+    def _free_on(self, node_id: str) -> dict[str, None]:
+        """Return the sandboxes whose places on a node are free. Older claims come first."""
+        view = self._nodes.get(node_id)
+        if view is None or not view.is_schedulable:
+            return {}
+        claims = {key: self._claims[key] for key in self._by_node[node_id]}
+        for claim in claims.values():
+            view.allocate(claim.held, -1)
+        free: dict[str, None] = {}
+        for key, claim in claims.items():
+            if view.fits(claim.shape):
+                view.allocate(claim.held, 1)
+                free[key] = None
+        for key, claim in claims.items():
+            if key not in free:
+                view.allocate(claim.held, 1)
+        return free
 
     def take_stale(self, now_ms: int) -> list[Claim]:
         """Release and return the claims on nodes that take no sandboxes, and those that are old."""
-        stale = [
-            key
-            for key, claim in self._claims.items()
-            if claim.until_ms <= now_ms
-            or claim.node_id not in self._nodes
-            or not self._nodes[claim.node_id].is_schedulable
+        stale: list[str] = []
+        for key, claim in self._claims.items():
+            view = self._nodes.get(claim.node_id)
+            if claim.until_ms <= now_ms or view is None or not view.is_schedulable:
+                stale.append(key)
+                self.stuck.add(claim.node_id)
+        return [
+            dropped
+            for key in stale
+            for each in self._together(key)
+            if (dropped := self.drop(each)) is not None
         ]
-        return [claim for key in stale if (claim := self.drop(key)) is not None]
 
     @property
     def next_ms(self) -> int | None:
@@ -139,11 +179,24 @@ class Claims:
         return next((claim.until_ms for claim in self._claims.values()), None)
 
 
+def _discard(index: dict[str, dict[str, None]], key: str, sandbox_id: str) -> None:
+    del index[key][sandbox_id]
+    if not index[key]:
+        del index[key]
+
+
 class Choice(NamedTuple):
-    """A node, and the sandboxes on it whose place another one takes."""
+    """A node, and the sandboxes that must end so that another one has a place there."""
 
     view: NodeView
     victims: tuple[SandboxRow, ...]
+
+    @property
+    def cost(self) -> tuple[float, int, int]:
+        """The best choice has the least important, then the fewest, then the youngest victims."""
+        if not self.victims:
+            return float("-inf"), 0, 0
+        return self.victims[-1].spec.priority, len(self.victims), -self.victims[0].schedule_ms
 
 
 class VictimFinder:
@@ -152,23 +205,40 @@ class VictimFinder:
     Args:
         machine: The replicated state.
         shares: The shares of the projects.
+        members: The sandboxes of the groups.
         uniform: Source of random numbers.
+        stuck: Ids of nodes on which nobody should rely on the sandboxes that are ending already.
+            Nodes without such sandboxes are removed from it.
     """
 
-    def __init__(self, machine: Machine, shares: ProjectShares, uniform: Uniform) -> None:
+    def __init__(
+        self,
+        machine: Machine,
+        shares: ProjectShares,
+        members: GroupMembers,
+        uniform: Uniform,
+        stuck: set[str],
+    ) -> None:
         self._machine = machine
         self._shares = shares
+        self._members = members
         self._uniform = uniform
-        #: By node: the sandboxes that can give way, least important first.
-        self._candidates: dict[str, list[SandboxRow]] = {}
-        #: By project: the sandboxes that it loses by this pass and by earlier ones.
+        #: By node: what can give way, least important first.
+        self._candidates: dict[str, list[_Unit]] = {}
+        #: By group: its sandboxes that can give way, on all nodes.
+        self._groups: dict[str, _Unit] = {}
+        #: The sandboxes that end by this pass and by earlier ones, by id, in this order.
+        self._ended: dict[str, SandboxRow] = {}
+        #: The same by project.
         self._lost: dict[str, list[SandboxRow]] = {}
+        #: The same by node. Claims have allocated their places.
+        self._ending: dict[str, list[SandboxRow]] = {}
         #: Results of `_spare`, by the project that has it and the other arguments.
         self._spares: dict[str, dict[tuple[str, tuple[str, ...]], list[int]]] = {}
-        #: By node: the sandboxes that are ending already. Claims have allocated their places.
-        self._ending: dict[str, list[SandboxRow]] = {}
         for row in machine.giving_way():
             self._end(row)
+        stuck.intersection_update(self._ending)
+        self._stuck = stuck
 
     def choose(
         self, held: ResourceAmounts, priority: int, project: str, nodes: Sequence[NodeView]
@@ -181,36 +251,74 @@ class VictimFinder:
             project: Its project.
             nodes: The nodes that it can use.
         """
-        best: Choice | None = None
-        best_cost = (0, 0, 0)
-        for view in self._sample(nodes):
-            victims = self._victims(view, held, priority, project)
-            if victims:
-                cost = victims[-1].spec.priority, len(victims), -victims[0].schedule_ms
-                if best is None or cost < best_cost:
-                    best, best_cost = Choice(view, tuple(victims)), cost
-        if best is not None:
-            for row in best.victims:
-                self._candidates[best.view.row.id].remove(row)
-                self._end(row)
+        choices = (self._choice(view, held, priority, project) for view in self._sample(nodes))
+        best = min(filter(None, choices), key=lambda choice: choice.cost, default=None)
+        for row in best.victims if best is not None else ():
+            self._end(row)
         return best
+
+    def choose_all(
+        self, queue: ShapeQueue, priority: int, nodes: Sequence[NodeView]
+    ) -> list[Choice]:
+        """Return a place for each sandbox of a group. If one gets none, nobody has to end."""
+        shape, held, ended = queue.shape, queue.held, len(self._ended)
+        is_apart = shape.group is not None and shape.group.apart
+        #: The nodes that can get a further one.
+        views = {view.row.id: view for view in nodes if view.fits(shape)}
+        views |= {view.row.id: view for view in self._some(nodes, _NODES_MAX + 2 * queue.members)}
+        #: Their costs when they were last examined. They start with the lowest, to be examined.
+        heap = sorted((Choice(view, ()).cost, key) for key, view in views.items())
+        chosen: list[Choice] = []
+        while heap and len(chosen) < queue.members:
+            cost, key = heapq.heappop(heap)
+            view = views.get(key)
+            choice = None if view is None else self._choice(view, held, priority, shape.project)
+            if choice is None:
+                continue
+            if choice.cost > cost:
+                heapq.heappush(heap, (choice.cost, key))
+                continue
+            chosen.append(choice)
+            choice.view.allocate(held, 1)
+            for row in choice.victims:
+                self._end(row)
+            if is_apart:
+                del views[key]
+            for changed in {key, *(row.node_id for row in choice.victims)}:
+                heapq.heappush(heap, (Choice(choice.view, ()).cost, changed))
+        for choice in chosen:
+            choice.view.allocate(held, -1)
+        if len(chosen) == queue.members:
+            return chosen
+        while len(self._ended) > ended:
+            _, row = self._ended.popitem()
+            self._ending[row.node_id].pop()
+            self._lost[row.project].pop()
+        self._spares.clear()
+        return []
 
     def _sample(self, nodes: Sequence[NodeView]) -> Iterable[NodeView]:
         """Return nodes to compare, first those that this pass has examined already."""
-        if len(nodes) <= _NODES_MAX:
-            return nodes
         known = [view for view in nodes if view.row.id in self._candidates]
-        if len(known) >= _NODES_MAX and any(self._candidates[view.row.id] for view in known):
+        if len(known) >= _NODES_MAX and any(
+            unit[0].id not in self._ended for view in known for unit in self._units_on(view.row.id)
+        ):
             return known
-        first = int(self._uniform() * len(nodes))
-        return [nodes[(first + offset) % len(nodes)] for offset in range(_NODES_MAX)]
+        return self._some(nodes, _NODES_MAX)
 
-    def _victims(
+    def _some(self, nodes: Sequence[NodeView], count: int) -> Sequence[NodeView]:
+        if len(nodes) <= count:
+            return nodes
+        first = int(self._uniform() * len(nodes))
+        return [nodes[(first + offset) % len(nodes)] for offset in range(count)]
+
+    def _choice(
         self, view: NodeView, held: ResourceAmounts, priority: int, project: str
-    ) -> list[SandboxRow]:
-        """Return the sandboxes of a node that must end, least important first; none: it cannot."""
+    ) -> Choice | None:
+        """Return who must end for a place on a node, least important first; None: impossible."""
         if view.shortage or not view.is_schedulable:
-            return []
+            return None
+        node_id = view.row.id
         missing = [
             held.cpu_millicores - view.cpu_free,
             held.memory_bytes - view.memory_free,
@@ -219,41 +327,57 @@ class VictimFinder:
             *(count - view.devices_free[kind] for kind, count in held.devices),
         ]
         kinds = tuple(kind for kind, _ in held.devices)
-        for row in self._ending.get(view.row.id, ()):
+        is_full = max(missing) > 0
+        for row in self._ending.get(node_id, ()):
             missing = _subtract(missing, _freed_by(row, kinds))
-        chosen: list[SandboxRow] = []
+        if max(missing) <= 0:
+            return None if is_full and node_id in self._stuck else Choice(view, ())
+        #: With what each frees on this node.
+        chosen: list[tuple[_Unit, Sequence[int]]] = []
         #: What other projects can still lose after those that are chosen.
         spare: dict[str, list[int]] = {}
-        for row in self._rows_on(view.row.id):
-            if max(missing) <= 0 or row.spec.priority >= priority:
+        for unit in self._units_on(node_id):
+            first = unit[0]
+            if max(missing) <= 0 or first.spec.priority >= priority:
                 break
-            freed = _freed_by(row, kinds)
+            if first.id in self._ended:
+                continue
+            freed = _freed_by_all([row for row in unit if row.node_id == node_id], kinds)
             useful = [each for each, need in enumerate(missing) if need > 0 and freed[each] > 0]
             if not useful:
                 continue
-            if row.project != project:
-                left = spare.get(row.project) or self._spare(row.project, project, kinds)
-                if all(freed[each] > left[each] for each in useful):
+            if first.project != project:
+                left = spare.get(first.project) or self._spare(first.project, project, kinds)
+                lost = _freed_by_all(unit, kinds)
+                if all(lost[each] > left[each] for each in useful):
                     continue
-                spare[row.project] = _subtract(left, freed)
-            chosen.append(row)
+                spare[first.project] = _subtract(left, lost)
+            chosen.append((unit, freed))
             missing = _subtract(missing, freed)
         if max(missing) > 0:
-            return []
-        for row in chosen[::-1]:  # a later one can make an earlier one unnecessary
-            without = _subtract(missing, [-amount for amount in _freed_by(row, kinds)])
+            return None
+        for item in chosen[::-1]:  # a later one can make an earlier one unnecessary
+            without = _subtract(missing, [-amount for amount in item[1]])
             if max(without) <= 0:
-                chosen.remove(row)
+                chosen.remove(item)
                 missing = without
-        return chosen
+        return Choice(view, tuple(row for unit, _ in chosen for row in unit))
 
-    def _rows_on(self, node_id: str) -> list[SandboxRow]:
-        rows = self._candidates.get(node_id)
-        if rows is None:
-            rows = [row for row in self._machine.sandboxes_on(node_id) if _can_give_way(row)]
-            rows.sort(key=_least_important_first)
-            self._candidates[node_id] = rows
-        return rows
+    def _units_on(self, node_id: str) -> list[_Unit]:
+        units = self._candidates.get(node_id)
+        if units is None:
+            rows = filter(_can_give_way, self._machine.sandboxes_on(node_id))
+            found = {unit[0].id: unit for unit in map(self._unit_of, rows)}
+            units = self._candidates[node_id] = sorted(found.values(), key=_least_important_first)
+        return units
+
+    def _unit_of(self, row: SandboxRow) -> _Unit:
+        group = group_of(row)
+        if not group:
+            return (row,)
+        if group not in self._groups:
+            self._groups[group] = tuple(filter(_can_give_way, self._members.of(group).values()))
+        return self._groups[group] or (row,)
 
     def _spare(self, project: str, other: str, kinds: tuple[str, ...]) -> list[int]:
         """Return what a project can lose to another one, in the order of `_freed_by`."""
@@ -266,6 +390,7 @@ class VictimFinder:
         return known[other, kinds]
 
     def _end(self, row: SandboxRow) -> None:
+        self._ended[row.id] = row
         self._ending.setdefault(row.node_id, []).append(row)
         self._lost.setdefault(row.project, []).append(row)
         known = self._spares.get(row.project, {})
@@ -314,7 +439,10 @@ class Preemptor:
             return ()
         found: list[Preemption] = []
         failures = 0
-        finder = VictimFinder(self._machine, self._cluster.shares, self._uniform)
+        cluster = self._cluster
+        finder = VictimFinder(
+            self._machine, cluster.shares, cluster.members, self._uniform, self._claims.stuck
+        )
         for queue in waiting:
             if failures >= _PREEMPT_FAILURES_MAX:
                 self._next_ms = now_ms + _PREEMPT_PAUSE_MS
@@ -324,24 +452,39 @@ class Preemptor:
                 row = self._machine.sandbox_by_id(entry[3])
                 if -entry[0] <= lowest or row is None or row.displaced_by:
                     break  # who has lost a place takes none, so that there are no chains
-                nodes = self._cluster.usable(queue.shape)
                 turn = self._holds.queue
                 is_own = turn is not None and turn.shape.project == row.project
                 with self._holds.keep(() if is_own else (row.project,)):
-                    choice = finder.choose(queue.held, -entry[0], row.project, nodes)
-                if choice is None:
+                    choices = self._choose(finder, queue, -entry[0])
+                if not choices:
                     failures += 1
                     delay_ms = _PREEMPT_RETRY_MS << min(queue.preempt_failures, 10)
                     queue.preempt_ms = now_ms + min(delay_ms, _PREEMPT_RETRY_MS_MAX)
                     queue.preempt_failures += 1
                     break
                 queue.preempt_failures = 0
-                self._pending.pop_parked(queue)
-                node_id = choice.view.row.id
-                self._claims.add(entry, queue.shape, node_id, now_ms)
-                victims = tuple(row.id for row in choice.victims)
-                found.append(Preemption(entry[3], entry[2], node_id, victims))
+                found += [self._claim(queue, choice, now_ms) for choice in choices]
         return tuple(found)
+
+    def _choose(self, finder: VictimFinder, queue: ShapeQueue, priority: int) -> list[Choice]:
+        """Return a place for the next sandbox of a shape, or for each one of a group."""
+        shape = queue.shape
+        nodes = self._cluster.usable(shape)
+        if not queue.is_group:
+            choice = finder.choose(queue.held, priority, shape.project, nodes)
+            return [] if choice is None else [choice]
+        if shape.volumes and not self._cluster.volumes.nodes_of(shape):
+            return []  # the node of the first one would become the only one for the others
+        return finder.choose_all(queue, priority, self._cluster.groups.others(shape, nodes))
+
+    def _claim(self, queue: ShapeQueue, choice: Choice, now_ms: int) -> Preemption:
+        """Give a place to the next sandbox of a shape."""
+        entry, node_id = self._pending.first_parked(queue), choice.view.row.id
+        self._pending.pop_parked(queue)
+        self._claims.add(entry, queue.shape, node_id, now_ms)
+        if not choice.victims:  # no event may follow that lets the scheduler look at this node
+            self._cluster.capacity_freed(choice.view)
+        return Preemption(entry[3], entry[2], node_id, tuple(row.id for row in choice.victims))
 
     def _waiting(self, lowest: int, now_ms: int) -> list[ShapeQueue]:
         """Return the parked shapes that may look for places now, above the lowest priority."""
@@ -351,7 +494,7 @@ class Preemptor:
             if queue.parked
             and queue.preempt_ms <= now_ms
             and queue.shape.private is None
-            and queue.shape.group is None
+            and (queue.shape.group is None or queue.is_group)
             and -self._pending.first_parked(queue)[0] > lowest
         ]
         # First those that have not looked yet, so that nobody can crowd them out.
@@ -363,8 +506,8 @@ def _can_give_way(row: SandboxRow) -> bool:
     return next_state(row.state, Cause.PREEMPT) is not None and row.spec.private is None
 
 
-def _least_important_first(row: SandboxRow) -> tuple[int, int, str]:
-    return row.spec.priority, -row.schedule_ms, row.id
+def _least_important_first(unit: _Unit) -> tuple[int, int, int, str]:
+    return unit[0].spec.priority, len(unit), -unit[0].schedule_ms, unit[0].id
 
 
 def _subtract(missing: Sequence[int], freed: Sequence[int]) -> list[int]:
@@ -377,3 +520,11 @@ def _freed_by(row: SandboxRow, kinds: Sequence[str]) -> tuple[int, ...]:
     devices = dict(held.devices)
     amounts = held.cpu_millicores, held.memory_bytes, 0, 1
     return (*amounts, *(devices.get(kind, 0) for kind in kinds))
+
+
+def _freed_by_all(rows: Sequence[SandboxRow], kinds: Sequence[str]) -> Sequence[int]:
+    """Return the sum of `_freed_by`; zeros if there are no rows."""
+    if len(rows) == 1:
+        return _freed_by(rows[0], kinds)
+    amounts = ([0] * (4 + len(kinds)), *(_freed_by(row, kinds) for row in rows))
+    return [sum(each) for each in zip(*amounts, strict=True)]

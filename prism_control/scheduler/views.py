@@ -28,6 +28,7 @@ from prism_control.state.model import (
     SandboxRow,
     SandboxState,
     Spec,
+    group_of,
     needed_resources,
 )
 from prism_control.state.node_groups import NodeGroupRow
@@ -64,6 +65,8 @@ class Shape(NamedTuple):
     devices: Counts = ()
     #: The sandboxes that were created together with it. They have a queue of their own.
     group: Group | None = None
+    #: Whether the group has given way, and each of its sandboxes waits for the node with its files.
+    returns: bool = False
 
     @property
     def needs(self) -> ResourceAmounts:
@@ -110,8 +113,11 @@ def shape_of_waiting(row: SandboxRow) -> Shape:
     shape = shape_of(row.spec, row.project)
     if row.state is SandboxState.PENDING:
         return shape
+    shape = shape._replace(disk_bytes=0, image="", volumes=())
+    if row.displaced_by and group_of(row):
+        return shape._replace(returns=True)
     selector = (*shape.node_selector, (NODE_LABEL, row.node_id))
-    return shape._replace(disk_bytes=0, node_selector=selector, image="", volumes=(), group=None)
+    return shape._replace(node_selector=selector, group=None)
 
 
 class NodeView:

@@ -167,8 +167,9 @@ class Preemption(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         sandbox_id: The sandbox that waits.
         generation: As in `Placement`.
-        node_id: The node of the others.
-        victims: Their ids. Those that do not have a lower priority are ignored.
+        node_id: The node on which it gets a place.
+        victims: The ids of the others: of a group all, also on other nodes. Those that do not
+            have a lower priority are ignored. Empty: enough sandboxes give way already.
     """
 
     sandbox_id: str

@@ -303,6 +303,8 @@ LEASE_EXPIRED: Final = "LEASE_EXPIRED"
 NODE_DRAINED: Final = "NODE_DRAINED"
 #: Reason of a sandbox whose place was taken by one with a higher priority.
 PREEMPTED: Final = "PREEMPTED"
+#: Reason of a sandbox that waits only until others have given way.
+PREEMPTING: Final = "PREEMPTING"
 
 
 class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
@@ -326,6 +328,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         project: Name of its project; empty: the default project.
         preemption: Whose place it has taken, or which sandbox has taken its place; for people.
         displaced_by: Id of the sandbox that has taken its place; empty when it has a place again.
+        claimed_node_id: With the reason PREEMPTING: the node on which a place is freed for it.
+        interrupted_by: The reason for which it last had to leave a node and begin anew.
     """
 
     id: str
@@ -354,6 +358,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
     project: str = ""
     preemption: str = ""
     displaced_by: str = ""
+    claimed_node_id: str = ""
+    interrupted_by: str = ""
 
 
 #: The first generation of a sandbox.
@@ -484,6 +490,12 @@ def is_moving(row: SandboxRow) -> bool:
 def will_return(row: SandboxRow) -> bool:
     """Return whether the sandbox is stopping now, but starts again by itself."""
     return is_moving(row) or (row.state is SandboxState.STOPPING and row.displaced_by != "")
+
+
+def group_of(row: SandboxRow) -> str:
+    """Return the id of the group with which the sandbox starts and gives way; empty: none."""
+    group = row.spec.group
+    return group.id if group is not None and group.together else ""
 
 
 def is_waiting(row: SandboxRow) -> bool:

@@ -271,7 +271,7 @@ def _move(tables: Tables, row: SandboxRow, deadline_passed: bool) -> None:
     message = f"its node {row.node_name!r} was drained"
     movable = next_state(row.state, Cause.RESCHEDULE) is not None
     if row.spec.on_node_loss is OnNodeLoss.RESCHEDULE and row.state is SandboxState.QUEUED:
-        reschedule(tables, row, SandboxState.PENDING, message)  # nothing has to end first
+        reschedule(tables, row, SandboxState.PENDING, NODE_DRAINED, message)  # nothing must end
     elif row.spec.on_node_loss is OnNodeLoss.RESCHEDULE and movable:
         tables.update_sandbox(
             row,

@@ -10,6 +10,7 @@ from typing import Final
 from prism_control.state.commands import AssignSandboxes, Explanation, Placement, Preemption
 from prism_control.state.model import (
     PREEMPTED,
+    PREEMPTING,
     PULLING_IMAGE,
     REFUSALS_MAX,
     DesiredState,
@@ -18,6 +19,7 @@ from prism_control.state.model import (
     OnPreemption,
     SandboxRow,
     SandboxState,
+    group_of,
     is_waiting,
     needed_resources,
 )
@@ -76,6 +78,7 @@ def _place(tables: Tables, placement: Placement) -> bool:
         message="",
         placement=(),
         displaced_by="",
+        claimed_node_id="",
     )
     return True
 
@@ -93,6 +96,7 @@ def _start_again(tables: Tables, row: SandboxRow, node: NodeRow) -> bool:
         message="",
         placement=(),
         displaced_by="",
+        claimed_node_id="",
         preemption="",
         end_ms=0,
     )
@@ -109,23 +113,30 @@ def _preempt(tables: Tables, preemption: Preemption) -> bool:
         row = tables.sandboxes.get(key)
         if (
             row is not None
-            and row.node_id == preemption.node_id
+            and (row.node_id == preemption.node_id or group_of(row))
             and row.spec.priority < winner.spec.priority
             and next_state(row.state, Cause.PREEMPT) is not None
         ):
             _give_way(tables, row, winner)
             names.append(row.name if row.project == winner.project else "one of another project")
-    if names:
-        text = f"takes the place of {', '.join(names[:_NAMES_MAX])}"
-        if len(names) > _NAMES_MAX:
-            text += f" and {len(names) - _NAMES_MAX} more"
-        tables.update_sandbox(winner, preemption=text, message=f"{text} as soon as it is free")
+    text = f"takes the place of {', '.join(names[:_NAMES_MAX])}" if names else ""
+    if len(names) > _NAMES_MAX:
+        text += f" and {len(names) - _NAMES_MAX} more"
+    tables.update_sandbox(
+        winner,
+        reason=PREEMPTING,
+        message=f"{text} as soon as it is free" if text else "starts when others have given way",
+        placement=(),
+        preemption=text,
+        claimed_node_id=preemption.node_id,
+    )
     return True
 
 
 def _give_way(tables: Tables, row: SandboxRow, winner: SandboxRow) -> None:
     name = f"sandbox {winner.name}" if winner.project == row.project else "one of another project"
-    text = f"{name} with the priority {winner.spec.priority} has taken its place"
+    place = "a place of its group" if group_of(row) else "its place"
+    text = f"{name} with the priority {winner.spec.priority} has taken {place}"
     if row.spec.on_preemption is OnPreemption.DELETE:
         removed = remove(tables, row, PREEMPTION_NOTICE_MS, PREEMPTED, text)
         tables.update_sandbox(removed, displaced_by=winner.id)
@@ -148,5 +159,7 @@ def _explain(tables: Tables, explanation: Explanation) -> None:
         row = tables.sandboxes.get(key)
         if row is None or not is_waiting(row):
             continue
+        if row.reason == PREEMPTING:  # the place has not become free, and it waits for any other
+            row = tables.update_sandbox(row, reason="", preemption="", claimed_node_id="")
         if row.placement != refusals or row.message != explanation.message:
             tables.update_sandbox(row, message=explanation.message, placement=refusals)

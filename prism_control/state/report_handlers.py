@@ -25,6 +25,7 @@ from prism_control.state.model import (
     SandboxRow,
     SandboxState,
     is_moving,
+    will_return,
 )
 from prism_control.state.results import Applied
 from prism_control.state.tables import Tables
@@ -107,7 +108,7 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
     ended, moving = state in _ENDED, is_moving(row)
     if moving and ended:
         text = row.preemption if row.displaced_by else f"its node {row.node_name!r} was drained"
-        reschedule(tables, row, SandboxState.PENDING, text)
+        reschedule(tables, row, SandboxState.PENDING, row.reason, text)
         return
     if row.displaced_by and state is SandboxState.STOPPED:
         state = SandboxState.QUEUED
@@ -118,12 +119,12 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
             # copies.
             if ended:
                 message = f"its node {row.node_name!r} heard no leader, and ended it"
-                reschedule(tables, row, again, message)
+                reschedule(tables, row, again, LEASE_EXPIRED, message)
             return
     now_ms = tables.now_ms
     # If a command has ended the sandbox (for example by TTL), its reason is kept unless the agent
     # reports another one.
-    kept = ended or moving
+    kept = ended or will_return(row)
     end_ms = row.end_ms
     if ended and (not end_ms or state is SandboxState.DELETED):
         end_ms = now_ms
@@ -217,12 +218,12 @@ def _handle_missing(tables: Tables, row: SandboxRow) -> None:
 def lose_sandbox(tables: Tables, row: SandboxRow, reason: str, message: str, seen_ms: int) -> None:
     """Mark a sandbox that its node no longer has as LOST, or reschedule it."""
     if is_moving(row):
-        reschedule(tables, row, SandboxState.PENDING, message)
+        reschedule(tables, row, SandboxState.PENDING, reason, message)
         return
     if row.spec.on_node_loss is OnNodeLoss.RESCHEDULE:
         state = next_state(row.state, Cause.RESCHEDULE)
         if state is not None:
-            reschedule(tables, row, state, message)
+            reschedule(tables, row, state, reason, message)
             return
     state = next_state(row.state, Cause.LOSE)
     if state is row.state:  # FAILED: it had already ended. Its files are lost with the node
@@ -241,7 +242,9 @@ def lose_sandbox(tables: Tables, row: SandboxRow, reason: str, message: str, see
     )
 
 
-def reschedule(tables: Tables, row: SandboxRow, state: SandboxState, message: str) -> None:
+def reschedule(
+    tables: Tables, row: SandboxRow, state: SandboxState, reason: str, message: str
+) -> None:
     """Make a sandbox PENDING again, with the next generation."""
     tables.update_sandbox(
         row,
@@ -252,7 +255,8 @@ def reschedule(tables: Tables, row: SandboxRow, state: SandboxState, message: st
         node_id="",
         node_name="",
         runtime="",
-        reason="",
+        reason=reason,
+        interrupted_by=reason,
         message=f"{message}; it waits to be placed again",
         schedule_ms=0,
         ready_ms=0,

@@ -31,6 +31,7 @@ from prism_control.state.model import (
     SandboxState,
     Spec,
     is_placed,
+    is_waiting,
     needed_resources,
     new_sandbox,
     pairs,
@@ -98,7 +99,8 @@ def delete(tables: Tables, command: DeleteSandbox) -> Ok | Refused:
     if row is None or row.state is SandboxState.DELETED:
         return _not_found(command.sandbox)
     grace_ms = 0 if command.force else command.grace_ms
-    is_over = _cleared_pause_failure(row)
+    # Of a sandbox that has not ended for good, the reason is the request.
+    is_over = _cleared_pause_failure(row) or will_return(row) or is_waiting(row)
     reason, message = ("", "") if is_over else (row.reason, row.message)
     return Ok(remove(tables, row, grace_ms, reason, message))
 
@@ -112,7 +114,10 @@ def stop(tables: Tables, command: StopSandbox) -> Ok | Refused:
     if state is None:
         return _wrong_state(row, "stopped")
     if will_return(row) or row.state is SandboxState.QUEUED:  # it does not start again by itself
-        fresh = tables.update_sandbox(row, state=state, reason="", message="", displaced_by="")
+        grace_ms = min(row.grace_ms, command.grace_ms)
+        fresh = tables.update_sandbox(
+            row, state=state, grace_ms=grace_ms, reason="", message="", displaced_by=""
+        )
         return Ok(fresh)
     if state is row.state:
         return Ok(row)

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Final
 
 from prism_client.aio.connection import Connection
+from prism_common.causes import REQUESTED
 from prism_common.errors import DeadlineError, PrismError, UnauthenticatedError
 from prism_gateway.answers import (
     Receive,
@@ -163,6 +164,8 @@ class PortProxy:
             message = _REASONS[error.reason]
             if is_page(scope):
                 message = error.message  # it says more
+            elif error.cause not in ("", REQUESTED):
+                message += f": {error.message}"
             if scope["type"] == "websocket" or is_page(scope):
                 raise RefusedError(502, message) from None
             body = {"sandboxId": target.sandbox, "port": target.port, "code": 502}

@@ -38,7 +38,7 @@ def line_of(result: subprocess.CompletedProcess[bytes], status: int = 1) -> str:
         (errors.DeadlineError("late"), "--timeout; the server may still carry out the request"),
         (errors.NoLeaderError("no leader", retry_after_s=99), "of the cluster: prismctl info"),
         (errors.WrongStateError("it sleeps", metadata=STOPPED), "start it: prismctl start web"),
-        (errors.WrongStateError("no image", metadata={**STOPPED, "cause": "X"}), "no image"),
+        (errors.WrongStateError("no image", metadata={**STOPPED, "during": "start"}), "no image"),
         (errors.SandboxGoneError("gone"), "gone"),  # not retried, although it is UNAVAILABLE
         (errors.PrismError("two\nlines \x1b[31mred"), "two; lines \\x1b[31mred"),
     ],

@@ -5,9 +5,12 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
+from mcp import Client
 
-from prism_client import AsyncPrism, AsyncSandbox
+from prism_client import AsyncPrism, AsyncSandbox, PrismError, SandboxGoneError
 from tests.integration import harness
+from tests.integration.conftest import prismctl
+from tests.integration.gateway.conftest import run_gateway
 from tests.integration.two_nodes import run_agents
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -79,3 +82,84 @@ async def test_stopped_sandbox_gives_its_place_away_and_waits_for_another_one(
     assert (await stopped.run("cat /result")).stdout == "kept"
     await others[1].delete()
     await stopped.delete()
+
+
+#: Ignores SIGTERM for two seconds.
+_SLOW_END = "trap 'sleep 2; exit' TERM; touch /trapped; sleep 600 & wait"
+
+
+async def _slow_victim(full: AsyncPrism, name: str) -> AsyncSandbox:
+    victim = await full.create(name=name, priority="batch")
+    await victim.start(_SLOW_END)
+    await victim.run("until [ -e /trapped ]; do sleep 0.01; done")
+    return victim
+
+
+async def test_call_to_a_preempted_sandbox_says_so_and_works_when_it_is_repeated(
+    full: AsyncPrism,
+) -> None:
+    other, victim = await full.create(), await _slow_victim(full, "repeats")
+    process = await victim.start("sleep 600")
+    creating = asyncio.gather(full.create(priority="interactive"))
+    with pytest.raises(SandboxGoneError, match="priority 100 has taken its place") as gone:
+        await process.wait()
+    assert (gone.value.cause, gone.value.retry) == ("PREEMPTED", "repeat")
+    again = asyncio.gather(victim.run("echo back"))
+    with pytest.raises(PrismError) as refused:
+        await victim.files.write("/a", "")
+    assert (refused.value.cause, refused.value.retry) == ("PREEMPTED", "repeat")
+    (urgent,) = await creating
+    await urgent.delete()
+    assert (await again)[0].stdout == "back\n"
+    await full.delete_many([other, victim])
+
+
+async def test_all_doors_name_the_cause_and_what_helps(
+    full: AsyncPrism, cluster: harness.Cluster
+) -> None:
+    api = cluster.nodes[0].api
+    other = await full.create()
+    victim = await full.create(name="doors", priority="batch", on_preemption="delete")
+    await victim.run("true")
+    urgent = await full.create(priority="interactive")
+    advice = "PREEMPTED: the cluster has caused this, so try again in a new sandbox"
+    assert advice in prismctl(api, "exec", victim.id, "true").stderr
+    assert advice in prismctl(api, "sandbox", "explain", victim.id).stdout
+    with run_gateway(api) as gateway:
+        rest = gateway.request("GET", f"/v1/sandboxes/{victim.id}/execs").json["error"]
+        metadata = rest["details"][0]["metadata"]
+        assert (metadata["cause"], metadata["retry"]) == ("PREEMPTED", "recreate")
+        e2b = gateway.api("GET", f"/sandboxes/{victim.id}").json
+        assert (e2b["code"], e2b["cause"], e2b["retry"]) == (404, "PREEMPTED", "recreate")
+        assert advice in e2b["message"]
+        async with Client(f"http://{gateway.address}/mcp") as client:
+            result = await client.call_tool("run_command", {"sandbox": victim.id, "command": "id"})
+        assert advice in str(result.content)
+    await full.delete_many([other, urgent])
+
+
+@pytest.mark.parametrize("command", ["create", "create --count 1", "run"])
+async def test_wait_for_a_place_that_is_being_freed_is_not_given_up(
+    full: AsyncPrism, cluster: harness.Cluster, command: str
+) -> None:
+    await full.create()
+    await _slow_victim(full, "slow")
+    words = [*command.split(), "--priority=interactive", *(["true"] if "run" in command else [])]
+    done = await asyncio.to_thread(prismctl, cluster.nodes[0].api, "--timeout=1s", *words)
+    await full.delete_many(await full.sandboxes())
+    assert done.returncode == 0, done.stderr
+
+
+async def test_group_gives_way_and_returns_as_a_whole_and_takes_places(full: AsyncPrism) -> None:
+    group = await full.create_many(2, priority="batch", all_or_nothing=True)
+    for each in group:
+        await each.files.write("/rank", each.id)
+    single = await full.create()
+    for each in group:
+        await _until(each, "QUEUED")
+    urgent = await full.create_many(2, priority="interactive", all_or_nothing=True)
+    assert (await single.info()).reason == "PREEMPTED"
+    await full.delete_many([single, *urgent])
+    for each in group:
+        assert (await each.run("cat /rank")).stdout == each.id
+    await full.delete_many(group)

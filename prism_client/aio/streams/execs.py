@@ -14,8 +14,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, Link, Reconnection
 from prism_client.aio.streams.requests import RequestStream
-from prism_client.aio.watching import READY, get_latest, wait_timeout
-from prism_client.compat import wait_for
+from prism_client.aio.watching import READY, get_latest, starts_now, wait_timeout, will_start
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import SANDBOX_ENDED_REASONS, Backoff, Deadline, resume_delay_s
 from prism_common.errors import PrismError
@@ -42,6 +41,7 @@ class ExecStream:
         exec_id: The command to attach to.
         after_sequence: Skip this number of bytes of output.
         skips_unread: Whether the command goes on if this client stops reading for 10 s.
+        is_reading: Whether somebody reads the output from the start; see `set_reading`.
         may_lose_input: What to do if the connection breaks while input is sent, and the node does
             not know how much has arrived: continue with a notice, because a person who types sees
             what is missing; otherwise it is an error.
@@ -62,6 +62,7 @@ class ExecStream:
         exec_id: str = "",
         after_sequence: int = 0,
         skips_unread: bool = False,
+        is_reading: bool = True,
         may_lose_input: bool = False,
         on_notice: Callable[[str], None] = lambda _: None,
     ) -> None:
@@ -72,6 +73,7 @@ class ExecStream:
         self._sandbox = sandbox
         self._start = start
         self._skips_unread = skips_unread
+        self._is_reading = is_reading or not skips_unread
         if start is not None:
             start.skip_unread_output = skips_unread
         #: Number of bytes of output that were received.
@@ -87,6 +89,8 @@ class ExecStream:
         self._input_sent_at_s: float | None = None
         #: Sends lost input again after a reconnection.
         self._repetition: asyncio.Task[None] | None = None
+        #: Tells the node whether somebody reads.
+        self._telling: asyncio.Task[None] | None = None
         # Each new stream sends these two again.
         self._is_input_at_end = False
         self._size: pb.WindowSize | None = None
@@ -163,10 +167,29 @@ class ExecStream:
         self._size = pb.WindowSize(rows=rows, columns=columns)
         await self._send(resize=self._size)
 
+    def set_reading(self, is_reading: bool) -> None:
+        """Tell the node whether somebody reads the output. If not, the command does not wait.
+
+        This only matters with `skips_unread`. It does not block: a command may take no input, and
+        thus no requests, until its output is read.
+        """
+        if self._skips_unread and is_reading != self._is_reading:
+            self._is_reading = is_reading
+            if self.is_connected and (self._telling is None or self._telling.done()):
+                self._telling = asyncio.get_running_loop().create_task(self._tell_reading())
+
+    async def _tell_reading(self) -> None:
+        told: bool | None = None
+        with suppress(RemoteError):  # the next stream says it at its start
+            while told != self._is_reading and self.is_connected:
+                told = self._is_reading
+                await self._opened().write(self._request_type(reading=told))
+
     def close(self) -> None:
         """Close the stream. The command goes on, unless it was started with ON_DISCONNECT_KILL."""
-        if self._repetition is not None:
-            self._repetition.cancel()
+        self.is_connected = False
+        for task in filter(None, (self._repetition, self._telling)):
+            task.cancel()
         if self._call is not None:
             self._call.cancel()
 
@@ -181,6 +204,7 @@ class ExecStream:
         timeout_s = self._connection.timeout_s
         self._link = link = await self._connection.connect(Deadline(timeout_s))
         first: Any = self._start
+        is_reading = self._is_reading
         stub: Any = link.stubs.sandboxes.Exec
         if self.exec_id:
             stub, self._request_type = link.stubs.sandboxes.AttachExec, pb.AttachExecRequest
@@ -190,18 +214,18 @@ class ExecStream:
                 after_sequence=self._sequence,
                 skip_unread_output=self._skips_unread,
             )
+        first.not_reading = not is_reading
         call = RequestStream(self._connection, link, stub())
         try:
             await call.write(self._request_type(start=first))
-            response = await wait_for(call.read(), timeout_s)
+            response = await self._first_response(call, link)
             if response is None:
                 raise self._ended_early()
             lost = self._find_lost_input(response.started)
             if self._size is not None:
                 await call.write(self._request_type(resize=self._size))
-        except asyncio.TimeoutError:
-            call.cancel()
-            raise await self._late_start(link) from None
+            if self._is_reading != is_reading:
+                await call.write(self._request_type(reading=self._is_reading))
         except BaseException:
             call.cancel()
             raise
@@ -212,16 +236,33 @@ class ExecStream:
             loop = asyncio.get_running_loop()
             self._repetition = loop.create_task(self._repeat_input(call, lost))
 
-    async def _late_start(self, link: Link) -> ClientError:
-        """Return why the command did not start in time; mostly its sandbox is not READY yet."""
-        timeout_s = self._connection.timeout_s
-        sandbox = await get_latest(self._connection, pb.Sandbox(id=self._sandbox))
-        if sandbox.state not in (pb.SANDBOX_STATE_UNSPECIFIED, READY):
-            return wait_timeout(timeout_s, sandbox, READY)
-        return ClientError(
-            f"{link.address} did not start the command within {timeout_s:g} s",
-            reason="START_TIMEOUT",
-        )
+    async def _first_response(self, call: RequestStream, link: Link) -> Any:
+        """Return the first response. It comes when the sandbox runs.
+
+        Raises:
+            ClientError: It did not come in time; mostly because the sandbox is not READY yet.
+        """
+        timeout_s, had_more_time = self._connection.timeout_s, False
+        # The read goes on while this task asks for the sandbox.
+        reading = asyncio.gather(call.read())
+        try:
+            while not (await asyncio.wait((reading,), timeout=timeout_s))[0]:
+                sandbox = await get_latest(self._connection, pb.Sandbox(id=self._sandbox))
+                # The wait for a place can have ended a moment ago.
+                has_more_time = will_start(sandbox) or (starts_now(sandbox) and not had_more_time)
+                had_more_time = starts_now(sandbox)
+                if reading.done() or has_more_time:
+                    continue
+                if sandbox.state not in (pb.SANDBOX_STATE_UNSPECIFIED, READY):
+                    raise wait_timeout(timeout_s, sandbox, READY)
+                raise ClientError(
+                    f"{link.address} did not start the command within {timeout_s:g} s",
+                    reason="START_TIMEOUT",
+                )
+            return reading.result()[0]
+        finally:
+            if reading.cancel():
+                await asyncio.gather(reading, return_exceptions=True)
 
     def _ended_early(self) -> RemoteError:
         """Return the error of a stream that ended before the command; it is resumed."""

@@ -18,10 +18,8 @@ from prism_common.errors import (
     NodeUnreachableError,
     NoLeaderError,
     PrismError,
-    WrongStateError,
 )
 from prism_common.limits import MIB
-from prism_common.names import shorten
 from prism_common.rpc.call_end import CallEnd
 from prism_control.api import validation
 from prism_control.api.agent_calls import (
@@ -41,9 +39,9 @@ from prism_control.api.context import (
     latest_machine,
 )
 from prism_control.api.forward import Context, time_left_s
-from prism_control.api.waiter import SandboxWaiter, gone_error
+from prism_control.api.waiter import SandboxWaiter, gone_error, state_error
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, SandboxRow, SandboxState
+from prism_control.state.model import NodeRow, SandboxRow, SandboxState, will_return
 from prism_daemon import caller
 from prism_rpc.call import ServerCall
 from prism_rpc.call_limiter import CallLimiter
@@ -100,8 +98,13 @@ def _passed_on(name: str, states: frozenset[SandboxState]) -> Any:
         row = await self._locate(named.sandbox, states, context)
         me.check_port(row.id, port)  # a name can look like an id
         named.sandbox = row.id
-        async for response in pass_on(self._call(row, name, requests, context), row.node_name):
-            yield response
+        try:
+            async for response in pass_on(self._call(row, name, requests, context), row.node_name):
+                yield response
+        except PrismError as error:
+            raise await self._waiter.find_cause(
+                row, error, is_resumed=name == "AttachExec"
+            ) from None
 
     async def answer(self: DataPath, request: Any, context: ServerCall) -> bytes:
         return await only(stream(self, request, context))
@@ -157,8 +160,11 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         else:
             with self._waiting_execs.admit(caller.client.get(), first.ByteSize(), row.project):
                 row, call, end = await self._exec_early(row, requests, context)
-        async for response in pass_on(call, row.node_name, end):
-            yield response
+        try:
+            async for response in pass_on(call, row.node_name, end):
+                yield response
+        except PrismError as error:
+            raise await self._waiter.find_cause(row, error) from None
 
     async def _exec_early(
         self,
@@ -293,15 +299,8 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
             if await self._usages(row):
                 return row  # it runs already, but its agent's report is not committed yet
             row = await self._waiter.wait_if_starting(row, time_left_s(context))
-        if row.state not in states:
-            required = " or ".join(sorted(state.name for state in states - _STARTING))
-            why = row.message or row.reason
-            raise WrongStateError(
-                f"sandbox {shorten(row.name)} is {row.state.name}"
-                + (f" ({why})" if why else "")
-                + f"; this call needs {required}",
-                metadata={"sandbox": row.name, "state": row.state.name},
-            )
+        if row.state not in states and not (will_return(row) and states >= _STARTING):
+            raise state_error(row, " or ".join(sorted(each.name for each in states - _STARTING)))
         return row
 
     def _call(

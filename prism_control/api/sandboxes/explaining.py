@@ -1,14 +1,18 @@
-"""Explains to people why a sandbox waits, or why it is on its node. Reads only the state."""
+"""Explains to people why a sandbox waits or has ended, or why it is on its node."""
 
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from prism_common.causes import REQUESTED
+from prism_control.api.waiter import condition_of
 from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
     NO_RESOURCES,
     NODE_LABEL,
+    PREEMPTED,
+    PREEMPTING,
     SandboxRow,
     SandboxState,
     has_no_suitable_node,
@@ -16,25 +20,52 @@ from prism_control.state.model import (
     is_waiting,
     plain_name,
 )
+from prism_control.state.placement_handlers import PREEMPTION_NOTICE_MS
 
 #: Waiting sandboxes that one explanation looks at. If there are more, it estimates.
 _LOOKED_AT_MAX: Final = 10_000
 #: Deleted sandboxes that show how fast places become free.
 _DELETED_MAX: Final = 1000
 _RECENT_MS: Final = 600_000
+_RUNS: Final = frozenset({SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY})
 
 
 def explain(machine: Machine, row: SandboxRow) -> list[str]:
-    """Return sentences about the place of a sandbox; none if it neither has one nor waits."""
+    """Return sentences about why a sandbox does not run, and about its place."""
+    sentences = list(_explain_cause(row))
     if is_waiting(row):
-        return list(_explain_wait(machine, row))
-    return list(_explain_node(machine, row)) if is_placed(row) else []
+        sentences += _explain_wait(machine, row)
+    elif is_placed(row):
+        sentences += _explain_node(machine, row)
+    return sentences
+
+
+def _explain_cause(row: SandboxRow) -> Iterator[str]:
+    if row.state in _RUNS:
+        if row.interrupted_by:
+            yield f"It has had to leave a node and begin anew. The cause was {row.interrupted_by}."
+        if row.preemption:
+            yield _sentence(row.preemption)
+        return
+    condition = condition_of(row)
+    if row.reason == PREEMPTED and row.preemption:
+        yield _sentence(row.preemption)
+    elif row.message and not is_waiting(row):
+        yield _sentence(row.message)
+    if condition.advice:
+        yield f"The cause is {condition.advice}."
+    elif condition.cause == REQUESTED:
+        yield "A user has asked for that."
 
 
 def _explain_wait(machine: Machine, row: SandboxRow) -> Iterator[str]:
     if row.state is SandboxState.QUEUED:
         yield f"Its files are on {row.node_name}, so it waits for room there."
-    yield _sentence(row.message or "the scheduler is choosing a node")
+    if row.message != row.preemption or not row.message:
+        yield _sentence(row.message or "the scheduler is choosing a node")
+    if row.reason == PREEMPTING:
+        yield f"Their programs have {PREEMPTION_NOTICE_MS // 1000} seconds to end."
+        return
     if has_no_suitable_node(row):
         yield "It starts when a node joins that can run it."
         return
@@ -71,8 +102,6 @@ def _count_before(machine: Machine, row: SandboxRow) -> int:
 
 
 def _explain_node(machine: Machine, row: SandboxRow) -> Iterator[str]:
-    if row.preemption:
-        yield _sentence(row.preemption)
     spec, shape = row.spec, shape_of(row.spec, row.project)
     if spec.volumes and any(not mount.directory for mount in spec.volumes):
         names = ", ".join(plain_name(mount.name) for mount in spec.volumes)

@@ -20,6 +20,7 @@ from prism_control.api.context import current_project, full_name, image_owner
 from prism_control.api.sandboxes import specs
 from prism_control.api.secrets import add_hosts
 from prism_control.api.validation import format_size
+from prism_control.api.waiter import condition_of
 from prism_control.state import commands
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
@@ -214,7 +215,7 @@ def row_of(result: Result, command: Command, machine: Machine) -> SandboxRow:
         if isinstance(error, WrongStateError) and isinstance(command, _CHANGES_OF_STATE):
             row = machine.sandbox(command.sandbox, command.project)
             if row is not None:  # clients say what to do about the state
-                error.metadata = {"sandbox": row.name, "state": row.state.name}
+                condition_of(row).explain(error)
         raise error
     if not isinstance(result, Ok):
         raise TypeError(f"{type(command).__name__} was answered by {type(result).__name__}")

@@ -15,6 +15,7 @@ from prism.snapshot.v1 import snapshot_pb2_grpc
 
 from prism_common.errors import (
     AlreadyExistsError,
+    DeadlineError,
     InvalidArgumentError,
     PrismError,
     WrongStateError,
@@ -55,7 +56,7 @@ from prism_control.api.snapshots.search import (
     with_owner,
     without_owners,
 )
-from prism_control.api.waiter import SandboxWaiter
+from prism_control.api.waiter import SandboxWaiter, condition_of, wait_if_leaving
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
     NodeRow,
@@ -135,10 +136,9 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         sandbox = await SandboxWaiter(self._api).wait_if_starting(sandbox, time_left_s(context))
         node = machine.node(sandbox.node_id)
         if node is None or sandbox.state in (SandboxState.LOST, SandboxState.DELETED):
-            raise WrongStateError(
-                f"sandbox {sandbox.name} is {sandbox.state.name}; a snapshot needs READY, PAUSED "
-                "or STOPPED"
-            )
+            text = f"sandbox {sandbox.name} is {sandbox.state.name}"
+            error = WrongStateError(f"{text}; a snapshot needs READY, PAUSED or STOPPED")
+            raise condition_of(sandbox).explain(error)
         if request.name:
             await self._check_free(machine, request.name, node)
             await self._check_registry(machine, request.name, sandbox)
@@ -263,14 +263,18 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         name = with_owner(owner, request.name)
         reference = f"{SNAPSHOT}{name}"
         counts = machine.counts
-        if any(counts.get(state) for state in WAITING):
-            for sandbox in machine.sandboxes():
-                if sandbox.state in WAITING and sandbox.spec.image == reference:
-                    raise WrongStateError(
-                        f"snapshot {request.name}: sandbox {sandbox.name} is still to start from "
-                        "it: wait until it is READY, or delete it",
-                        reason="SNAPSHOT_IN_USE",
-                    )
+        if any(counts.get(state) for state in (*WAITING, SandboxState.DELETING)):
+            users = [row for row in machine.sandboxes() if row.spec.image == reference]
+            if waiting := next((row for row in users if row.state in WAITING), None):
+                raise WrongStateError(
+                    f"snapshot {request.name}: sandbox {waiting.name} is still to start from "
+                    "it: wait until it is READY, or delete it",
+                    reason="SNAPSHOT_IN_USE",
+                )
+            # A node keeps the snapshot for a sandbox that starts, until it has deleted that one.
+            leaving = [r for r in users if r.state is SandboxState.DELETING and not r.ready_ms]
+            with contextlib.suppress(DeadlineError):  # then the node says what it needs
+                await wait_if_leaving(self._api, leaving, min(timeout_s, AGENT_TIMEOUT_S))
 
         async def remove(node: NodeRow, in_registry: bool = False) -> str:
             request = pb.DeleteSnapshotRequest(name=name, in_registry=in_registry)

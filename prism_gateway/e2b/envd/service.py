@@ -17,6 +17,7 @@ from prism_gateway.answers import (
     RefusedError,
     Scope,
     Send,
+    describe,
     read_body,
     read_chunks,
     send_answer,
@@ -24,7 +25,7 @@ from prism_gateway.answers import (
     send_json,
     send_stream,
 )
-from prism_gateway.cluster import Cluster, get_sandbox
+from prism_gateway.cluster import Cluster, get_sandbox, not_running
 from prism_gateway.e2b.access import SignedUrl
 from prism_gateway.e2b.api.measures import measure
 from prism_gateway.e2b.envd import connect, filesystem, processes, transfers
@@ -214,7 +215,7 @@ class Envd:
 
 
 async def _answer_gone(send: Send, name: str, error: PrismError) -> None:
-    await send_json(send, 502, {"sandboxId": name, "message": error.message, "code": 502})
+    await send_json(send, 502, {"sandboxId": name, **describe(error, 502)})
 
 
 def _was_killed(message: _Message) -> bool:
@@ -245,7 +246,7 @@ async def _check_running(connection: Connection, sandbox_id: str) -> None:
     """
     sandbox = await get_sandbox(connection, sandbox_id)
     if sandbox.state != pb.SANDBOX_STATE_READY:
-        raise NotFoundError(f"a running sandbox {sandbox_id} was not found")
+        raise not_running(sandbox)
 
 
 async def _find_end(

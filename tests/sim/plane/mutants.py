@@ -119,7 +119,7 @@ def _drains_do_not_wait_for_the_old_copy(
 ) -> Any:
     if changes.get("reason") != NODE_DRAINED or changes["state"] is not SandboxState.STOPPING:
         return original(self, row, **changes)
-    reschedule(self, row, SandboxState.PENDING, "its node was drained")
+    reschedule(self, row, SandboxState.PENDING, "NODE_DRAINED", "its node was drained")
     return self.sandboxes[row.id]
 
 

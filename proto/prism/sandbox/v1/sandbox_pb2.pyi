@@ -1112,7 +1112,7 @@ class Sandbox(_message.Message):
 
     @_builtins.property
     def explanation(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Sentences that say what the sandbox waits for, or why it is on its node. Set only by GetSandbox with
+        """Sentences that say why the sandbox has ended, what it waits for, or why it is on its node. Set only by GetSandbox with
         `with_explanation`.
         """
 
@@ -2133,6 +2133,7 @@ class ExecStart(_message.Message):
     SKIP_UNREAD_OUTPUT_FIELD_NUMBER: _builtins.int
     IMAGE_COMMAND_FIELD_NUMBER: _builtins.int
     LISTED_ARGV_FIELD_NUMBER: _builtins.int
+    NOT_READING_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox. It must be READY unless `wait_ready` is set."""
     request_id: _builtins.str
@@ -2171,6 +2172,10 @@ class ExecStart(_message.Message):
     """
     image_command: _builtins.bool
     """If true, run the command of the sandbox's image, as `docker run IMAGE` does. `argv` must be empty."""
+    not_reading: _builtins.bool
+    """With `skip_unread_output`: nobody reads the output until a request with `reading` says so.
+    Meanwhile the command waits only half a second instead of 10 s.
+    """
     @_builtins.property
     def argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The program and its arguments. No shell interprets them. The program is searched for in PATH.
@@ -2215,10 +2220,11 @@ class ExecStart(_message.Message):
         skip_unread_output: _builtins.bool = ...,
         image_command: _builtins.bool = ...,
         listed_argv: _abc.Iterable[_builtins.str] | None = ...,
+        not_reading: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["terminal", b"terminal", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "cwd", b"cwd", "detach", b"detach", "env", b"env", "helper", b"helper", "image_command", b"image_command", "listed_argv", b"listed_argv", "on_disconnect", b"on_disconnect", "request_id", b"request_id", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "cwd", b"cwd", "detach", b"detach", "env", b"env", "helper", b"helper", "image_command", b"image_command", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "on_disconnect", b"on_disconnect", "request_id", b"request_id", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2235,11 +2241,14 @@ class ExecRequest(_message.Message):
     STDIN_EOF_FIELD_NUMBER: _builtins.int
     SIGNAL_FIELD_NUMBER: _builtins.int
     RESIZE_FIELD_NUMBER: _builtins.int
+    READING_FIELD_NUMBER: _builtins.int
     STDIN_SEQUENCE_FIELD_NUMBER: _builtins.int
     stdin: _builtins.bytes
     """Data for standard input, up to 1 MiB per message."""
     signal: _builtins.int
     """Sends the signal with this number, 1 to 64, to all processes of the command."""
+    reading: _builtins.bool
+    """Whether somebody reads the output from now on; see `not_reading` in ExecStart."""
     stdin_sequence: _builtins.int
     """With `stdin`: number of bytes of standard input, including this part. The node skips bytes that
     it has received before, so a client can send them again after its connection broke. 0: the part
@@ -2265,13 +2274,14 @@ class ExecRequest(_message.Message):
         stdin_eof: _empty_pb2.Empty | None = ...,
         signal: _builtins.int = ...,
         resize: Global___WindowSize | None = ...,
+        reading: _builtins.bool = ...,
         stdin_sequence: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "resize", b"resize", "signal", b"signal", "start", b"start", "stdin", b"stdin", "stdin_eof", b"stdin_eof"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reading", b"reading", "request", b"request", "resize", b"resize", "signal", b"signal", "start", b"start", "stdin", b"stdin", "stdin_eof", b"stdin_eof"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "resize", b"resize", "signal", b"signal", "start", b"start", "stdin", b"stdin", "stdin_eof", b"stdin_eof", "stdin_sequence", b"stdin_sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reading", b"reading", "request", b"request", "resize", b"resize", "signal", b"signal", "start", b"start", "stdin", b"stdin", "stdin_eof", b"stdin_eof", "stdin_sequence", b"stdin_sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["start", "stdin", "stdin_eof", "signal", "resize"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["start", "stdin", "stdin_eof", "signal", "resize", "reading"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -2288,6 +2298,7 @@ class AttachStart(_message.Message):
     AFTER_SEQUENCE_FIELD_NUMBER: _builtins.int
     INPUT_ONLY_FIELD_NUMBER: _builtins.int
     SKIP_UNREAD_OUTPUT_FIELD_NUMBER: _builtins.int
+    NOT_READING_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     exec_id: _builtins.str
@@ -2300,6 +2311,8 @@ class AttachStart(_message.Message):
     """
     skip_unread_output: _builtins.bool
     """As in ExecStart, for this client."""
+    not_reading: _builtins.bool
+    """As in ExecStart."""
     def __init__(
         self,
         *,
@@ -2308,10 +2321,11 @@ class AttachStart(_message.Message):
         after_sequence: _builtins.int = ...,
         input_only: _builtins.bool = ...,
         skip_unread_output: _builtins.bool = ...,
+        not_reading: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_sequence", b"after_sequence", "exec_id", b"exec_id", "input_only", b"input_only", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_sequence", b"after_sequence", "exec_id", b"exec_id", "input_only", b"input_only", "not_reading", b"not_reading", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2328,11 +2342,14 @@ class AttachExecRequest(_message.Message):
     STDIN_EOF_FIELD_NUMBER: _builtins.int
     SIGNAL_FIELD_NUMBER: _builtins.int
     RESIZE_FIELD_NUMBER: _builtins.int
+    READING_FIELD_NUMBER: _builtins.int
     STDIN_SEQUENCE_FIELD_NUMBER: _builtins.int
     stdin: _builtins.bytes
     """Data for standard input, up to 1 MiB per message."""
     signal: _builtins.int
     """Sends the signal with this number, 1 to 64, to all processes of the command."""
+    reading: _builtins.bool
+    """Whether somebody reads the output from now on; see `not_reading` in ExecStart."""
     stdin_sequence: _builtins.int
     """With `stdin`: number of bytes of standard input, including this part. The node skips bytes that
     it has received before, so a client can send them again after its connection broke. 0: the part
@@ -2358,13 +2375,14 @@ class AttachExecRequest(_message.Message):
         stdin_eof: _empty_pb2.Empty | None = ...,
         signal: _builtins.int = ...,
         resize: Global___WindowSize | None = ...,
+        reading: _builtins.bool = ...,
         stdin_sequence: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "resize", b"resize", "signal", b"signal", "start", b"start", "stdin", b"stdin", "stdin_eof", b"stdin_eof"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reading", b"reading", "request", b"request", "resize", b"resize", "signal", b"signal", "start", b"start", "stdin", b"stdin", "stdin_eof", b"stdin_eof"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "resize", b"resize", "signal", b"signal", "start", b"start", "stdin", b"stdin", "stdin_eof", b"stdin_eof", "stdin_sequence", b"stdin_sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reading", b"reading", "request", b"request", "resize", b"resize", "signal", b"signal", "start", b"start", "stdin", b"stdin", "stdin_eof", b"stdin_eof", "stdin_sequence", b"stdin_sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["start", "stdin", "stdin_eof", "signal", "resize"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["start", "stdin", "stdin_eof", "signal", "resize", "reading"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 

@@ -74,7 +74,7 @@ async def test_client_that_stops_reading_does_not_hold_up_the_exec_if_it_wants_t
     exec_ = await execs.start(KEEP)
     number = exec_.record.number
     execs.set_reader_offset(exec_, "client", 0)
-    with execs.sending(exec_, "client"):
+    with execs.sending(exec_, "client", lambda: True):
         await supervisor.until(lambda: supervisor.windows.get(number) == protocol.OVERWRITE)
     execs.set_reader_offset(exec_, "client", 7)  # it reads again
     await supervisor.until(lambda: supervisor.windows.get(number) == 7 + exec_.ring_bytes)

@@ -1,6 +1,9 @@
 """Important sandboxes that take the places of others."""
 
-from prism_control.scheduler.preemption import VictimFinder
+import pytest
+
+from prism_control.scheduler.holds import PATIENCE_MS
+from prism_control.scheduler.preemption import CLAIM_MS_MAX, VictimFinder
 from prism_control.state import commands as c
 from prism_control.state.model import (
     ObservedState,
@@ -10,6 +13,7 @@ from prism_control.state.model import (
 )
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from tests.unit.control.scheduler.test_core import Leader
+from tests.unit.control.scheduler.test_groups import group
 from tests.unit.control.state.builders import create, register
 
 #: Two sandboxes of 500 thousandths of a core fit on such a node.
@@ -183,3 +187,114 @@ def test_a_project_loses_devices_beyond_its_share_and_nothing_else_for_them():
     assert victims(leader) == {}
     leader.run(*(create(f"b{k}", project="b", priority=9, devices=gpu) for k in range(4)))
     assert sorted(victims(leader)) == ["b0", "b1"]
+
+
+def states(leader: Leader, *keys: str) -> set[str]:
+    return {leader.driver.sandbox(key).state.name for key in keys}
+
+
+def nodes(count: int) -> Leader:
+    leader = Leader()
+    leader.run(*(register(f"n{k}", capacity=SMALL) for k in range(count)))
+    return leader
+
+
+def test_a_single_sandbox_gives_way_before_a_younger_group():
+    leader = nodes(2)
+    leader.run(create("single"))
+    leader.step()
+    leader.run(group("g", 3))
+    leader.step(1000)
+    leader.run(create("winner", priority=1))
+    assert victims(leader) == {"winner": ("single",)}
+
+
+@pytest.mark.parametrize("policy", [OnPreemption.KEEP, OnPreemption.REQUEUE])
+@pytest.mark.parametrize("has_new_leaders", [False, True])
+def test_a_group_goes_and_returns_as_a_whole(policy: OnPreemption, has_new_leaders: bool):
+    leader, members = nodes(2), [f"g{k}" for k in range(4)]
+    leader.run(group("g", 4, on_preemption=policy))
+    homes = leader.placed()
+    leader.run(create("winner", priority=1))
+    assert sorted(victims(leader)["winner"]) == members
+    assert states(leader, *members) == {"STOPPING"}
+    placed = {}
+    for key in members:
+        if has_new_leaders:
+            leader.take_over()
+        leader.report(ObservedState.STOPPED, key)
+        placed |= leader.placed(10_000)
+    assert list(placed) == ["winner"]
+    assert leader.placed(60_000) == {}, "there is room for only three"
+    assert "group of 4" in leader.driver.sandbox("g0").message
+    leader.run(c.DeleteSandbox("", b"", "winner"))
+    leader.report(ObservedState.DELETED, "winner")
+    returned = leader.placed()
+    assert returned == homes if policy is OnPreemption.KEEP else sorted(returned) == members
+    leader.check()
+
+
+def test_room_is_kept_for_a_group_that_waits_to_return():
+    leader = nodes(2)
+    leader.run(group("g", 4))
+    leader.step()
+    leader.run(create("winner", priority=1))
+    for key in victims(leader)["winner"]:
+        leader.report(ObservedState.STOPPED, key)
+    leader.step()
+    leader.step(PATIENCE_MS)
+    leader.run(create("small"))
+    assert leader.placed() == {}
+    leader.run(c.DeleteSandbox("", b"", "winner"))
+    leader.report(ObservedState.DELETED, "winner")
+    assert sorted(leader.placed()) == ["g0", "g1", "g2", "g3"]
+
+
+def test_the_places_of_a_group_that_gives_way_serve_further_winners():
+    leader = nodes(3)
+    leader.run(group("g", 4, priority=-1), create("a"), create("b"))
+    leader.step()
+    leader.run(*(create(f"w{k}", priority=1) for k in range(4)))
+    taken = victims(leader)
+    assert len(taken) == 4
+    assert sorted(sum(taken.values(), ())) == ["g0", "g1", "g2", "g3"]
+
+
+def test_a_group_takes_places_and_starts_when_all_are_free():
+    leader = nodes(2)
+    leader.run(create("a"), create("b"), create("c"))
+    leader.step()
+    leader.run(group("g", 3, priority=1))
+    taken = victims(leader)
+    assert sorted(taken) == ["g0", "g1", "g2"]
+    first, second = sum(taken.values(), ())  # the third place was free
+    leader.report(ObservedState.STOPPED, first)
+    assert leader.placed() == {}
+    leader.take_over()
+    assert leader.decide(1000).placements == ()
+    leader.report(ObservedState.STOPPED, second)
+    assert sorted(leader.placed()) == ["g0", "g1", "g2"]
+    leader.check()
+
+
+def test_nobody_ends_for_a_group_that_cannot_get_all_its_places():
+    leader = nodes(2)
+    leader.run(create("a"), create("b"), create("c"), create("important", priority=5))
+    leader.step()
+    leader.run(group("g", 4, priority=2), create("single", priority=1, cpu_millicores=1000))
+    assert {key: len(each) for key, each in victims(leader).items()} == {"single": 2}
+    leader.check()
+
+
+def test_a_group_gives_up_all_its_claims_if_one_place_does_not_become_free():
+    leader = nodes(1)
+    leader.run(create("a"), create("stuck"))
+    leader.step()
+    leader.run(group("g", 2, priority=1))
+    assert len(victims(leader)) == 2
+    assert leader.driver.sandbox("g0").reason == "PREEMPTING"
+    leader.report(ObservedState.STOPPED, "a")
+    assert victims(leader, CLAIM_MS_MAX) == {}
+    leader.step(1000)
+    assert {leader.driver.sandbox(key).reason for key in ("g0", "g1")} == {""}, "waits can end"
+    leader.check()

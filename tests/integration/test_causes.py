@@ -1,0 +1,74 @@
+"""Errors say what has really happened, and what is no problem is no error."""
+
+import asyncio
+
+import pytest
+
+from prism_client import AsyncPrism, PrismError, QuotaExceededError, SandboxGoneError
+from prism_common.limits import MIB
+from tests.integration import harness
+from tests.integration.conftest import prismctl
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+async def test_end_of_the_time_to_live_is_named_during_a_command_and_after_it(
+    prism: AsyncPrism, slack: float
+) -> None:
+    sandbox = await prism.create(timeout=slack)
+    for command in ("sleep 600", "true"):
+        with pytest.raises(PrismError, match="time to live") as failed:
+            await sandbox.run(command)
+        assert (failed.value.cause, failed.value.retry) == ("TTL_EXPIRED", None)
+
+
+async def test_deletion_by_a_user_is_no_reason_to_repeat(prism: AsyncPrism) -> None:
+    sandbox = await prism.create()
+    process = await sandbox.start("sleep 600")
+    await sandbox.delete()
+    with pytest.raises(SandboxGoneError, match="it was deleted") as failed:
+        await process.wait()
+    assert (failed.value.cause, failed.value.retry) == ("REQUESTED", None)
+
+
+@pytest.mark.parametrize("reads_first_line", [False, True])
+async def test_command_goes_on_if_nobody_reads_its_output(
+    prism: AsyncPrism, reads_first_line: bool
+) -> None:
+    async with prism.create() as sandbox:
+        process = await sandbox.start(f"echo up; head -c {80 * MIB} /dev/zero; touch /done")
+        if reads_first_line:
+            async for _ in process.lines():
+                break
+        await sandbox.run("until [ -e /done ]; do sleep 0.05; done", timeout=8)  # not after 10 s
+        assert (await process.wait()).is_truncated
+
+
+async def test_command_waits_for_a_slow_reader(prism: AsyncPrism) -> None:
+    async with prism.create() as sandbox:
+        size = 0
+        async for output in await sandbox.start(f"head -c {80 * MIB} /dev/zero"):
+            if not size:
+                await asyncio.sleep(1.5)
+            size += len(output.data)
+        assert size == 80 * MIB
+
+
+async def test_user_id_above_the_limit_is_named(prism: AsyncPrism) -> None:
+    async with prism.create("busybox:1") as sandbox:
+        await sandbox.run("echo big:x:100002:0::/:/bin/sh >> /etc/passwd", check=True)
+        for user in ("100001", "0:100001", "big"):
+            with pytest.raises(PrismError, match=r"id 10000.* is too large: .* 0 to 65535"):
+                await sandbox.run("id", user=user)
+
+
+async def test_fork_over_the_quota_leaves_no_snapshot(
+    prism: AsyncPrism, cluster: harness.Cluster
+) -> None:
+    api = cluster.nodes[0].api
+    prismctl(api, "project", "create", "small", "--sandboxes=2")
+    async with AsyncPrism(api, project="small") as small, small.create() as sandbox:
+        for _ in range(5):  # it depends on how far the start of the first copy has got
+            with pytest.raises(QuotaExceededError):
+                await sandbox.fork(2)
+            assert await small.snapshots.list() == []
