@@ -143,7 +143,7 @@ def _not_found(root: int, kind: str, name: str, file: str, field: str) -> Invali
     if large := [each for each in ids if each.isascii() and each.isdecimal() and not _is_id(each)]:
         whose = "" if entry is None or name == large[0] else f" of the {kind} {shorten(name)}"
         return InvalidArgumentError(
-            f"{field}: the id {shorten(large[0])}{whose} is too large: users and groups in a "
+            f"{field}: the id {large[0][:20]}{whose} is too large: users and groups in a "
             f"sandbox have the ids 0 to {_ID_MAX}",
             field=field,
             reason=ID_TOO_LARGE,

@@ -7,6 +7,7 @@ from typing import Final
 
 import grpc.aio
 
+from prism_common.causes import Condition
 from prism_common.errors import NoLeaderError, NotFoundError, PrismError, UnauthenticatedError
 from prism_common.names import shorten
 from prism_common.rpc.channels import ChannelPool
@@ -21,6 +22,8 @@ from prism_daemon.notifier import KeyedNotifier, Notifier
 
 #: How long a read waits for the leader's confirmation. An election is over by then.
 _BARRIER_TIMEOUT_S: Final = 6.0
+#: Deleted sandboxes among which an unknown name is searched. They have no index of names.
+_DELETED_MAX: Final = 1000
 #: What users call the default project. In the state its name is empty.
 DEFAULT_PROJECT: Final = "default"
 
@@ -168,5 +171,20 @@ def find_exact_sandbox(machine: Machine, reference: str) -> SandboxRow:
     row = machine.sandbox(reference, project)
     if row is None:
         check_project(machine, project)
-        raise NotFoundError(f"sandbox: there is no sandbox {reference!r}", field="sandbox")
+        error = NotFoundError(f"sandbox: there is no sandbox {reference!r}", field="sandbox")
+        raise with_cause(error, last_with_name(machine, reference, project))
     return row
+
+
+def last_with_name(machine: Machine, name: str, project: str) -> SandboxRow | None:
+    """Return the sandbox that had a name, if it is one of the last that were deleted."""
+    deleted = machine.deleted_since(0, _DELETED_MAX)
+    return next((row for row in deleted if row.name == name and row.project == project), None)
+
+
+def with_cause(error: NotFoundError, deleted: SandboxRow | None) -> NotFoundError:
+    """Return the error for a missing sandbox; with the cause, unless a user has deleted it."""
+    if deleted is None or not deleted.reason:
+        return error
+    error.message += f"; it was deleted: {deleted.message}"
+    return Condition(deleted.name, deleted.state.name, deleted.reason).explain(error)

@@ -88,6 +88,19 @@ def test_rm_removes_by_label_or_all(inline: Run, fake: FakePrism) -> None:
     assert not fake.sandboxes
 
 
+def test_rm_of_what_is_gone_is_a_success_unless_it_may_be_a_wrong_name(
+    inline: Run, fake: FakePrism
+) -> None:
+    for name in "ab":
+        fake.put(name, spec=pb.SandboxSpec(labels={"job": "1"}))
+    for removed in (b"b\n", b""):  # of several, and of one
+        fake.fail("DeleteSandbox", errors.NotFoundError("no sandbox 'sb-a'"))
+        done = inline("rm", "-l", "job=1")
+        assert (done.returncode, done.stdout, done.stderr) == (0, removed, b"")
+    assert inline("rm", "--force", "typo").returncode == 0
+    assert inline("rm", "typo").returncode == 1
+
+
 # ── Interruptions ────────────────────────────────────────────────────────────────────────────────
 
 

@@ -55,6 +55,8 @@ def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_e
     fake.put("web")
     fake.put("gone", pb.SANDBOX_STATE_LOST)
     assert b"removing 1 sandbox (web), because" in inline("node", "drain", "agent-1").stderr
+    fake.fail("DrainNode", errors.PermissionDeniedError("needs the role operator"))
+    assert inline("node", "drain", "agent-1").stderr == b"prismctl: needs the role operator\n"
     assert inline("node", "drain", "agent-1", "--deadline", "10m", "--wait").stderr == b""
     assert fake.requests("DrainNode")[-1].deadline.seconds == 600
     node.sandboxes = 2

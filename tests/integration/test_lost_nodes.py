@@ -120,3 +120,22 @@ async def test_shared_volumes_follow_their_sandboxes(tmp_path: Path) -> None:
         assert sorted(nodes) == ["one", "two"]
         control.call("DeleteVolume", name="data")
         harness.wait_for("its files are removed", lambda: not list(shared.glob("vol-*")))
+
+
+async def test_commands_on_a_lost_node_say_so_and_what_helps(tmp_path: Path) -> None:
+    async with (
+        two_nodes(tmp_path, "--on-exit=delete") as (control, agents),
+        AsyncPrism(control.api) as prism,
+    ):
+        control.call("CordonNode", node="two")
+        lost = await prism.create()
+        moved = await prism.create(on_node_loss="reschedule")
+        control.call("UncordonNode", node="two")
+        processes = [await each.start("sleep 600") for each in (lost, moved)]
+        await agents["one"].kill()
+        control.call("DeleteNode", node="one", force=True)  # instead of the end of its lease
+        for process, retry in zip(processes, ("recreate", "repeat"), strict=True):
+            with pytest.raises(PrismError) as failed:
+                await process.wait()
+            assert (failed.value.cause, failed.value.retry) == ("NODE_LOST", retry)
+        assert (await moved.run("echo back")).stdout == "back\n"

@@ -27,6 +27,13 @@ async def full(
         yield made
 
 
+@pytest_asyncio.fixture(autouse=True, loop_scope="module")
+async def empty_afterwards(full: AsyncPrism) -> AsyncIterator[None]:
+    """Free all places, also after a failure. Otherwise the next test would wait for them."""
+    yield
+    await full.delete_many(await full.sandboxes())
+
+
 async def _until(sandbox: AsyncSandbox, state: str) -> None:
     await harness.until_result(sandbox.info, lambda info: info.state == state)
 
@@ -123,8 +130,9 @@ async def test_all_doors_name_the_cause_and_what_helps(
     await victim.run("true")
     urgent = await full.create(priority="interactive")
     advice = "PREEMPTED: the cluster has caused this, so try again in a new sandbox"
-    assert advice in prismctl(api, "exec", victim.id, "true").stderr
-    assert advice in prismctl(api, "sandbox", "explain", victim.id).stdout
+    for name in (victim.id, "doors"):
+        assert advice in prismctl(api, "exec", name, "true").stderr
+        assert advice in prismctl(api, "sandbox", "explain", name).stdout
     with run_gateway(api) as gateway:
         rest = gateway.request("GET", f"/v1/sandboxes/{victim.id}/execs").json["error"]
         metadata = rest["details"][0]["metadata"]
@@ -133,7 +141,7 @@ async def test_all_doors_name_the_cause_and_what_helps(
         assert (e2b["code"], e2b["cause"], e2b["retry"]) == (404, "PREEMPTED", "recreate")
         assert advice in e2b["message"]
         async with Client(f"http://{gateway.address}/mcp") as client:
-            result = await client.call_tool("run_command", {"sandbox": victim.id, "command": "id"})
+            result = await client.call_tool("run_command", {"sandbox": "doors", "command": "id"})
         assert advice in str(result.content)
     await full.delete_many([other, urgent])
 
@@ -146,7 +154,6 @@ async def test_wait_for_a_place_that_is_being_freed_is_not_given_up(
     await _slow_victim(full, "slow")
     words = [*command.split(), "--priority=interactive", *(["true"] if "run" in command else [])]
     done = await asyncio.to_thread(prismctl, cluster.nodes[0].api, "--timeout=1s", *words)
-    await full.delete_many(await full.sandboxes())
     assert done.returncode == 0, done.stderr
 
 

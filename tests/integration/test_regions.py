@@ -13,7 +13,7 @@ from tests.integration.agent.process import AgentProcess
 from tests.integration.conftest import prismctl
 from tests.integration.control.tokens import bearer, create, failure
 from tests.integration.gateway.conftest import run_gateway
-from tests.integration.harness import ControlNode, cluster, wait_for
+from tests.integration.harness import CLOSED, ControlNode, cluster, run_prismctl, wait_for
 
 
 async def test_one_address_serves_all_regions(tmp_path: Path) -> None:
@@ -116,3 +116,35 @@ def test_no_call_gets_round_the_rules_of_regions(regions: tuple[ControlNode, Con
     assert create_many("second")[0].sandbox.id == group[1].sandbox.id
     create(east, "root", Role.OPERATOR)
     wait_for("west needs tokens too", lambda: failure(west) == "UNAUTHENTICATED")
+
+
+def test_every_control_node_warns_of_a_lost_member_and_of_a_silent_region(tmp_path: Path) -> None:
+    with cluster(tmp_path / "east", 3) as east, cluster(tmp_path / "west", 1) as west:
+        leader, (asked, lost) = east.leader(), east.followers()
+        leader.call("JoinRegion", name="west", api_addresses=[west.nodes[0].api], here="east")
+        assert "Warning" not in prismctl(asked.api, "info").stdout
+        lost.kill()
+        west.nodes[0].kill()
+        wanted = (f"unreachable: {lost.name}; 0 more members can fail", "region west is silent")
+
+        def warns(node: ControlNode) -> bool:
+            return all(each in "\n".join(node.cluster().warnings) for each in wanted)
+
+        wait_for("the warnings", lambda: warns(leader) and warns(asked))
+
+
+def test_join_with_an_unknown_authority_says_what_is_wrong(tmp_path: Path) -> None:
+    with (
+        cluster(tmp_path / "east", 1, CLOSED) as east,
+        cluster(tmp_path / "west", 1, CLOSED) as west,
+    ):
+        here, there = east.nodes[0], west.nodes[0]
+        join = (f"--api={here.api}", "region", "join", "west", there.api, "--here=east")
+        for flags, text in (
+            ((), "add `--token` with all that"),
+            ((f"--token={here.token}",), "belongs to another cluster than the token"),
+        ):
+            refused = run_prismctl(*join, *flags, PRISM_TOKEN=here.token).stderr
+            print("##", refused)
+            assert text in refused
+            assert "SSL" not in refused

@@ -19,6 +19,7 @@ from prism_client.aio.models import SandboxInfo
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.regions import describe_silence, full_name, list_everywhere
 from prism_client.integrations.mcp.output import PAGE_BYTES, describe, read_page, read_summary
+from prism_common.causes import REQUESTED
 
 #: Returns the address at which a port of a sandbox can be reached.
 Expose = Callable[[Connection, pb.Sandbox, int], Awaitable[str]]
@@ -288,11 +289,11 @@ class Tools:
     async def _locate(self, sandbox: str) -> tuple[Connection, pb.Sandbox]:
         try:
             return await find_sandbox(self._connect(), sandbox)
-        except NotFoundError:
-            raise ToolError(
-                f"there is no sandbox {shlex.quote(sandbox)}; it may have been deleted because it "
-                "was idle. See list_sandboxes, or create a new one"
-            ) from None
+        except NotFoundError as error:
+            text = f"there is no sandbox {shlex.quote(sandbox)}"
+            if error.cause not in ("", REQUESTED):
+                text = error.message.removeprefix("sandbox: ")
+            raise ToolError(f"{text}. See list_sandboxes, or create a new one") from None
 
 
 async def _report(process: AsyncProcess, seconds: float) -> str:

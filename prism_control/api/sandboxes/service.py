@@ -13,9 +13,15 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_common import names
-from prism_common.errors import CompactedError, InvalidArgumentError, PrismError
+from prism_common.errors import CompactedError, InvalidArgumentError, NotFoundError, PrismError
 from prism_control.api import validation
-from prism_control.api.context import ApiContext, check_project, current_project
+from prism_control.api.context import (
+    ApiContext,
+    check_project,
+    current_project,
+    last_with_name,
+    with_cause,
+)
 from prism_control.api.forward import Context
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.sandboxes.batches import BatchHandler, check_batch, resolve_batch_retry
@@ -244,7 +250,13 @@ class SandboxServicer(DataPath):
         machine = await self._read_machine(request.consistency, context)
         project = current_project()
         check_project(machine, project)
-        row = machine.find_sandbox(reference, project)
+        try:
+            row = machine.find_sandbox(reference, project)
+        except NotFoundError as error:
+            deleted = last_with_name(machine, reference, project)
+            if deleted is None or not request.with_explanation:
+                raise with_cause(error, deleted) from None
+            row = deleted
         proto = sandbox_proto(row)
         if request.with_explanation:
             proto.explanation.extend(explain(machine, row))
