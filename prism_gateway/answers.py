@@ -82,7 +82,7 @@ def http_status(error: PrismError) -> int:
 
 def describe(error: PrismError, status: int) -> dict[str, object]:
     """Return the JSON of an error as E2B has it; if a sandbox does not run, with the cause."""
-    known = {key: error.metadata[key] for key in ("cause", "retry") if key in error.metadata}
+    known = {key: value for key, value in error.metadata.items() if key in ("cause", "retry")}
     return {"code": status, "message": error.message, **known}
 
 

@@ -127,6 +127,7 @@ class ExecControl:
         """
         loop = asyncio.get_running_loop()
         end_s = loop.time() + limits.UNREAD_GRACE_S
+        timer: asyncio.TimerHandle
 
         def check() -> None:
             nonlocal timer

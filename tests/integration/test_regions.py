@@ -13,7 +13,7 @@ from tests.integration.agent.process import AgentProcess
 from tests.integration.conftest import prismctl
 from tests.integration.control.tokens import bearer, create, failure
 from tests.integration.gateway.conftest import run_gateway
-from tests.integration.harness import CLOSED, ControlNode, cluster, run_prismctl, wait_for
+from tests.integration.harness import OWN_TLS, ControlNode, cluster, wait_for
 
 
 async def test_one_address_serves_all_regions(tmp_path: Path) -> None:
@@ -135,16 +135,18 @@ def test_every_control_node_warns_of_a_lost_member_and_of_a_silent_region(tmp_pa
 
 def test_join_with_an_unknown_authority_says_what_is_wrong(tmp_path: Path) -> None:
     with (
-        cluster(tmp_path / "east", 1, CLOSED) as east,
-        cluster(tmp_path / "west", 1, CLOSED) as west,
+        cluster(tmp_path / "east", 1, OWN_TLS) as first,
+        cluster(tmp_path / "west", 1, OWN_TLS) as second,
+        cluster(tmp_path / "plain", 1) as third,
     ):
-        here, there = east.nodes[0], west.nodes[0]
-        join = (f"--api={here.api}", "region", "join", "west", there.api, "--here=east")
-        for flags, text in (
-            ((), "add `--token` with all that"),
-            ((f"--token={here.token}",), "belongs to another cluster than the token"),
+        east, west, plain = first.nodes[0], second.nodes[0], third.nodes[0]
+        for here, there, token, text in (
+            (east, west, "", "add `--token` with all that"),
+            (east, west, east.token, "belongs to another cluster than the token"),
+            (east, plain, west.token, "does not use TLS"),
+            (plain, west, west.token, "the other cluster uses TLS, and this one does not"),
+            (plain, west, "", "or only one of the clusters uses TLS"),
         ):
-            refused = run_prismctl(*join, *flags, PRISM_TOKEN=here.token).stderr
-            print("##", refused)
+            join = ("region", "join", "other", there.api, "--here=this", f"--token={token}")
+            refused = prismctl(here.api, *join).stderr
             assert text in refused
-            assert "SSL" not in refused

@@ -59,6 +59,13 @@ _REFUSALS: Final = {
     "ALREADY_EXISTS": "",
     "INVALID_ARGUMENT": "",
 }
+_NOT_CONNECTED: Final = (
+    "it does not answer, or only one of the clusters uses TLS; the log of the leader says more"
+)
+_NOT_TRUSTED: Final = (
+    "the connection broke, or its certificate has expired or is not that of a control node of its "
+    "authority; the log of the leader says more"
+)
 _CONNECT_TIMEOUT_S: Final = 3.0
 _WAIT_MAX_S: Final = 60.0
 _USUAL_SANDBOX: Final = Needs(
@@ -171,6 +178,9 @@ class RegionServicer(
                 if not was_region and error.reason in _REFUSALS:
                     await commit(self._api, LeaveRegions(), 50)
                 advice = _REFUSALS.get(error.reason) or error.message
+                if error.reason == "UNAVAILABLE":  # from gRPC, whose message helps few people
+                    logger.warning("cannot call %s: %s", addresses[-1], error.message)
+                    advice = _NOT_CONNECTED if authority is None else _NOT_TRUSTED
                 raise WrongStateError(f"{addresses[0]} has not joined: {advice}") from None
             leader = self._leader()
             await leader.accept(answer)
