@@ -110,13 +110,13 @@ def _is_bytes(message: Descriptor, field: str) -> bool:
 
 
 def read_routes() -> Iterator[Route]:
-    """Yield the routes of all RPCs."""
+    """Yield the routes of all RPCs for clients."""
     for service, descriptor in SERVICES.items():
         for rpc in descriptor.methods:
             rule = rpc.GetOptions().Extensions[annotations_pb2.http]
             http_method = rule.WhichOneof("pattern")
-            if http_method is None:
-                raise AssertionError(f"{rpc.full_name} has no google.api.http annotation")
+            if http_method is None:  # only daemons call it
+                continue
             template = getattr(rule, http_method)
             yield Route(service, rpc, http_method.upper(), template, rule.body, rule.response_body)
 

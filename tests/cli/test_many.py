@@ -24,14 +24,14 @@ def test_failures_are_listed_and_the_other_requests_succeed(inline: Run, fake: F
     stopped = inline("stop", "w-1", "none", "w-3")
     assert (stopped.returncode, stopped.stdout) == (1, b"w-1\nw-3\n")
     assert stopped.stderr.startswith(b"prismctl: no sandbox is named 'none'")
-    for words in (("sandbox", "update", "--cpu", "2"), ("rm", "-f")):
+    for words in (("sandbox", "update", "--cpu", "2"), ("rm",)):
         result = inline(*words, "w-1", "none", "w-3")
         assert (result.returncode, result.stdout, result.stderr) == (
             1,
             b"w-1\nw-3\n",
             stopped.stderr,
         )
-    assert all(one.force and one.wait for one in fake.requests("DeleteSandbox"))
+    assert all(one.wait and not one.force for one in fake.requests("DeleteSandbox"))
 
 
 def test_a_full_queue_is_retried_with_the_same_request_ids(inline: Run, fake: FakePrism) -> None:
@@ -98,6 +98,7 @@ def test_rm_of_what_is_gone_is_a_success_unless_it_may_be_a_wrong_name(
         done = inline("rm", "-l", "job=1")
         assert (done.returncode, done.stdout, done.stderr) == (0, removed, b"")
     assert inline("rm", "--force", "typo").returncode == 0
+    assert fake.requests("DeleteSandbox")[-1].force
     assert inline("rm", "typo").returncode == 1
 
 

@@ -1,0 +1,33 @@
+"""What helps after each reason for which a sandbox does not run."""
+
+import pytest
+
+from prism_agent.sandboxes.disk_pressure import NODE_DISK_PRESSURE
+from prism_agent.sandboxes.pressure import NODE_MEMORY_PRESSURE
+from prism_common.causes import Condition
+from prism_common.errors import WrongStateError
+from prism_common.rpc.status import RemoteError, to_status
+from prism_control.state.model import LEASE_EXPIRED, NODE_DRAINED, PREEMPTED
+from prism_control.state.report_handlers import NODE_FORGOT
+
+
+@pytest.mark.parametrize(
+    ("state", "reason", "retry"),
+    [
+        ("STOPPING", PREEMPTED, "repeat"),
+        ("STOPPING", NODE_DRAINED, "repeat"),
+        ("PENDING", LEASE_EXPIRED, "repeat"),
+        ("DELETING", NODE_DRAINED, "recreate"),
+        ("STOPPED", NODE_MEMORY_PRESSURE, "recreate"),
+        ("STOPPED", NODE_DISK_PRESSURE, "recreate"),
+        ("LOST", NODE_FORGOT, "recreate"),
+        ("STOPPED", "OUT_OF_MEMORY", None),
+        ("FAILED", "START_FAILED", None),
+        ("PENDING", "NO_SUITABLE_NODE", None),
+    ],
+)
+def test_a_client_learns_the_cause_and_what_helps(state: str, reason: str, retry: str | None):
+    sent = Condition("web", state, reason).explain(WrongStateError("it does not run"))
+    error = RemoteError(to_status(sent))
+    assert (error.cause, error.retry) == (reason, retry)
+    assert (error.retry_after_s is not None) == (retry == "repeat")
