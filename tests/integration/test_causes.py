@@ -1,13 +1,23 @@
 """Errors say what has really happened, and what is no problem is no error."""
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
 from prism_client import AsyncPrism, PrismError, QuotaExceededError, SandboxGoneError
 from prism_common.limits import MIB
 from tests.integration import harness
+from tests.integration.agent.conftest import running
+from tests.integration.agent.process import AgentProcess
+from tests.integration.agent.recovery.test_memory_pressure import (
+    PROGRAM,
+    memory_bytes,
+    small_machine,
+)
 from tests.integration.conftest import prismctl
+
+__all__ = ["memory_bytes", "small_machine"]  # fixtures
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -72,3 +82,17 @@ async def test_fork_over_the_quota_leaves_no_snapshot(
             with pytest.raises(QuotaExceededError):
                 await sandbox.fork(2)
             assert await small.snapshots.list() == []
+
+
+async def test_memory_pressure_of_the_node_is_a_reason_for_a_new_sandbox(
+    small_machine: tuple[str, ...], tmp_path: Path
+) -> None:
+    with harness.cluster(tmp_path / "control", 1) as cluster:
+        api = cluster.nodes[0].api
+        flags = ("--runtime=namespaces", "--on-exit=delete", "--zram=false")
+        agent = AgentProcess(tmp_path / "data", api, *flags, prefix=small_machine)
+        async with running(agent), AsyncPrism(api) as prism:
+            sandbox = await prism.create(memory="2Gi", reserve_memory="32Mi", wait_for_node=True)
+            with pytest.raises(SandboxGoneError) as failed:
+                await sandbox.run(["python3", "-c", PROGRAM, "1500"])
+            assert (failed.value.cause, failed.value.retry) == ("NODE_MEMORY_PRESSURE", "recreate")

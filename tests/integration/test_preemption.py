@@ -170,3 +170,16 @@ async def test_group_gives_way_and_returns_as_a_whole_and_takes_places(full: Asy
     for each in group:
         assert (await each.run("cat /rank")).stdout == each.id
     await full.delete_many(group)
+
+
+async def test_command_through_e2b_says_that_it_was_preempted(
+    full: AsyncPrism, cluster: harness.Cluster
+) -> None:
+    await full.create(priority="interactive")
+    with run_gateway(cluster.nodes[0].api) as gateway:
+        made = gateway.create()
+        running = asyncio.gather(asyncio.to_thread(made.run, "touch /tmp/runs; sleep 600"))
+        await (await full.connect(made.id)).run("until [ -e /tmp/runs ]; do sleep 0.01; done")
+        await full.create(priority="interactive")
+        with pytest.raises(AssertionError, match="PREEMPTED: the sandbox comes back by itself"):
+            await running

@@ -189,7 +189,7 @@ class Envd:
                     yield message
             except PrismError as error:
                 if gone := await _find_end(call.connection, call.sandbox, error):
-                    if has_begun:
+                    if has_begun and not gone.retry:  # otherwise the client must get the cause
                         # The connection is cut off. E2B's SDKs then ask for the sandbox's health.
                         raise DisconnectedError from None
                     raise RefusedError(502, gone.message) from None

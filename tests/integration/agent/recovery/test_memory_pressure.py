@@ -25,7 +25,7 @@ from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.steps import STOPPED, limited, wait_until
 
 #: Takes memory in steps of 8 MiB, and holds it.
-_PROGRAM: Final = """
+PROGRAM: Final = """
 import sys, time
 held = []
 while len(held) * 8 < int(sys.argv[1]):
@@ -89,7 +89,7 @@ class Hog:
     """A sandbox with a program that takes memory, and holds it."""
 
     def __init__(self, agent: AgentProcess, name: str, size_mib: int) -> None:
-        self._call = agent.start_exec(name, ["python3", "-c", _PROGRAM, str(size_mib)])
+        self._call = agent.start_exec(name, ["python3", "-c", PROGRAM, str(size_mib)])
 
     @classmethod
     async def begin(
@@ -143,7 +143,7 @@ async def test_sandbox_that_takes_the_memory_in_its_grace_period_is_the_one_that
     assert await (await Hog.begin(small_agent, control_plane, "other", 80)).fill() == ""
     await control_plane.create("greedy", project="greedy")
     script = """trap 'python3 -c "$0" 2000; sleep 300' TERM; echo up; sleep 300 & wait"""
-    await small_agent.start_exec("greedy", ["sh", "-c", script, _PROGRAM]).read_until(b"up")
+    await small_agent.start_exec("greedy", ["sh", "-c", script, PROGRAM]).read_until(b"up")
     control_plane.set_desired("greedy", agent_pb2.DESIRED_STATE_STOPPED, grace_s=300)
     await control_plane.wait(
         lambda: any(e.state == STOPPED for e in control_plane.reports.values())
