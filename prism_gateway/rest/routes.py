@@ -115,8 +115,8 @@ def read_routes() -> Iterator[Route]:
         for rpc in descriptor.methods:
             rule = rpc.GetOptions().Extensions[annotations_pb2.http]
             http_method = rule.WhichOneof("pattern")
-            if http_method is None:  # only daemons call it
-                continue
+            if http_method is None:
+                continue  # only daemons call it
             template = getattr(rule, http_method)
             yield Route(service, rpc, http_method.upper(), template, rule.body, rule.response_body)
 

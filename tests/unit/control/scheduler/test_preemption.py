@@ -1,5 +1,7 @@
 """Important sandboxes that take the places of others."""
 
+import random
+
 import pytest
 
 from prism_control.scheduler.holds import PATIENCE_MS
@@ -10,6 +12,7 @@ from prism_control.state.model import (
     OnPreemption,
     ResourceAmounts,
     SandboxState,
+    group_of,
 )
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from tests.unit.control.scheduler.test_core import Leader
@@ -298,3 +301,34 @@ def test_a_group_gives_up_all_its_claims_if_one_place_does_not_become_free():
     leader.step(1000)
     assert {leader.driver.sandbox(key).reason for key in ("g0", "g1")} == {""}, "waits can end"
     leader.check()
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_no_group_runs_in_part_whatever_comes_and_goes(seed: int):
+    choose, leader = random.Random(seed), nodes(4)
+    machine = leader.driver.machine
+    for number in range(120):
+        spec = {"priority": choose.randrange(3), "on_preemption": choose.choice(list(OnPreemption))}
+        rows = [row for row in machine.sandboxes() if row.state is not SandboxState.DELETED]
+        action = choose.randrange(6)
+        if action == 0:
+            leader.run(create(f"s{number}", **spec))
+        elif action == 1:
+            leader.run(group(f"g{number}x", choose.randint(2, 5), **spec))
+        elif action == 2 and rows:
+            leader.run(c.DeleteSandbox("", b"", choose.choice(rows).id))
+        elif action == 3:
+            leader.take_over()
+        for row in list(machine.sandboxes()):
+            if row.state.name in ("STOPPING", "DELETING") and choose.random() < 0.4:
+                is_deleted = row.state is SandboxState.DELETING
+                leader.report(
+                    ObservedState.DELETED if is_deleted else ObservedState.STOPPED, row.id
+                )
+        leader.step(choose.choice((1, 1000, 20_000)))
+        runs: dict[str, set[bool]] = {}
+        for row in machine.sandboxes():
+            if group_of(row) and not row.state.name.startswith("DELET"):
+                is_running = row.state in (SandboxState.SCHEDULED, SandboxState.STARTING)
+                runs.setdefault(group_of(row), set()).add(is_running)
+        assert all(len(each) == 1 for each in runs.values())
