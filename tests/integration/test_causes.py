@@ -96,3 +96,13 @@ async def test_memory_pressure_of_the_node_is_a_reason_for_a_new_sandbox(
             with pytest.raises(SandboxGoneError) as failed:
                 await sandbox.run(["python3", "-c", PROGRAM, "1500"])
             assert (failed.value.cause, failed.value.retry) == ("NODE_MEMORY_PRESSURE", "recreate")
+
+
+async def test_user_of_an_image_above_the_limit_is_named(
+    prism: AsyncPrism, cluster: harness.Cluster, tmp_path: Path
+) -> None:
+    (tmp_path / "Dockerfile").write_text("FROM busybox:1\nUSER 100001\n")
+    api = cluster.nodes[0].api
+    built = prismctl(api, "image", "build", "--tag=big:1", str(tmp_path))
+    assert built.returncode == 0, built.stderr
+    assert "the id 100001 is too large" in prismctl(api, "run", "--image=big:1", "id").stderr

@@ -64,7 +64,9 @@ def test_users_and_groups_are_names_or_numbers(root: int, text: str, user: User)
      "node:node:node", "no\nde"],
 )  # fmt: skip
 def test_unknown_users_and_groups_are_refused(root: int, text: str) -> None:
-    with pytest.raises(InvalidArgumentError, match=r"start\.user: the sandbox has no (user|group)"):
+    is_large = text in ("65536", "node:65536", "9" * 5000)
+    problem = "the id [0-9]+ is too large" if is_large else "the sandbox has no (user|group)"
+    with pytest.raises(InvalidArgumentError, match=rf"start\.user: {problem}"):
         find_user(root, text)
 
 

@@ -51,6 +51,7 @@ async def test_cluster_is_sent_when_it_has_changed_and_all_watches_share_one_que
 
     answer = cluster_pb2.ListPeersResponse(peers=[{"id": "2", "match_index": 9}])
     view = Mock(cluster=Mock(side_effect=[status(1, 1), status(1, 2), status(5, 3)]))
+    view.is_region.return_value = False
     view.forwarder.call = AsyncMock(side_effect=[answer, answer, NoLeaderError("there is none")])
     servicer = ClusterServicer(view)
     watches = [servicer.WatchCluster(cluster_pb2.WatchClusterRequest(), CALL) for _ in range(3)]
