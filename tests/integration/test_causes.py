@@ -59,7 +59,7 @@ async def test_command_waits_for_a_slow_reader(prism: AsyncPrism) -> None:
         size = 0
         async for output in await sandbox.start(f"head -c {80 * MIB} /dev/zero"):
             if not size:
-                await asyncio.sleep(1.5)
+                await asyncio.sleep(1.5)  # a slow reader
             size += len(output.data)
         assert size == 80 * MIB
 
