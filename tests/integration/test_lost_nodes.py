@@ -124,7 +124,7 @@ async def test_shared_volumes_follow_their_sandboxes(tmp_path: Path) -> None:
 
 async def test_commands_on_a_lost_node_say_so_and_what_helps(tmp_path: Path) -> None:
     async with (
-        two_nodes(tmp_path, "--on-exit=delete") as (control, agents),
+        two_nodes(tmp_path) as (control, agents),
         AsyncPrism(control.api) as prism,
     ):
         control.call("CordonNode", node="two")
