@@ -290,6 +290,8 @@ class PlacementRefusal(Struct, frozen=True, array_like=True, gc=False):
 #: the nodes were empty. Such a sandbox gets the reason NO_SUITABLE_NODE when it is sent to clients.
 NO_NODE_CAN_RUN: Final = "no node can run it"
 NO_SUITABLE_NODE: Final = "NO_SUITABLE_NODE"
+#: Beginning of the message of a PENDING sandbox that needs a node group which cannot grow.
+THE_NODE_GROUP: Final = "the node group"
 #: Reason of a sandbox whose node does not have its image or snapshot yet.
 PULLING_IMAGE: Final = "PULLING_IMAGE"
 #: Reason of a running sandbox whose new limits the node cannot enforce yet.
@@ -413,6 +415,28 @@ class RuntimeRow(Struct, frozen=True, array_like=True, gc=False):
     version: str = ""
 
 
+class Original(Struct, frozen=True, array_like=True, gc=False):
+    """A snapshot or an image that was made in this region; see prism.agent.v1.Original."""
+
+    reference: str
+    id: str
+    in_registry: bool = False
+
+
+class Originals(Struct, frozen=True, array_like=True, gc=False):
+    """The snapshots and images on a node that cannot be pulled again.
+
+    Attributes:
+        unlisted: The number of those for which the row has no room.
+    """
+
+    listed: tuple[Original, ...] = ()
+    unlisted: int = 0
+
+
+NO_ORIGINALS: Final = Originals()
+
+
 class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     """One node. `Machine.allocated` returns its allocated resources.
 
@@ -441,6 +465,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     last_seen_ms: int
     cordoned: bool = False
     drain_ms: int = 0
+    originals: Originals = NO_ORIGINALS
 
     @property
     def is_certified(self) -> bool:

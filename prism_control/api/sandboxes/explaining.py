@@ -13,6 +13,7 @@ from prism_control.state.model import (
     NODE_LABEL,
     PREEMPTED,
     PREEMPTING,
+    THE_NODE_GROUP,
     SandboxRow,
     SandboxState,
     has_no_suitable_node,
@@ -68,6 +69,9 @@ def _explain_wait(machine: Machine, row: SandboxRow) -> Iterator[str]:
         return
     if has_no_suitable_node(row):
         yield "It starts when a node joins that can run it."
+        return
+    if row.message.startswith(THE_NODE_GROUP):
+        yield "It starts when that changes, or when a node joins that can run it."
         return
     before = _count_before(machine, row)
     yield (

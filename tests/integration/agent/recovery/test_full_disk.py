@@ -160,7 +160,9 @@ async def test_sandbox_that_floods_a_volume_is_stopped_and_nobody_else(
 ) -> None:
     async with agent_on(nearly_full_disk, control_plane, runtime) as agent:
         await control_plane.create("flood", spec=with_volume(), project="greedy")
-        await control_plane.create("calm", spec=with_volume(), project="greedy")
+        calm = with_volume()
+        calm.volumes[0].read_only = runtime == "gvisor"  # which allows only one writer
+        await control_plane.create("calm", spec=calm, project="greedy")
         await control_plane.create("other", project="other")
         slowly = "echo up; for i in $(seq 100); do head -c 1M /dev/zero >> file; sleep 0.3; done"
         for name in ("calm", "other"):

@@ -105,11 +105,13 @@ async def test_forks_have_the_volumes_and_the_latest_secrets(
     await write(agent, "sb-rich", "own")
     await write(agent, "sb-rich", "shared", "/data/file")
     saved = await save(agent, "sb-rich", "rich-fork", uses=2, ttl=Duration(seconds=60))
+    await control_plane.halt("sb-rich", grace_s=0)  # gVisor allows only one writer of a volume
     for name, value in (("sb-rich-a", "old"), ("sb-rich-b", "new")):
         control_plane.put_secret("KEY", value)
         await control_plane.create(name, spec=saved.spec)
         files = [await read(agent, name, path) for path in ("/opt/file", "/data/file", use.path)]
         assert files == ["own", "shared", value]
+        await control_plane.halt(name, grace_s=0)
 
 
 async def test_paused_and_stopped_sandboxes_can_be_saved(
