@@ -22,6 +22,7 @@ _EXPLAIN_MS: Final = 5000
 _EXPLAINED_SHAPES_MAX: Final = 4
 #: Minimum interval between two passes that create explanations.
 _EXPLAIN_PASS_MS: Final = 500
+_NOT_ALL: Final = "has room for only a part of its sandboxes"
 
 #: Says what the node groups do for a shape of `need_for_nodes`; empty: none can ever run it.
 Outlook: TypeAlias = Callable[[Shape], str]
@@ -33,7 +34,7 @@ def need_for_nodes(cluster: ClusterView, queue: ShapeQueue) -> tuple[Shape, int]
     None: the sandboxes can only use a node that exists.
     """
     shape, count = queue.shape, queue.members
-    if NODE_LABEL in dict(shape.node_selector) or cluster.volumes.nodes_of(shape):
+    if shape.returns or NODE_LABEL in dict(shape.node_selector) or cluster.volumes.nodes_of(shape):
         return None
     if shape.private is not None:
         return None if cluster.private_networks.is_bound(shape) else (whole_shape(shape), 1)
@@ -102,6 +103,13 @@ class Explainer:
             coming: What the node groups do for them.
         """
         shape, count = queue.shape, queue.members
+        if queue.is_group and self._cluster.members.is_leaving(shape):
+            return "waiting until the rest of its group has given way", ()
+        if shape.returns and not queue.kept_out:
+            return f"waiting until its group of {count} has room on its nodes again", tuple(
+                PlacementRefusal(view.row.id, view.row.name, view.refusal(shape) or _NOT_ALL)
+                for view in self._cluster.full_homes(shape)[:REFUSALS_MAX]
+            )
         if queue.kept_out:
             return f"{KEPT_MESSAGE}; {coming}" if coming else KEPT_MESSAGE, ()
         if shape.volumes and (found := self._cluster.volumes.explain(shape, self._nodes)):

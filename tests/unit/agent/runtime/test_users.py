@@ -64,7 +64,9 @@ def test_users_and_groups_are_names_or_numbers(root: int, text: str, user: User)
      "node:node:node", "no\nde"],
 )  # fmt: skip
 def test_unknown_users_and_groups_are_refused(root: int, text: str) -> None:
-    with pytest.raises(InvalidArgumentError, match=r"start\.user: the sandbox has no (user|group)"):
+    is_large = text in ("65536", "node:65536", "9" * 5000)
+    problem = "the id [0-9]+ is too large" if is_large else "the sandbox has no (user|group)"
+    with pytest.raises(InvalidArgumentError, match=rf"start\.user: {problem}"):
         find_user(root, text)
 
 
@@ -108,7 +110,7 @@ def test_hostile_passwd_file_has_no_entries(
         if replace is not Path.unlink:
             (etc / name).unlink()
         replace(etc / name)
-    with pytest.raises(InvalidArgumentError, match="has no user 'alice'"):
+    with pytest.raises(InvalidArgumentError, match=r"has no user 'alice'|'alice' is too large"):
         find_user(root, "alice")
     assert find_user(root, "root") == ROOT
     assert find_user(root, "5") == User(5, 0, (), "/")
