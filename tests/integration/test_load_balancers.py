@@ -44,7 +44,7 @@ class LoadBalancer:
         directory = self.directory
         create_authority(directory / "authority", 1)
         certificate = issue(directory / "authority", "control", [f"*.{DOMAIN}"], 1)
-        key = certificate.with_name("client-key.pem")
+        key = certificate.with_name("control-key.pem")
         both = directory / "sandboxes.pem"
         both.write_bytes(certificate.read_bytes() + key.read_bytes())
         if self.name == "haproxy":

@@ -18,7 +18,9 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 
 from prism_client import Prism
-from prism_common.rpc.channels import open_channel
+from prism_client.config import load_config
+from prism_common.rpc.channels import ChannelWithMetadata, open_channel
+from tests.integration.gateway.client import GatewayClient
 from tests.integration.harness import run_prismctl, wait_for
 from tests.ports import free_port_base
 from tests.unit.common.archive.trees import shape
@@ -56,6 +58,11 @@ class LocalCluster:
 
     def api(self, number: int) -> str:
         return f"127.0.0.1:{self.base + 10 + number}"
+
+    def channel(self, number: int) -> grpc.aio.Channel:
+        """Return a channel with the token that this user has got."""
+        api = self.api(number)
+        return ChannelWithMetadata(open_channel(api), load_config(api).metadata)
 
     def pid(self, name: str) -> int:
         record = json.loads((self.run / f"{name}.json").read_text())
@@ -100,6 +107,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     assert [name for name in groups if any(node_id in name for node_id in node_ids)] == []
 
 
+def test_nobody_gets_a_token_without_a_token(cluster: LocalCluster) -> None:
+    gateway = GatewayClient(f"127.0.0.1:{cluster.base + 50}")
+    wanted = {"name": "mine", "role": "ROLE_OPERATOR"}
+    assert gateway.request("POST", "/v1/tokens", wanted).status == 401
+    assert "needs a token" in run_prismctl(f"--api={cluster.api(0)}", "ls", PRISM_TOKEN="").stderr
+
+
 def test_each_control_node_serves_files_and_limits(cluster: LocalCluster, tmp_path: Path) -> None:
     cluster.ctl(0, "create", "copies", "--disk", "16Mi")
     tree = tmp_path / "tree"
@@ -128,7 +142,7 @@ def test_each_control_node_serves_files_and_limits(cluster: LocalCluster, tmp_pa
 
 async def test_a_cancelled_write_leaves_no_file(cluster: LocalCluster) -> None:
     cluster.ctl(0, "create", "files")
-    async with open_channel(cluster.api(1)) as channel:
+    async with cluster.channel(1) as channel:
         call: Any = sandbox_pb2_grpc.SandboxServiceStub(channel).WriteFile()
         await call.write(sandbox_pb2.WriteFileRequest(sandbox="files", path="/workspace/cut"))
         for _ in range(32):  # more than the buffers hold, so the agent has begun to write
@@ -177,7 +191,7 @@ def cordoned(cluster: LocalCluster) -> Iterator[None]:
 
 @pytest.mark.usefixtures("cordoned")
 async def test_waiting_exec_fails_when_its_sandbox_is_deleted(cluster: LocalCluster) -> None:
-    async with open_channel(cluster.api(2)) as channel:
+    async with cluster.channel(2) as channel:
         stub: sandbox_pb2_grpc.SandboxServiceAsyncStub = sandbox_pb2_grpc.SandboxServiceStub(
             channel
         )

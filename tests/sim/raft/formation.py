@@ -121,6 +121,10 @@ class Formation:
         decision = formation.decide(make_member(member.id), member.expected, peers, member.promised)
         if isinstance(decision, formation.Start):
             member.started = (decision.cluster_id, decision.configuration)
+        elif isinstance(decision, formation.Join):
+            # Only first members are simulated. One that asks to join is told its cluster.
+            own = (each for each in peers if member.id in each.configuration.ids())
+            member.started = next(((each.cluster_id, each.configuration) for each in own), None)
         elif isinstance(decision, formation.Propose):
             self._propose(member, decision.configuration)
 
