@@ -142,7 +142,8 @@ class ClusterFormation:
         request = raft_pb2.JoinRequest(
             member=wire.encode_member(self._me), command_version=commands.VERSION
         )
-        addresses = [*self._join, *self._inviter]
+        addresses = [a for a in (*self._join, *self._inviter) if a != self._me.raft_address]
+        problem = "--join names no other control node"
         for address in addresses:
             stub = raft_pb2_grpc.RaftServiceStub(pool.get(address))
             try:
@@ -154,11 +155,12 @@ class ClusterFormation:
                 leader = remote.metadata.get("leader", "")
                 if leader and leader not in addresses:
                     addresses.append(leader)
-                self._report_waiting(f"{address}: {remote.message}")
+                problem = f"{address}: {remote.message}"
                 continue
             self._store.join(answer.cluster_id)
             logger.info("joined cluster %s through %s", answer.cluster_id, address)
             return True
+        self._report_waiting(problem)
         return False
 
     async def check_cluster(self, cluster_id: str) -> None:

@@ -124,7 +124,8 @@ async def test_one_sandbox_is_stopped_if_that_is_enough_and_keeps_its_files(
         "important": (200, 5, 32),
         "reserved": (200, 0, 256),
         "large": (180, 0, 32),
-        "new": (250, 0, 32),
+        # On a busy machine it has all its memory before the agent looks, and then is the largest.
+        "new": (250, 1, 32),
     }
     for name, (size_mib, priority, reserved_mib) in sizes.items():
         hog = await Hog.begin(small_agent, control_plane, name, size_mib, priority, reserved_mib)
