@@ -205,7 +205,7 @@ async def test_waiting_exec_fails_when_its_sandbox_is_deleted(cluster: LocalClus
         for call, wait_ready in ((early, True), (plain, False)):
             start = sandbox_pb2.ExecStart(sandbox=sandbox.id, argv=["true"], wait_ready=wait_ready)
             await call.write(sandbox_pb2.ExecRequest(start=start))
-        assert "is PENDING (waiting for a node" in await plain.details()
+        assert "is PENDING: waiting for a node" in await plain.details()
         assert not early.done()
         await stub.DeleteSandbox(
             sandbox_pb2.DeleteSandboxRequest(sandbox=sandbox.id, force=True, wait=True),
