@@ -31,6 +31,8 @@ JOIN_TIMEOUT_S = 0.1
 #: Number of simulated agents that can connect to a new leader at once. They share one process, and
 #: with more, none of them would do so in time.
 RECONNECTING_MAX = 50
+#: Pause before each list of the nodes, for each node. Without it, the lists keep the leader busy.
+LOOK_PAUSE_S = 0.0005
 CALL_TIMEOUT_S = 120.0
 DISK_BYTES = 20 << 30
 
@@ -104,6 +106,7 @@ class SimulatedAgents:
         def connected() -> bool:
             if self.process.poll() is not None:
                 raise AssertionError(f"simulated agents: exit status {self.process.returncode}")
+            time.sleep(self.count * LOOK_PAUSE_S)
             heard = [node for node in self.nodes() if node.state == node_pb2.NODE_STATE_READY]
             return len(heard) == self.count and all(
                 node.last_seen_time.ToMilliseconds() > since_ms for node in heard

@@ -18,6 +18,7 @@ from bench.clusters import real, simulated
 from bench.etcd import ETCD
 from bench.faults import FAULTS, MANY_NODES
 from bench.growth import GROWTH, growing
+from bench.scale.cluster import LIMITS
 from prism_cli.bench.command import Count, JsonFile, Markdown, Names, Rounds, Seconds, measure
 from prism_cli.bench.control_plane import CONTROL_PLANE, FULL_CLUSTER
 from prism_cli.bench.runner import Part, Size
@@ -33,6 +34,7 @@ PARTS = (
     Part(partial(simulated, 1000), MANY_NODES),
     Part(partial(simulated, 0), ETCD),
     Part(growing, GROWTH),
+    *LIMITS,
 )
 
 

@@ -23,6 +23,7 @@ import signal
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import grpc.aio
 import uvloop
@@ -33,16 +34,18 @@ from prometheus_client import CollectorRegistry
 from prism_agent.images.credentials import Credentials
 from prism_agent.metrics import AgentMetrics
 from prism_agent.reconciler.core import Reconciler
+from prism_agent.registration import registration_messages
 from prism_agent.runtime.fake import MESSAGE, FakeRuntime
 from prism_agent.runtime.rootfs.volumes import Volumes
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
-from prism_agent.session import Session
+from prism_agent.session import WELCOME_TIMEOUT_S, Session
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
-from prism_common.limits import RECONNECT_MAX_S
+from prism_common.limits import RECONNECT_MAX_S, RECONNECT_MIN_S
 from prism_common.names import generate_id
 from prism_common.rpc.channels import CHANNEL_OPTIONS, open_channel
+from prism_common.rpc.status import from_rpc_error
 from prism_daemon import process
 
 AGENTS_MAX = 2000
@@ -123,18 +126,37 @@ class ThinAgent:
         self._ready: dict[str, agent_pb2.SandboxReport] = {}
 
     async def run(self) -> None:
-        """Keep a session with the leader open until the task is cancelled."""
-        for address in itertools.cycle(self._control):
+        """Keep a session until the task is cancelled. Look for the leader as real agents do."""
+        candidates, delay_s = list(self._control), RECONNECT_MIN_S
+        while True:
+            if not candidates:
+                await asyncio.sleep(delay_s * random.uniform(0.5, 1.0))
+                candidates, delay_s = list(self._control), min(2 * delay_s, RECONNECT_MAX_S)
+            address, leader = candidates.pop(0), ""
             async with open_channel(address, options=OWN_CONNECTION) as channel:
-                with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                    await self._serve(agent_pb2_grpc.AgentGatewayStub(channel).Session())
+                call = agent_pb2_grpc.AgentGatewayStub(channel).Session()
+                try:
+                    await self._serve(call)
+                except grpc.aio.AioRpcError as error:
+                    leader = from_rpc_error(error).metadata.get("leader", "")
+                except (asyncio.InvalidStateError, TimeoutError):
+                    call.cancel()
+            if self.is_connected:
+                candidates, delay_s = list(self._control), RECONNECT_MIN_S
             self.is_connected = False
-            await asyncio.sleep(random.uniform(0, RECONNECT_MAX_S))
+            if leader and leader != address:
+                candidates = [leader, *(each for each in candidates if each != leader)]
 
     async def _serve(self, call: Any) -> None:
-        self._register.ClearField("sandboxes")
-        self._register.sandboxes.extend(self._ready.values())
-        await call.write(agent_pb2.SessionRequest(register=self._register))
+        register = agent_pb2.Register(sandboxes=self._ready.values())
+        register.MergeFrom(self._register)
+        async with asyncio.timeout(WELCOME_TIMEOUT_S):
+            for message in registration_messages(register):
+                await call.write(message)
+            first = await call.read()
+        if first is grpc.aio.EOF:
+            return
+        self.is_connected = True
         loop, numbers, writing = asyncio.get_running_loop(), itertools.count(1), asyncio.Lock()
 
         async def beat(interval_s: float) -> None:
@@ -145,13 +167,17 @@ class ThinAgent:
                     await asyncio.sleep(interval_s)
 
         with contextlib.ExitStack() as stack:
-            async for response in call:
-                if response.HasField("welcome"):
-                    self.is_connected = True
-                    interval_s = response.welcome.heartbeat_interval.ToMilliseconds() / 1000
-                    stack.callback(loop.create_task(beat(interval_s)).cancel)
-                elif assignments := response.assignments.assignments:
-                    batch = {"sequence": next(numbers), "reports": map(self._report, assignments)}
+            interval_s = first.welcome.heartbeat_interval.ToMilliseconds() / 1000
+            stack.callback(loop.create_task(beat(interval_s)).cancel)
+            while (response := await call.read()) is not grpc.aio.EOF:
+                reports = [
+                    self._report(each)
+                    for each in response.assignments.assignments
+                    if each.sandbox_id not in self._ready
+                    or each.desired == agent_pb2.DESIRED_STATE_DELETED
+                ]
+                if reports:
+                    batch = {"sequence": next(numbers), "reports": reports}
                     async with writing:
                         await call.write(agent_pb2.SessionRequest(reports=batch))
 
@@ -219,7 +245,11 @@ def main() -> None:
     # Each agent would write a line when the leader is killed.
     logging.disable(logging.WARNING)
     control = [part.strip() for part in arguments.control.split(",") if part.strip()]
-    uvloop.run(run(arguments.agents, control, arguments.data_dir, arguments.prefix, arguments.thin))
+    agents = run(arguments.agents, control, arguments.data_dir, arguments.prefix, arguments.thin)
+    # To close a channel, gRPC searches all tasks of the process for its calls. With 1,000 agents
+    # that takes longer than all else after a change of leader. Agents cancel their calls themselves.
+    with mock.patch("grpc.aio._channel._all_tasks", tuple):
+        uvloop.run(agents)
 
 
 if __name__ == "__main__":

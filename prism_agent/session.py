@@ -42,7 +42,7 @@ from prism_daemon.cancellation import raise_if_cancelled
 logger = logging.getLogger(__name__)
 
 #: A control node that accepts the connection must send its welcome within this time.
-_WELCOME_TIMEOUT_S: Final = 5.0
+WELCOME_TIMEOUT_S: Final = 5.0
 #: Maximum number of control node addresses that a leader can add.
 _ADDRESSES_MAX: Final = 32
 #: Heartbeats without an answer whose send times are kept.
@@ -213,7 +213,7 @@ class Session:
         call = stub.Session()
         try:
             sent_s = time.monotonic()
-            async with asyncio.timeout(_WELCOME_TIMEOUT_S):
+            async with asyncio.timeout(WELCOME_TIMEOUT_S):
                 devices = dict(self._node.capacity.devices)
                 for message in registration_messages(self._registration()):
                     await call.write(message)

@@ -201,6 +201,7 @@ def retry_delay_s(error: RemoteError, backoff: Backoff) -> float | None:
     is_temporary = error.status_code is grpc.StatusCode.UNAVAILABLE or error.reason in (
         _CREATE_RATE_EXCEEDED,
         _LEADER_DISK_FULL,
+        errors.OverloadedError.reason,
     )
     if not is_temporary or error.reason in SANDBOX_ENDED_REASONS:
         return None

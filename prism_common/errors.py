@@ -97,6 +97,12 @@ class QueueFullError(PrismError):
     reason = "QUEUE_FULL"
 
 
+class OverloadedError(QueueFullError):
+    """More creates arrive than the cluster can serve. Retry after `retry_after_s`."""
+
+    reason = "OVERLOADED"
+
+
 class NoCapacityError(PrismError):
     """The sandbox's node lacks the requested resources. Nothing has changed; request less."""
 

@@ -1,99 +1,224 @@
-"""One large cluster under constant load: many simulated agents, many sandboxes, many creates.
+"""Workloads for the limits of one cluster: too much load, many sandboxes, and many agents.
 
-    python -m bench.scale.cluster cluster.json
-
-Three control nodes get creates at a fixed rate. The oldest sandboxes are deleted in batches, so
-that their number stays. At the end, the leader is killed. The cluster must have exactly the
-sandboxes that were acknowledged and not deleted. The exit status is 1 if it has not, or if a call
-has failed.
+Each has a cluster of its own with thin agents, and keeps the number of sandboxes constant: for each
+new one, it deletes the oldest. At the end, the cluster must have exactly the sandboxes that were
+acknowledged and not deleted. Samples go to a file, which `bench.scale.plot` draws.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import gc
+import contextlib
+import itertools
+import math
 import os
-import sys
 import time
-from collections import Counter
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, cast
 
+import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from bench.clusters import LocalTarget, simulated
+from bench.clusters import CALL_TIMEOUT_S, LocalTarget, simulated
+from bench.faults import processor_s
 from bench.scale.usage import ProcessorUsage, Results, memory_mb
-from prism_cli.bench.figures import latencies_ms
-from prism_cli.bench.load import Load
-from prism_cli.bench.runner import Size
-from prism_client.aio.batches import delete_sandboxes
-from prism_client.aio.watching import list_sandboxes
+from prism_cli.bench.figures import Bar, Round, latencies_ms, percentile
+from prism_cli.bench.runner import Part, Size, Workload
+from prism_cli.bench.target import Target
+from prism_client.aio.options import make_request, new_request_id
+from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.failures import Deadline
 from prism_client.sync.event_loop import run
+from prism_common.errors import PrismError
+from prism_common.rpc.status import from_rpc_error
 
-SAMPLE_S = 5.0
-DELETE_INTERVAL_S = 0.1
+MANY_AGENTS = 1000
+SANDBOXES = 100_000
+LARGE_AGENTS = 200
+LARGE_SANDBOXES = 400_000
+LARGE_RATE = 5000
+#: Calls of `create_many` at a time. If the cluster is slower than the rate, the next one waits.
+LARGE_CALLS_MAX = 3
 #: Sandboxes that are created at once before the run.
 FILL_COUNT = 10_000
+#: The search for the best rate begins here, and goes on in steps until the cluster falls behind.
+FIRST_RATE = 400
+RATE_STEP = 1.25
+STEP_S = 8.0
+#: Time that the overload is followed by the first rate again.
+RECOVERY_S = 15.0
+#: A second counts as normal if its median latency is at most this many times that of the first step.
+NORMAL_FACTOR = 2
+SAMPLE_S = 5.0
+DELETE_INTERVAL_S = 0.1
 #: For how long sandboxes may still start or end after the run.
-SETTLE_S = 120.0
+SETTLE_S = 60.0
+
+
+class Known(NamedTuple):
+    """All that `delete_many` needs of a sandbox. Whole ones would take a gigabyte."""
+
+    id: str
 
 
 class Churn:
-    """Creates sandboxes at a fixed rate, and deletes as many.
+    """Creates sandboxes, deletes as many, and records what happens."""
 
-    Args:
-        target: The cluster.
-        first: Ids of the sandboxes that it has at the start.
-    """
-
-    def __init__(self, target: LocalTarget, first: list[str]) -> None:
-        self._target = target
-        self._first = first
-        self.load = Load(target, ready=False)
-        self.deleted = 0
-        #: Failed deletes by reason.
+    def __init__(self, target: Target, count: int) -> None:
+        assert isinstance(target, LocalTarget)
+        self.target = target
+        target.connect_to_all()
+        self._count = count
+        self._options = target.options("fake")
+        self._request = make_request("host", self._options)
+        self._request.wait_until = pb.WAIT_UNTIL_COMMITTED
+        # The cluster is thrown away afterwards, so the end of the run need not delete these.
+        target.labels = dict.fromkeys(target.labels, "none")
+        #: Acknowledged sandboxes that are not deleted, the oldest first.
+        self.sandboxes: deque[Known] = deque()
+        #: For each created sandbox: the time at which it was due, and that of the answer.
+        self.times: list[tuple[float, float]] = []
+        self.deleted = self.refused = 0
         self.errors: Counter[str] = Counter()
+        self.samples: list[dict[str, float]] = []
 
-    def _ids(self, start: int, end: int) -> list[str]:
-        """Return a part of all acknowledged sandboxes, the oldest first."""
-        count = len(self._first)
-        return self._first[start:end] + self.load.ids[max(0, start - count) : max(0, end - count)]
+    async def fill(self) -> None:
+        while missing := min(FILL_COUNT, self._count - len(self.sandboxes)):
+            created = await self.target.async_prism.create_many(missing, **self._options)
+            self.sandboxes += (Known(each.id) for each in created)
 
-    def remaining(self) -> set[str]:
-        """Return the sandboxes that the cluster must have."""
-        return set(self._ids(self.deleted, len(self._first) + len(self.load.ids)))
+    async def create_one(self, due_s: float) -> None:
+        """Make one call without retries, so that the rate of the calls is the offered load."""
+        link = await self.target.client.connection.connect(Deadline(CALL_TIMEOUT_S))
+        request = pb.CreateSandboxRequest(request_id=new_request_id())
+        request.spec.CopyFrom(self._request.spec)
+        request.wait_until = self._request.wait_until
+        try:
+            sandbox = await link.stubs.sandboxes.CreateSandbox(request, timeout=CALL_TIMEOUT_S)
+        except grpc.aio.AioRpcError as failure:
+            error = from_rpc_error(failure)
+            if error.status_code is grpc.StatusCode.RESOURCE_EXHAUSTED and error.retry_after_s:
+                self.refused += 1
+            else:
+                self.errors[error.reason] += 1
+        else:
+            self.sandboxes.append(Known(sandbox.id))
+            self.times.append((due_s, time.monotonic()))
 
-    async def run(self, rate: int, seconds: float, batch: int) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            creating = tasks.create_task(self.load.keep_rate(rate, seconds, batch))
-            while not creating.done():
-                await asyncio.sleep(DELETE_INTERVAL_S)
-                await self._delete_oldest()
+    async def create_many(self, count: int, due_s: float) -> None:
+        try:
+            created = await self.target.async_prism.create_many(count, **self._options)
+        except PrismError as error:
+            self.errors[error.reason] += count
+        else:
+            self.sandboxes += (Known(each.id) for each in created)
+            self.times += [(due_s, time.monotonic())] * count
 
-    async def _delete_oldest(self) -> None:
-        ids = self._ids(self.deleted, len(self.load.ids))
-        requests = [pb.DeleteSandboxRequest(sandbox=each, force=True) for each in ids]
-        batch = delete_sandboxes(self._target.client.connection, requests)
-        await batch.send()
-        self.errors.update(f"delete: {error.reason}" for error in batch.failed.values())
-        self.deleted += len(ids)
+    async def _delete(self, oldest: Sequence[Known]) -> None:
+        try:
+            await self.target.async_prism.delete_many(cast("Sequence[AsyncSandbox]", oldest))
+        except PrismError as error:
+            self.errors[f"delete: {error.reason}"] += 1
+        else:
+            self.deleted += len(oldest)
+
+    def served_per_s(self, begin_s: float, end_s: float) -> float:
+        return sum(begin_s <= at_s < end_s for _, at_s in self.times) / (end_s - begin_s)
+
+    def latencies_s(self, begin_s: float, end_s: float) -> list[float]:
+        """Return the latencies of the creates that were due between two times."""
+        return [at_s - due_s for due_s, at_s in self.times if begin_s <= due_s < end_s]
+
+    @contextlib.asynccontextmanager
+    async def running(self, name: str) -> AsyncIterator[asyncio.TaskGroup]:
+        """Delete and take samples during the block. Its end waits for the tasks of the group."""
+        results = Results(samples_file(name), name, sandboxes=self._count)
+        async with asyncio.TaskGroup() as background:
+            sampling = background.create_task(self._sample(results))
+            deleting = background.create_task(self._keep_count(background))
+            async with asyncio.TaskGroup() as calls:
+                yield calls
+            sampling.cancel()
+            deleting.cancel()
+
+    async def _keep_count(self, tasks: asyncio.TaskGroup) -> None:
+        while True:
+            await asyncio.sleep(DELETE_INTERVAL_S)
+            surplus = range(len(self.sandboxes) - self._count)
+            tasks.create_task(self._delete([self.sandboxes.popleft() for _ in surplus]))
+
+    async def _sample(self, results: Results) -> None:
+        assert self.target.agents is not None
+        pids = {node.name: node.process.pid for node in self.target.cluster.running}
+        pids |= {"agents": self.target.agents.process.pid, "load": os.getpid()}
+        usage = ProcessorUsage(pids)
+        started_s = last_s = time.monotonic()
+        created = deleted = refused = 0
+        while True:
+            await asyncio.sleep(SAMPLE_S)
+            now_s, new = time.monotonic(), self.times[created:]
+            figures = {
+                "time_s": now_s - started_s,
+                "created_per_s": len(new) / (now_s - last_s),
+                "deleted_per_s": (self.deleted - deleted) / (now_s - last_s),
+                "refused_per_s": (self.refused - refused) / (now_s - last_s),
+                **latencies_ms([at_s - due_s for due_s, at_s in new]),
+            }
+            last_s, created, deleted, refused = now_s, len(self.times), self.deleted, self.refused
+            figures |= await asyncio.to_thread(read_cluster, self.target, usage)
+            self.samples.append(figures)
+            results.add(figures)
+
+    async def count_wrong(self) -> Counter[str]:
+        """Compare the sandboxes of the cluster with those that it must have, once it is calm."""
+        wanted, end_s = {each.id for each in self.sandboxes}, time.monotonic() + SETTLE_S
+        while True:
+            states = {
+                each.id: each.state
+                async for page in self.target.client.connection.pages(
+                    lambda stubs: stubs.sandboxes.ListSandboxes, pb.ListSandboxesRequest()
+                )
+                for each in page.sandboxes
+            }
+            wrong = +Counter(
+                LOST=len(wanted - states.keys()),
+                # A create that has failed may have made a sandbox.
+                SURPLUS=len(states.keys() - wanted) - self.errors.total(),
+                NOT_READY=sum(state != pb.SANDBOX_STATE_READY for state in states.values()),
+            )
+            if not wrong or time.monotonic() > end_s:
+                return wrong
+            await asyncio.sleep(2)
+
+    def mean(self, figure: str, begin: int = 0, end: int | None = None) -> float:
+        """Return the mean of a figure in some samples."""
+        values = [each[figure] for each in self.samples[begin:end] if figure in each]
+        return sum(values) / max(len(values), 1)
+
+
+def samples_file(name: str) -> Path:
+    return Path(f"bench-{name}.json")
 
 
 def read_cluster(target: LocalTarget, usage: ProcessorUsage) -> dict[str, float]:
-    """Return figures of the processes, and what the leader reports."""
+    """Return figures of the processes, and what the leader reports; none if it has just ended."""
     leader, cores = target.cluster.leader(), usage.take_cores()
-    memory = {node.name: memory_mb(node.process.pid) for node in target.cluster.running}
-    followers = memory.keys() - {leader.name}
+    process = leader.process
+    if process is None or leader.name not in cores:
+        return {}
+    followers = cores.keys() - {leader.name, "agents", "load"}
     return {
         **{
             f"{state.lower()}_sandboxes": leader.metric(f'prism_sandboxes{{state="{state}"}}')
             for state in ("PENDING", "SCHEDULED", "READY", "DELETING")
         },
         "ready_nodes": leader.metric('prism_nodes{state="READY"}'),
+        "lost_nodes": leader.metric('prism_nodes{state="LOST"}'),
         "term": leader.metric("prism_raft_term"),
-        "leader_mb": memory[leader.name],
-        "follower_mb": max(memory[name] for name in followers),
+        "leader_mb": memory_mb(process.pid),
         "leader_cores": cores[leader.name],
         "follower_cores": max(cores[name] for name in followers),
         "agents_cores": cores["agents"],
@@ -101,41 +226,17 @@ def read_cluster(target: LocalTarget, usage: ProcessorUsage) -> dict[str, float]
     }
 
 
-async def sample(target: LocalTarget, churn: Churn, results: Results) -> None:
-    """Add a sample every few seconds, until cancelled."""
-    assert target.agents is not None
-    pids = {node.name: node.process.pid for node in target.cluster.running}
-    usage = ProcessorUsage(pids | {"agents": target.agents.process.pid, "load": os.getpid()})
-    started_s = last_s = time.monotonic()
-    created = deleted = 0
-    while True:
-        await asyncio.sleep(SAMPLE_S)
-        now_s, new = time.monotonic(), churn.load.successes[created:]
-        figures = {
-            "time_s": now_s - started_s,
-            "created_per_s": len(new) / (now_s - last_s),
-            "deleted_per_s": (churn.deleted - deleted) / (now_s - last_s),
-            **latencies_ms([latency for _, latency in new]),
-        }
-        last_s, created, deleted = now_s, created + len(new), churn.deleted
-        results.add(figures | await asyncio.to_thread(read_cluster, target, usage))
-
-
-async def count_wrong(target: LocalTarget, churn: Churn) -> Counter[str]:
-    """Compare the sandboxes of the cluster with those that it must have, once it is calm."""
-    wanted, end_s = churn.remaining(), time.monotonic() + SETTLE_S
-    while True:
-        found, _ = await list_sandboxes(target.client.connection, pb.ListSandboxesRequest())
-        ids = {each.id for each in found}
-        wrong = Counter(
-            LOST=len(wanted - ids),
-            # A create that has failed may have made a sandbox.
-            SURPLUS=len(ids - wanted) - churn.load.errors.total(),
-            NOT_READY=sum(each.state != pb.SANDBOX_STATE_READY for each in found),
-        )
-        if not +wrong or time.monotonic() > end_s:
-            return +wrong
-        await asyncio.sleep(2)
+async def offer(
+    calls: asyncio.TaskGroup, call: Callable[[float], Awaitable[None]], rate: float, seconds: float
+) -> tuple[float, float]:
+    """Start calls at a fixed rate, however long they take. Return the times of begin and end."""
+    begin_s = time.monotonic()
+    for number in range(math.ceil(rate * seconds)):
+        due_s = begin_s + number / rate
+        if (wait_s := due_s - time.monotonic()) > 0 or not number % 16:
+            await asyncio.sleep(wait_s)
+        calls.create_task(cast("Any", call(due_s)))
+    return begin_s, max(time.monotonic(), begin_s + seconds)
 
 
 def kill_leader(target: LocalTarget) -> float:
@@ -147,54 +248,113 @@ def kill_leader(target: LocalTarget) -> float:
     return time.time() - killed_s
 
 
-async def measure(
-    target: LocalTarget, churn: Churn, sizes: dict[str, Any], results: Results
-) -> Counter[str]:
-    """Run the load, and return the errors."""
-    async with asyncio.TaskGroup() as tasks:
-        sampling = tasks.create_task(sample(target, churn, results))
-        await churn.run(sizes["rate"], sizes["seconds"], sizes["batch"])
-        sampling.cancel()
-    ends_s, took_s = zip(*churn.load.successes, strict=True)
-    total = {"created_per_s": len(ends_s) / ends_s[-1], **latencies_ms(took_s)}
-    results.update(total=total)
-    errors = churn.load.errors + churn.errors + await count_wrong(target, churn)
-    if not sizes["whole_agents"]:  # in one process, they could not connect again in time
-        total["reconnect_s"] = await asyncio.to_thread(kill_leader, target)
-        results.update(total=total)
-        errors += await count_wrong(target, churn)
-    results.update(errors=errors)
-    print(f"all together: {total}; errors: {dict(errors) or 'none'}")
-    return errors
+async def overload(churn: Churn, size: Size) -> Round:
+    """Find the best rate of single creates, and offer twice as many."""
+    term = churn.target.cluster.leader().metric("prism_raft_term")
+    step_s, best = min(STEP_S, size.seconds), 0.0
+    async with churn.running("overload") as calls:
+        for step in itertools.count():
+            rate = FIRST_RATE * RATE_STEP**step
+            span = await offer(calls, churn.create_one, rate, step_s)
+            if not step:
+                normal_s = percentile(churn.latencies_s(*span), 0.5)
+            served = churn.served_per_s(*span)
+            best = max(best, served)
+            if served < 0.9 * rate:
+                break
+        first, refused = len(churn.samples), churn.refused
+        span = await offer(calls, churn.create_one, 2 * best, size.seconds)
+        last, refused = len(churn.samples), churn.refused - refused
+        await offer(calls, churn.create_one, FIRST_RATE, RECOVERY_S)
+    # A second without any success is not normal.
+    medians_s = [
+        percentile(churn.latencies_s(span[1] + second, span[1] + second + 1) or [math.inf], 0.5)
+        for second in range(int(RECOVERY_S))
+    ]
+    normal = (n for n, each_s in enumerate(medians_s) if each_s <= NORMAL_FACTOR * normal_s)
+    figures = {
+        "best_per_s": best,
+        "offered_per_s": 2 * best * size.seconds / (span[1] - span[0]),
+        "served_per_s": churn.served_per_s(*span),
+        "refused_per_s": refused / (span[1] - span[0]),
+        "share_of_best": churn.served_per_s(*span) / best,
+        **latencies_ms(churn.latencies_s(*span)),
+        "recovery_s": next(normal, RECOVERY_S),
+        "elections": churn.target.cluster.leader().metric("prism_raft_term") - term,
+        "lost_nodes": max(each["lost_nodes"] for each in churn.samples),
+        "leader_cores": churn.mean("leader_cores", first, last),
+    }
+    errors = churn.errors + await churn.count_wrong()
+    return Round(figures, errors, churn.mean("load_cores", first, last))
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("json", type=Path, help="file for the results")
-    parser.add_argument("--agents", type=int, default=1000)
-    parser.add_argument("--sandboxes", type=int, default=100_000)
-    parser.add_argument("--rate", type=int, default=1000, help="creates per second")
-    parser.add_argument("--batch", type=int, default=10, help="creates in each call")
-    parser.add_argument("--seconds", type=float, default=600)
-    parser.add_argument(
-        "--whole-agents", action="store_true", help="with journals and leases; needs more cores"
-    )
-    sizes = vars(parser.parse_args())
-    results = Results(sizes.pop("json"), "cluster", **sizes)
-    with simulated(sizes["agents"], Size(), thin=not sizes["whole_agents"]) as target:
-        target.connect_to_all()
-        first: list[str] = []
-        while missing := min(FILL_COUNT, sizes["sandboxes"] - len(first)):
-            first += (box.id for box in target.prism.create_many(missing, **target.options("fake")))
-        churn = Churn(target, first)
-        if wrong := run(count_wrong(target, churn)):
-            sys.exit(f"the first sandboxes have not become READY: {dict(wrong)}")
-        errors = run(measure(target, churn, sizes, results))
-    return 1 if errors else 0
+async def large_cluster(churn: Churn, size: Size) -> Round:
+    """Create and delete in batches at a fixed rate, and kill the leader halfway."""
+    count, room = size.limit(LARGE_RATE), asyncio.Semaphore(LARGE_CALLS_MAX)
+    leader = churn.target.cluster.leader().process
+    assert leader is not None
+
+    async def create(due_s: float) -> None:
+        async with room:
+            if time.monotonic() < begin_s + size.seconds:
+                await churn.create_many(count, due_s)
+
+    async with churn.running("large-cluster") as calls:
+        begin_s, used_s = time.monotonic(), processor_s(leader.pid)
+        calls.create_task(offer(calls, create, 1, size.seconds))
+        await asyncio.sleep(size.seconds / 2)
+        used_s, created = processor_s(leader.pid) - used_s, len(churn.times)
+        reconnect_s = await asyncio.to_thread(kill_leader, churn.target)
+    figures = {
+        "created_before_kill_per_s": created / (size.seconds / 2),
+        "created_per_s": len(churn.times) / max(time.monotonic() - begin_s, size.seconds),
+        "leader_cpu_for_each_ms": 1000 * used_s / max(created, 1),
+        "reconnect_s": reconnect_s,
+        "lost_nodes": max((each.get("lost_nodes", 0) for each in churn.samples), default=0),
+        "leader_mb": max((each.get("leader_mb", 0) for each in churn.samples), default=0),
+    }
+    return Round(figures, churn.errors + await churn.count_wrong(), churn.mean("load_cores"))
 
 
-if __name__ == "__main__":
-    gc.set_threshold(100_000)  # as in prismctl; pauses would count as latency of the cluster
-    sys.exit(main())
+async def new_leader(churn: Churn, _: Size) -> Round:
+    """Kill the leader of a cluster without load."""
+    reconnect_s = await asyncio.to_thread(kill_leader, churn.target)
+    return Round({"reconnect_s": reconnect_s}, await churn.count_wrong())
+
+
+def part(
+    name: str, summary: str, measure: Callable[[Churn, Size], Awaitable[Round]],
+    agents: int, sandboxes: int, *bars: Bar,
+) -> Part:  # fmt: skip
+    """Return a workload on a cluster of its own that has some agents and sandboxes."""
+
+    def work(target: Target, size: Size) -> Round:
+        async def fill_and_measure(churn: Churn) -> Round:
+            await churn.fill()
+            return await measure(churn, size)
+
+        return run(fill_and_measure(Churn(target, size.limit(sandboxes))))
+
+    return Part(partial(simulated, agents, thin=True), (Workload(name, summary, work, bars),))
+
+
+LIMITS = (
+    part(
+        "overload", f"twice the single creates that the leader can take, on {MANY_AGENTS:,} nodes",
+        overload, MANY_AGENTS, SANDBOXES,
+        Bar("share_of_best", "at least", 0.8), Bar("recovery_s", "at most", 10),
+        Bar("elections", "at most", 0), Bar("lost_nodes", "at most", 0),
+    ),
+    part(
+        "large-cluster",
+        f"{LARGE_SANDBOXES:,} sandboxes on {LARGE_AGENTS} nodes, {LARGE_RATE:,} creates and "
+        "deletes per second in batches, leader killed",
+        large_cluster, LARGE_AGENTS, LARGE_SANDBOXES,
+        Bar("created_before_kill_per_s", "at least", 0.95 * LARGE_RATE),
+        Bar("lost_nodes", "at most", 0),
+    ),
+    part(
+        "new-leader", f"leader of {MANY_AGENTS:,} nodes and {SANDBOXES:,} sandboxes killed",
+        new_leader, MANY_AGENTS, SANDBOXES,
+    ),
+)  # fmt: skip

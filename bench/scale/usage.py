@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import time
 from collections.abc import Mapping
@@ -31,14 +32,18 @@ class ProcessorUsage:
         self._since_s, self._used_s = self._read()
 
     def _read(self) -> tuple[float, dict[str, float]]:
-        return time.monotonic(), {name: processor_s(pid) for name, pid in self._pids.items()}
+        used_s = {}
+        for name, pid in self._pids.items():
+            with contextlib.suppress(OSError):  # the process has ended
+                used_s[name] = processor_s(pid)
+        return time.monotonic(), used_s
 
     def take_cores(self) -> dict[str, float]:
-        """Return how many cores each process has used since the last call."""
+        """Return how many cores each running process has used since the last call."""
         since_s, before_s = self._since_s, self._used_s
         self._since_s, self._used_s = self._read()
         took_s = self._since_s - since_s
-        return {name: (self._used_s[name] - before_s[name]) / took_s for name in self._pids}
+        return {name: (self._used_s[name] - before_s[name]) / took_s for name in self._used_s}
 
 
 class Results:

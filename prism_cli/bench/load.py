@@ -15,7 +15,6 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.bench.figures import Round, latencies_ms
 from prism_cli.bench.target import Target
-from prism_client.aio.batches import create_sandboxes
 from prism_client.aio.options import make_request
 from prism_common.errors import PrismError
 
@@ -72,15 +71,6 @@ class Load:
         self.ids.append(sandbox.id)
         self.successes.append((now - self._started, now - due))
 
-    async def _create_batch(self, count: int, due: float) -> None:
-        requests = [self._make_request() for _ in range(count)]
-        batch = create_sandboxes(self._target.client.connection, requests)
-        await batch.send()
-        now = time.perf_counter()
-        self.errors.update(error.reason for error in batch.failed.values())
-        self.ids += (sandbox.id for sandbox in batch.succeeded.values())
-        self.successes += [(now - self._started, now - due)] * len(batch.succeeded)
-
     async def burst(self, count: int, in_flight: int) -> None:
         """Create sandboxes as fast as possible, with a number of calls at a time."""
         requests = [self._make_request() for _ in range(count)]
@@ -89,20 +79,17 @@ class Load:
                 requests, in_flight, lambda request: self._create(request, time.perf_counter())
             )
 
-    async def keep_rate(self, rate: int, seconds: float, batch: int = 1) -> None:
-        """Create sandboxes at a fixed rate, `batch` in each call, however long the calls take."""
+    async def keep_rate(self, rate: int, seconds: float) -> None:
+        """Create sandboxes at a fixed rate, however long the calls take."""
         room = asyncio.Semaphore(_IN_FLIGHT_MAX)
 
         async def create(due: float) -> None:
             async with room:
-                if batch == 1:
-                    await self._create(self._make_request(), due)
-                else:
-                    await self._create_batch(batch, due)
+                await self._create(self._make_request(), due)
 
         with self._measured():
             async with asyncio.TaskGroup() as group:
-                for number in range(0, max(1, int(rate * seconds)), batch):
+                for number in range(max(1, int(rate * seconds))):
                     due = self._started + number / rate
                     await asyncio.sleep(max(0.0, due - time.perf_counter()))
                     group.create_task(create(due))

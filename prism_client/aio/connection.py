@@ -38,7 +38,7 @@ from prism_client.forks import use_grpc
 from prism_client.members import ASK_INTERVAL_S, members_of
 from prism_common import limits
 from prism_common.addresses import is_local
-from prism_common.errors import PrismError
+from prism_common.errors import OverloadedError, PrismError
 from prism_common.regions import HERE, is_choice
 from prism_common.rpc.status import RemoteError
 from prism_common.rpc.trust import Authorities, UntrustedError
@@ -229,7 +229,8 @@ class Connection:
                 raise error from unknown_outcome
             if error.reason in OUTCOME_UNKNOWN_REASONS:
                 unknown_outcome = error
-            self.leave(link)
+            if error.reason != OverloadedError.reason:  # all control nodes have the same leader
+                self.leave(link)
             await asyncio.sleep(delay_s)
 
     async def pages(

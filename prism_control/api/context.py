@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import grpc.aio
@@ -11,6 +11,7 @@ from prism_common.errors import NoLeaderError, NotFoundError, PrismError, Unauth
 from prism_common.names import shorten
 from prism_common.rpc.channels import ChannelPool
 from prism_control.api.forward import Context, Forwarder, time_left_s
+from prism_control.batching.admission import Admission
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
@@ -47,6 +48,7 @@ class ApiContext:
             reported yet. The next sandboxes are placed accordingly. Works only on the leader.
         cipher: Encrypts secrets for the log.
         region: Returns the name of this region; empty: this cluster is none.
+        admission: Makes creates wait for their turn.
     """
 
     machine: Callable[[], Machine]
@@ -61,6 +63,7 @@ class ApiContext:
     expect_image: Callable[[str, str], None]
     cipher: SecretCipher
     region: Callable[[], str] = str
+    admission: Admission = field(default_factory=Admission)
 
     def channel_to(self, node: NodeRow) -> grpc.aio.Channel:
         """Return the channel to a node's agent."""

@@ -55,7 +55,7 @@ _ELECTED_WAIT_S: Final = 1.0
 #: that it is done only once.
 SAFE_TO_RESEND: Final = frozenset({"NOT_LEADER", "NO_LEADER", "OUTCOME_UNKNOWN", "STOPPING"})
 #: Errors that mean: this attempt proposed nothing. They say nothing about earlier attempts.
-NOT_PROPOSED: Final = frozenset({"QUEUE_FULL", "DISK_FULL", "TOO_MANY_CALLS"})
+NOT_PROPOSED: Final = frozenset({"QUEUE_FULL", "OVERLOADED", "DISK_FULL", "TOO_MANY_CALLS"})
 #: Codes of errors without ErrorInfo: the connection failed, or the leader's server ended the call.
 _CONNECTION_LOST: Final = frozenset({"UNAVAILABLE", "CANCELLED"})
 #: A call is answered this long before its deadline, so that the client gets a reason. The margin is

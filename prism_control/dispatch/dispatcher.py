@@ -20,6 +20,7 @@ from prism_common.errors import (
     QueueFullError,
     WrongStateError,
 )
+from prism_control.batching.admission import Admission
 from prism_control.dispatch.messages import parse_images, parse_reports, welcome
 from prism_control.dispatch.session import (
     LeaderContext,
@@ -84,9 +85,11 @@ class Dispatcher:
     Args:
         metrics: Metrics of the leader.
         cipher: Decrypts secrets for agents.
+        admission: Makes agents wait for their turn. After a change of leader all come at once.
     """
 
-    def __init__(self, metrics: LeaderMetrics, cipher: SecretCipher) -> None:
+    def __init__(self, metrics: LeaderMetrics, cipher: SecretCipher, admission: Admission) -> None:
+        self._admission = admission
         self._metrics = metrics
         self._cipher = cipher
         #: None while this member does not lead.
@@ -177,6 +180,7 @@ class Dispatcher:
             QueueFullError: The node has sent too much.
             PrismError: A batch of reports was not committed.
         """
+        await self._admission.admit_agent(len(register.sandboxes))
         context = self._context
         if context is None:
             raise NotLeaderError("this control node does not serve agents now", retry_after_s=0.1)
@@ -267,10 +271,10 @@ class Dispatcher:
         """
         await self._send_logins(context, session, write)
         await self._send_volumes(context, session, write)
-        *parts, last = session.agent.complete()
+        parts = session.agent.complete()
         for part in parts:
-            await self._send_assignments(context, session, part, write)
-        await self._send_assignments(context, session, last, write, complete=True)
+            await self._admission.admit_agent(len(part))
+            await self._send_assignments(context, session, part, write, complete=part is parts[-1])
         loop = asyncio.get_running_loop()
         busy = False
         while session.error is None:

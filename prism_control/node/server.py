@@ -24,6 +24,7 @@ from prism_control.api.regions.calls import RegionCalls
 from prism_control.api.regions.placing import RegionPlacer
 from prism_control.api.regions.router import RegionRouter, is_elsewhere
 from prism_control.api.regions.service import RegionServicer
+from prism_control.batching.admission import Admission
 from prism_control.batching.batcher import Batcher
 from prism_control.batching.rates import CreateRates
 from prism_control.dispatch.dispatcher import Dispatcher
@@ -80,6 +81,7 @@ class ControlNode:
         self._settings = settings
         self._metrics = ControlMetrics()
         self._replica = Replica()
+        self._admission = Admission()
         self._create_rates = CreateRates(lambda: self._replica.machine)
         self._cipher = SecretCipher(settings.secrets_keys)
         self._agents = ChannelPool(PeerRole.AGENT)
@@ -129,7 +131,7 @@ class ControlNode:
             settings.batching, self._metrics.batcher, self._wake_driver, directory.has_free_space,
             self._create_rates.check, lambda: self._replica.machine,
         )  # fmt: skip
-        dispatcher = Dispatcher(self._metrics.leader, self._cipher)
+        dispatcher = Dispatcher(self._metrics.leader, self._cipher, self._admission)
         authority = Authority(
             lambda: self._replica.machine.tokens if self._member is not None else None,
             self._read_barrier,
@@ -361,6 +363,7 @@ class ControlNode:
             expect_image=self._expect_image,
             cipher=self._cipher,
             region=self._region,
+            admission=self._admission,
         )
         joining = JoinServicer(context, security.signer, authority.confirmed)
         view = ClusterView(

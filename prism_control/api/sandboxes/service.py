@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_common import names
+from prism_common import limits, names
 from prism_common.errors import CompactedError, InvalidArgumentError, PrismError
 from prism_control.api import validation
 from prism_control.api.context import ApiContext, check_project, current_project
@@ -44,7 +44,7 @@ from prism_control.state.commands import Command
 from prism_control.state.events import SandboxChanged
 from prism_control.state.model import SandboxRow
 from prism_control.state.search import SandboxFilter
-from prism_daemon import tracing
+from prism_daemon import caller, tracing
 
 #: A request that changes one sandbox and has a request id.
 ChangeRequest = TypeVar(
@@ -105,6 +105,7 @@ class SandboxServicer(DataPath):
         self, request: sandbox_pb2.CreateSandboxRequest, context: Context
     ) -> bytes:
         """Create one sandbox."""
+        await self._api.admission.admit_creates(1, current_project(), caller.client.get())
         if not self._api.forwarder.leads:
             create_command(request)  # checks the request before it goes to the leader
         request.request_id = validation.check_request_id(request.request_id)
@@ -189,6 +190,8 @@ class SandboxServicer(DataPath):
         self, request: sandbox_pb2.BatchCreateSandboxesRequest, context: Context
     ) -> bytes:
         """Create several sandboxes."""
+        count = min(len(request.requests), limits.BATCH_ITEMS_MAX)
+        await self._api.admission.admit_creates(count, current_project(), caller.client.get())
         check_batch(request)
         return await self._api.forwarder.call(
             request, context, self._create_batch, resolve_batch_retry

@@ -13,6 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from prism_common.errors import NotLeaderError
 from prism_common.rpc.channels import ChannelPool
+from prism_control.batching.admission import Admission
 from prism_control.batching.batcher import Batcher
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.dispatch.dispatcher import Dispatcher
@@ -174,7 +175,7 @@ class SimMember:
             self.store.in_order(),
         )
         cipher = SecretCipher()
-        dispatcher = Dispatcher(LeaderMetrics(registry), cipher)
+        dispatcher = Dispatcher(LeaderMetrics(registry), cipher, Admission())
         batcher = Batcher(
             self.batching,
             BatcherMetrics(registry),

@@ -1,0 +1,118 @@
+"""Lets new work into the event loop only as fast as the loop finishes its other work.
+
+Each iteration of the loop runs everything that is ready. Heartbeats, reports, deletes and the steps
+of Raft need one or several iterations each, so they are quick as long as iterations are short.
+Creates and registrations of agents make them long: any number can arrive at once, and each causes
+more work later. So only a few of them may begin in each iteration. They get the time that is left,
+on a machine of any speed (docs/adr/0136).
+"""
+
+import asyncio
+import math
+from typing import Final, NamedTuple
+
+from prism_common.errors import OverloadedError
+from prism_control.batching.project_queue import ProjectQueue
+from prism_control.state.projects import WEIGHT_DEFAULT
+
+# Costs are roughly microseconds of CPU time.
+
+#: What may begin in one iteration of the loop. The work that follows takes about five times as long.
+_TURN_COST: Final = 4000
+#: A call or a message, and each sandbox that a call creates.
+_CALL_COST: Final = 200
+_CREATE_COST: Final = 50
+#: Each sandbox in a registration, or in the list of assignments that answers it.
+_LISTED_COST: Final = 10
+_REFUSAL_COST: Final = 50
+#: A control node is overloaded if creates have waited without a break for this long. A burst of
+#: 10,000 calls is over sooner.
+_BURST_S: Final = 5.0
+#: Then it refuses the creates that have waited for longer than this.
+_WAIT_MAX_S: Final = 0.5
+#: Refused calls are told to come back one after the other, at this interval and within these
+#: limits. Otherwise the refusals of their retries would use up the time.
+_RETRY_INTERVAL_S: Final = 0.001
+_RETRY_MIN_S: Final = 0.5
+_RETRY_MAX_S: Final = 20.0
+
+
+class _Waiter(NamedTuple):
+    turn: asyncio.Future[None]
+    cost: int
+    #: Loop time after which an overloaded control node refuses it.
+    late_s: float
+
+
+class Admission:
+    """Makes creates and agents wait for their turn. Agents come first, and are never refused.
+
+    Projects take turns, and so do the clients of a project. So those who cause an overload wait
+    longest, and get the refusals.
+    """
+
+    def __init__(self) -> None:
+        self._agents: ProjectQueue[_Waiter] = ProjectQueue(lambda _: WEIGHT_DEFAULT)
+        self._creates: ProjectQueue[_Waiter] = ProjectQueue(lambda _: WEIGHT_DEFAULT)
+        #: Cost of what has begun in this iteration, plus what earlier ones have taken too much.
+        #: Invariant: `_next_turn` is scheduled if it is above 0, and nobody waits if it is 0.
+        self._spent = 0
+        #: Loop time at which the queue of creates was last empty.
+        self._empty_s = 0.0
+        #: Loop time at which the last refused call is to come back.
+        self._retry_s = 0.0
+
+    async def admit_creates(self, count: int, project: str, client: str) -> None:
+        """Wait until a call that creates some sandboxes may begin.
+
+        Raises:
+            OverloadedError: More creates arrive than this control node can serve.
+        """
+        now_s = asyncio.get_running_loop().time()
+        if not self._creates:
+            self._empty_s = now_s
+        cost = _CALL_COST + count * _CREATE_COST
+        await self._wait(self._creates, project, client, cost, now_s + _WAIT_MAX_S)
+
+    async def admit_agent(self, sandboxes: int) -> None:
+        """Wait until a registration, or a first list of assignments, may be processed."""
+        await self._wait(self._agents, "", "", _CALL_COST + sandboxes * _LISTED_COST, math.inf)
+
+    async def _wait(
+        self, queue: ProjectQueue[_Waiter], project: str, client: str, cost: int, late_s: float
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        if not self._spent:
+            loop.call_soon(self._next_turn)
+        if self._spent < _TURN_COST:
+            self._spent += cost
+            return
+        waiter = _Waiter(loop.create_future(), cost, late_s)
+        queue.push(project, client, [(waiter, cost)])
+        await waiter.turn
+
+    def _next_turn(self) -> None:
+        loop = asyncio.get_running_loop()
+        now_s = loop.time()
+        self._spent = max(self._spent - _TURN_COST, 0)
+        while self._spent < _TURN_COST and (queue := self._agents or self._creates):
+            (waiter,) = queue.pop(1)
+            if waiter.turn.done():  # its caller has gone
+                continue
+            if now_s > waiter.late_s and now_s > self._empty_s + _BURST_S:
+                self._spent += _REFUSAL_COST
+                waiter.turn.set_exception(self._refusal(now_s))
+            else:
+                self._spent += waiter.cost
+                waiter.turn.set_result(None)
+        if self._spent:
+            loop.call_soon(self._next_turn)
+
+    def _refusal(self, now_s: float) -> OverloadedError:
+        next_s = max(self._retry_s + _RETRY_INTERVAL_S, now_s + _RETRY_MIN_S)
+        self._retry_s = min(next_s, now_s + _RETRY_MAX_S)
+        return OverloadedError(
+            "more creates arrive than the cluster can serve, so this one was refused: retry later, "
+            "or use batch calls",
+            retry_after_s=self._retry_s - now_s,
+        )
