@@ -177,7 +177,7 @@ class Churn:
         wanted, end_s = {each.id for each in self.sandboxes}, time.monotonic() + SETTLE_S
         while True:
             states = {
-                each.id: each.state
+                each.id: (each.state, each.reason)
                 async for page in self.target.client.connection.pages(
                     lambda stubs: stubs.sandboxes.ListSandboxes, pb.ListSandboxesRequest()
                 )
@@ -187,7 +187,11 @@ class Churn:
                 LOST=len(wanted - states.keys()),
                 # A create that has failed may have made a sandbox.
                 SURPLUS=len(states.keys() - wanted) - self.errors.total(),
-                NOT_READY=sum(state != pb.SANDBOX_STATE_READY for state in states.values()),
+            )
+            wrong.update(
+                f"{pb.SandboxState.Name(state)} {reason}".strip()
+                for state, reason in states.values()
+                if state != pb.SANDBOX_STATE_READY
             )
             if not wrong or time.monotonic() > end_s:
                 return wrong

@@ -2,7 +2,7 @@
 
 import logging
 import re
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -186,7 +186,7 @@ async def _wait_in_region(
     found, revision = list(sandboxes), min((each.revision for each in sandboxes), default=0)
     while waiting:
         if not revision:
-            found, revision = await list_sandboxes(connection, pb.ListSandboxesRequest())
+            found, revision = await _list_newest(connection, waiting.keys())
         is_late = deadline.left_s <= 0.0
         listed = {sandbox.id: sandbox for sandbox in found if sandbox.id in waiting}
         for sandbox in list(waiting.values()):
@@ -224,6 +224,25 @@ async def _wait_in_region(
             if broken.status_code not in list_again:
                 raise
         revision = 0
+
+
+async def _list_newest(
+    connection: Connection, ids: Collection[str]
+) -> tuple[list[pb.Sandbox], int]:
+    """Return those of some new sandboxes that exist, and a revision as `list_sandboxes` does.
+
+    The list ends when all are found. A watch falls behind when the cluster is busy, and a list of
+    all sandboxes would make it much busier.
+    """
+    found: list[pb.Sandbox] = []
+    revision = 0
+    request = pb.ListSandboxesRequest(newest_first=True)
+    async for page in connection.pages(lambda stubs: stubs.sandboxes.ListSandboxes, request):
+        revision = revision or page.revision
+        found += (sandbox for sandbox in page.sandboxes if sandbox.id in ids)
+        if len(found) == len(ids):
+            break
+    return found, revision
 
 
 async def list_sandboxes(

@@ -9,22 +9,23 @@ on a machine of any speed (docs/adr/0136).
 
 import asyncio
 import math
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from prism_common.errors import OverloadedError
 from prism_control.batching.project_queue import ProjectQueue
-from prism_control.state.projects import WEIGHT_DEFAULT
 
 # Costs are roughly microseconds of CPU time.
 
-#: What may begin in one iteration of the loop. The work that follows takes about five times as long.
-_TURN_COST: Final = 4000
+#: What may begin in one iteration of the loop. The work that follows takes five times as long.
+_TURN_COST: Final = 2000
 #: A call or a message, and each sandbox that a call creates.
 _CALL_COST: Final = 200
 _CREATE_COST: Final = 50
 #: Each sandbox in a registration, or in the list of assignments that answers it.
 _LISTED_COST: Final = 10
-_REFUSAL_COST: Final = 50
+#: Refusals in one iteration. At the end of a burst, thousands can be due at once.
+_REFUSALS_MAX: Final = 500
 #: A control node is overloaded if creates have waited without a break for this long. A burst of
 #: 10,000 calls is over sooner.
 _BURST_S: Final = 5.0
@@ -38,7 +39,8 @@ _RETRY_MAX_S: Final = 20.0
 
 
 class _Waiter(NamedTuple):
-    turn: asyncio.Future[None]
+    #: Gets whether it may begin.
+    turn: asyncio.Future[bool]
     cost: int
     #: Loop time after which an overloaded control node refuses it.
     late_s: float
@@ -49,11 +51,16 @@ class Admission:
 
     Projects take turns, and so do the clients of a project. So those who cause an overload wait
     longest, and get the refusals.
+
+    Args:
+        weight_of: Returns the weight of a project.
     """
 
-    def __init__(self) -> None:
-        self._agents: ProjectQueue[_Waiter] = ProjectQueue(lambda _: WEIGHT_DEFAULT)
-        self._creates: ProjectQueue[_Waiter] = ProjectQueue(lambda _: WEIGHT_DEFAULT)
+    def __init__(self, weight_of: Callable[[str], int] = lambda _: 1) -> None:
+        # In the order in which they are served. A registration renews the lease of a node.
+        self._registrations = ProjectQueue[_Waiter](weight_of)
+        self._assignments = ProjectQueue[_Waiter](weight_of)
+        self._creates = ProjectQueue[_Waiter](weight_of)
         #: Cost of what has begun in this iteration, plus what earlier ones have taken too much.
         #: Invariant: `_next_turn` is scheduled if it is above 0, and nobody waits if it is 0.
         self._spent = 0
@@ -72,43 +79,57 @@ class Admission:
         if not self._creates:
             self._empty_s = now_s
         cost = _CALL_COST + count * _CREATE_COST
-        await self._wait(self._creates, project, client, cost, now_s + _WAIT_MAX_S)
+        if not await self._wait(self._creates, cost, project, client, now_s + _WAIT_MAX_S):
+            raise self._refusal()
 
-    async def admit_agent(self, sandboxes: int) -> None:
-        """Wait until a registration, or a first list of assignments, may be processed."""
-        await self._wait(self._agents, "", "", _CALL_COST + sandboxes * _LISTED_COST, math.inf)
+    async def admit_registration(self, sandboxes: int) -> None:
+        """Wait until the registration of an agent with some sandboxes may be processed."""
+        await self._wait(self._registrations, _CALL_COST + sandboxes * _LISTED_COST)
+
+    async def admit_assignments(self, sandboxes: int) -> None:
+        """Wait until an agent that has registered may get the list of its assignments."""
+        await self._wait(self._assignments, _CALL_COST + sandboxes * _LISTED_COST)
 
     async def _wait(
-        self, queue: ProjectQueue[_Waiter], project: str, client: str, cost: int, late_s: float
-    ) -> None:
+        self,
+        queue: ProjectQueue[_Waiter],
+        cost: int,
+        project: str = "",
+        client: str = "",
+        late_s: float = math.inf,
+    ) -> bool:
         loop = asyncio.get_running_loop()
         if not self._spent:
             loop.call_soon(self._next_turn)
         if self._spent < _TURN_COST:
             self._spent += cost
-            return
+            return True
         waiter = _Waiter(loop.create_future(), cost, late_s)
         queue.push(project, client, [(waiter, cost)])
-        await waiter.turn
+        return await waiter.turn
 
     def _next_turn(self) -> None:
         loop = asyncio.get_running_loop()
         now_s = loop.time()
         self._spent = max(self._spent - _TURN_COST, 0)
-        while self._spent < _TURN_COST and (queue := self._agents or self._creates):
+        refusals = 0
+        while self._spent < _TURN_COST and (
+            queue := self._registrations or self._assignments or self._creates
+        ):
             (waiter,) = queue.pop(1)
             if waiter.turn.done():  # its caller has gone
                 continue
-            if now_s > waiter.late_s and now_s > self._empty_s + _BURST_S:
-                self._spent += _REFUSAL_COST
-                waiter.turn.set_exception(self._refusal(now_s))
-            else:
+            is_late = now_s > waiter.late_s and now_s > self._empty_s + _BURST_S
+            waiter.turn.set_result(not is_late)
+            if not is_late:
                 self._spent += waiter.cost
-                waiter.turn.set_result(None)
+            elif (refusals := refusals + 1) == _REFUSALS_MAX:
+                self._spent = _TURN_COST
         if self._spent:
             loop.call_soon(self._next_turn)
 
-    def _refusal(self, now_s: float) -> OverloadedError:
+    def _refusal(self) -> OverloadedError:
+        now_s = asyncio.get_running_loop().time()
         next_s = max(self._retry_s + _RETRY_INTERVAL_S, now_s + _RETRY_MIN_S)
         self._retry_s = min(next_s, now_s + _RETRY_MAX_S)
         return OverloadedError(

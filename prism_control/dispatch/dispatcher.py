@@ -180,7 +180,6 @@ class Dispatcher:
             QueueFullError: The node has sent too much.
             PrismError: A batch of reports was not committed.
         """
-        await self._admission.admit_agent(len(register.sandboxes))
         context = self._context
         if context is None:
             raise NotLeaderError("this control node does not serve agents now", retry_after_s=0.1)
@@ -198,6 +197,8 @@ class Dispatcher:
         if wait_s := self._pace.wait_s(register.name):
             raise QueueFullError(f"node {register.name} sends too much", retry_after_s=wait_s)
         self._pace.count(register.name, "register", len(register.sandboxes), register.ByteSize())
+        await self._admission.admit_registration(len(register.sandboxes))
+        self._check_leads(context)
         heartbeat_ms, lease_ms = context.liveness.intervals()
         await self._register(context, register, heartbeat_ms, lease_ms)
         session = self._open_session(context, register)
@@ -237,9 +238,12 @@ class Dispatcher:
             raise result.error()
         context.liveness.registration_committed(register.node_id, _monotonic_ms())
 
-    def _open_session(self, context: LeaderContext, register: agent_pb2.Register) -> Session:
+    def _check_leads(self, context: LeaderContext) -> None:
         if self._context is not context:
             raise NotLeaderError("this control node is no longer the leader", retry_after_s=0.1)
+
+    def _open_session(self, context: LeaderContext, register: agent_pb2.Register) -> Session:
+        self._check_leads(context)
         node_id = register.node_id
         previous = self._sessions.get(node_id)
         if previous is not None:
@@ -269,12 +273,13 @@ class Dispatcher:
         Credentials come before the assignments that may need them. The list of volumes does too: so
         the agent has no files yet of volumes that are newer than the list.
         """
+        await self._admission.admit_assignments(session.agent.reported_count)
         await self._send_logins(context, session, write)
         await self._send_volumes(context, session, write)
-        parts = session.agent.complete()
+        *parts, last = session.agent.complete()
         for part in parts:
-            await self._admission.admit_agent(len(part))
-            await self._send_assignments(context, session, part, write, complete=part is parts[-1])
+            await self._send_assignments(context, session, part, write)
+        await self._send_assignments(context, session, last, write, complete=True)
         loop = asyncio.get_running_loop()
         busy = False
         while session.error is None:

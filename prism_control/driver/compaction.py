@@ -40,9 +40,9 @@ class SnapshotPolicy:
 
     Attributes:
         entries: Take a snapshot after this many applied entries.
-        size_bytes: Take a snapshot after this many bytes of applied entries. Together with the
-            trailing entries, this bounds the log in memory, where it takes about three times as
-            much.
+        size_bytes: Take a snapshot after this many bytes of applied entries, or after half the size
+            of the last snapshot if that is more. Together with the trailing entries, this bounds
+            the log in memory, where it takes about three times as much.
         trailing_entries: Entries to keep before the snapshot's index, so that a follower that was
             away for a short time does not need a snapshot.
         trailing_bytes: Upper limit for the size of the trailing entries.
@@ -133,16 +133,16 @@ class Compactor:
     def _is_due(self) -> bool:
         policy = self._policy
         entries = self._core.applied_index - self._core.snapshot.index
+        # Otherwise a member with a large state would write one snapshot after the other.
+        size_bytes = max(policy.size_bytes, self.snapshot_bytes // 2)
         # A cheap check first: it answers nearly every call.
-        if entries < policy.entries * _FACTOR_MIN and (
-            self._bytes_since < policy.size_bytes * _FACTOR_MIN
-        ):
+        if entries < policy.entries * _FACTOR_MIN and self._bytes_since < size_bytes * _FACTOR_MIN:
             return False
         if self._writing or time.monotonic() < self._retry_at:
             return False
         factor = threshold_factor(self._core.config.id, self._core.configuration.voters)
         # There may be no entry: a received snapshot may end at the applied index.
-        full = self._bytes_since >= policy.size_bytes * factor and entries > 0
+        full = self._bytes_since >= size_bytes * factor and entries > 0
         return full or entries >= policy.entries * factor
 
     async def _write(self, meta: SnapshotMeta, encode: Callable[[], Iterable[bytes]]) -> None:

@@ -81,7 +81,7 @@ class ControlNode:
         self._settings = settings
         self._metrics = ControlMetrics()
         self._replica = Replica()
-        self._admission = Admission()
+        self._admission = Admission(lambda project: self._replica.machine.weight(project))
         self._create_rates = CreateRates(lambda: self._replica.machine)
         self._cipher = SecretCipher(settings.secrets_keys)
         self._agents = ChannelPool(PeerRole.AGENT)

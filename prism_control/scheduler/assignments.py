@@ -124,6 +124,11 @@ class AgentDispatch:
             self._update(row)
 
     @property
+    def reported_count(self) -> int:
+        """Number of sandboxes that the agent listed in its registration."""
+        return len(self._reported_ids)
+
+    @property
     def has_changes(self) -> bool:
         """Whether `take` would return assignments."""
         if not self._completed or self._updates or self._removals:
