@@ -113,8 +113,9 @@ attack: install-dev ## Attack a project from another one through every port, and
 	PRISM_ATTACK_REPORT=attack.txt $(BIN)/python -m pytest -q tests/security/tenancy; status=$$?; cat attack.txt; exit $$status
 
 bench: install-dev ## Run the benchmarks on temporary clusters: make bench ROUNDS=1 ONLY="first-command fork".
+	$(if $(PLOTS),$(BIN)/pip install --quiet matplotlib)
 	PYTHONPATH=.:proto $(BIN)/python bench/run.py --rounds $(ROUNDS) --seconds $(SECONDS) --json bench-results.json \
-	  $(if $(COUNT),--count $(COUNT)) $(ONLY)
+	  $(if $(COUNT),--count $(COUNT)) $(if $(PLOTS),--plots $(PLOTS)) $(ONLY)
 
 gvisor: install ## Install gVisor's runsc from Debian 13, and test it.
 	@deploy/fetch_gvisor.sh

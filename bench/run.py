@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import gc
 from functools import partial
+from pathlib import Path
+from typing import Annotated
 
 import typer
 
@@ -18,7 +20,7 @@ from bench.clusters import real, simulated
 from bench.etcd import ETCD
 from bench.faults import FAULTS, MANY_NODES
 from bench.growth import GROWTH, growing
-from bench.scale.cluster import LIMITS
+from bench.scale.cluster import LIMITS, draw_samples
 from prism_cli.bench.command import Count, JsonFile, Markdown, Names, Rounds, Seconds, measure
 from prism_cli.bench.control_plane import CONTROL_PLANE, FULL_CLUSTER
 from prism_cli.bench.runner import Part, Size
@@ -45,11 +47,16 @@ def main(
     count: Count = None,
     json_file: JsonFile = None,
     markdown: Markdown = False,
+    plots: Annotated[Path | None, typer.Option(help="Folder for plots; needs matplotlib.")] = None,
 ) -> None:
     """Run the workloads on temporary clusters, print the results, and write them as JSON."""
     settings, size = Settings(), Size(60.0 if seconds is None else seconds, count)
     with exit_on_error(settings):
-        measure(settings, PARTS, workloads or [], rounds, size, json_file, markdown)
+        try:
+            measure(settings, PARTS, workloads or [], rounds, size, json_file, markdown)
+        finally:
+            if plots is not None:
+                draw_samples(workloads or [], plots)
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 import grpc.aio
+import psutil
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from bench.clusters import CALL_TIMEOUT_S, LocalTarget, simulated
@@ -135,7 +136,7 @@ class Churn:
     @contextlib.asynccontextmanager
     async def running(self, name: str) -> AsyncIterator[asyncio.TaskGroup]:
         """Delete and take samples during the block. Its end waits for the tasks of the group."""
-        results = Results(samples_file(name), name, sandboxes=self._count)
+        results = Results(samples_file(name), "cluster", sandboxes=self._count)
         async with asyncio.TaskGroup() as background:
             sampling = background.create_task(self._sample(results))
             deleting = background.create_task(self._keep_count(background))
@@ -168,7 +169,8 @@ class Churn:
                 **latencies_ms([at_s - due_s for due_s, at_s in new]),
             }
             last_s, created, deleted, refused = now_s, len(self.times), self.deleted, self.refused
-            figures |= await asyncio.to_thread(read_cluster, self.target, usage)
+            with contextlib.suppress(psutil.NoSuchProcess):  # the leader was killed just now
+                figures |= await asyncio.to_thread(read_cluster, self.target, usage)
             self.samples.append(figures)
             results.add(figures)
 
@@ -197,10 +199,23 @@ class Churn:
                 return wrong
             await asyncio.sleep(2)
 
+    def highest(self, figure: str) -> float:
+        """Return the highest value of a figure in the samples."""
+        return max((each.get(figure, 0) for each in self.samples), default=0)
+
     def mean(self, figure: str, begin: int = 0, end: int | None = None) -> float:
         """Return the mean of a figure in some samples."""
         values = [each[figure] for each in self.samples[begin:end] if figure in each]
         return sum(values) / max(len(values), 1)
+
+
+def draw_samples(names: Sequence[str], directory: Path) -> None:
+    """Draw the last samples of those workloads that have some; without names, of all."""
+    from bench.scale import plot  # only this needs matplotlib
+
+    for name in ("overload", "large-cluster"):
+        if (name in names or not names) and samples_file(name).exists():
+            plot.save(samples_file(name), directory / f"scale-{name}.svg")
 
 
 def samples_file(name: str) -> Path:
@@ -285,7 +300,7 @@ async def overload(churn: Churn, size: Size) -> Round:
         **latencies_ms(churn.latencies_s(*span)),
         "recovery_s": next(normal, RECOVERY_S),
         "elections": churn.target.cluster.leader().metric("prism_raft_term") - term,
-        "lost_nodes": max(each["lost_nodes"] for each in churn.samples),
+        "lost_nodes": churn.highest("lost_nodes"),
         "leader_cores": churn.mean("leader_cores", first, last),
     }
     errors = churn.errors + await churn.count_wrong()
@@ -314,8 +329,8 @@ async def large_cluster(churn: Churn, size: Size) -> Round:
         "created_per_s": len(churn.times) / max(time.monotonic() - begin_s, size.seconds),
         "leader_cpu_for_each_ms": 1000 * used_s / max(created, 1),
         "reconnect_s": reconnect_s,
-        "lost_nodes": max((each.get("lost_nodes", 0) for each in churn.samples), default=0),
-        "leader_mb": max((each.get("leader_mb", 0) for each in churn.samples), default=0),
+        "lost_nodes": churn.highest("lost_nodes"),
+        "leader_mb": churn.highest("leader_mb"),
     }
     return Round(figures, churn.errors + await churn.count_wrong(), churn.mean("load_cores"))
 

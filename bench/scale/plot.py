@@ -1,4 +1,4 @@
-"""Draws the results of `bench.scale.cluster` or `bench.scale.regions`.
+"""Draws the samples of `bench.scale.cluster` or `bench.scale.regions`.
 
 pip install matplotlib
 python bench/scale/plot.py regions.json docs/images/scale-regions.svg
@@ -19,13 +19,16 @@ X_AXES = {"cluster": ("time_s", "seconds"), "regions": ("regions", "regions")}
 #: For each benchmark: the title of each panel, with the figures in it and their labels.
 PANELS = {
     "cluster": {
-        "Sandboxes per second": {"created_per_s": "created", "deleted_per_s": "deleted"},
+        "Sandboxes per second": {
+            "created_per_s": "created",
+            "deleted_per_s": "deleted", "refused_per_s": "refused",
+        },
         "Time of a create, ms": {"p50_ms": "p50", "p99_ms": "p99"},
         "Sandboxes": {
             "ready_sandboxes": "READY", "pending_sandboxes": "PENDING",
             "scheduled_sandboxes": "SCHEDULED", "deleting_sandboxes": "DELETING",
         },
-        "Memory, MB": {"leader_mb": "leader", "follower_mb": "a follower"},
+        "Memory of the leader, MB": {"leader_mb": ""},
         "CPU, cores": {
             "leader_cores": "leader", "follower_cores": "a follower", "agents_cores": "all agents",
             "load_cores": "the load",
@@ -67,6 +70,12 @@ def draw(results: dict[str, Any]) -> Figure:
     return figure
 
 
+def save(results: Path, picture: Path) -> None:
+    """Draw a file of results. Text stays text, and the same results give the same picture."""
+    matplotlib.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "prism"})
+    draw(json.loads(results.read_text())).savefig(picture, metadata={"Date": None})
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -74,9 +83,7 @@ def main() -> None:
     parser.add_argument("json", type=Path, help="results of a benchmark")
     parser.add_argument("picture", type=Path, help="a file that ends with .svg or .png")
     arguments = parser.parse_args()
-    # Text stays text, and the same results give the same file.
-    matplotlib.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "prism"})
-    draw(json.loads(arguments.json.read_text())).savefig(arguments.picture, metadata={"Date": None})
+    save(arguments.json, arguments.picture)
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from prism_control.batching.project_queue import ProjectQueue
 _TURN_COST: Final = 2000
 #: A call or a message, and each sandbox that a call creates.
 _CALL_COST: Final = 200
-_CREATE_COST: Final = 50
+_CREATE_COST: Final = 10
 #: Each sandbox in a registration, or in the list of assignments that answers it.
 _LISTED_COST: Final = 10
 #: Refusals in one iteration. At the end of a burst, thousands can be due at once.

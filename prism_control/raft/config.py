@@ -33,8 +33,9 @@ class Limits:
     inflight_bytes_max: int = 8 << 20
     #: Size of the leader's uncommitted entries. Above this, `propose` raises ProposalDroppedError.
     uncommitted_bytes_max: int = 64 << 20
-    #: Size of the encoded entries in one `Ready.committed`.
-    committed_bytes_max: int = 16 << 20
+    #: Size of the encoded entries in one `Ready.committed`. While a driver applies them, it sends
+    #: and answers no heartbeats, so they must take a small part of an election timeout.
+    committed_bytes_max: int = 256 << 10
     #: A learner that lacks at most this many entries counts as caught up.
     promotion_lag_entries_max: int = 64
     #: Pending reads on one member. Further reads are dropped.
