@@ -247,7 +247,7 @@ def main() -> None:
     control = [part.strip() for part in arguments.control.split(",") if part.strip()]
     agents = run(arguments.agents, control, arguments.data_dir, arguments.prefix, arguments.thin)
     # To close a channel, gRPC searches all tasks of the process for its calls. With 1,000 agents
-    # that takes longer than all else after a change of leader. Agents cancel their calls themselves.
+    # that takes longer than all else after a change of leader. Agents cancel their own calls.
     with mock.patch("grpc.aio._channel._all_tasks", tuple):
         uvloop.run(agents)
 

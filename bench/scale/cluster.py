@@ -51,7 +51,7 @@ RATE_STEP = 1.25
 STEP_S = 8.0
 #: Time that the overload is followed by the first rate again.
 RECOVERY_S = 15.0
-#: A second counts as normal if its median latency is at most this many times that of the first step.
+#: A second counts as normal if its median latency is at most so many times that of the first step.
 NORMAL_FACTOR = 2
 SAMPLE_S = 5.0
 DELETE_INTERVAL_S = 0.1

@@ -208,6 +208,8 @@ class FakePrism(FakeFiles, grpc.GenericRpcHandler):
                 if (not request.states or one.state in request.states)
                 and request.label_selector.items() <= one.spec.labels.items()
             ]
+            if request.newest_first:
+                found.reverse()
             first = int(request.page_token or 0)
             end = first + min(request.page_size, 2)  # small, so that tests page
             return pb.ListSandboxesResponse(

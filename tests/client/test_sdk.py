@@ -152,6 +152,22 @@ async def test_many_sandboxes_are_created_with_few_calls(fake: FakePrism) -> Non
     assert len(fake.requests("BatchCreateSandboxes")) == 2
 
 
+async def test_create_many_lists_only_the_newest_if_its_watch_is_too_late(fake: FakePrism) -> None:
+    for number in range(20):
+        fake.put(f"old-{number}")
+    fake.compacted = 1000
+    async with AsyncPrism(fake.address) as prism:
+        assert len(await prism.create_many(3, name="new")) == 3
+    assert len(fake.requests("ListSandboxes")) == 2  # pages of two
+
+
+async def test_a_create_is_repeated_while_the_cluster_is_overloaded(fake: FakePrism) -> None:
+    fake.fail("CreateSandbox", errors.OverloadedError("busy", retry_after_s=0.01))
+    async with AsyncSandbox.create():
+        first, second = fake.requests("CreateSandbox")
+        assert first.request_id == second.request_id
+
+
 def test_errors_have_classes_and_reasons(fake: FakePrism, prism: Prism) -> None:
     for kind in (QuotaExceededError, PermissionDeniedError, UnauthenticatedError):
         fake.fail("CreateSandbox", kind("no"))

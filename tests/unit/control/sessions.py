@@ -12,8 +12,8 @@ from prometheus_client import CollectorRegistry
 from prism_common.errors import (
     PrismError,
 )
-from prism_control.batching.usage_queue import UsageQueue
 from prism_control.batching.admission import Admission
+from prism_control.batching.usage_queue import UsageQueue
 from prism_control.dispatch.dispatcher import Dispatcher
 from prism_control.dispatch.session import LeaderContext
 from prism_control.encoding.rows import amounts_of, runtime_of
@@ -37,7 +37,9 @@ class Control:
 
     def __init__(self) -> None:
         self.machine = Machine()
-        self.dispatcher = Dispatcher(LeaderMetrics(CollectorRegistry()), SecretCipher(), Admission())
+        self.dispatcher = Dispatcher(
+            LeaderMetrics(CollectorRegistry()), SecretCipher(), Admission()
+        )
         self.submitted: list[Command] = []
         self.refusal: PrismError | None = None
         self.hang = False

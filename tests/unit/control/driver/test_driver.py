@@ -2,10 +2,12 @@
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -171,6 +173,33 @@ async def test_trailing_entries_are_limited_in_bytes(tmp_path: Path) -> None:
         await until(lambda: node.core.log.base_index > 0)
         kept = node.core.log.slice(node.core.log.base_index + 1, node.core.snapshot.index)
         assert 0 < sum(len(entry.data) for entry in kept) <= 3000
+
+
+async def test_a_large_state_is_saved_less_often(tmp_path: Path) -> None:
+    node = Node(tmp_path / "n1", policy=SnapshotPolicy(size_bytes=1000))
+    async with node.running() as driver:
+        await node.until_leader()
+        await node.batcher.submit(create("large", env=(("A", "x" * 60_000),)))
+        await until(lambda: node.core.snapshot.index > 1)
+        saved = node.core.snapshot.index
+        with mock.patch.object(node.replica, "snapshot", wraps=node.replica.snapshot) as snapshot:
+            for number in range(50):
+                await node.create(f"s{number}")
+            await driver.read_barrier()
+        assert not snapshot.called
+        await node.batcher.submit(create("half", env=(("A", "x" * 30_000),)))
+        await until(lambda: node.core.snapshot.index > saved)
+
+
+async def test_the_core_gets_input_while_many_entries_are_applied(tmp_path: Path) -> None:
+    """Such as ticks: without them, a busy leader sends no heartbeats and loses its role."""
+    node, applied = Node(tmp_path / "n1"), list[int]()
+    async with node.running():
+        await node.until_leader()
+        node.replica.listener = lambda _: applied.append(node.core.applied_index)
+        env = (("A", "x" * 60_000),)
+        await node.batcher.submit_all([(create(f"s{n}", env=env), 1) for n in range(20)])
+    assert max(Counter(applied).values()) <= 5
 
 
 # ── Disk errors ──────────────────────────────────────────────────────────────────────────────────

@@ -1,0 +1,140 @@
+"""Too many creates or agents at once: who begins when, and who is refused."""
+
+import asyncio
+import itertools
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_common.errors import OverloadedError
+from prism_control.batching.admission import Admission
+from tests.unit.control.api.leader import CALL, Leader
+from tests.unit.control.sessions import Agent, Control, joined, register
+
+
+async def most_in_an_iteration(progress: Callable[[], int], total: int) -> int:
+    """Wait until a number has reached a total; return its largest step in one loop iteration."""
+    seen = [progress()]
+    while seen[-1] < total:
+        await asyncio.sleep(0)
+        seen.append(progress())
+    return max(later - earlier for earlier, later in itertools.pairwise(seen))
+
+
+def start(calls: Iterable[Awaitable[object]]) -> list[asyncio.Future[object]]:
+    return [asyncio.ensure_future(each) for each in calls]
+
+
+class Clock:
+    """Lets time pass for the event loop at once."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        loop = asyncio.get_running_loop()
+        self.now_s = loop.time()
+        monkeypatch.setattr(loop, "time", lambda: self.now_s)
+
+
+@pytest.mark.parametrize("items", [0, 100], ids=["single", "batches"])
+async def test_few_creates_begin_at_a_time_and_deletes_pass_them(items: int) -> None:
+    leader = Leader()
+    proposed: list[str] = []
+
+    async def hang(first: object, *_: object) -> None:
+        proposed.append(type(first).__name__)
+        await asyncio.Event().wait()
+
+    leader.submit_all.side_effect = leader.api.submit.side_effect = hang  # type: ignore[attr-defined]
+    service, one = leader.sandboxes, pb.CreateSandboxRequest
+    calls = start(
+        service.BatchCreateSandboxes(pb.BatchCreateSandboxesRequest(requests=[one()] * items), CALL)
+        if items
+        else service.CreateSandbox(one(), CALL)
+        for _ in range(50)
+    )
+    calls += start([service.DeleteSandbox(pb.DeleteSandboxRequest(sandbox="old"), CALL)])
+    assert await most_in_an_iteration(proposed.__len__, len(calls)) <= 11
+    assert proposed.index("DeleteSandbox") <= 10
+    for call in calls:
+        call.cancel()
+    await asyncio.wait(calls)
+
+
+async def test_agents_register_few_at_a_time_and_get_their_lists_last(control: Control) -> None:
+    first = await joined(control)
+    await first.get("assignments")
+    agents = []
+    for number in range(20):
+        message = register(0, "i1", *(f"sb-{each}" for each in range(200)))
+        message.node_id, message.name = f"nd-{number}", f"worker-{number}"
+        agents.append(Agent(control, message))
+    registered = most_in_an_iteration(lambda: len(control.machine.nodes()), 21)
+    most, listed = start([registered, agents[0].get("welcome")])
+    first.heartbeat(1)
+    await first.get("heartbeat_ack")
+    assert len(control.machine.nodes()) < 15, "a heartbeat does not wait for them"
+    await listed
+    await agents[0].get("assignments")
+    assert len(control.machine.nodes()) == 21, "leases come before lists"
+    assert await most == 1
+    for agent in (first, *agents):
+        agent.send(None)
+        await agent.task
+
+
+async def test_agents_come_before_creates_and_are_never_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    admission, clock = Admission(), Clock(monkeypatch)
+    creates = start(admission.admit_creates(1, "", "a") for _ in range(100))
+    agents = start([admission.admit_assignments(1000), admission.admit_registration(1000)])
+    await asyncio.sleep(0)
+    clock.now_s += 3600
+    await asyncio.gather(*agents)
+    assert sum(each.done() for each in creates) == 10
+    await asyncio.gather(*creates, return_exceptions=True)
+
+
+async def test_a_burst_waits_without_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
+    admission, clock = Admission(), Clock(monkeypatch)
+    for _ in range(2):
+        creates = start(admission.admit_creates(1, "", "a") for _ in range(100))
+        await asyncio.sleep(0)
+        creates.pop().cancel()
+        clock.now_s += 4
+        await asyncio.gather(*creates)
+
+
+async def test_an_overload_is_refused_and_the_rest_is_served(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """In each iteration of 0.1 s, a hundred creates of one project arrive, and one of another."""
+    admission, clock = Admission(), Clock(monkeypatch)
+    outcomes, waits_s, retries_s = Counter[str](), list[float](), list[float]()
+
+    async def create(project: str) -> None:
+        began_s = clock.now_s
+        try:
+            await admission.admit_creates(1, project, "client")
+            outcomes[project] += 1
+        except OverloadedError as error:
+            outcomes[f"{project} refused"] += 1
+            retries_s.append(clock.now_s + (error.retry_after_s or 0))
+            assert 0.49 < (error.retry_after_s or 0) <= 20
+        waits_s.append(clock.now_s - began_s)
+
+    async with asyncio.TaskGroup() as tasks:
+        for iteration in range(100):
+            if iteration == 70:  # the burst is over
+                outcomes.clear()
+                waits_s.clear()
+            for project in ("loud",) * 100 + ("quiet",):
+                tasks.create_task(create(project))
+            await asyncio.sleep(0)
+            clock.now_s += 0.1
+        assert outcomes["loud"] + outcomes["quiet"] == 30 * 10, "refusals take nobody's turn"
+        assert outcomes["loud refused"] > 2500
+        assert not outcomes["quiet refused"]
+        assert max(waits_s) < 1
+    assert len(set(retries_s)) == len(retries_s), "they come back one after the other"
