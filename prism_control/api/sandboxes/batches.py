@@ -53,8 +53,9 @@ _SizedCommand: TypeAlias = tuple[Command, int]
 class _ChunkProcessor:
     """Processes long lists in chunks, so that large batches do not block the event loop.
 
-    All batches share one processor. In each iteration of the loop it processes one chunk of one
-    batch, and between chunks other calls are served.
+    In each iteration of the loop it processes one chunk of one batch, and between chunks other
+    calls are served. All deletes share one processor. Each batch of creates has its own, so that
+    deletes do not wait behind them: `Admission` limits how many of those begin.
     """
 
     def __init__(self) -> None:
@@ -86,11 +87,11 @@ class BatchHandler:
     ) -> bytes:
         """Create sandboxes; return an encoded BatchCreateSandboxesResponse."""
         deadline_s = asyncio.get_running_loop().time() + left_s - _ENCODING_S
-        requests = list(request.requests)
+        requests, chunks = list(request.requests), _ChunkProcessor()
         create = functools.partial(
             _create_commands, machine=self._api.machine(), region=self._api.region()
         )
-        commands = await self._quota.check_creates(await self._chunks.map(create, requests))
+        commands = await self._quota.check_creates(await chunks.map(create, requests))
         valid = [
             each[0]
             for each in commands
@@ -121,7 +122,7 @@ class BatchHandler:
                     )
                 except PrismError as error:
                     outcomes[position] = error
-        return b"".join(await self._chunks.map(_encode_outcomes, outcomes))
+        return b"".join(await chunks.map(_encode_outcomes, outcomes))
 
     async def delete(
         self, request: sandbox_pb2.BatchDeleteSandboxesRequest, left_s: float

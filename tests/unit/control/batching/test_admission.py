@@ -42,8 +42,8 @@ async def test_few_creates_begin_at_a_time_and_deletes_pass_them(items: int) -> 
     leader = Leader()
     proposed: list[str] = []
 
-    async def hang(first: object, *_: object) -> None:
-        proposed.append(type(first).__name__)
+    async def hang(first: Any, *_: object) -> None:
+        proposed.append(type(first[0][0] if items else first).__name__)
         await asyncio.Event().wait()
 
     leader.submit_all.side_effect = leader.api.submit.side_effect = hang  # type: ignore[attr-defined]
@@ -54,7 +54,14 @@ async def test_few_creates_begin_at_a_time_and_deletes_pass_them(items: int) -> 
         else service.CreateSandbox(one(), CALL)
         for _ in range(50)
     )
-    calls += start([service.DeleteSandbox(pb.DeleteSandboxRequest(sandbox="old"), CALL)])
+    delete = pb.DeleteSandboxRequest(sandbox="old")
+    calls += start(
+        [
+            service.BatchDeleteSandboxes(pb.BatchDeleteSandboxesRequest(requests=[delete]), CALL)
+            if items
+            else service.DeleteSandbox(delete, CALL)
+        ]
+    )
     assert await most_in_an_iteration(proposed.__len__, len(calls)) <= 11
     assert proposed.index("DeleteSandbox") <= 10
     for call in calls:
