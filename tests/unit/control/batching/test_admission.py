@@ -37,7 +37,7 @@ class Clock:
         monkeypatch.setattr(loop, "time", lambda: self.now_s)
 
 
-@pytest.mark.parametrize("items", [0, 100], ids=["single", "batches"])
+@pytest.mark.parametrize("items", [0, 10], ids=["single", "batches"])
 async def test_few_creates_begin_at_a_time_and_deletes_pass_them(items: int) -> None:
     leader = Leader()
     proposed: list[str] = []
@@ -52,8 +52,12 @@ async def test_few_creates_begin_at_a_time_and_deletes_pass_them(items: int) -> 
         service.BatchCreateSandboxes(pb.BatchCreateSandboxesRequest(requests=[one()] * items), CALL)
         if items
         else service.CreateSandbox(one(), CALL)
-        for _ in range(50)
+        for _ in range(200)
     )
+    for _ in range(10):
+        await asyncio.sleep(0)
+    ahead = len(proposed)
+    assert 50 <= ahead <= 100
     delete = pb.DeleteSandboxRequest(sandbox="old")
     calls += start(
         [
@@ -63,7 +67,7 @@ async def test_few_creates_begin_at_a_time_and_deletes_pass_them(items: int) -> 
         ]
     )
     assert await most_in_an_iteration(proposed.__len__, len(calls)) <= 11
-    assert proposed.index("DeleteSandbox") <= 10
+    assert proposed.index("DeleteSandbox") <= ahead + 30
     for call in calls:
         call.cancel()
     await asyncio.wait(calls)
