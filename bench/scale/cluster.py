@@ -46,7 +46,7 @@ LARGE_CALLS_MAX = 3
 #: Sandboxes that are created at once before the run.
 FILL_COUNT = 10_000
 #: The search for the best rate begins here, and goes on in steps until the cluster falls behind.
-FIRST_RATE = 400
+FIRST_RATE = 200
 RATE_STEP = 1.25
 STEP_S = 8.0
 #: Time that the overload is followed by the first rate again.

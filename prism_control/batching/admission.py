@@ -22,6 +22,8 @@ _TURN_COST: Final = 2000
 #: A call or a message, and each sandbox that a call creates.
 _CALL_COST: Final = 200
 _CREATE_COST: Final = 10
+#: So many deletes may begin for each create, so that they do not fall behind.
+_DELETES_PER_CREATE: Final = 10
 #: Each sandbox in a registration, or in the list of assignments that answers it.
 _LISTED_COST: Final = 10
 #: Refusals in one iteration. At the end of a burst, thousands can be due at once.
@@ -60,7 +62,7 @@ class Admission:
         # In the order in which they are served. A registration renews the lease of a node.
         self._registrations = ProjectQueue[_Waiter](weight_of)
         self._assignments = ProjectQueue[_Waiter](weight_of)
-        self._creates = ProjectQueue[_Waiter](weight_of)
+        self._clients = ProjectQueue[_Waiter](weight_of)
         #: Cost of what has begun in this iteration, plus what earlier ones have taken too much.
         #: Invariant: `_next_turn` is scheduled if it is above 0, and nobody waits if it is 0.
         self._spent = 0
@@ -76,11 +78,16 @@ class Admission:
             OverloadedError: More creates arrive than this control node can serve.
         """
         now_s = asyncio.get_running_loop().time()
-        if not self._creates:
+        if not self._clients:
             self._empty_s = now_s
         cost = _CALL_COST + count * _CREATE_COST
-        if not await self._wait(self._creates, cost, project, client, now_s + _WAIT_MAX_S):
+        if not await self._wait(self._clients, cost, project, client, now_s + _WAIT_MAX_S):
             raise self._refusal()
+
+    async def admit_deletes(self, count: int, project: str, client: str) -> None:
+        """Wait until a batch of deletes may begin. It is never refused."""
+        cost = (_CALL_COST + count * _CREATE_COST) // _DELETES_PER_CREATE
+        await self._wait(self._clients, cost, project, client)
 
     async def admit_registration(self, sandboxes: int) -> None:
         """Wait until the registration of an agent with some sandboxes may be processed."""
@@ -114,7 +121,7 @@ class Admission:
         self._spent = max(self._spent - _TURN_COST, 0)
         refusals = 0
         while self._spent < _TURN_COST and (
-            queue := self._registrations or self._assignments or self._creates
+            queue := self._registrations or self._assignments or self._clients
         ):
             (waiter,) = queue.pop(1)
             if waiter.turn.done():  # its caller has gone

@@ -290,6 +290,8 @@ class PlacementRefusal(Struct, frozen=True, array_like=True, gc=False):
 #: the nodes were empty. Such a sandbox gets the reason NO_SUITABLE_NODE when it is sent to clients.
 NO_NODE_CAN_RUN: Final = "no node can run it"
 NO_SUITABLE_NODE: Final = "NO_SUITABLE_NODE"
+#: Beginning of the message of a PENDING sandbox that needs a node group which cannot grow.
+THE_NODE_GROUP: Final = "the node group"
 #: Reason of a sandbox whose node does not have its image or snapshot yet.
 PULLING_IMAGE: Final = "PULLING_IMAGE"
 #: Reason of a running sandbox whose new limits the node cannot enforce yet.
@@ -303,6 +305,8 @@ LEASE_EXPIRED: Final = "LEASE_EXPIRED"
 NODE_DRAINED: Final = "NODE_DRAINED"
 #: Reason of a sandbox whose place was taken by one with a higher priority.
 PREEMPTED: Final = "PREEMPTED"
+#: Reason of a sandbox that waits only until others have given way.
+PREEMPTING: Final = "PREEMPTING"
 
 
 class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
@@ -326,6 +330,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         project: Name of its project; empty: the default project.
         preemption: Whose place it has taken, or which sandbox has taken its place; for people.
         displaced_by: Id of the sandbox that has taken its place; empty when it has a place again.
+        claimed_node_id: With the reason PREEMPTING: the node on which a place is freed for it.
+        interrupted_by: The reason for which it last had to leave a node and begin anew.
     """
 
     id: str
@@ -354,6 +360,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
     project: str = ""
     preemption: str = ""
     displaced_by: str = ""
+    claimed_node_id: str = ""
+    interrupted_by: str = ""
 
 
 #: The first generation of a sandbox.
@@ -407,6 +415,28 @@ class RuntimeRow(Struct, frozen=True, array_like=True, gc=False):
     version: str = ""
 
 
+class Original(Struct, frozen=True, array_like=True, gc=False):
+    """A snapshot or an image that was made in this region; see prism.agent.v1.Original."""
+
+    reference: str
+    id: str
+    in_registry: bool = False
+
+
+class Originals(Struct, frozen=True, array_like=True, gc=False):
+    """The snapshots and images on a node that cannot be pulled again.
+
+    Attributes:
+        unlisted: The number of those for which the row has no room.
+    """
+
+    listed: tuple[Original, ...] = ()
+    unlisted: int = 0
+
+
+NO_ORIGINALS: Final = Originals()
+
+
 class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     """One node. `Machine.allocated` returns its allocated resources.
 
@@ -435,6 +465,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     last_seen_ms: int
     cordoned: bool = False
     drain_ms: int = 0
+    originals: Originals = NO_ORIGINALS
 
     @property
     def is_certified(self) -> bool:
@@ -484,6 +515,12 @@ def is_moving(row: SandboxRow) -> bool:
 def will_return(row: SandboxRow) -> bool:
     """Return whether the sandbox is stopping now, but starts again by itself."""
     return is_moving(row) or (row.state is SandboxState.STOPPING and row.displaced_by != "")
+
+
+def group_of(row: SandboxRow) -> str:
+    """Return the id of the group with which the sandbox starts and gives way; empty: none."""
+    group = row.spec.group
+    return group.id if group is not None and group.together else ""
 
 
 def is_waiting(row: SandboxRow) -> bool:

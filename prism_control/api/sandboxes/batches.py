@@ -12,7 +12,7 @@ from prism_common import limits, names
 from prism_common.errors import InvalidArgumentError, OutcomeUnknownError, PrismError
 from prism_common.rpc.status import to_status
 from prism_control.api import validation
-from prism_control.api.context import ApiContext
+from prism_control.api.context import ApiContext, current_project
 from prism_control.api.forward import NOT_PROPOSED, SAFE_TO_RESEND
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.sandboxes.name_holders import free_names, wait_created
@@ -23,12 +23,13 @@ from prism_control.api.sandboxes.requests import (
     row_of,
 )
 from prism_control.api.waiter import SandboxWaiter
+from prism_control.batching.admission import Admission
 from prism_control.encoding.row_bytes import encode_results
 from prism_control.state.commands import Command, CreateGroup, CreateSandbox, Member
 from prism_control.state.machine import Machine
 from prism_control.state.model import Group, SandboxRow
 from prism_control.state.results import GroupOk, Refused
-from prism_daemon import tracing
+from prism_daemon import caller, tracing
 
 #: Size limit of a request. The response repeats each spec with its defaults filled in, and must fit
 #: into a message of 4 MiB.
@@ -40,7 +41,7 @@ _SPEC_BYTES: Final = 4096
 #: Time reserved at the end of a call to encode a thousand results.
 _ENCODING_S: Final = 0.2
 #: Items in a chunk: about a millisecond of work. Smaller chunks would delay a batch, because under
-#: load an iteration of the event loop takes some milliseconds, and batches take turns.
+#: load an iteration of the event loop takes some milliseconds.
 _CHUNK_ITEMS: Final = 200
 
 T = TypeVar("T")
@@ -50,27 +51,14 @@ _Outcome: TypeAlias = SandboxRow | PrismError
 _SizedCommand: TypeAlias = tuple[Command, int]
 
 
-class _ChunkProcessor:
-    """Processes long lists in chunks, so that large batches do not block the event loop.
-
-    In each iteration of the loop it processes one chunk of one batch, and between chunks other
-    calls are served. All deletes share one processor. Each batch of creates has its own, so that
-    deletes do not wait behind them: `Admission` limits how many of those begin.
-    """
-
-    def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-
-    async def map(
-        self, function: Callable[[Sequence[T]], Iterable[U]], items: Sequence[T]
-    ) -> list[U]:
-        """Call a function with each chunk of the items, and return its results in one list."""
-        results: list[U] = []
-        for begin in range(0, len(items), _CHUNK_ITEMS):
-            async with self._lock:
-                results += function(items[begin : begin + _CHUNK_ITEMS])
-                await asyncio.sleep(0)
-        return results
+async def _in_chunks(function: Callable[[Sequence[T]], Iterable[U]], items: Sequence[T]) -> list[U]:
+    """Call a function with each chunk of the items. Between chunks, other calls are served."""
+    results: list[U] = []
+    for begin in range(0, len(items), _CHUNK_ITEMS):
+        if begin:
+            await asyncio.sleep(0)
+        results += function(items[begin : begin + _CHUNK_ITEMS])
+    return results
 
 
 class BatchHandler:
@@ -80,18 +68,19 @@ class BatchHandler:
         self._api = api
         self._waiter = waiter
         self._quota = quota
-        self._chunks = _ChunkProcessor()
+        #: Deletes have turns of their own, so they never wait for creates.
+        self._deletes = Admission()
 
     async def create(
         self, request: sandbox_pb2.BatchCreateSandboxesRequest, left_s: float
     ) -> bytes:
         """Create sandboxes; return an encoded BatchCreateSandboxesResponse."""
         deadline_s = asyncio.get_running_loop().time() + left_s - _ENCODING_S
-        requests, chunks = list(request.requests), _ChunkProcessor()
+        requests = list(request.requests)
         create = functools.partial(
             _create_commands, machine=self._api.machine(), region=self._api.region()
         )
-        commands = await self._quota.check_creates(await chunks.map(create, requests))
+        commands = await self._quota.check_creates(await _in_chunks(create, requests))
         valid = [
             each[0]
             for each in commands
@@ -122,7 +111,7 @@ class BatchHandler:
                     )
                 except PrismError as error:
                     outcomes[position] = error
-        return b"".join(await chunks.map(_encode_outcomes, outcomes))
+        return b"".join(await _in_chunks(_encode_outcomes, outcomes))
 
     async def delete(
         self, request: sandbox_pb2.BatchDeleteSandboxesRequest, left_s: float
@@ -130,7 +119,8 @@ class BatchHandler:
         """Delete sandboxes; return an encoded BatchDeleteSandboxesResponse."""
         deadline_s = asyncio.get_running_loop().time() + left_s - _ENCODING_S
         requests = list(request.requests)
-        outcomes = await self._submit(await self._chunks.map(_delete_commands, requests))
+        await self._deletes.admit_deletes(len(requests), current_project(), caller.client.get())
+        outcomes = await self._submit(await _in_chunks(_delete_commands, requests))
         for position, item in enumerate(requests):
             outcome = outcomes[position]
             if item.wait and isinstance(outcome, SandboxRow):
@@ -138,10 +128,10 @@ class BatchHandler:
                     outcomes[position] = await self._waiter.wait_deleted(outcome, deadline_s)
                 except PrismError as error:
                     outcomes[position] = error
-        response = b"".join(await self._chunks.map(_encode_outcomes, outcomes))
+        response = b"".join(await _in_chunks(_encode_outcomes, outcomes))
         if len(response) > _RESPONSE_BYTES_MAX:
             # The request has only names, but each sandbox may have 64 KiB of environment variables.
-            response = b"".join(await self._chunks.map(_encode_short_outcomes, outcomes))
+            response = b"".join(await _in_chunks(_encode_short_outcomes, outcomes))
         return response
 
     async def _submit_group(

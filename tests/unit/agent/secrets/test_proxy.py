@@ -13,7 +13,7 @@ import pytest
 from prism_agent.secrets import proxy
 from prism_agent.secrets.authority import issue, open_authority, read_certificate
 from prism_agent.secrets.channel import Channel, Connect, Connected, Forget, PutSecret, Serve
-from prism_agent.secrets.proxy import Proxy, server_context
+from prism_agent.secrets.proxy import Proxy, client_context, server_context
 
 HOST, OTHER = "api.example.org", "other.example.org"
 VALUE = "sk-0123456789"
@@ -258,3 +258,9 @@ async def test_an_authority_stays_and_is_valid_for_its_hosts_only(world: World) 
     with pytest.raises(ssl.SSLCertVerificationError, match="permitted subtree"):
         await world.connect("new.example.org")
     assert (world.directory / "authority.pem").stat().st_mode & 0o777 == 0o600
+
+
+def test_the_proxy_checks_certificates_and_names_of_hosts() -> None:
+    # The other tests give the proxy a context of their own, which trusts their server.
+    context = client_context()
+    assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)

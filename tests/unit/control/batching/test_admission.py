@@ -73,6 +73,21 @@ async def test_few_creates_begin_at_a_time_and_deletes_pass_them(items: int) -> 
     await asyncio.wait(calls)
 
 
+async def test_many_small_batches_of_deletes_begin_together_but_few_large_ones() -> None:
+    for items, most in ((10, 50), (1000, 2)):
+        leader, delete = Leader(), pb.DeleteSandboxRequest(sandbox="old")
+        leader.submit_all.side_effect = lambda group: [OverloadedError("no")] * len(group)
+        calls = start(
+            leader.sandboxes.BatchDeleteSandboxes(
+                pb.BatchDeleteSandboxesRequest(requests=[delete] * items), CALL
+            )
+            for _ in range(50 if items == 10 else 6)
+        )
+        submitted = leader.submit_all.call_args_list
+        assert await most_in_an_iteration(submitted.__len__, len(calls)) == most
+        await asyncio.gather(*calls)
+
+
 async def test_agents_register_few_at_a_time_and_get_their_lists_last(control: Control) -> None:
     first = await joined(control)
     await first.get("assignments")
