@@ -116,8 +116,9 @@ class SimulatedAgent:
 class ThinAgent:
     """A node that reports each assignment as done. It has neither a journal nor a lease."""
 
-    def __init__(self, name: str, control: list[str]) -> None:
+    def __init__(self, name: str, control: list[str], joining: asyncio.Semaphore) -> None:
         self.is_connected = False
+        self._joining = joining
         self._control = control
         self._register = agent_pb2.Register(
             node_id=generate_id("nd"), name=name, incarnation="1", address=UNUSED_ADDRESS,
@@ -133,29 +134,35 @@ class ThinAgent:
                 await asyncio.sleep(delay_s * random.uniform(0.5, 1.0))
                 candidates, delay_s = list(self._control), min(2 * delay_s, RECONNECT_MAX_S)
             address, leader = candidates.pop(0), ""
-            async with open_channel(address, options=OWN_CONNECTION) as channel:
-                call = agent_pb2_grpc.AgentGatewayStub(channel).Session()
+            async with contextlib.AsyncExitStack() as stack:
                 try:
-                    await self._serve(call)
+                    async with self._joining:
+                        channel = open_channel(address, options=OWN_CONNECTION)
+                        stack.push_async_callback(channel.close)
+                        call = agent_pb2_grpc.AgentGatewayStub(channel).Session()
+                        stack.callback(call.cancel)
+                        first = await self._join(call)
+                    if first is not grpc.aio.EOF:
+                        await self._serve(call, first.welcome)
                 except grpc.aio.AioRpcError as error:
                     leader = from_rpc_error(error).metadata.get("leader", "")
                 except (asyncio.InvalidStateError, TimeoutError):
-                    call.cancel()
+                    pass
             if self.is_connected:
                 candidates, delay_s = list(self._control), RECONNECT_MIN_S
             self.is_connected = False
             if leader and leader != address:
                 candidates = [leader, *(each for each in candidates if each != leader)]
 
-    async def _serve(self, call: Any) -> None:
+    async def _join(self, call: Any) -> Any:
         register = agent_pb2.Register(sandboxes=self._ready.values())
         register.MergeFrom(self._register)
         async with asyncio.timeout(WELCOME_TIMEOUT_S):
             for message in registration_messages(register):
                 await call.write(message)
-            first = await call.read()
-        if first is grpc.aio.EOF:
-            return
+            return await call.read()
+
+    async def _serve(self, call: Any, welcome: agent_pb2.Welcome) -> None:
         self.is_connected = True
         loop, numbers, writing = asyncio.get_running_loop(), itertools.count(1), asyncio.Lock()
 
@@ -167,7 +174,7 @@ class ThinAgent:
                     await asyncio.sleep(interval_s)
 
         with contextlib.ExitStack() as stack:
-            interval_s = first.welcome.heartbeat_interval.ToMilliseconds() / 1000
+            interval_s = welcome.heartbeat_interval.ToMilliseconds() / 1000
             stack.callback(loop.create_task(beat(interval_s)).cancel)
             while (response := await call.read()) is not grpc.aio.EOF:
                 reports = [
@@ -207,8 +214,9 @@ async def run(count: int, control: list[str], directory: Path, prefix: str, thin
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    joining = asyncio.Semaphore(JOINING_MAX)
     agents = [
-        ThinAgent(f"{prefix}-{index:04d}", control)
+        ThinAgent(f"{prefix}-{index:04d}", control, joining)
         if thin
         else SimulatedAgent(f"{prefix}-{index:04d}", directory / f"{index:04d}", control)
         for index in range(count)
