@@ -21,6 +21,7 @@ from prism_common.errors import (
     WrongStateError,
 )
 from prism_common.limits import NODE_IMAGES_BYTES_MAX
+from prism_control.batching.admission import Admission
 from prism_control.dispatch.messages import parse_images, parse_originals, parse_reports, welcome
 from prism_control.dispatch.session import (
     LeaderContext,
@@ -85,9 +86,11 @@ class Dispatcher:
     Args:
         metrics: Metrics of the leader.
         cipher: Decrypts secrets for agents.
+        admission: Makes agents wait for their turn. After a change of leader all come at once.
     """
 
-    def __init__(self, metrics: LeaderMetrics, cipher: SecretCipher) -> None:
+    def __init__(self, metrics: LeaderMetrics, cipher: SecretCipher, admission: Admission) -> None:
+        self._admission = admission
         self._metrics = metrics
         self._cipher = cipher
         #: None while this member does not lead.
@@ -195,6 +198,8 @@ class Dispatcher:
         if wait_s := self._pace.wait_s(register.name):
             raise QueueFullError(f"node {register.name} sends too much", retry_after_s=wait_s)
         self._pace.count(register.name, "register", len(register.sandboxes), register.ByteSize())
+        await self._admission.admit_registration(len(register.sandboxes))
+        self._check_leads(context)
         heartbeat_ms, lease_ms = context.liveness.intervals()
         await self._register(context, register, heartbeat_ms, lease_ms)
         session = self._open_session(context, register)
@@ -235,9 +240,12 @@ class Dispatcher:
             raise result.error()
         context.liveness.registration_committed(register.node_id, _monotonic_ms())
 
-    def _open_session(self, context: LeaderContext, register: agent_pb2.Register) -> Session:
+    def _check_leads(self, context: LeaderContext) -> None:
         if self._context is not context:
             raise NotLeaderError("this control node is no longer the leader", retry_after_s=0.1)
+
+    def _open_session(self, context: LeaderContext, register: agent_pb2.Register) -> Session:
+        self._check_leads(context)
         node_id = register.node_id
         previous = self._sessions.get(node_id)
         if previous is not None:
@@ -267,6 +275,7 @@ class Dispatcher:
         Credentials come before the assignments that may need them. The list of volumes does too: so
         the agent has no files yet of volumes that are newer than the list.
         """
+        await self._admission.admit_assignments(session.agent.reported_count)
         await self._send_logins(context, session, write)
         await self._send_volumes(context, session, write)
         *parts, last = session.agent.complete()

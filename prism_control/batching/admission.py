@@ -1,0 +1,146 @@
+"""Lets new work into the event loop only as fast as the loop finishes its other work.
+
+Each iteration of the loop runs everything that is ready. Heartbeats, reports, deletes and the steps
+of Raft need one or several iterations each, so they are quick as long as iterations are short.
+Creates and registrations of agents make them long: any number can arrive at once, and each causes
+more work later. So only a few of them may begin in each iteration. They get the time that is left,
+on a machine of any speed (docs/adr/0136).
+"""
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from prism_common.errors import OverloadedError
+from prism_control.batching.project_queue import ProjectQueue
+
+# Costs are roughly microseconds of CPU time.
+
+#: What may begin in one iteration of the loop. The work that follows takes five times as long.
+_TURN_COST: Final = 2000
+#: A call or a message, and each sandbox that a call creates.
+_CALL_COST: Final = 200
+_CREATE_COST: Final = 10
+#: So many deletes may begin for each create, so that they do not fall behind.
+_DELETES_PER_CREATE: Final = 10
+#: Each sandbox in a registration, or in the list of assignments that answers it.
+_LISTED_COST: Final = 10
+#: Refusals in one iteration. At the end of a burst, thousands can be due at once.
+_REFUSALS_MAX: Final = 500
+#: A control node is overloaded if creates have waited without a break for this long. A burst of
+#: 10,000 calls is over sooner.
+_BURST_S: Final = 5.0
+#: Then it refuses the creates that have waited for longer than this.
+_WAIT_MAX_S: Final = 0.5
+#: Refused calls are told to come back one after the other, at this interval and within these
+#: limits. Otherwise the refusals of their retries would use up the time.
+_RETRY_INTERVAL_S: Final = 0.001
+_RETRY_MIN_S: Final = 0.5
+_RETRY_MAX_S: Final = 20.0
+
+
+class _Waiter(NamedTuple):
+    #: Gets whether it may begin.
+    turn: asyncio.Future[bool]
+    cost: int
+    #: Loop time after which an overloaded control node refuses it.
+    late_s: float
+
+
+class Admission:
+    """Makes creates and agents wait for their turn. Agents come first, and are never refused.
+
+    Projects take turns, and so do the clients of a project. So those who cause an overload wait
+    longest, and get the refusals.
+
+    Args:
+        weight_of: Returns the weight of a project.
+    """
+
+    def __init__(self, weight_of: Callable[[str], int] = lambda _: 1) -> None:
+        # In the order in which they are served. A registration renews the lease of a node.
+        self._registrations = ProjectQueue[_Waiter](weight_of)
+        self._assignments = ProjectQueue[_Waiter](weight_of)
+        self._clients = ProjectQueue[_Waiter](weight_of)
+        #: Cost of what has begun in this iteration, plus what earlier ones have taken too much.
+        #: Invariant: `_next_turn` is scheduled if it is above 0, and nobody waits if it is 0.
+        self._spent = 0
+        #: Loop time at which the queue of creates was last empty.
+        self._empty_s = 0.0
+        #: Loop time at which the last refused call is to come back.
+        self._retry_s = 0.0
+
+    async def admit_creates(self, count: int, project: str, client: str) -> None:
+        """Wait until a call that creates some sandboxes may begin.
+
+        Raises:
+            OverloadedError: More creates arrive than this control node can serve.
+        """
+        now_s = asyncio.get_running_loop().time()
+        if not self._clients:
+            self._empty_s = now_s
+        cost = _CALL_COST + count * _CREATE_COST
+        if not await self._wait(self._clients, cost, project, client, now_s + _WAIT_MAX_S):
+            raise self._refusal()
+
+    async def admit_deletes(self, count: int, project: str, client: str) -> None:
+        """Wait until a batch of deletes may begin. It is never refused."""
+        cost = (_CALL_COST + count * _CREATE_COST) // _DELETES_PER_CREATE
+        await self._wait(self._clients, cost, project, client)
+
+    async def admit_registration(self, sandboxes: int) -> None:
+        """Wait until the registration of an agent with some sandboxes may be processed."""
+        await self._wait(self._registrations, _CALL_COST + sandboxes * _LISTED_COST)
+
+    async def admit_assignments(self, sandboxes: int) -> None:
+        """Wait until an agent that has registered may get the list of its assignments."""
+        await self._wait(self._assignments, _CALL_COST + sandboxes * _LISTED_COST)
+
+    async def _wait(
+        self,
+        queue: ProjectQueue[_Waiter],
+        cost: int,
+        project: str = "",
+        client: str = "",
+        late_s: float = math.inf,
+    ) -> bool:
+        loop = asyncio.get_running_loop()
+        if not self._spent:
+            loop.call_soon(self._next_turn)
+        if self._spent < _TURN_COST:
+            self._spent += cost
+            return True
+        waiter = _Waiter(loop.create_future(), cost, late_s)
+        queue.push(project, client, [(waiter, cost)])
+        return await waiter.turn
+
+    def _next_turn(self) -> None:
+        loop = asyncio.get_running_loop()
+        now_s = loop.time()
+        self._spent = max(self._spent - _TURN_COST, 0)
+        refusals = 0
+        while self._spent < _TURN_COST and (
+            queue := self._registrations or self._assignments or self._clients
+        ):
+            (waiter,) = queue.pop(1)
+            if waiter.turn.done():  # its caller has gone
+                continue
+            is_late = now_s > waiter.late_s and now_s > self._empty_s + _BURST_S
+            waiter.turn.set_result(not is_late)
+            if not is_late:
+                self._spent += waiter.cost
+            elif (refusals := refusals + 1) == _REFUSALS_MAX:
+                self._spent = _TURN_COST
+        if self._spent:
+            loop.call_soon(self._next_turn)
+
+    def _refusal(self) -> OverloadedError:
+        now_s = asyncio.get_running_loop().time()
+        next_s = max(self._retry_s + _RETRY_INTERVAL_S, now_s + _RETRY_MIN_S)
+        self._retry_s = min(next_s, now_s + _RETRY_MAX_S)
+        return OverloadedError(
+            "more creates arrive than the cluster can serve, so this one was refused: retry later, "
+            "or use batch calls",
+            retry_after_s=self._retry_s - now_s,
+        )
