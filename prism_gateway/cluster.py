@@ -5,7 +5,7 @@ import re
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Coroutine, Hashable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Final, Generic, TypeVar
 
@@ -15,7 +15,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.watching import condition_of
 from prism_client.config import ClientConfig
-from prism_common.errors import NotFoundError, TooManyCallsError, UnauthenticatedError
+from prism_client.failures import Deadline
+from prism_client.members import ASK_INTERVAL_S
+from prism_common.errors import NotFoundError, PrismError, TooManyCallsError, UnauthenticatedError
 from prism_common.limits import project_limit
 from prism_common.names import shorten
 from prism_daemon.tokens import is_token
@@ -169,6 +171,13 @@ class Cluster:
         """
         request = pb.ListSandboxesRequest(page_size=1, consistency=pb.CONSISTENCY_STALE)
         await self.own.call(lambda stubs: stubs.sandboxes.ListSandboxes, request, _READY_TIMEOUT_S)
+
+    async def keep_contact(self) -> None:
+        """Stay connected until cancelled, so that an idle gateway learns of new control nodes."""
+        while True:
+            with suppress(PrismError):  # requests and /readyz report it
+                await self.own.connect(Deadline(_READY_TIMEOUT_S))
+            await asyncio.sleep(ASK_INTERVAL_S)
 
     async def close(self) -> None:
         """Close all connections."""

@@ -131,8 +131,10 @@ async def serve(settings: GatewaySettings) -> int:
         loop.add_signal_handler(number, setattr, server, "should_exit", True)
     logger.info("listening on %s", Address(settings.listen.host, port))
     try:
-        async with app.run():
+        async with app.run(), asyncio.TaskGroup() as tasks:
+            contact = tasks.create_task(cluster.keep_contact())
             await server.serve(sockets=[listener])
+            contact.cancel()
     finally:
         await cluster.close()
     return 0

@@ -28,12 +28,11 @@ agent = agent_of_each_runtime
 pytestmark = [SHARED_LOOP, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 
-async def test_file_calls_create_nothing_in_memory(
-    runtime: str, agent: AgentProcess, sandbox: str
-) -> None:
-    """The kernel would charge it to the agent. With gVisor, they see only the output of execs."""
+@one_runtime
+async def test_file_calls_create_nothing_in_memory(agent: AgentProcess, sandbox: str) -> None:
+    """The kernel would charge it to the agent. With gVisor, they reach no such file system."""
     archive = [encode(Entry(b"new", Kind.FILE, 0o644)), END]
-    for place in ["/dev/.prism"] if runtime == "gvisor" else ["/dev", "/dev/shm"]:
+    for place in ("/dev", "/dev/shm"):
         await agent.sh(sandbox, f"touch {place}/old")
         before = await file_calls.names(agent, sandbox, place)
         for name in ("old", "new"):

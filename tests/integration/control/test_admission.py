@@ -24,6 +24,7 @@ from prism_control.api.agent_calls import method_kind
 from prism_control.node.own_authority import OwnAuthority
 from prism_control.scaling.authority import NodeAuthority
 from prism_daemon import certificates
+from tests import forks
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
 from tests.integration.control.tokens import Method, bearer, call, methods
@@ -86,9 +87,7 @@ async def joined(node: ControlNode, data: Path, *flags: str) -> AsyncIterator[Ag
 
 def refusal_of_agent(node: ControlNode, data: Path, *flags: str) -> str:
     arguments = ["-m", "prism_agent.main", "--runtime=fake", f"--data-dir={data}", *flags]
-    done = harness.forks.run(
-        "prism-agent", [*arguments, f"--control={node.api}"], harness.environment()
-    )
+    done = forks.run("prism-agent", [*arguments, f"--control={node.api}"], harness.environment())
     assert done.returncode == 1
     return done.stderr.decode()
 
@@ -323,3 +322,18 @@ def test_without_tls_other_users_of_the_machine_get_nothing(tmp_path: Path) -> N
         wait_for("no leader", lambda: node.reason("ListSandboxes") == "NO_LEADER")
         assert len(node.call("ListPeers").peers) == 3
         assert node.reason("ListPeers", None) == "UNAUTHENTICATED"
+
+
+def test_a_gateway_that_gets_no_request_remembers_the_members(
+    control: ControlNode, tmp_path: Path
+) -> None:
+    variables = {"PRISM_TOKEN": control.token, "XDG_CONFIG_HOME": str(tmp_path)}
+    arguments = ["-m", "prism_gateway.main", "--listen=127.0.0.1:0", f"--api={control.api}"]
+    with (tmp_path / "log").open("wb") as log:
+        gateway = forks.start("prism-gateway", arguments, harness.environment() | variables, log)
+    try:
+        file = wait_for("the file", lambda: next(tmp_path.glob(f"prism/members/{'?' * 32}"), None))
+        assert file.read_text().split() == [control.api]
+    finally:
+        gateway.terminate()
+        gateway.wait()
