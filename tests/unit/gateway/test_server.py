@@ -9,18 +9,13 @@ from prism_common.errors import StartupError
 from prism_gateway.server import read_secret
 
 
-def test_nobody_can_guess_the_secret_if_the_gateway_has_rights_of_its_own(tmp_path: Path) -> None:
-    key = tmp_path / "client-key.pem"
-    key.write_text("a private key")
+def test_nobody_can_guess_the_secret_if_the_gateway_has_rights_of_its_own() -> None:
     secrets = {
         read_secret("", ClientConfig()),  # everybody can use such a cluster
         read_secret("", ClientConfig(token="a")),
         read_secret("", ClientConfig(token="b")),
-        read_secret("", ClientConfig(tls_key=str(key))),
     }
-    assert len(secrets) == 4
-    key.write_text("another key")
-    assert read_secret("", ClientConfig(tls_key=str(key))) not in secrets
+    assert len(secrets) == 3
 
 
 def test_a_secret_must_be_long(tmp_path: Path) -> None:

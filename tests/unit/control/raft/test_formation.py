@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from prism_control.raft.membership.formation import (
+    Join,
     PeerView,
     Wait,
     decide,
@@ -31,13 +32,16 @@ def view(id_: int, expected: int = 3, cluster: str = "", *started: int) -> PeerV
         (1, [view(2)], "found 2 of 3 members"),
         (1, [view(2), view(3), view(4)], "found 4 members"),
         (1, [view(2), view(3, 5)], "it is 3 here, but not on n3"),
-        (9, [view(1, 3, "c", 1, 2, 3)], "formed without this member"),
     ],
 )
 def test_a_waiting_member_gives_the_reason(me: int, peers: list[PeerView], reason: str) -> None:
     decision = decide(member(me), 3, peers)
     assert isinstance(decision, Wait)
     assert reason in decision.reason
+
+
+def test_a_member_joins_a_cluster_that_was_formed_without_it() -> None:
+    assert decide(member(9), 3, [view(1, 3, "c", 1, 2, 3)]) == Join()
 
 
 @pytest.mark.parametrize(
