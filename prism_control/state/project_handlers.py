@@ -26,9 +26,9 @@ from prism_control.state.tokens import PutToken
 
 #: Each project costs some KiB of memory on each control node, and a step of each fair decision.
 PROJECTS_MAX: Final = 10_000
-#: Memory for the rows of all sandboxes, on each control node: about 500,000 with usual specs. A
+#: Memory for the rows of all sandboxes, on each control node: about 950,000 with usual specs. A
 #: sandbox that only waits needs no node, so nothing else limits their number.
-SANDBOXES_BYTES_MAX: Final = 1 * GIB
+SANDBOXES_BYTES_MAX: Final = 2 * GIB
 
 
 def create_project(tables: Tables, command: CreateProject) -> ProjectOk | Refused:
