@@ -49,6 +49,13 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _collect_garbage() -> Iterator[None]:
+    """Let a file or socket that was left open fail the tests that made it, and no later one."""
+    yield
+    gc.collect()
+
+
 _SLACK = pytest.StashKey[int]()
 _REPEATED = ("slack", 5)
 
