@@ -30,6 +30,7 @@ logger = logging.getLogger(__name__)
 
 _CHECK_S: Final = 1.0
 _RETRY_S: Final = 3600.0
+_REFUSED_S: Final = 5.0
 _TIMEOUT_S: Final = 10.0
 _CONNECT_TIMEOUT_S: Final = 3.0
 #: Another attempt with the same token would get the same answer.
@@ -160,14 +161,26 @@ class AgentCertificate:
                 token = self._token()
             if token and token != spent and self._settings.tls_files is None:
                 if session.is_locked_out or not self._fits(token):
-                    spent = token
-                    try:
-                        await self._join(token)
-                    except PrismError as error:
-                        logger.warning("%s", error.message)
+                    # Without a fitting certificate the agent is useless, so it tries again. A
+                    # cluster gives it its old name only after it has declared the node lost.
+                    if await self._join_again(token) or self._fits(token):
+                        spent = token
                 elif session.connected_to:
                     spent = token
             await asyncio.sleep(_CHECK_S)
+
+    async def _join_again(self, token: str) -> bool:
+        """Return whether the cluster has given a new certificate within some seconds."""
+        try:
+            async with asyncio.timeout(2 * _TIMEOUT_S):  # the file may have another token by then
+                await self._join(token)
+        except TimeoutError:
+            return False
+        except PrismError as error:
+            logger.warning("%s", error.message)
+            await asyncio.sleep(_REFUSED_S)
+            return False
+        return True
 
     async def _renew(self, address: str, left_s: float) -> None:
         key, request = create_request()
