@@ -113,7 +113,7 @@ class Agent:
             tracing.name_instance(name)
             if shared:
                 data.shared_volumes = SharedDirectory(shared, directory_id, name)
-            await AgentCertificate(self._settings).obtain()
+            await AgentCertificate(self._settings, data).obtain()
             await self._run(data)
         finally:
             data.close()
@@ -199,7 +199,7 @@ class Agent:
         if not sandboxes.has_processes():
             await asyncio.to_thread(remove_old_copies, machine.image, data.path / "image")
         background = [
-            *self._background(machine, sandboxes, snapshots, store, node, volumes.shared),
+            *self._background(data, machine, sandboxes, snapshots, store, node, volumes.shared),
             direct.run,
         ]
         await self._serve(server, metrics_server, sandboxes, node, machine.networks, background)
@@ -263,6 +263,7 @@ class Agent:
 
     def _background(
         self,
+        data: DataDirectory,
         machine: Machine,
         sandboxes: SandboxManager,
         snapshots: SnapshotStore,
@@ -277,7 +278,7 @@ class Agent:
         yield partial(snapshots.remove_expired, lambda it: sandboxes.waits_for_image(it.reference))
         if self.session is not None:
             yield partial(self.session.run, node, partial(self._images_to_report, store, snapshots))
-            yield partial(AgentCertificate(self._settings).keep, self.session)
+            yield partial(AgentCertificate(self._settings, data).keep, self.session)
         if self._registry is not None:
             yield self._registry.run
         if shared is not None:

@@ -16,6 +16,7 @@ from prism.cluster.v1 import join_pb2, join_pb2_grpc
 
 from prism_agent.session import Session
 from prism_agent.settings import Settings
+from prism_agent.storage.directory import DataDirectory
 from prism_common.errors import PrismError, StartupError
 from prism_common.rpc import tls, trust
 from prism_common.rpc.channels import open_channel, open_without_certificate
@@ -30,7 +31,6 @@ logger = logging.getLogger(__name__)
 
 _CHECK_S: Final = 1.0
 _RETRY_S: Final = 3600.0
-_REFUSED_S: Final = 5.0
 _TIMEOUT_S: Final = 10.0
 _CONNECT_TIMEOUT_S: Final = 3.0
 #: Another attempt with the same token would get the same answer.
@@ -42,9 +42,11 @@ class AgentCertificate:
 
     Args:
         settings: The settings, with the name of the node.
+        data: The data directory, which knows the cluster of the node.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, data: DataDirectory) -> None:
+        self._data = data
         self._settings = settings
         self._directory = settings.data_dir / "tls"
         # One file has the key and the certificate, so that they always fit together.
@@ -108,7 +110,12 @@ class AgentCertificate:
             StartupError: The cluster refuses.
         """
         key, signing = create_request()
-        request = join_pb2.JoinAgentRequest(token=token, name=self._settings.name, request=signing)
+        request = join_pb2.JoinAgentRequest(
+            token=token,
+            name=self._settings.name,
+            request=signing,
+            cluster_id=self._data.state.cluster_id,
+        )
         logged: set[str] = set()
         while True:
             for address in self._settings.control:
@@ -161,26 +168,18 @@ class AgentCertificate:
                 token = self._token()
             if token and token != spent and self._settings.tls_files is None:
                 if session.is_locked_out or not self._fits(token):
-                    # Without a fitting certificate the agent is useless, so it tries again. A
-                    # cluster gives it its old name only after it has declared the node lost.
-                    if await self._join_again(token) or self._fits(token):
-                        spent = token
+                    try:
+                        # Its cluster may be gone, and the file may get another token.
+                        async with asyncio.timeout(2 * _TIMEOUT_S):
+                            await self._join(token)
+                    except TimeoutError:
+                        continue
+                    except PrismError as error:
+                        logger.warning("%s", error.message)
+                    spent = token
                 elif session.connected_to:
                     spent = token
             await asyncio.sleep(_CHECK_S)
-
-    async def _join_again(self, token: str) -> bool:
-        """Return whether the cluster has given a new certificate within some seconds."""
-        try:
-            async with asyncio.timeout(2 * _TIMEOUT_S):  # the file may have another token by then
-                await self._join(token)
-        except TimeoutError:
-            return False
-        except PrismError as error:
-            logger.warning("%s", error.message)
-            await asyncio.sleep(_REFUSED_S)
-            return False
-        return True
 
     async def _renew(self, address: str, left_s: float) -> None:
         key, request = create_request()

@@ -45,6 +45,7 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
         authority: Signs certificates of agents; None: this control node cannot.
         confirm: Returns when the state has all writes that were acknowledged before. Strangers can
             cause calls of it, so all callers must share one question to the leader.
+        cluster_id: Returns the id of this cluster.
     """
 
     def __init__(
@@ -52,10 +53,12 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
         api: ApiContext,
         authority: NodeAuthority | None,
         confirm: Callable[[], Awaitable[object]],
+        cluster_id: Callable[[], str],
     ) -> None:
         self._api = api
         self._authority = authority
         self._confirm = confirm
+        self._cluster_id = cluster_id
 
     async def CreateJoinToken(
         self, request: pb.CreateJoinTokenRequest, context: Context
@@ -107,6 +110,11 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
         """Give a name and a certificate to an agent that has a join token."""
         digest = await self._check_token(request.token)
         validate_name(request.name, "name")
+        if request.cluster_id not in ("", self._cluster_id()):
+            raise WrongStateError(
+                f"the node belongs to another cluster than {self._cluster_id()}; to join this one, "
+                "use a new --data-dir"
+            )
 
         async def join(request: pb.JoinAgentRequest, left_s: float) -> pb.JoinAgentResponse:
             signer, admission = self._signer(), admission_of(request.request)

@@ -365,7 +365,7 @@ class ControlNode:
             region=self._region,
             admission=self._admission,
         )
-        joining = JoinServicer(context, security.signer, authority.confirmed)
+        joining = JoinServicer(context, security.signer, authority.confirmed, self._cluster_id)
         own = OwnRegion(context.machine, self._cluster_id)
         regions = RegionServicer(context, own, self._cluster_id, self._regions, self._peers)
         view = ClusterView(

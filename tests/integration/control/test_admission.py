@@ -120,6 +120,20 @@ async def test_a_removed_node_is_locked_out_until_it_is_invited_again(
     control.call("DeleteNode", node="worker", force=True)
 
 
+async def test_an_agent_keeps_its_certificate_if_another_cluster_invites_it(
+    control: ControlNode, tmp_path: Path
+) -> None:
+    """This happens if somebody tries a restore on a machine that has an agent."""
+    data = tmp_path / "loyal"
+    async with joined(control, data, *control.agent_flags):
+        before = (data / "tls" / "agent.pem").read_bytes()
+    with harness.cluster(tmp_path / "other", 1, OWN_TLS) as other:
+        (stranger,) = other.nodes
+        assert "use a new --data-dir" in refusal_of_agent(stranger, data, *stranger.agent_flags)
+    assert (data / "tls" / "agent.pem").read_bytes() == before
+    control.call("DeleteNode", node="loyal", force=True)
+
+
 def test_a_join_token_allows_only_what_it_is_for(control: ControlNode, tmp_path: Path) -> None:
     def new_control_node(token: str) -> str:
         late = ControlNode(

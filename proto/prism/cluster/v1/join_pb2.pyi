@@ -100,6 +100,7 @@ class JoinAgentRequest(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     token: _builtins.str
     """A join token for agents."""
     name: _builtins.str
@@ -108,16 +109,21 @@ class JoinAgentRequest(_message.Message):
     """A signing request (PKCS #10) in PEM. Only its key counts. With the same key, the call can be
     repeated.
     """
+    cluster_id: _builtins.str
+    """The cluster that the node has belonged to so far; empty: none. Another cluster refuses it, so
+    that it keeps the certificate for its own.
+    """
     def __init__(
         self,
         *,
         token: _builtins.str = ...,
         name: _builtins.str = ...,
         request: _builtins.bytes = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "request", b"request", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "name", b"name", "request", b"request", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
