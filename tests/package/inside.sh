@@ -34,6 +34,9 @@ apt-get install -q -y /prism.deb
 if systemctl is-active --quiet prismd; then fail "it started by itself"; fi
 
 step "start a cluster on this machine"
+# A cluster whose addresses are on loopback invites nobody, and this machine has no other one.
+ip address add 192.0.2.1/32 dev lo
+echo PRISM_ADVERTISE=192.0.2.1 >>/etc/prism/prismd.env
 systemctl enable --now prismd prism-agent prism-gateway
 [ "$(stat -c %U:%a /var/lib/prism)" = prism:700 ] || fail "the data directory is not private"
 for each in prismd:prism prism-gateway:prism-gateway; do
@@ -93,9 +96,9 @@ wait_for prismctl sandbox exec web -- true
 step "upgrade, and replace a dead control node, while clients work"
 join() { # join NAME NUMBER: starts a control node as on another machine
   systemd-run --quiet --unit="$1" -p User=prism -p StateDirectory="$1" -E "PRISM_NAME=$1" \
-    -E "PRISM_DATA_DIR=/var/lib/$1" -E PRISM_JOIN=127.0.0.1:4200 -E "PRISM_RAFT=0.0.0.0:420$2" \
+    -E "PRISM_DATA_DIR=/var/lib/$1" -E PRISM_JOIN=192.0.2.1:4200 -E "PRISM_RAFT=0.0.0.0:420$2" \
     -E "PRISM_JOIN_TOKEN=$invitation" -E PRISM_AGENT=false -E "PRISM_API=0.0.0.0:801$2" -E "PRISM_METRICS=127.0.0.1:943$2" \
-    -E PRISM_SECRETS_KEY=/etc/prism/secrets.key /opt/prism/bin/prismd
+    -E PRISM_ADVERTISE=192.0.2.1 -E PRISM_SECRETS_KEY=/etc/prism/secrets.key /opt/prism/bin/prismd
   is_member "$1"
 }
 first=$(prismctl peer ls -o name)
