@@ -144,7 +144,8 @@ wait_for prismctl sandbox exec web -- true
 [ "$(started)" = "$before" ] || fail "the sandbox did not survive"
 
 step "other users of the machine get nothing"
-if setpriv --reuid=nobody --regid=nogroup --clear-groups prismctl sandbox ls; then fail "nobody is an operator"; fi
+HOME=/nonexistent setpriv --reuid=nobody --regid=nogroup --clear-groups prismctl sandbox ls 2>&1 |
+  grep -i token || fail "nobody needs no token"
 
 step "remove"
 apt-get remove -q -y prism-sandboxes
