@@ -472,22 +472,26 @@ class Original(_message.Message):
     REFERENCE_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
     IN_REGISTRY_FIELD_NUMBER: _builtins.int
+    CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """Its reference, as in NodeImages."""
     id: _builtins.str
     """Id of the snapshot or of the image. All copies have the same one."""
     in_registry: _builtins.bool
     """Whether the registry of the node has a complete copy of the snapshot."""
+    content_digest: _builtins.str
+    """For an image: as in prism.image.v1.Image."""
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
         id: _builtins.str = ...,
         in_registry: _builtins.bool = ...,
+        content_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "in_registry", b"in_registry", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "id", b"id", "in_registry", b"in_registry", "reference", b"reference"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

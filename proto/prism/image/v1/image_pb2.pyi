@@ -162,6 +162,7 @@ class Image(_message.Message):
     COPIES_FIELD_NUMBER: _builtins.int
     CONFIG_JSON_FIELD_NUMBER: _builtins.int
     SHARED_REFERENCES_FIELD_NUMBER: _builtins.int
+    CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
     """Id of the image: the digest of its configuration, such as "sha256:0f3a…"."""
     size_bytes: _builtins.int
@@ -170,6 +171,8 @@ class Image(_message.Message):
     """The complete configuration as JSON, as the OCI image specification defines it. Only set by
     GetImage.
     """
+    content_digest: _builtins.str
+    """Digest of the configuration and of the indexes of the layers. All copies have the same one."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """References of the image on all these nodes, such as "docker.io/library/python:3.12-slim"."""
@@ -196,10 +199,11 @@ class Image(_message.Message):
         copies: _abc.Iterable[Global___ImageCopy] | None = ...,
         config_json: _builtins.str = ...,
         shared_references: _abc.Iterable[_builtins.str] | None = ...,
+        content_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "config_json", b"config_json", "copies", b"copies", "digest", b"digest", "references", b"references", "shared_references", b"shared_references", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "config_json", b"config_json", "content_digest", b"content_digest", "copies", b"copies", "digest", b"digest", "references", b"references", "shared_references", b"shared_references", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -802,6 +806,7 @@ class FindImageResponse(_message.Message):
     ORIGIN_FIELD_NUMBER: _builtins.int
     LACKS_REFERENCE_FIELD_NUMBER: _builtins.int
     SENDER_FIELD_NUMBER: _builtins.int
+    CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
     config: _builtins.bytes
     """The configuration of the image. Its SHA-256 digest is the digest of the image."""
     is_local: _builtins.bool
@@ -812,6 +817,8 @@ class FindImageResponse(_message.Message):
     """Whether the image was found by its digest, and does not have the reference any more."""
     sender: _builtins.str
     """The region from which the layers will come. Empty: this one."""
+    content_digest: _builtins.str
+    """As in Image."""
     @_builtins.property
     def layer_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Sizes of the layers as tar files, in bytes, the lowest layer first. The configuration has their
@@ -832,10 +839,11 @@ class FindImageResponse(_message.Message):
         origin: _builtins.str = ...,
         lacks_reference: _builtins.bool = ...,
         sender: _builtins.str = ...,
+        content_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "create_time", b"create_time", "is_local", b"is_local", "lacks_reference", b"lacks_reference", "layer_sizes", b"layer_sizes", "origin", b"origin", "sender", b"sender"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content_digest", b"content_digest", "create_time", b"create_time", "is_local", b"is_local", "lacks_reference", b"lacks_reference", "layer_sizes", b"layer_sizes", "origin", b"origin", "sender", b"sender"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
