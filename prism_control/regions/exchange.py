@@ -21,6 +21,7 @@ from prism_common.rpc.channels import ChannelPool
 from prism_common.rpc.status import from_rpc_error
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.regions.directory import (
+    Directory,
     Summary,
     own_authority,
     proof,
@@ -202,11 +203,7 @@ class RegionExchange:
             regions_version(self._machine()),
         )
         if directory is not None:
-            access = RegionAccess(
-                cluster_id, directory.tokens, directory.projects, self._now_ms(),
-                needs_tokens=directory.needs_tokens, revoked=directory.revoked,
-            )  # fmt: skip
-            await self._submit(access, len(answer.directory))
+            await self.store(directory, len(answer.directory))
             contact.request.directory_version = answer.directory_version
         try:
             await self._accept_summary(cluster_id, contact, answer)
@@ -215,6 +212,20 @@ class RegionExchange:
             logger.warning("the summary of a region is ignored: %s", error)
             contact.summary = Summary()
         contact.seen_ms = time.time_ns() // 1_000_000
+
+    async def store(self, directory: Directory, size_bytes: int) -> None:
+        """Replace the copy of a region's tokens and projects.
+
+        Raises:
+            PrismError: It was not committed.
+        """
+        access = RegionAccess(
+            directory.cluster_id, directory.tokens, directory.projects, self._now_ms(),
+            needs_tokens=directory.needs_tokens, revoked=directory.revoked,
+        )  # fmt: skip
+        await self._submit(access, size_bytes)
+        if contact := self.contacts.get(directory.cluster_id):
+            contact.request.directory_version = b""  # the copy before may have been newer
 
     async def _accept_summary(
         self, cluster_id: str, contact: Contact, answer: pb.ExchangeRegionResponse

@@ -48,7 +48,6 @@ def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Regions]:
         root, west_root = (create(node, "root", Role.OPERATOR) for node in (east, west))
         join = {"name": "west", "api_addresses": [west.api], "token": west_root, "here": "east"}
         east.call("JoinRegion", bearer(root), **join)
-        wait_for("west knows the token", lambda: not failure(west, root))
         yield Regions(east, west, root)
 
 

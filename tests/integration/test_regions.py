@@ -47,6 +47,22 @@ async def test_one_address_serves_all_regions(tmp_path: Path) -> None:
         assert problems() == {"west": False}
 
 
+def test_tokens_work_in_both_regions_when_the_join_returns(tmp_path: Path) -> None:
+    # West cannot call east at this address, so it has only what the join has brought.
+    with (
+        cluster(tmp_path / "east", 1, "--region-api=127.0.0.1:9") as one,
+        cluster(tmp_path / "west", 1) as other,
+    ):
+        east, west = one.nodes[0], other.nodes[0]
+        root, west_root = (create(node, "root", Role.OPERATOR) for node in (east, west))
+        join = {"name": "west", "api_addresses": [east.api], "token": root, "here": "east"}
+        with pytest.raises(PrismError, match="it is the same cluster"):
+            east.call("JoinRegion", bearer(root), **join)
+        join |= {"api_addresses": [west.api], "token": west_root}
+        east.call("JoinRegion", bearer(root), **join)
+        assert (failure(west, root), failure(east, west_root)) == ("", "")
+
+
 async def check_calls_through(east: str, token: str) -> None:
     async with (
         AsyncPrism(east, token=token, region="west") as prism,

@@ -40,6 +40,7 @@ from prism_control.regions.directory import (
     new_secret,
     own_authority,
     proof,
+    read_directory,
     read_regions,
     regions_version,
 )
@@ -169,7 +170,10 @@ class RegionServicer(
             authority = await _authority_of(addresses, request.token)
             await self._name_this(request.here)
             rows = encode_regions(self._api.machine().all_regions())
-            hello = pb.ExchangeRegionRequest(regions=rows, name=request.name, wants_regions=True)
+            hello = pb.ExchangeRegionRequest(
+                regions=rows, name=request.name, wants_regions=True,
+                directory=self._own.directory().content,
+            )  # fmt: skip
             metadata = (tokens.to_metadata(request.token),) if request.token else ()
             try:
                 answer = await self._call_first(addresses, hello, metadata, authority)
@@ -297,13 +301,19 @@ class RegionServicer(
             request: pb.ExchangeRegionRequest, left_s: float
         ) -> pb.ExchangeRegionResponse:
             rows = read_regions(request.regions)
+            directory = read_directory(request.directory) if request.directory else None
+            others = {row.cluster_id for row in rows} - {self._cluster_id()}
+            if directory is not None and directory.cluster_id not in others:
+                raise InvalidArgumentError("it is the same cluster: use the address of another one")
             if request.name:
                 _check_names(
                     [*self._api.machine().all_regions(), *rows], request.name, self._cluster_id()
                 )
                 _check_authorities([*self._api.machine().all_regions(), *rows], self._cluster_id())
                 await self._name_this(validate_region_name(request.name, "name"), rows)
-            await commit(self._api, PutRegions(rows), request.ByteSize())
+            await commit(self._api, PutRegions(rows), len(request.regions))
+            if directory is not None:
+                await self._leader().store(directory, len(request.directory))
             return self._answer(request)
 
         return await self._api.forwarder.call(request, context, merge)

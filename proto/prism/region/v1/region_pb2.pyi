@@ -209,6 +209,7 @@ class ExchangeRegionRequest(_message.Message):
     SUMMARY_VERSION_FIELD_NUMBER: _builtins.int
     WANTS_REGIONS_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
     directory_version: _builtins.bytes
     """Version of the directory that the caller has; empty: none."""
     regions: _builtins.bytes
@@ -221,6 +222,8 @@ class ExchangeRegionRequest(_message.Message):
     """Whether the response is to have all regions."""
     wait_ms: _builtins.int
     """For how long the response waits for a new directory, in milliseconds; at most a minute."""
+    directory: _builtins.bytes
+    """The tokens and projects of a caller that joins. They work in the other region when it answers."""
     def __init__(
         self,
         *,
@@ -230,10 +233,11 @@ class ExchangeRegionRequest(_message.Message):
         summary_version: _builtins.bytes = ...,
         wants_regions: _builtins.bool = ...,
         wait_ms: _builtins.int = ...,
+        directory: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory_version", b"directory_version", "name", b"name", "regions", b"regions", "summary_version", b"summary_version", "wait_ms", b"wait_ms", "wants_regions", b"wants_regions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "directory_version", b"directory_version", "name", b"name", "regions", b"regions", "summary_version", b"summary_version", "wait_ms", b"wait_ms", "wants_regions", b"wants_regions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
