@@ -1,7 +1,7 @@
 """Runs all kinds of tests that this machine can run, and prints one table: `make test-all`.
 
-A kind that needs something which is missing is named as skipped. One that fails does not stop the
-others. The output of each is in build/test-all.
+A kind that needs something which is missing is named as skipped, and so is each part for which it
+prints "skipped: …". One that fails does not stop the others. Their output is in build/test-all.
 """
 
 import os
@@ -55,7 +55,10 @@ def run(kind: Kind, logs: Path) -> tuple[str, str]:
             ("make", "--no-print-directory", kind.target, *kind.variables),
             cwd=ROOT, stdin=subprocess.DEVNULL, stdout=file, stderr=file,
         )  # fmt: skip
-    return "FAILED" if status else "passed", f"{(time.monotonic() - began_s) / 60:.1f} min"
+    lines = log.read_text(errors="replace").splitlines()
+    skipped = (line for line in lines if line.startswith("skipped: "))
+    remark = "; ".join((f"{(time.monotonic() - began_s) / 60:.1f} min", *skipped))
+    return "FAILED" if status else "passed", remark
 
 
 def main(only: list[str]) -> int:

@@ -43,12 +43,12 @@ def build_wheel(folder: Path) -> Path:
     return wheel
 
 
-def install(provider: str, wheel: Path) -> Path:
+def install(provider: str, wheel: Path, base_python: str) -> Path:
     """Install a provider as its users do, with what its tests need. Return its interpreter."""
     folder = ENVIRONMENTS / provider
     python = folder / "bin" / "python"
     if not python.exists():
-        subprocess.run((find_python(provider), "-m", "venv", "--clear", folder), check=True)
+        subprocess.run((base_python, "-m", "venv", "--clear", folder), check=True)
     pip = (python, "-m", "pip", "install", "-q", "--disable-pip-version-check")
     requirements = (
         *("-r", HERE / "requirements.txt"),
@@ -63,20 +63,31 @@ def install(provider: str, wheel: Path) -> Path:
     return python
 
 
-def find_python(provider: str) -> str:
-    """Return the first interpreter that a provider can use: this one, or a newer one in PATH.
+def oldest_python(provider: str) -> int:
+    """Return the minor version of Python that a provider needs; 0: any.
 
-    A provider that needs a newer one has a line such as `# python>=3.12` in its requirements.txt.
+    Its requirements.txt says so with a line such as `# python>=3.12`.
     """
     text = (HERE / provider / "requirements.txt").read_text()
     match = re.search(r"^# python>=3\.(\d+)$", text, re.MULTILINE)
-    oldest = int(match[1]) if match else 0
+    return int(match[1]) if match else 0
+
+
+def find_python(oldest: int) -> str | None:
+    """Return an interpreter with at least this minor version: this one, or one in PATH that runs.
+
+    pyenv puts a program into PATH for each version that it has, but only the chosen ones run.
+    """
     if sys.version_info >= (3, oldest):
         return sys.executable
     for minor in range(oldest, NEWEST_PYTHON + 1):
-        if found := shutil.which(f"python3.{minor}"):
-            return found
-    raise SystemExit(f"providers: {provider} needs Python 3.{oldest} or later in PATH")
+        for folder in os.get_exec_path():
+            if found := shutil.which(f"python3.{minor}", path=folder):
+                # Debian has ensurepip, which a virtual environment needs, in a package of its own.
+                command = (found, "-c", "import ensurepip")
+                if subprocess.run(command, capture_output=True, check=False).returncode == 0:
+                    return found
+    return None
 
 
 def clean_environment() -> dict[str, str]:
@@ -121,11 +132,20 @@ def main() -> int:
     wanted = parser.parse_args(sys.argv[1:split]).providers or providers()
     if unknown := set(wanted) - set(providers()):
         parser.error(f"no provider {', '.join(unknown)}; there are {', '.join(providers())}")
+    bases: dict[str, str] = {}
+    for provider in wanted:
+        oldest = oldest_python(provider)
+        if found := find_python(oldest):
+            bases[provider] = found
+        else:
+            print(f"skipped: {provider} needs Python 3.{oldest} or later in PATH", flush=True)
+    if not bases:
+        return 1
     # Stop the cluster also when this program is asked to end.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with tempfile.TemporaryDirectory(prefix="prism-wheel-") as folder:
         wheel = build_wheel(Path(folder))
-        pythons = {provider: install(provider, wheel) for provider in wanted}
+        pythons = {provider: install(provider, wheel, base) for provider, base in bases.items()}
     with cluster() as api:
         failed = [
             provider
