@@ -1,4 +1,4 @@
-"""Tells the leader which snapshots and images cannot be pulled again (docs/adr/0132)."""
+"""Tells the leader which snapshots and images this node has, with digests (docs/adr/0138)."""
 
 from collections.abc import Iterator
 
@@ -7,31 +7,44 @@ from prism.agent.v1 import agent_pb2
 from prism_agent.images.store import ImageStore
 from prism_agent.snapshots.registry import SnapshotRegistry
 from prism_agent.snapshots.store import SnapshotStore
-from prism_common.image_names import short_name
-from prism_common.limits import NODE_IMAGES_MAX
+from prism_common.image_names import SHARED, short_name
+from prism_common.limits import NODE_ORIGINALS_MAX
 
 
 def originals_to_report(
     images: ImageStore, snapshots: SnapshotStore, registry: SnapshotRegistry | None
 ) -> agent_pb2.Originals:
-    """Return the snapshots and images of this node that were made in this region."""
-    found = sorted(_find(images, snapshots, registry), key=lambda it: (it.in_registry, it.id))
+    """Return the snapshots and images of this node: first those that could be lost with it."""
+    found = [*_snapshots(images, snapshots, registry), *_images(images)]
+    found.sort(key=lambda it: (it.is_cache, it.in_registry, it.id, it.reference))
     return agent_pb2.Originals(
-        listed=found[:NODE_IMAGES_MAX],
-        unlisted=sum(not each.in_registry for each in found[NODE_IMAGES_MAX:]),
+        listed=found[:NODE_ORIGINALS_MAX],
+        unlisted=sum(not (it.is_cache or it.in_registry) for it in found[NODE_ORIGINALS_MAX:]),
     )
 
 
-def _find(
+def _snapshots(
     images: ImageStore, snapshots: SnapshotStore, registry: SnapshotRegistry | None
 ) -> Iterator[agent_pb2.Original]:
+    whole_images = {"", *(f"sha256:{key}" for key in images.storage.images())}
     for snapshot in snapshots.all():
-        if not snapshot.origin:
-            upload = None if registry is None else registry.upload(snapshot)
+        upload = None if registry is None else registry.upload(snapshot)
+        yield agent_pb2.Original(
+            reference=snapshot.reference,
+            id=snapshot.id,
+            in_registry=upload is not None and upload.is_complete,
+            # The image arrives after the disk, which is of no use without it.
+            is_cache=bool(snapshot.origin) or snapshot.image_digest not in whole_images,
+        )
+
+
+def _images(images: ImageStore) -> Iterator[agent_pb2.Original]:
+    made_here = set(images.originals())
+    for entry in images.storage.images().values():
+        for name in entry.names_of():
+            is_kept = name.owner == SHARED or (name.reference, entry.id) in made_here
+            # An image that only a snapshot needs has its digest as its tag.
+            is_base = name.reference.endswith(f":sha256-{entry.id}")
             yield agent_pb2.Original(
-                reference=snapshot.reference,
-                id=snapshot.id,
-                in_registry=upload is not None and upload.is_complete,
+                reference=short_name(name.reference), id=entry.id, is_cache=is_base or not is_kept
             )
-    for reference, image_id in images.originals():
-        yield agent_pb2.Original(reference=short_name(reference), id=image_id)

@@ -38,6 +38,10 @@ PATH_LENGTH_MAX: Final = 4096
 #: row of the node contains them.
 NODE_IMAGES_MAX: Final = 256
 NODE_IMAGES_BYTES_MAX: Final = 32 * KIB
+#: Snapshots and images that a node reports with their digests, and the size of their texts. One
+#: entry of the log has them all.
+NODE_ORIGINALS_MAX: Final = 2000
+NODE_ORIGINALS_BYTES_MAX: Final = 512 * KIB
 #: Any size or count that an agent or a region reports. It is far above the resources of any
 #: cluster, and the sum over all regions fits into 64 bits.
 AMOUNT_MAX: Final = 1 << 55

@@ -207,6 +207,14 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     "control nodes.",
 )
 @click.option(
+    "--copies",
+    type=click.IntRange(min=1, max=9),
+    default=2,
+    metavar="N",
+    help="How many nodes keep each new snapshot, and each image that is built, committed, "
+    "imported or shared.",
+)
+@click.option(
     "--cost-max",
     type=click.IntRange(min=0),
     default=0,

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Counter, Histogram
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from prism_rpc.call_guard import CallMetrics
 
@@ -111,6 +111,20 @@ class LeaderMetrics:
             buckets=_READY_BUCKETS,
             registry=registry,
         )
+        self.copies = Counter(
+            "prism_copies_total",
+            "Copies of snapshots and saved images that the leader has ordered, by result: made or "
+            "failed.",
+            ("result",),
+            registry=registry,
+        )
+        self.copies_missing = Gauge(
+            "prism_copies_missing",
+            "Snapshots and saved images that need another copy; 0 on a follower.",
+            registry=registry,
+        )
+        for result in ("made", "failed"):
+            self.copies.labels(result)
         for result in ("committed", "refused"):
             self.placements.labels(result)
 

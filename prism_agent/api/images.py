@@ -99,6 +99,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                     await context.write(self._progress(sent))
         if error := pulling.result():
             raise error
+        self._store.on_local()  # the leader may be waiting for this copy
         response = self._progress(progress)
         if request.image.startswith(SNAPSHOT):
             response.image.references.append(request.image)
@@ -140,7 +141,10 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     ) -> image_pb2.RemoveImageResponse:
         """Remove an image, or one of its references."""
         self._check_node(request.node)
+        if request.only_digest and self._find(request.image).image.digest != request.only_digest:
+            raise NotFoundError("the reference belongs to another image", reason="IMAGE_NOT_FOUND")
         await self._store.remove(request.image, reference_only=request.reference_only)
+        self._store.on_local()
         return image_pb2.RemoveImageResponse(node_names=[self._node_name])
 
     async def ImportImage(
@@ -164,7 +168,12 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             size = await self._receive(archive, first.data, request_iterator)
             if not size:
                 raise InvalidArgumentError("data: the archive is empty", field="data")
-            before = {name for each in self._store.list() for name in each.references}
+            before = {
+                (name, each.image.digest)
+                for each in self._store.list()
+                for name in each.references
+                if self._store.is_local(each.image, name)
+            }
             if first.rootfs:
                 stored = [await self._import_rootfs(Path(archive.name), first)]
             else:
@@ -176,7 +185,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         for image in images:
             own = {name for name in image.references if split_owner(name)[0] == owner}
             # The image may have been here before, with other references.
-            new = named or own - before or own
+            new = named or {name for name in own if (name, image.digest) not in before} or own
             del image.references[:]
             image.references.extend(sorted(new))
         return image_pb2.ImportImageResponse(images=images)

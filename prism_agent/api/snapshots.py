@@ -137,6 +137,8 @@ class SnapshotService(
                 raise _not_found(request.name, "in the registry")
             return snapshot_pb2.DeleteSnapshotResponse()
         snapshot = self._find(request.name)
+        if request.only_id not in ("", snapshot.id):
+            raise _not_found(request.name, f"on node {self._node_name}")
         if self._sandboxes.waits_for_image(snapshot.reference):
             raise WrongStateError(
                 f"snapshot {plain_name(request.name)}: a sandbox is starting from it: "

@@ -1,8 +1,9 @@
 """Calls to one or many agents on behalf of clients: options, errors, and streams to them."""
 
 import asyncio
+import contextlib
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from typing import Any, Final, TypeVar, cast
 
 import grpc.aio
@@ -11,12 +12,17 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 from prism.image.v1 import image_pb2
 
-from prism_common.errors import InvalidArgumentError, NodeUnreachableError, PrismError
+from prism_common.errors import (
+    InvalidArgumentError,
+    NodeUnreachableError,
+    NotLeaderError,
+    PrismError,
+)
 from prism_common.rpc.call_end import CallEnd
 from prism_common.rpc.status import RemoteError, failure_from_metadata, from_rpc_error, to_status
 from prism_control.api import validation
 from prism_control.api.agent_answers import check_answer
-from prism_control.api.forward import Context, time_left_s
+from prism_control.api.forward import Context, forwarded_metadata, time_left_s
 from prism_control.api.shared_channels import start_call
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState
@@ -76,6 +82,29 @@ def open_call(
     return start_call(channel, requests, lambda: call(requests, **call_options(timeout_s)))
 
 
+async def call_leader(
+    leader: grpc.aio.Channel,
+    method: str,
+    requests: Message | AsyncIterator[Message | bytes],
+    context: Context,
+) -> AsyncIterator[bytes]:
+    """Let the leader serve a call with a stream, and yield its encoded responses.
+
+    The arguments are those of `open_call`.
+    """
+    start = getattr(leader, method_kind(method))(method, request_serializer=encode)
+    metadata, timeout_s = forwarded_metadata(caller.metadata.get()), context.time_remaining()
+    call = start_call(
+        leader, requests, lambda: start(requests, timeout=timeout_s, metadata=metadata)
+    )
+    try:
+        async with contextlib.aclosing(pass_on(call, "")) as responses:
+            async for response in responses:
+                yield response
+    except NodeUnreachableError:
+        raise NotLeaderError("the connection to the leader was lost", retry_after_s=1.0) from None
+
+
 def find_method(method: str) -> MethodDescriptor:
     """Return the description of "/package.Service/Method"."""
     found: MethodDescriptor = descriptor_pool.Default().FindMethodByName(
@@ -97,7 +126,9 @@ def encode(message: Message | bytes) -> bytes:
     return message if isinstance(message, bytes) else message.SerializeToString()
 
 
-async def pass_on(call: Any, node_name: str, end: CallEnd | None = None) -> AsyncIterator[Any]:
+async def pass_on(
+    call: Any, node_name: str, end: CallEnd | None = None
+) -> AsyncGenerator[Any, None]:
     """Yield the responses of a call to an agent, and cancel the call when the client is gone.
 
     Args:

@@ -11,6 +11,7 @@ from prism_common.causes import Condition
 from prism_common.errors import NoLeaderError, NotFoundError, PrismError, UnauthenticatedError
 from prism_common.names import shorten
 from prism_common.rpc.channels import ChannelPool
+from prism_control.api.catalogue.memory import LeaderMemory
 from prism_control.api.forward import Context, Forwarder, time_left_s
 from prism_control.batching.admission import Admission
 from prism_control.encoding.secret_cipher import SecretCipher
@@ -52,6 +53,8 @@ class ApiContext:
         cipher: Encrypts secrets for the log.
         region: Returns the name of this region; empty: this cluster is none.
         admission: Makes creates wait for their turn.
+        copies_wanted: How many nodes should have a new snapshot or saved image.
+        memory: What this member knows about images and snapshots as the leader.
     """
 
     machine: Callable[[], Machine]
@@ -67,6 +70,8 @@ class ApiContext:
     cipher: SecretCipher
     region: Callable[[], str] = str
     admission: Admission = field(default_factory=Admission)
+    copies_wanted: int = 2
+    memory: LeaderMemory = field(default_factory=LeaderMemory)
 
     def channel_to(self, node: NodeRow) -> grpc.aio.Channel:
         """Return the channel to a node's agent."""

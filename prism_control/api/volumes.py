@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from google.protobuf import empty_pb2
+from prism.image.v1 import image_pb2
 from prism.volume.v1 import volume_pb2 as pb
 from prism.volume.v1 import volume_pb2_grpc
 
@@ -154,7 +155,12 @@ def _find(machine: Machine, name: str) -> pb.Volume:
 
 def _proto(machine: Machine, row: VolumeRow) -> pb.Volume:
     using = machine.sandboxes_with(row.name)
+    node, redundancy = machine.node(row.node_id), None
+    if row.node_id and not row.directory:
+        is_ready = node is not None and node.state is NodeState.READY
+        redundancy = image_pb2.Redundancy(wanted=1, reachable=int(is_ready))
     return pb.Volume(
+        redundancy=redundancy,
         id=row.id,
         name=plain_name(row.name),
         size_bytes=row.size_bytes,

@@ -20,7 +20,6 @@ from prism_common.errors import (
     QueueFullError,
     WrongStateError,
 )
-from prism_common.limits import NODE_IMAGES_BYTES_MAX
 from prism_control.batching.admission import Admission
 from prism_control.dispatch.messages import parse_images, parse_originals, parse_reports, welcome
 from prism_control.dispatch.session import (
@@ -50,7 +49,7 @@ from prism_control.state.events import (
     SecretChanged,
     VolumeRemoved,
 )
-from prism_control.state.model import RegistryLogin
+from prism_control.state.model import Originals, RegistryLogin
 from prism_control.state.project_handlers import PROJECTS_MAX
 from prism_control.state.results import Refused
 from prism_daemon import tracing
@@ -76,6 +75,8 @@ _AGENTS_PER_S: Final = 1000.0
 _TIMER_RESOLUTION_S: Final = 0.0005
 #: Limit for the commit of a registration. After a change of leader all agents register together.
 _REGISTER_TIMEOUT_S: Final = 10.0
+#: About the size of an image or a snapshot in the report of a node.
+_ORIGINAL_BYTES: Final = 256
 #: Characters of the reason why a node takes no new sandboxes.
 _SHORTAGE_LENGTH_MAX: Final = 200
 
@@ -151,6 +152,10 @@ class Dispatcher:
                 session.has_removed_volumes = True
                 session.wake.notify()
 
+    def short_nodes(self) -> set[str]:
+        """Return the ids of the nodes that have reported a shortage, such as of disk space."""
+        return {node_id for node_id, session in self._sessions.items() if session.shortage}
+
     def add_reported(self, node: node_pb2.Node) -> None:
         """Set the fields of a node that are not replicated, if its session is on this member."""
         session = self._sessions.get(node.id)
@@ -201,8 +206,12 @@ class Dispatcher:
         await self._admission.admit_registration(len(register.sandboxes))
         self._check_leads(context)
         heartbeat_ms, lease_ms = context.liveness.intervals()
-        await self._register(context, register, heartbeat_ms, lease_ms)
+        reported = parse_originals(register.originals)
+        originals, left_out = _of_concern(context, register.node_id, reported)
+        await self._register(context, register, originals, heartbeat_ms, lease_ms)
         session = self._open_session(context, register)
+        session.images = parse_images(agent_pb2.NodeImages(images=register.images))
+        session.originals, session.left_out = reported, left_out
         session.control_addresses = context.control_addresses()
         write = LockedWriter(write)
         try:
@@ -216,7 +225,12 @@ class Dispatcher:
             raise session.error
 
     async def _register(
-        self, context: LeaderContext, register: agent_pb2.Register, heartbeat_ms: int, lease_ms: int
+        self,
+        context: LeaderContext,
+        register: agent_pb2.Register,
+        originals: Originals,
+        heartbeat_ms: int,
+        lease_ms: int,
     ) -> None:
         command = commands.RegisterNode(
             node_id=register.node_id,
@@ -230,7 +244,7 @@ class Dispatcher:
             lease_ms=lease_ms,
             heartbeat_ms=heartbeat_ms,
             reports=parse_reports(register.sandboxes),
-            originals=parse_originals(register.originals),
+            originals=originals,
         )
         size = register.ByteSize()
         context.liveness.registration_started(register.node_id, _monotonic_ms())
@@ -445,9 +459,12 @@ class Dispatcher:
                 case "heartbeat":
                     await self._on_heartbeat(context, session, request.heartbeat, write)
                     if request.heartbeat.HasField("images"):
-                        session.images = request.heartbeat.images
-                    if session.images is not None:
-                        start(self._record_images(context, session, session.images))
+                        session.images = parse_images(request.heartbeat.images)
+                        session.originals = parse_originals(request.heartbeat.images.originals)
+                        session.has_new_images = True
+                    rows = context.machine.catalogue.rows
+                    if session.has_new_images or not rows.keys().isdisjoint(session.left_out):
+                        start(self._record_images(context, session))
                 case "reports":
                     await slots.acquire()
                     start(self._report(context, session, request.reports, write, slots))
@@ -491,23 +508,18 @@ class Dispatcher:
             ack.control_addresses.extend(addresses)
         await write(agent_pb2.SessionResponse(heartbeat_ack=ack))
 
-    async def _record_images(
-        self, context: LeaderContext, session: Session, images: agent_pb2.NodeImages
-    ) -> None:
+    async def _record_images(self, context: LeaderContext, session: Session) -> None:
         """Propose the images of a node. If this fails, the next heartbeat tries again."""
-        session.images = None
-        command = commands.SetNodeImages(
-            session.agent.node_id,
-            session.incarnation,
-            parse_images(images),
-            parse_originals(images.originals),
-        )
+        node_id = session.agent.node_id
+        originals, session.left_out = _of_concern(context, node_id, session.originals)
+        session.has_new_images = False
+        command = commands.SetNodeImages(node_id, session.incarnation, session.images, originals)
+        size = sum(map(len, session.images)) + _ORIGINAL_BYTES * (len(originals.listed) + 1)
         try:
-            await context.submit(command, min(images.ByteSize(), 2 * NODE_IMAGES_BYTES_MAX) + 256)
+            await context.submit(command, size)
         except PrismError as error:
-            logger.info("the images of node %s are not recorded: %s", command.node_id, error)
-            if session.images is None:
-                session.images = images
+            logger.info("the images of node %s are not recorded: %s", node_id, error)
+            session.has_new_images = True
 
     async def _report(
         self,
@@ -540,6 +552,16 @@ class Dispatcher:
             session.end(error)
         finally:
             slots.release()
+
+
+def _of_concern(
+    context: LeaderContext, node_id: str, originals: Originals
+) -> tuple[Originals, frozenset[str]]:
+    """Return what the state must know of a report, and the references of the rest."""
+    catalogue = context.machine.catalogue
+    listed = tuple(each for each in originals.listed if catalogue.concerns(node_id, each))
+    references = frozenset(each.reference for each in originals.listed)
+    return Originals(listed, originals.unlisted), references - {each.reference for each in listed}
 
 
 def _monotonic_ms() -> int:

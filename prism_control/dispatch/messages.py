@@ -7,6 +7,7 @@ from typing import Final
 from prism.agent.v1 import agent_pb2
 
 from prism_common import limits
+from prism_common.image_names import SNAPSHOT
 from prism_control.dispatch.session import LeaderContext
 from prism_control.encoding.rows import agent_text, duration
 from prism_control.state.commands import Report
@@ -45,14 +46,22 @@ def parse_images(message: agent_pb2.NodeImages) -> tuple[str, ...]:
 
 
 def parse_originals(message: agent_pb2.Originals) -> Originals:
-    """Return the originals of a node. Those beyond the limits are only counted."""
+    """Return the originals of a node. Those beyond the limits are only counted, except caches."""
     listed: list[Original] = []
     size = 0
-    for each in message.listed[: limits.NODE_IMAGES_MAX]:
-        size += len(each.reference) + len(each.id)
-        if size <= limits.NODE_IMAGES_BYTES_MAX and each.reference.isprintable():
-            listed.append(Original(each.reference, each.id, each.in_registry))
-    return Originals(tuple(listed), message.unlisted + len(message.listed) - len(listed))
+    unlisted = message.unlisted + len(message.listed[limits.NODE_ORIGINALS_MAX :])
+    for each in message.listed[: limits.NODE_ORIGINALS_MAX]:
+        size += len(each.reference) + len(each.id) + len(each.content_digest)
+        if size <= limits.NODE_ORIGINALS_BYTES_MAX and each.reference.isprintable():
+            key = each.id
+            if not each.reference.startswith(SNAPSHOT):
+                key = f"sha256:{key.removeprefix('sha256:')}"
+            listed.append(
+                Original(each.reference, key, each.in_registry, each.content_digest, each.is_cache)
+            )
+        else:
+            unlisted += not each.is_cache
+    return Originals(tuple(listed), unlisted)
 
 
 def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ...]:

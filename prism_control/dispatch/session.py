@@ -15,6 +15,7 @@ from prism_control.scheduler.assignments import AgentDispatch
 from prism_control.scheduler.liveness import Liveness
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
+from prism_control.state.model import NO_ORIGINALS
 from prism_control.state.results import Result
 from prism_daemon.notifier import Notifier
 
@@ -103,8 +104,12 @@ class Session:
         self.total = total
         #: Why the node takes no new sandboxes now; empty: it takes them.
         self.shortage = ""
-        #: Images that the agent has reported, and that are not proposed yet.
-        self.images: agent_pb2.NodeImages | None = None
+        #: What the agent has reported last, and whether that is not proposed yet.
+        self.images: tuple[str, ...] = ()
+        self.originals = NO_ORIGINALS
+        self.has_new_images = False
+        #: References of its cached images that were not proposed, because no row had their names.
+        self.left_out: frozenset[str] = frozenset()
 
     def schedule_send(self, send_at_s: float) -> None:
         """Send new assignments at a loop time, or earlier with those already scheduled."""

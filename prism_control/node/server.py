@@ -14,6 +14,7 @@ from prism_control.api.access.authority import Authority
 from prism_control.api.access.service import AccessServicer
 from prism_control.api.access.wrong_tokens import WrongTokens
 from prism_control.api.agent_gateway import GatewayServicer
+from prism_control.api.catalogue.keeper import CatalogueKeeper
 from prism_control.api.cluster import ClusterView
 from prism_control.api.context import ApiContext
 from prism_control.api.forward import Forwarder
@@ -171,7 +172,7 @@ class ControlNode:
             raft_service = RaftServicer(formation.handle_discover, formation.handle_form)
             security.add_services(raft_server, raft_service)
             await raft_server.start()
-            await self._start_api(api_server, batcher, dispatcher, authority, security)
+            catalogue = await self._start_api(api_server, batcher, dispatcher, authority, security)
             metrics_server.start()
             logger.info(
                 "%s: Raft on %s, API on %s, metrics on %s",
@@ -186,7 +187,7 @@ class ControlNode:
             )
             raft_service.start(member.raft_handlers())
             return await self._run_member(
-                member, batcher, dispatcher, api_server, authority, security
+                member, batcher, dispatcher, api_server, authority, security, catalogue
             )
         finally:
             batcher.close()
@@ -244,6 +245,7 @@ class ControlNode:
         api_server: RpcServer,
         authority: Authority,
         security: Security,
+        catalogue: CatalogueKeeper,
     ) -> int:
         """Run the member until SIGTERM or a fatal error; return the exit code."""
         self._machine_tokens = tokens = MachineTokens(
@@ -259,6 +261,7 @@ class ControlNode:
                     tasks.create_task(authority.last_uses.keep_saved()),
                     tasks.create_task(security.run(member.cluster_id)),
                     tasks.create_task(tokens.run()),
+                    tasks.create_task(catalogue.run()),
                 )
                 keeper = agent and tasks.create_task(agent.run(tokens.are_stored))
                 await self._stopping.wait()
@@ -349,7 +352,8 @@ class ControlNode:
         dispatcher: Dispatcher,
         authority: Authority,
         security: Security,
-    ) -> None:
+    ) -> CatalogueKeeper:
+        """Start to serve the API. Return the leader's duty that belongs to its services."""
         context = ApiContext(
             machine=lambda: self._replica.machine,
             changed=self._replica.changed,
@@ -364,6 +368,7 @@ class ControlNode:
             cipher=self._cipher,
             region=self._region,
             admission=self._admission,
+            copies_wanted=self._settings.copies,
         )
         joining = JoinServicer(context, security.signer, authority.confirmed, self._cluster_id)
         own = OwnRegion(context.machine, self._cluster_id)
@@ -379,7 +384,7 @@ class ControlNode:
             is_region=lambda: bool(self._region()),
             list_regions=regions.ListRegions,
         )
-        add_services(
+        copies = add_services(
             server,
             context,
             view,
@@ -393,6 +398,7 @@ class ControlNode:
             self._peers,
         )
         await server.start()
+        return CatalogueKeeper(context, copies, dispatcher.short_nodes, self._metrics.leader)
 
     def _cluster_id(self) -> str:
         return self._member.cluster_id if self._member is not None else ""

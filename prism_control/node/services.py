@@ -53,8 +53,8 @@ def add_services(
     regions: RegionServicer,
     placer: RegionPlacer,
     peers: ChannelPool,
-) -> None:
-    """Add all services to the server of the API port.
+) -> CopyTable:
+    """Add all services to the server of the API port, and return their table of copies.
 
     Args:
         server: The server, before its start.
@@ -98,6 +98,7 @@ def add_services(
     ):
         server.add(register, servicer)  # the token decides
     _add_services_for_daemons(server, context, copies, gateway, regions)
+    return copies
 
 
 def _add_services_for_daemons(

@@ -47,6 +47,7 @@ class NodeSettings:
         login: The identity provider with which people log in; None: they need a token.
         providers: Directory with the programs that start and stop nodes.
         region_api: Where other regions reach this cluster; none: at its control nodes.
+        copies: How many nodes keep each new snapshot and saved image.
         cost_max: Most that the nodes of all node groups may cost in an hour; 0: no limit.
         authority_key: Key of the authority in --tls-ca; None: there is none.
         insecure: Whether to work without TLS, and without tokens until there is one.
@@ -73,6 +74,7 @@ class NodeSettings:
     login: LoginConfigFile | None
     secrets_keys: tuple[bytes, ...] = field(repr=False)
     providers: Path
+    copies: int
     cost_max: int
     region_api: tuple[str, ...]
     authority_key: Path | None
@@ -126,6 +128,7 @@ def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSetti
         login=LoginConfigFile(Path(flags["login_config"])) if flags["login_config"] else None,
         secrets_keys=read_keys(Path(flags["secrets_key"])) if flags["secrets_key"] else (),
         providers=Path(flags["providers"]),
+        copies=flags["copies"],
         cost_max=flags["cost_max"],
         region_api=_addresses(flags["region_api"], "--region-api", API_PORT),
         authority_key=Path(flags["tls_ca_key"]) if flags["tls_ca_key"] else None,

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import Final, NamedTuple, TypeAlias
 
-from prism_common.image_names import SHARED, SNAPSHOT, add_owner, short_name, split_owner
+from prism_common.image_names import SNAPSHOT, short_name, split_owner
 from prism_common.names import HOST_IMAGE
+from prism_control.state.catalogue import shared_name
 from prism_control.state.model import (
     EGRESS_LABEL,
     EGRESS_READY,
@@ -171,7 +172,16 @@ class NodeView:
         labels = self.labels
         if shape.image and not (self.gets_image(shape.image) or self.has_image(shape.image)):
             return False
+        if self.is_outdated(shape.image):
+            return False
         return all(labels.get(key) == value for key, value in shape.node_selector)
+
+    def is_outdated(self, image: str) -> bool:
+        """Whether the node has something under the name of an image that it must not use."""
+        if not self.row.outdated or not image:
+            return False
+        name = short_name(image)
+        return name in self.row.outdated or shared_name(name) in self.row.outdated
 
     def gets_image(self, image: str) -> bool:
         """Whether the node can get an image or a snapshot that it does not have."""
@@ -188,7 +198,7 @@ class NodeView:
         name = short_name(image)
         if IMAGE_LABEL + name in self.labels or name in self.expected_images:
             return True
-        return IMAGE_LABEL + add_owner(SHARED, split_owner(name)[1]) in self.labels
+        return IMAGE_LABEL + shared_name(name) in self.labels
 
     def fits(self, shape: Shape) -> bool:
         """Whether the node has enough free capacity for a sandbox of this shape."""
@@ -344,6 +354,9 @@ class NodeView:
         directory = dict(shape.node_selector).get(SHARED_VOLUMES_LABEL, "")
         if directory and self.labels.get(SHARED_VOLUMES_LABEL) != directory:
             return "does not have the shared volumes: see prism-agent --shared-volumes"
+        if self.is_outdated(shape.image):
+            name = split_owner(shape.image)[1][:200]
+            return f"has a {name} that is not the one in the catalogue"
         if shape.image and not self.pulls_images and not self.has_image(shape.image):
             return f"has no image {split_owner(shape.image)[1][:200]}, and cannot pull images"
         if shape.image and not (self.gets_image(shape.image) or self.has_image(shape.image)):

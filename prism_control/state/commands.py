@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from prism_common.errors import PrismError
+from prism_control.state.catalogue import PutSaved, RemoveSaved
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.model import (
     NO_ORIGINALS,
@@ -446,6 +447,8 @@ Command: TypeAlias = (
     | DeleteProject
     | CreateVolume
     | RemoveVolume
+    | PutSaved
+    | RemoveSaved
     | PutNodeGroup
     | RemoveNodeGroup
     | ChangeInstances

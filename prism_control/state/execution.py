@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from prism_control.state import (
+    catalogue_handlers,
     commands,
     node_group_handlers,
     node_handlers,
@@ -17,6 +18,7 @@ from prism_control.state import (
     secret_handlers,
     volume_handlers,
 )
+from prism_control.state.catalogue import PutSaved, RemoveSaved
 from prism_control.state.commands import Command
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.node_groups import (
@@ -108,6 +110,8 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     LeaveRegions: region_handlers.leave,
     CreateVolume: volume_handlers.create,
     RemoveVolume: volume_handlers.remove,
+    PutSaved: catalogue_handlers.put,
+    RemoveSaved: catalogue_handlers.remove,
     PutSecret: secret_handlers.put,
     RemoveSecret: secret_handlers.remove,
     ReencryptSecret: secret_handlers.reencrypt,
@@ -119,6 +123,8 @@ LISTS: Final[dict[type, str]] = {
     commands.LoseNode: "images",
     commands.ReviveNode: "images",
     commands.SetNodeImages: "images",
+    PutSaved: "images",
+    RemoveSaved: "images",
     PutToken: "tokens",
     RemoveToken: "tokens",
     CreateProject: "projects",

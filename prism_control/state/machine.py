@@ -19,6 +19,7 @@ from prism_control.state import (
     project_handlers,
     volume_handlers,
 )
+from prism_control.state.catalogue import Catalogue
 from prism_control.state.commands import Proposal
 from prism_control.state.events import Event
 from prism_control.state.execution import LISTS, execute, find_request
@@ -200,7 +201,7 @@ class Machine:
         It has the id of the project, because another project of the same name may belong to other
         people, also in another cluster with the same registry. An unknown project has no images.
         """
-        return f"{project}.{self.project_id(project).removeprefix('pj-')}" if project else ""
+        return self._tables.image_owner(project)
 
     def creates_per_second(self, project: str) -> int:
         """Return how many sandboxes a project may create per second; 0: no limit."""
@@ -460,6 +461,11 @@ class Machine:
     def instance(self, name: str) -> InstanceRow | None:
         """Return a machine of a node group by its name."""
         return self._tables.instances.get(name)
+
+    @property
+    def catalogue(self) -> Catalogue:
+        """The saved images and the snapshots, with their copies. Only commands may change them."""
+        return self._tables.catalogue
 
     def only_copies(self) -> OnlyCopies:
         """Return what would be lost with each node. This examines all nodes and volumes."""

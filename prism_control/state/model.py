@@ -416,18 +416,25 @@ class RuntimeRow(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Original(Struct, frozen=True, array_like=True, gc=False):
-    """A snapshot or an image that was made in this region; see prism.agent.v1.Original."""
+    """A snapshot or an image that a node reports; see prism.agent.v1.Original.
+
+    Attributes:
+        is_removed: Set by the state, never by the node: its row was removed or replaced.
+    """
 
     reference: str
     id: str
     in_registry: bool = False
+    content_digest: str = ""
+    is_cache: bool = False
+    is_removed: bool = False
 
 
 class Originals(Struct, frozen=True, array_like=True, gc=False):
-    """The snapshots and images on a node that cannot be pulled again.
+    """The snapshots and images on a node that concern the catalogue.
 
     Attributes:
-        unlisted: The number of those for which the row has no room.
+        unlisted: The number of those for which the report has no room.
     """
 
     listed: tuple[Original, ...] = ()
@@ -447,6 +454,8 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
         heartbeat_ms: Heartbeat interval that the node has received.
         last_seen_ms: When a leader last heard from the node, as of the last change of this row.
         drain_ms: If the node is draining: when its remaining sandboxes are deleted; otherwise 0.
+        outdated: References under which the node has something that the catalogue contradicts. It
+            gets no sandboxes with these images or snapshots.
     """
 
     id: str
@@ -465,7 +474,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     last_seen_ms: int
     cordoned: bool = False
     drain_ms: int = 0
-    originals: Originals = NO_ORIGINALS
+    outdated: tuple[str, ...] = ()
 
     @property
     def is_certified(self) -> bool:

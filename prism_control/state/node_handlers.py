@@ -92,6 +92,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
     if instance is not None and admission and admission != GROUP_ADMISSION:
         tables.instances[instance.name] = replace(instance, admission=admission)
     is_leaving = instance is not None and instance.state is not InstanceState.WANTED
+    tables.catalogue.set_report(command.node_id, command.originals)
     node = tables.put_node(
         NodeRow(
             id=command.node_id,
@@ -110,7 +111,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             last_seen_ms=tables.now_ms,
             cordoned=is_leaving or any(each.cordoned for each in before),
             drain_ms=max((each.drain_ms for each in before), default=0),
-            originals=command.originals,
+            outdated=tables.catalogue.outdated(command.node_id),
         )
     )
     if previous is None or _offer(previous) != _offer(node):
@@ -278,8 +279,10 @@ def set_images(tables: Tables, command: SetNodeImages) -> Applied:
         return Applied()
     others = {label for label in node.labels if not label[0].startswith(IMAGE_LABEL)}
     labels = tuple(sorted(others | {(IMAGE_LABEL + image, "") for image in command.images}))
-    if (labels, command.originals) != (node.labels, node.originals):
-        tables.put_node(replace(node, labels=labels, originals=command.originals))
+    tables.catalogue.set_report(node.id, command.originals)
+    outdated = tables.catalogue.outdated(node.id)
+    if (labels, outdated) != (node.labels, node.outdated):
+        tables.put_node(replace(node, labels=labels, outdated=outdated))
     return Applied()
 
 

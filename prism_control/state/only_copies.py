@@ -5,11 +5,11 @@ Messages written here are part of the replicated state; see `machine` before you
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
 from prism_common.image_names import BUILD_CACHE_VOLUME, SHARED, SNAPSHOT, split_owner
+from prism_control.state.catalogue import Standing
 from prism_control.state.model import REGISTRY_LABEL, NodeRow, NodeState, Original, plain_name
 from prism_control.state.node_groups import InstanceState
 from prism_control.state.tables import Tables
@@ -28,6 +28,7 @@ class OnlyCopies:
     """
 
     def __init__(self, tables: Tables) -> None:
+        self._catalogue = tables.catalogue
         #: By the id of the node.
         self._volumes: dict[str, list[VolumeRow]] = {}
         for row in tables.volumes.values():
@@ -35,8 +36,6 @@ class OnlyCopies:
                 self._volumes.setdefault(row.node_id, []).append(row)
         #: Ids of the nodes whose copies count.
         self._staying: set[str] = set()
-        #: How many of them have each image and snapshot, by its reference and id.
-        self._copies = Counter[tuple[str, str]]()
         #: Those of them that can read snapshots in the registry.
         self._readers: set[str] = set()
         for node in tables.nodes.values():
@@ -44,30 +43,34 @@ class OnlyCopies:
             is_going = node.drain_ms or (instance is not None and instance.state in _GOING)
             if node.state is NodeState.READY and not is_going:
                 self._staying.add(node.id)
-                self._copies.update(_keys(node))
                 if (REGISTRY_LABEL, "") in node.labels:
                     self._readers.add(node.id)
 
     def on(self, node: NodeRow) -> list[str]:
         """Return what would be lost with a node, such as "volume data"; empty: nothing."""
-        own = node.id in self._staying
-        has_reader = len(self._readers) > (node.id in self._readers)
         found = sorted(map(_describe_volume, self._volumes.get(node.id, ())))
-        found += sorted(
-            _describe(each)
-            for each in node.originals.listed
-            if self._copies[each.reference, each.id] <= own
-            and not (each.in_registry and has_reader)
-        )
-        more = len(found[_NAMED_MAX:]) + node.originals.unlisted
+        reported = self._catalogue.reported(node.id).values()
+        found += sorted(text for each in reported if (text := self._loss(node.id, each)))
+        more = len(found[_NAMED_MAX:]) + self._catalogue.unlisted(node.id)
         return [*found[:_NAMED_MAX], f"{more} more"] if more else found
+
+    def _loss(self, node_id: str, item: Original) -> str:
+        """Return the name of something that a node reports, if it would be lost with the node."""
+        if item.in_registry and len(self._readers) > (node_id in self._readers):
+            return ""
+        standing = self._catalogue.standing(item)
+        if standing in (Standing.CACHE, Standing.STALE):
+            return ""
+        if standing is not Standing.COPY:
+            return f"{_describe(item)} (not in the catalogue)"
+        row = self._catalogue.rows[item.reference]
+        others = self._staying.intersection(self._catalogue.holders(row)) - {node_id}
+        return "" if others or row.origin else _describe(item)
 
     def let_go(self, node: NodeRow) -> None:
         """Do not count the copies of a node any more, because it was chosen to leave."""
-        if node.id in self._staying:
-            self._staying.remove(node.id)
-            self._readers.discard(node.id)
-            self._copies.subtract(_keys(node))
+        self._staying.discard(node.id)
+        self._readers.discard(node.id)
 
 
 def is_build_cache(volume: VolumeRow) -> bool:
@@ -78,10 +81,6 @@ def is_build_cache(volume: VolumeRow) -> bool:
 def only_copy_of(things: Sequence[str]) -> str:
     """Return a result of `OnlyCopies.on` as a part of a sentence."""
     return f"the only copy of {', '.join(things)}"
-
-
-def _keys(node: NodeRow) -> set[tuple[str, str]]:
-    return {(each.reference, each.id) for each in node.originals.listed}
 
 
 def _describe_volume(row: VolumeRow) -> str:

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec.structs import astuple, replace
 
 from prism_common.limits import GIB, MIB, project_limit
+from prism_control.state.catalogue_handlers import remove_owner
 from prism_control.state.model import Spec
 from prism_control.state.projects import (
     NO_QUOTA,
@@ -101,6 +102,7 @@ def delete_project(tables: Tables, command: DeleteProject) -> Applied | Refused:
             f"project {command.name!r} has sandboxes or volumes in other regions: delete them",
             "name",
         )
+    remove_owner(tables, tables.image_owner(command.name))
     tables.drop_project(command.name)
     return Applied()
 

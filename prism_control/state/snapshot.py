@@ -20,6 +20,7 @@ from msgspec import Struct
 from msgspec.structs import force_setattr, replace
 
 from prism_common.errors import PrismError
+from prism_control.state.catalogue import NodeReport, Removal, SavedRow
 from prism_control.state.commands import VERSION
 from prism_control.state.joining import Admission, JoinToken
 from prism_control.state.model import (
@@ -79,6 +80,9 @@ class SnapshotView(Struct, frozen=True):
     region_access: Sequence[RegionAccess] = ()
     join_tokens: Sequence[JoinToken] = ()
     admissions: Sequence[Admission] = ()
+    saved: Sequence[SavedRow] = ()
+    removals: Sequence[Removal] = ()
+    node_reports: Sequence[NodeReport] = ()
 
 
 class Header(Struct, frozen=True, array_like=True):
@@ -115,6 +119,9 @@ _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {
     17: ("region_access", RegionAccess),
     20: ("join_tokens", JoinToken),
     21: ("admissions", Admission),
+    30: ("saved", SavedRow),
+    31: ("removals", Removal),
+    32: ("node_reports", NodeReport),
 }
 
 

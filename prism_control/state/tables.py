@@ -14,6 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from prism_common.limits import MIB
+from prism_control.state.catalogue import Catalogue
 from prism_control.state.events import (
     Event,
     EventRing,
@@ -31,6 +32,7 @@ from prism_control.state.events import (
 from prism_control.state.joining import JoinTable
 from prism_control.state.model import (
     HOLDS_ALL_RESOURCES,
+    NO_ORIGINALS,
     NodeRow,
     RegistryLogin,
     SandboxRow,
@@ -100,6 +102,7 @@ class Tables:
         #: By name, in the order of creation.
         self.secrets: dict[str, SecretRow] = {}
         self.usage = UsageTable()
+        self.catalogue = Catalogue()
 
         # Derived from the rows.
         #: By name of the project; always has the default project.
@@ -150,6 +153,11 @@ class Tables:
         if row is None:
             return None if name else ""
         return row.id
+
+    def image_owner(self, project: str) -> str:
+        """Return the owner of the images of a project; see `Machine.image_owner`."""
+        project_id = self.project_id(project) or ""
+        return f"{project}.{project_id.removeprefix('pj-')}" if project else ""
 
     def with_prefix(self, prefix: str, project: str, count_max: int) -> set[str]:
         """Return the ids of the sandboxes of a project whose name or id starts with a prefix.
@@ -280,6 +288,7 @@ class Tables:
         self._emit(NodeRemoved(row, self.revision + 1))
         del self.nodes[row.id]
         del self.node_names[row.name]
+        self.catalogue.set_report(row.id, NO_ORIGINALS)
 
     def put_registry_login(self, login: RegistryLogin) -> None:
         """Add or replace the credentials for a registry."""
@@ -427,6 +436,9 @@ class Tables:
             region_access=tuple(self.region_access.values()),
             join_tokens=tuple(self.joining.tokens.values()),
             admissions=tuple(self.joining.admissions.values()),
+            saved=tuple(self.catalogue.rows.values()),
+            removals=self.catalogue.removals(),
+            node_reports=self.catalogue.node_reports(),
         )
 
     def load(self, view: SnapshotView) -> None:
@@ -436,6 +448,7 @@ class Tables:
         self.joining.tokens.update((token.digest, token) for token in view.join_tokens)
         self.joining.admissions.update((each.name, each) for each in view.admissions)
         self.usage.load(view.usage, view.node_totals)
+        self.catalogue.load(view.saved, view.removals, view.node_reports)
         for project in view.projects:
             self._load_project(project)
         for row in view.sandboxes:

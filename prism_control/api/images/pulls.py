@@ -1,20 +1,16 @@
 """Lets nodes get an image or a snapshot before a sandbox needs it."""
 
 import asyncio
-import contextlib
 from typing import Final
 
-import grpc.aio
 from prism.image.v1 import image_pb2 as pb
-from prism.image.v1 import image_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_common.errors import InvalidArgumentError, PrismError, WrongStateError
-from prism_common.image_names import SNAPSHOT, add_owner, snapshot_name, split_owner
-from prism_common.rpc.status import from_rpc_error
+from prism_common.errors import InvalidArgumentError, WrongStateError
+from prism_common.image_names import SNAPSHOT, add_owner, short_name, snapshot_name, split_owner
 from prism_control.api.agent_answers import check_answer
 from prism_control.api.agent_calls import (
-    AGENT_TIMEOUT_S,
+    call_leader,
     call_options,
     find_node,
     for_each_node,
@@ -22,19 +18,17 @@ from prism_control.api.agent_calls import (
     pass_on,
     ready_nodes,
 )
+from prism_control.api.catalogue import records
 from prism_control.api.context import ApiContext, current_project
 from prism_control.api.copies.table import CopyTable
-from prism_control.api.forward import Context, forwarded_metadata
-from prism_control.api.images.references import agent_of, forget_older, show
-from prism_control.api.images.search import digest_of, find_images
+from prism_control.api.forward import Context
+from prism_control.api.images.references import agent_of, show
 from prism_control.api.projects.quota import Room, StoredQuota
-from prism_control.api.shared_channels import start_call
-from prism_control.api.snapshots.search import find_snapshot, with_owner
 from prism_control.scheduler.views import NodeView
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow
-from prism_daemon import caller
+from prism_control.state.model import PULLS_IMAGES_LABEL, NodeRow
 
+_PULL: Final = "/prism.image.v1.ImageService/PullImage"
 #: Nodes that pull an image at the same time, so that they do not overload its registry.
 _PULLS_MAX: Final = 16
 
@@ -53,31 +47,58 @@ class Pulls:
         """Pull an image or a snapshot of an owner, and write the progress of each node."""
         if request.node and request.all_nodes:
             raise InvalidArgumentError("node: must be empty with all_nodes", field="node")
-        snapshot = snapshot_name(request.image)
-        ask_leader = bool(snapshot or self._copies.regions.to_ask(machine, owner))
-        # The nodes will ask the leader, which has to know that they may read it.
-        if ask_leader and (leader := await self._api.forwarder.leader_channel(context)):
-            await _pass_on(leader, request, context)
+        # The nodes may ask the leader, which has to know that they may read it.
+        if leader := await self._api.forwarder.leader_channel(context):
+            async for response in call_leader(leader, _PULL, request, context):
+                await context.write(response)
             return
+        snapshot, reference = snapshot_name(request.image), add_owner(owner, request.image)
         if snapshot:
             await self._check_latest(machine, owner, snapshot)
-        quota: contextlib.AbstractAsyncContextManager[Room] = contextlib.nullcontext(Room())
-        if not snapshot and not request.shared:
+        row = machine.catalogue.rows.get(short_name(reference))
+        has_regions = bool(self._copies.regions.to_ask(machine, owner))
+        wanted = pb.PullImageRequest(
+            image=reference, ask_leader=not row.is_pulled if row else bool(snapshot) or has_regions
+        )
+        if request.shared:
+            await self._share(request, wanted, machine, context)
+            return
+        quota = self._quota.unlimited()
+        if not snapshot:
             quota = self._quota.image(machine, current_project(), request.image)
-        wanted = pb.PullImageRequest(image=add_owner(owner, request.image), ask_leader=ask_leader)
         async with quota as room:
             wanted.size_bytes_max = room.bytes_max
             nodes = (
                 ready_nodes(machine) if request.all_nodes else [_choose(machine, request, owner)]
             )
-            await self._pull(wanted, nodes, room, context, reports_failures=request.all_nodes)
-        if ask_leader and not snapshot and room.added:
-            older = pb.FindImageRequest(image=wanted.image, local_only=True)
-            found = await find_images(self._api, self._api.machine(), older)
-            nodes = [
-                row for each, row in found if each.origin and digest_of(each) not in room.added
-            ]
-            await forget_older(self._api, wanted.image, nodes)
+            pulled = await self._pull(
+                wanted, nodes, room, context, reports_failures=request.all_nodes
+            )
+        # If the registry fails later, other nodes can get this image from these.
+        if not snapshot and len(room.added) == 1:
+            self._api.memory.remember(records.image_row(self._api, reference, *pulled[0]))
+
+    async def _share(
+        self,
+        request: pb.PullImageRequest,
+        wanted: pb.PullImageRequest,
+        machine: Machine,
+        context: Context,
+    ) -> None:
+        """Let one node pull an image for all projects, and record it. Others get it from there."""
+        node = find_node(machine, request.node) if request.node else choose_node(machine)
+        with self._api.memory.saving(node.id, short_name(wanted.image)):
+            async with self._quota.unlimited() as room:
+                pulled = await self._pull(wanted, [node], room, context, reports_failures=False)
+                known = self._api.machine().catalogue.rows.get(short_name(wanted.image))
+                for image, _ in pulled[:1]:
+                    row = records.image_row(self._api, wanted.image, image, node, is_pulled=True)
+                    if known is None or (known.is_pulled and not known.matches(row)):
+                        room.rows.append(row)
+        if request.all_nodes:
+            wanted.ask_leader = True
+            others = [each for each in ready_nodes(machine) if each.id != node.id]
+            await self._pull(wanted, others, Room(), context, reports_failures=True)
 
     async def _pull(
         self,
@@ -87,7 +108,9 @@ class Pulls:
         context: Context,
         *,
         reports_failures: bool,
-    ) -> None:
+    ) -> list[tuple[pb.Image, NodeRow]]:
+        """Let nodes pull, write their progress, and return what each one has got."""
+        pulled: dict[str, tuple[pb.Image, NodeRow]] = {}
         owner, options = split_owner(request.image)[0], call_options(context.time_remaining())
         # gRPC allows one write at a time.
         lock = asyncio.Lock()
@@ -99,6 +122,7 @@ class Pulls:
                     await check_answer(response, node.name)
                     if response.HasField("image"):
                         room.added.add(response.image.digest)
+                        pulled[node.id] = response.image, node
                         show(response.image, owner)
                     async with lock:
                         await context.write(response)
@@ -115,6 +139,7 @@ class Pulls:
             await for_each_node(nodes, pull_or_report, _PULLS_MAX)
         else:
             await pull(nodes[0])
+        return list(pulled.values())
 
     async def _check_latest(self, machine: Machine, owner: str, name: str) -> None:
         """Check that this region has no copy of a snapshot whose name now belongs to another one.
@@ -122,13 +147,8 @@ class Pulls:
         Raises:
             WrongStateError: It has one. Snapshots do not change, so it is not replaced.
         """
-        try:
-            here, _ = await find_snapshot(
-                self._api, machine, with_owner(owner, name), AGENT_TIMEOUT_S
-            )
-        except PrismError:
-            return
-        if not here.origin:
+        here = machine.catalogue.rows.get(add_owner(owner, SNAPSHOT + name))
+        if here is None or not here.origin:
             return
         request = snapshot_pb2.GetSnapshotRequest(name=name)
         search = await self._copies.regions.search(
@@ -142,23 +162,22 @@ class Pulls:
             )
 
 
-async def _pass_on(
-    leader: grpc.aio.Channel, request: pb.PullImageRequest, context: Context
-) -> None:
-    """Let the leader serve a pull."""
-    stub: image_pb2_grpc.ImageServiceAsyncStub = image_pb2_grpc.ImageServiceStub(leader)
-    metadata = forwarded_metadata(caller.metadata.get())
-    timeout_s = context.time_remaining()
-    call = start_call(
-        leader, request, lambda: stub.PullImage(request, timeout=timeout_s, metadata=metadata)
-    )
-    try:
-        async for response in call:
-            await context.write(response)
-    except grpc.aio.AioRpcError as error:
-        raise from_rpc_error(error) from None
-    finally:
-        call.cancel()
+def choose_node(machine: Machine) -> NodeRow:
+    """Return the node for the first copy of an image: if possible one that stays, and has room.
+
+    Raises:
+        WrongStateError: No node is READY.
+    """
+
+    def rank(node: NodeRow) -> tuple[bool, bool, bool, int]:
+        free_bytes = node.capacity.disk_bytes - machine.allocated(node.id).disk_bytes
+        is_fixed = machine.instance(node.name) is None
+        return (PULLS_IMAGES_LABEL, "") in node.labels, not node.cordoned, is_fixed, free_bytes
+
+    node = max(ready_nodes(machine), key=rank, default=None)
+    if node is None:
+        raise WrongStateError("no node is READY to store the image: see `prismctl node ls`")
+    return node
 
 
 def _choose(machine: Machine, request: pb.PullImageRequest, owner: str) -> NodeRow:
@@ -168,6 +187,7 @@ def _choose(machine: Machine, request: pb.PullImageRequest, owner: str) -> NodeR
     image = add_owner(owner, request.image)
     views = (NodeView(row, machine.allocated(row.id), "") for row in machine.nodes())
     suitable = [view for view in views if view.is_schedulable and view.gets_image(image)]
+    suitable = [view for view in suitable if not view.is_outdated(image)] or suitable
     if not suitable:
         what = "snapshots" if image.startswith(SNAPSHOT) else "images"
         raise WrongStateError(

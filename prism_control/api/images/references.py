@@ -1,16 +1,16 @@
-"""The references of images: which ones a project sees, and how nodes lose outdated ones."""
+"""The references of images: which ones a project sees, and what the catalogue says about them."""
 
-import logging
 from collections.abc import Iterable
 
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
-from prism_common.image_names import SHARED, split_owner
-from prism_control.api.agent_calls import AGENT_TIMEOUT_S, ask_some, call_agent, call_options
+from prism_common.image_names import SHARED, add_owner, parse_image, short_name, split_owner
+from prism_control.api.catalogue import records
 from prism_control.api.context import ApiContext
-from prism_control.state.model import NodeRow
-
-logger = logging.getLogger(__name__)
+from prism_control.encoding.rows import timestamp
+from prism_control.state.catalogue import SavedRow
+from prism_control.state.machine import Machine
+from prism_control.state.model import NodeRow, NodeState
 
 
 def show(image: image_pb2.Image, owner: str) -> bool:
@@ -31,28 +31,56 @@ def show(image: image_pb2.Image, owner: str) -> bool:
     return bool(image.references)
 
 
-async def forget_older(api: ApiContext, image: str, nodes: Iterable[NodeRow]) -> None:
-    """Remove a reference from the nodes that know an older image by it.
+def confirm(machine: Machine, image: image_pb2.Image) -> image_pb2.Image:
+    """Take the references from an agent's image that the catalogue contradicts, and return it."""
 
-    Otherwise new sandboxes would get one or the other, depending on their node.
+    def is_confirmed(reference: str) -> bool:
+        name = short_name(reference)
+        if (row := machine.catalogue.rows.get(name)) is not None:
+            return (row.id, row.content_digest) == (image.digest, image.content_digest)
+        nodes = (machine.node(copy.node_id) for copy in image.copies[:1])
+        return split_owner(name)[0] != SHARED and not any(n and name in n.outdated for n in nodes)
 
-    Args:
-        api: The control node.
-        image: The reference with its owner.
-        nodes: The nodes.
-    """
-    request = image_pb2.RemoveImageRequest(image=image, reference_only=True)
+    image.ClearField("redundancy")
+    image.ClearField("shared_references")
+    parts: list[image_pb2.Image | image_pb2.ImageCopy] = [image, *image.copies]
+    for part in parts:
+        part.references[:] = list(filter(is_confirmed, part.references))
+    return image
 
-    async def forget(node: NodeRow) -> None:
-        call = agent_of(api, node).RemoveImage(request, **call_options(AGENT_TIMEOUT_S))
-        await call_agent(call, node.name)
 
-    for failure in (await ask_some(nodes, forget))[1]:
-        if failure.reason != "IMAGE_NOT_FOUND":
-            logger.warning(
-                "node %s may still have an older image %s: %s",
-                failure.node_name, split_owner(image)[1], failure.message,
-            )  # fmt: skip
+def rows_named(machine: Machine, owner: str, image: str) -> list[SavedRow]:
+    """Return the rows of an owner's images that have a reference or a digest."""
+    if image.startswith("sha256:"):
+        return [row for row in machine.catalogue.of_owner(owner) if row.id == image]
+    row = machine.catalogue.rows.get(short_name(add_owner(owner, image)))
+    return [] if row is None else [row]
+
+
+def from_rows(machine: Machine, rows: Iterable[SavedRow], owner: str) -> list[image_pb2.Image]:
+    """Return images as the catalogue describes them, for a project with an owner."""
+    images = []
+    for row in rows:
+        own, plain = split_owner(row.reference)
+        references = [add_owner(own, str(parse_image(plain)))]
+        image = image_pb2.Image(
+            digest=row.id,
+            content_digest=row.content_digest,
+            references=references,
+            size_bytes=row.size_bytes,
+            redundancy=records.redundancy(machine, row),
+        )
+        for node in records.holders(machine, row):
+            image.copies.add(
+                node_id=node.id,
+                node_name=node.name,
+                references=references,
+                create_time=timestamp(row.create_ms),
+                is_away=node.state is not NodeState.READY,
+            )
+        show(image, owner)
+        images.append(image)
+    return images
 
 
 def agent_of(api: ApiContext, node: NodeRow) -> "image_pb2_grpc.ImageServiceAsyncStub":

@@ -8,8 +8,13 @@ from prism.image.v1 import image_pb2 as pb
 from prism.image.v1 import image_pb2_grpc
 
 from prism_common.errors import NotFoundError, PrismError, WrongStateError
-from prism_common.image_names import SHARED, add_owner, short_name, split_owner, without_owner
+from prism_common.image_names import (
+    short_name,
+    split_owner,
+    without_owner,
+)
 from prism_common.names import shorten
+from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
     ask_some,
@@ -17,7 +22,9 @@ from prism_control.api.agent_calls import (
     call_options,
     ready_nodes,
 )
+from prism_control.api.catalogue import records
 from prism_control.api.context import ApiContext
+from prism_control.state.catalogue import SavedRow, shared_name
 from prism_control.state.machine import Machine
 from prism_control.state.model import IMAGE_LABEL, NodeRow, NodeState
 
@@ -62,32 +69,71 @@ async def find_images(
 ) -> list[Found]:
     """Return the answers of the nodes that have an image.
 
+    The leader knows which image a name means. No node can make others use one by its answer.
+
     Args:
         api: The control node.
         machine: The replicated state.
         request: The request for the agents.
         nodes: The nodes to ask; None: all that can have the image.
     """
+    row = _row_of(api, machine, request)
+    plain = without_owner(request.image)
+    digest = row.id if row else request.digest or (plain if plain.startswith("sha256:") else "")
+    if not digest:
+        return []
+    known = row or _with_digest(machine, split_owner(request.image)[0], digest)
+    wanted = request if row is None else pb.FindImageRequest(image=row.reference, digest=digest)
 
     async def ask(node: NodeRow) -> Found:
         agent: image_pb2_grpc.ImageTransferServiceAsyncStub
         agent = image_pb2_grpc.ImageTransferServiceStub(api.channel_to(node))
-        call = agent.FindImage(request, **call_options(AGENT_TIMEOUT_S))
-        return await call_agent(call, node.name), node
+        call = agent.FindImage(wanted, **call_options(AGENT_TIMEOUT_S))
+        image: pb.FindImageResponse = await call_agent(call, node.name)
+        if digest_of(image) != digest or (known and image.content_digest != known.content_digest):
+            raise WrongAnswerError(f"node {node.name} has another image")
+        if row is not None:
+            image.is_local, image.origin = _is_saved(machine, row), row.origin
+            image.lacks_reference = False
+            image.create_time.FromMilliseconds(row.create_ms)
+        return image, node
 
+    if nodes is None and row is not None:
+        return await records.ask_for_copy(machine, row, ask)
     if nodes is None:
         # Each pull asks with `local_only`, so only the nodes are asked that have reported the name.
         asked = _reporting(machine, request.image) if request.local_only else ready_nodes(machine)
-        nodes = (row for row in asked if row.state is NodeState.READY)
+        nodes = (node for node in asked if node.state is NodeState.READY)
     return (await ask_some(nodes, ask))[0]
 
 
+def _row_of(api: ApiContext, machine: Machine, request: pb.FindImageRequest) -> SavedRow | None:
+    """Return the row of the image that a request names, unless it asks for another digest."""
+    name = short_name(request.image)
+    row = machine.catalogue.resolve(name) or api.memory.find(name)
+    if row is None or request.digest not in ("", row.id):
+        return None
+    return None if request.local_only and not _is_saved(machine, row) else row
+
+
+def _is_saved(machine: Machine, row: SavedRow) -> bool:
+    """Return whether nodes get an image from each other, and not from its registry."""
+    return row.reference in machine.catalogue.rows or records.is_build_cache(row.reference)
+
+
+def _with_digest(machine: Machine, owner: str, digest: str) -> SavedRow | None:
+    return next((row for row in machine.catalogue.of_owner(owner) if row.id == digest), None)
+
+
 def latest(found: Iterable[Found]) -> Found:
-    """Return the latest image. One that was made in this region wins against copies."""
-    return max(
-        found,
-        key=lambda each: (not each[0].origin, each[0].create_time.ToNanoseconds(), each[1].id),
-    )
+    """Return the answer to use. All have the same image, and its first node comes first."""
+    return next(iter(found))
+
+
+def is_made_here(machine: Machine, reference: str) -> bool:
+    """Return whether a name belongs to an image of this region. No other region's replaces it."""
+    row = machine.catalogue.resolve(short_name(reference))
+    return row is not None and not row.origin
 
 
 def not_found(machine: Machine, reference: str, note: str = "") -> PrismError:
@@ -99,12 +145,11 @@ def not_found(machine: Machine, reference: str, note: str = "") -> PrismError:
         note: What `Search.note` says about the other regions.
     """
     name = shorten(without_owner(reference))
-    lost = [row for row in _reporting(machine, reference) if row.state is not NodeState.READY]
-    if lost:
-        nodes = ", ".join(row.name for row in lost[:3])
+    row = machine.catalogue.resolve(short_name(reference))
+    if row is not None and not row.origin:
         return WrongStateError(
-            f"image {name}: it is on node {nodes}, which is {lost[0].state.name}: bring "
-            "the node back, or import the image again with `prismctl image import`",
+            f"image {name}: {records.why_unreachable(machine, row)}; `prismctl image import` "
+            "stores it again, and `prismctl image rm` gives it up",
             reason="IMAGE_NODE_LOST",
         )
     return NotFoundError(
@@ -116,9 +161,7 @@ def not_found(machine: Machine, reference: str, note: str = "") -> PrismError:
 
 
 def _reporting(machine: Machine, reference: str) -> list[NodeRow]:
-    """Return the nodes that have reported an image, also those that are lost."""
+    """Return the nodes that have reported the name of an image."""
     name = short_name(reference)
-    labels = {
-        (f"{IMAGE_LABEL}{each}", "") for each in (name, add_owner(SHARED, split_owner(name)[1]))
-    }
+    labels = {(f"{IMAGE_LABEL}{each}", "") for each in (name, shared_name(name))}
     return [row for row in machine.nodes() if not labels.isdisjoint(row.labels)]

@@ -1,11 +1,13 @@
-"""ImageService: forwards calls about images to the agents of the nodes that store them."""
+"""ImageService: the images in the catalogue, and those that nodes have only pulled.
 
-import asyncio
+The leader serves all calls that store or remove something, because it records them.
+"""
+
 import contextlib
+import hashlib
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any, Final
 
-from google.protobuf.message import Message
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_common.errors import (
@@ -19,17 +21,21 @@ from prism_common.image_names import (
     SHARED,
     add_owner,
     parse_image,
+    short_name,
     snapshot_name,
     split_owner,
 )
 from prism_common.names import HOST_IMAGE, shorten
 from prism_control.api import validation
-from prism_control.api.agent_answers import check_answer
+from prism_control.api.agent_answers import WrongAnswerError, check_answer
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
     ask_nodes,
+    ask_some,
     call_agent,
+    call_leader,
     call_options,
+    chain,
     find_node,
     only,
     open_call,
@@ -37,6 +43,7 @@ from prism_control.api.agent_calls import (
     read_first,
     ready_nodes,
 )
+from prism_control.api.catalogue import records
 from prism_control.api.context import (
     ApiContext,
     check_project,
@@ -47,11 +54,13 @@ from prism_control.api.context import (
 )
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import Context, time_left_s
-from prism_control.api.images.pulls import Pulls
-from prism_control.api.images.references import agent_of, forget_older, show
+from prism_control.api.images.pulls import Pulls, choose_node
+from prism_control.api.images.references import agent_of, confirm, from_rows, rows_named, show
+from prism_control.api.images.search import not_found
 from prism_control.api.images.users import wait_unused
 from prism_control.api.projects.quota import Room, StoredQuota
 from prism_control.api.waiter import SandboxWaiter
+from prism_control.state.catalogue import SavedRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow
 from prism_control.state.node_groups import InstanceState
@@ -61,8 +70,8 @@ from prism_rpc.call import ServerCall
 _SERVICE: Final = "/prism.image.v1.ImageService/"
 #: Timeout for the removal of an image. Its files may be many.
 _REMOVE_TIMEOUT_S: Final = 120.0
-#: Parts of an archive that wait for one node while faster nodes have them already.
-_PARTS_AHEAD_MAX: Final = 4
+#: References that one archive may give to its images. Each needs a commit.
+_IMPORTED_MAX: Final = 1000
 
 
 class ImageServicer(image_pb2_grpc.ImageServiceServicer):
@@ -101,11 +110,14 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                 image_pb2.ListImagesRequest(), **call_options(timeout_s)
             )
             images = (await call_agent(call, node.name)).images
-            return [image for image in images if show(image, owner)]
+            return [image for image in images if show(confirm(machine, image), owner)]
 
         machine, owner = await self._read(context)
-        answers, failures = await ask_nodes(machine, request.node, ask)
-        merged = _merge(image for answer in answers for image in answer)
+        answers, failures = await ask_some(_nodes(machine, request.node), ask)
+        rows = [*machine.catalogue.of_owner(owner), *machine.catalogue.of_owner(SHARED)]
+        node_id = _node_id(machine, request.node)
+        saved = from_rows(machine, _on_node(machine, rows, node_id), owner)
+        merged = _merge([*(image for answer in answers for image in answer), *saved], node_id)
         images = (image for image in merged if _position(image) > after)
         page, token = validation.cut_page(images, size, _position)
         return image_pb2.ListImagesResponse(images=page, next_page_token=token, failures=failures)
@@ -123,23 +135,40 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                 **call_options(timeout_s),
             )
             image = await call_agent(call, node.name)
-            show(image, owner)
+            if not show(confirm(machine, image), owner) or not _is_named(image, rows):
+                raise NotFoundError(
+                    f"image {request.image} is not on node {node.name}", reason="IMAGE_NOT_FOUND"
+                )
             return image
 
         machine, owner = await self._read(context)
-        found, failures = await ask_nodes(machine, request.node, ask)
-        if not found:
+        rows = rows_named(machine, owner, request.image)
+        rows = rows or rows_named(machine, SHARED, request.image)
+        if request.node:
+            found, failures = await ask_nodes(machine, request.node, ask)
+        elif rows:
+            found, failures = await records.ask_for_copy(machine, rows[0], ask), []
+        else:
+            found, failures = await ask_nodes(machine, "", ask)
+        if not found and not rows:
             raise _not_found(request.image, failures)
         # The nodes may have pulled the reference at different times: return the usual image.
-        return max(_merge(found), key=lambda image: len(image.copies))
+        merged = _merge([*found, *from_rows(machine, rows, owner)], _node_id(machine, request.node))
+        return max(merged, key=lambda image: len(image.copies))
 
     async def RemoveImage(
         self, request: image_pb2.RemoveImageRequest, context: Context
     ) -> image_pb2.RemoveImageResponse:
-        """Remove an image from one node or from all."""
+        """Remove an image from one node or from the cluster."""
         _check_image(request.image)
-        timeout_s = min(time_left_s(context), _REMOVE_TIMEOUT_S)
+        return await self._api.forwarder.call(
+            request, context, lambda request, _left_s: self._remove(request, context)
+        )
 
+    async def _remove(
+        self, request: image_pb2.RemoveImageRequest, context: Context
+    ) -> image_pb2.RemoveImageResponse:
+        timeout_s = min(time_left_s(context), _REMOVE_TIMEOUT_S)
         machine, owner = await self._read(context, shared=request.shared)
         agent_request = image_pb2.RemoveImageRequest(
             image=add_owner(owner, request.image), reference_only=request.reference_only
@@ -155,11 +184,24 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             await call_agent(call, node.name)
             return node.name
 
+        rows = rows_named(machine, owner, request.image)
         if not request.reference_only:
             await wait_unused(
                 self._api.machine, agent_request.image,
                 lambda: ask_nodes(machine, request.node, find),
+                lambda: any(row.reference in self._api.memory.copying for row in rows),
             )  # fmt: skip
+        if request.node:  # the image goes with its last copy
+            last = [find_node(machine, request.node).id]
+            rows = [row for row in rows if machine.catalogue.holders(row) == last]
+        else:
+            self._api.memory.forget(short_name(agent_request.image))
+        having = {node.name for row in rows for node in records.holders(machine, row)}
+        for row in rows:
+            await records.remove(self._api, row)
+        if rows:  # nodes that fail now drop it later
+            removed, _ = await ask_some(_nodes(machine, request.node), remove)
+            return image_pb2.RemoveImageResponse(node_names=sorted({*removed, *having}))
         removed, failures = await ask_nodes(machine, request.node, remove)
         others = [each for each in failures if each.reason != "IMAGE_NOT_FOUND"]
         if not removed and not others:
@@ -168,43 +210,64 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
 
     async def ImportImage(  # type: ignore[override]  # leaves messages encoded
         self, request_iterator: AsyncIterator[Any], context: ServerCall
-    ) -> image_pb2.ImportImageResponse:
-        """Send an archive to one node or to all."""
+    ) -> image_pb2.ImportImageResponse | bytes:
+        """Send an archive to one node. Others get their copies from there."""
         first = await read_first(request_iterator, context)
         if first.image:
             parse_image(first.image)
+        requests = chain(first, request_iterator)
+        if leader := await self._api.forwarder.leader_channel(context):
+            answer: bytes = await only(
+                call_leader(leader, _SERVICE + "ImportImage", requests, context)
+            )
+            return answer
         machine, owner = await self._read(context, shared=first.shared)
-        first.image = add_owner(owner, first.image)
-        node, first.node = first.node, ""
-        copies = {
-            row.id: _Copy()
-            for row in ([find_node(machine, node)] if node else ready_nodes(machine))
-        }
-        if not copies:
-            raise WrongStateError("no node is READY to store the image: see `prismctl node ls`")
+        given, named_node = first.image, first.node
+        node = find_node(machine, named_node) if named_node else choose_node(machine)
+        first.image, first.node = add_owner(owner, given), ""
 
-        async def send(row: NodeRow) -> Sequence[image_pb2.Image]:
-            with contextlib.closing(copies[row.id]) as copy:
-                call = open_call(
-                    self._api.channel_to(row), _SERVICE + "ImportImage", copy.read(), context
-                )
-                response = await only(pass_on(call, row.name))
-            imported = image_pb2.ImportImageResponse.FromString(response)
-            await check_answer(imported, row.name)
-            await self._check_stays(row, context)
+        async def send(node: NodeRow) -> Sequence[image_pb2.Image]:
+            call = open_call(
+                self._api.channel_to(node), _SERVICE + "ImportImage", requests, context
+            )
+            imported = image_pb2.ImportImageResponse.FromString(
+                await only(pass_on(call, node.name))
+            )
+            await check_answer(imported, node.name)
+            await self._check_stays(node, context)
+            room.added.update(image.digest for image in imported.images)
+            room.rows += self._imported_rows(imported.images, first.image, node)
             return [image for image in imported.images if show(image, owner)]
 
-        plain = split_owner(first.image)[1]
-        async with self._room(machine, plain, shared=first.shared) as room:
-            first.size_bytes_max = room.bytes_max
-            async with asyncio.TaskGroup() as tasks:
-                calls_max = len(copies) or 1
-                answer = tasks.create_task(ask_nodes(machine, node, send, calls_max=calls_max))
-                await _distribute(first, request_iterator, copies.values())
-            answers, failures = answer.result()
-            images = _merge(image for each in answers for image in each)
-            room.added.update(image.digest for image in images)
+        with self._api.memory.saving(node.id, short_name(first.image)):
+            async with self._room(machine, given, shared=first.shared) as room:
+                first.size_bytes_max = room.bytes_max
+                answers, failures = (
+                    ([await send(node)], []) if named_node else await ask_some([node], send)
+                )
+        images = _merge(image for each in answers for image in each)
         return image_pb2.ImportImageResponse(images=images, failures=failures)
+
+    def _imported_rows(
+        self, images: Sequence[image_pb2.Image], wanted: str, node: NodeRow
+    ) -> list[SavedRow]:
+        """Return the rows of imported images, of which `wanted` is the reference or the owner.
+
+        Raises:
+            WrongAnswerError: The node has given them other names.
+        """
+        owner, given = split_owner(wanted)
+        named = {short_name(name): image for image in images for name in image.references}
+        for name in named:
+            parse_image(split_owner(name)[1])
+            if split_owner(name)[0] != owner or (given and name != short_name(wanted)):
+                raise WrongAnswerError(f"node {node.name} has stored the image under another name")
+        if len(named) > _IMPORTED_MAX:
+            raise InvalidArgumentError(
+                f"data: the archive has more than {_IMPORTED_MAX} references: split it",
+                field="data",
+            )
+        return [records.image_row(self._api, name, image, node) for name, image in named.items()]
 
     async def _check_stays(self, node: NodeRow, context: Context) -> None:
         """Check that a node group has not given up a node, which was empty, during an import."""
@@ -219,26 +282,34 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     ) -> image_pb2.Image:
         """Make an image of a sandbox, on its node."""
         parse_image(request.image)
+        return await self._api.forwarder.call(
+            request, context, lambda request, _left_s: self._commit(request, context)
+        )
+
+    async def _commit(
+        self, given: image_pb2.CommitSandboxRequest, context: Context
+    ) -> image_pb2.Image:
         machine, owner = await self._read(context)
-        row = find_exact_sandbox(machine, request.sandbox)
+        row = find_exact_sandbox(machine, given.sandbox)
         row = await SandboxWaiter(self._api).wait_if_starting(row, time_left_s(context))
         node = machine.node(row.node_id)
         if node is None:
             raise WrongStateError(
                 f"sandbox {shorten(row.name)} is {row.state.name} and on no node, so it has no disk"
             )
-        request.sandbox, request.image = row.id, add_owner(owner, request.image)
-        async with self._room(machine, split_owner(request.image)[1]) as room:
-            request.size_bytes_max = room.bytes_max
-            call = agent_of(self._api, node).CommitSandbox(
-                request, **call_options(context.time_remaining())
-            )
-            image = await call_agent(call, node.name)
-            room.added.add(image.digest)
+        request = image_pb2.CommitSandboxRequest()
+        request.CopyFrom(given)
+        request.sandbox, request.image = row.id, add_owner(owner, given.image)
+        with self._api.memory.saving(node.id, short_name(request.image)):
+            async with self._room(machine, given.image) as room:
+                request.size_bytes_max = room.bytes_max
+                call = agent_of(self._api, node).CommitSandbox(
+                    request, **call_options(context.time_remaining())
+                )
+                image: image_pb2.Image = await call_agent(call, node.name)
+                room.added.add(image.digest)
+                room.rows.append(records.image_row(self._api, request.image, image, node))
         show(image, owner)
-        # The row of the node can have changed meanwhile.
-        others = [each for each in ready_nodes(machine) if each.id != node.id]
-        await forget_older(self._api, request.image, others)
         return image
 
     async def ExportImage(  # type: ignore[override]  # encoded already
@@ -279,7 +350,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     ) -> contextlib.AbstractAsyncContextManager[Room]:
         """Let the current project store an image; see `StoredQuota.image`."""
         if shared:
-            return contextlib.nullcontext(Room())
+            return self._quota.unlimited()
         return self._quota.image(machine, current_project(), image)
 
     async def _find_copy(self, image: str, node: str, context: Context) -> tuple[NodeRow, str]:
@@ -288,8 +359,14 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         It is the named node, or the one that got the image last.
         """
         found = await self.GetImage(image_pb2.GetImageRequest(image=image, node=node), context)
-        copy = max(found.copies, key=lambda each: each.create_time.ToNanoseconds())
         machine = self._api.machine()
+        if not found.config_json:  # only the catalogue has answered
+            raise not_found(machine, add_owner(image_owner(machine), image))
+        # A node that has answered says when it has last used the image.
+        copy = max(
+            found.copies,
+            key=lambda each: (each.HasField("last_use_time"), each.create_time.ToNanoseconds()),
+        )
         return machine.find_node(copy.node_id), image_owner(machine)
 
     async def _read(self, context: Context, *, shared: bool = False) -> tuple[Machine, str]:
@@ -313,46 +390,29 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         return machine, SHARED if shared else image_owner(machine)
 
 
-class _Copy:
-    """The parts of an archive that wait to be sent to one node."""
-
-    def __init__(self) -> None:
-        self._parts: asyncio.Queue[Message | bytes | None] = asyncio.Queue(_PARTS_AHEAD_MAX)
-        self.is_closed = False
-
-    async def put(self, part: Message | bytes | None) -> None:
-        """Add a part, or None for the end; wait while too many are in the queue."""
-        if not self.is_closed:
-            await self._parts.put(part)
-
-    async def read(self) -> AsyncIterator[Message | bytes]:
-        """Yield the parts."""
-        while (part := await self._parts.get()) is not None:
-            yield part
-
-    def close(self) -> None:
-        """Accept no more parts, because the node needs none."""
-        self.is_closed = True
-        while not self._parts.empty():  # wakes a `put` that waits
-            self._parts.get_nowait()
-        self._parts.put_nowait(None)  # ends a `read` that waits
+def _nodes(machine: Machine, node: str) -> list[NodeRow]:
+    """Return the nodes that are READY; if a request names one, only that."""
+    node_id = _node_id(machine, node)
+    return [row for row in ready_nodes(machine) if node_id in ("", row.id)]
 
 
-async def _distribute(
-    first: Message,
-    rest: AsyncIterator[bytes],
-    copies: Iterable[_Copy],
-) -> None:
-    """Give all nodes the same parts, at the speed of the slowest. Stop if no node needs more."""
-    for copy in copies:
-        await copy.put(first)
-    async for part in rest:
-        for copy in copies:
-            await copy.put(part)
-        if all(copy.is_closed for copy in copies):
-            return
-    for copy in copies:
-        await copy.put(None)
+def _node_id(machine: Machine, node: str) -> str:
+    return find_node(machine, node).id if node else ""
+
+
+def _on_node(machine: Machine, rows: Iterable[SavedRow], node_id: str) -> list[SavedRow]:
+    """Return the rows of images; if a request names a node, those of which it has a copy."""
+    return [
+        row
+        for row in rows
+        if not row.is_snapshot and (not node_id or node_id in machine.catalogue.holders(row))
+    ]
+
+
+def _is_named(image: image_pb2.Image, rows: Sequence[SavedRow]) -> bool:
+    """Return whether an agent has sent the image of some rows, if there are any."""
+    digest = f"sha256:{hashlib.sha256(image.config_json.encode()).hexdigest()}"
+    return not rows or image.digest == digest == rows[0].id
 
 
 def _check_image(image: str) -> None:
@@ -361,16 +421,30 @@ def _check_image(image: str) -> None:
         parse_image(image)
 
 
-def _merge(images: Iterable[image_pb2.Image]) -> list[image_pb2.Image]:
-    """Return the images of several nodes, each one once, in order of their references."""
+def _merge(images: Iterable[image_pb2.Image], node_id: str = "") -> list[image_pb2.Image]:
+    """Return the images of nodes and of the catalogue, each once, in order of their references.
+
+    Of several descriptions of one copy, the first counts. With a node, only its copies are kept.
+    """
     merged: dict[str, image_pb2.Image] = {}
     for image in images:
         known = merged.setdefault(image.digest, image)
         if known is not image:
-            known.copies.extend(image.copies)
+            nodes = {copy.node_id for copy in known.copies}
+            known.copies.extend(copy for copy in image.copies if copy.node_id not in nodes)
             for field in ("references", "shared_references"):
                 names, others = getattr(known, field), getattr(image, field)
                 names[:] = sorted({*names, *others})
+            # Each reference has copies of its own. The one in most danger counts.
+            if image.HasField("redundancy") and not (
+                known.HasField("redundancy")
+                and known.redundancy.reachable <= image.redundancy.reachable
+            ):
+                known.redundancy.CopyFrom(image.redundancy)
+    for image in merged.values():
+        copies = [copy for copy in image.copies if node_id in ("", copy.node_id)]
+        del image.copies[:]
+        image.copies.extend(sorted(copies, key=lambda copy: copy.node_name))
     return sorted(merged.values(), key=_position)
 
 

@@ -21,11 +21,19 @@ from prism_common.image_names import (
 from prism_common.names import shorten
 from prism_control.api import validation
 from prism_control.api.agent_calls import AGENT_TIMEOUT_S, open_call, pass_on
+from prism_control.api.catalogue import records
 from prism_control.api.context import ApiContext, latest_machine
 from prism_control.api.copies.regions import Sender
 from prism_control.api.copies.table import Copy, CopyTable
 from prism_control.api.forward import Context
-from prism_control.api.images.search import FoundImages, digest_of, find_images, latest, not_found
+from prism_control.api.images.search import (
+    FoundImages,
+    digest_of,
+    find_images,
+    is_made_here,
+    latest,
+    not_found,
+)
 from prism_control.api.snapshots.search import find_in_cluster_or_registry
 from prism_control.api.snapshots.transfers import authenticate_node
 from prism_control.state.machine import Machine
@@ -161,6 +169,8 @@ class ImageTransferServicer(image_pb2_grpc.ImageTransferServiceServicer):
         near = latest(found)[0] if found else None
         if near is not None and not (request.refresh and near.origin):
             return near
+        if not request.digest and is_made_here(machine, request.image):
+            raise not_found(machine, request.image)
         for copy in self._copies.running():  # so that nodes that wait do not ask all regions
             if copy.reference == need.name:
                 await self._check_complete(need, copy)
@@ -202,4 +212,8 @@ class ImageTransferServicer(image_pb2_grpc.ImageTransferServiceServicer):
         else:
             await self._copies.begin(copy)
             image.sender = sender.region
+        if image.is_local and not need.request.digest:
+            await records.record_copy(
+                self._api, need.name, image, digest, need.reader, sender.region
+            )
         return image

@@ -27,6 +27,7 @@ async def wait_unused(
     machine: Callable[[], Machine],
     reference: str,
     ask: Callable[[], Awaitable[tuple[Sequence[image_pb2.Image], object]]],
+    is_copying: Callable[[], bool] = bool,
 ) -> None:
     """Check that all nodes can remove an image. Sandboxes that are being deleted may end first.
 
@@ -34,6 +35,7 @@ async def wait_unused(
         machine: Returns the sandboxes.
         reference: A reference or the digest of the image, with its owner.
         ask: Returns the image as each node has it.
+        is_copying: Returns whether a node is getting a copy, which it uses until that is done.
 
     Raises:
         WrongStateError: The image is in use.
@@ -42,13 +44,14 @@ async def wait_unused(
     end_s = loop.time() + _USERS_END_S
     seen_s = float("-inf")  # the last time with such a sandbox
     while True:
+        was_copying = is_copying()
         found, _ = await ask()
         try:
             return check_unused(machine(), reference, found)
         except WrongStateError:
             now_s = loop.time()
             users = leaving_users(machine(), reference, found)
-            if users:
+            if users or was_copying or is_copying():
                 seen_s = now_s
             if users is None or now_s >= end_s or now_s - seen_s > _NOTICE_S:
                 raise

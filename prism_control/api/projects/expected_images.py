@@ -49,6 +49,8 @@ class ExpectedImages:
     def is_on_node(self, machine: Machine, image: str) -> bool:
         """Return whether a node has an image for a project, or one that all projects share."""
         name = short_name(image)
+        if (row := machine.catalogue.resolve(name)) is not None and not row.origin:
+            return True
         wanted = {
             (f"{IMAGE_LABEL}{each}", "") for each in (name, add_owner(SHARED, split_owner(name)[1]))
         }

@@ -1,9 +1,10 @@
 """Checks the quotas for the images and snapshots of projects.
 
-Nodes store them, and the replicated state knows only some of their names. So the nodes are asked
-before something is added, if the project has such a limit. A node also refuses what is larger than
-the rest of the quota. Calls that add something at the same time can exceed it together. So the
-nodes are asked again afterwards, and the call that finds too much removes what it has added.
+The catalogue has what is saved, also on nodes that are away. Pulled images and the snapshots of
+forks count too, and only their nodes know them. So the nodes are asked before something is added,
+if the project has such a limit. A node also refuses what is larger than the rest of the quota.
+Calls that add something at the same time can exceed it together. So the nodes are asked again
+afterwards, and the call that finds too much removes what it has added. The others get their rows.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
 from prism_common.errors import PrismError
-from prism_common.image_names import SNAPSHOT, add_owner, parse_image, split_owner
+from prism_common.image_names import SNAPSHOT, add_owner, parse_image, split_owner, without_owner
 from prism_common.limits import MIB
 from prism_common.names import HOST_IMAGE
 from prism_control.api.agent_calls import (
@@ -29,8 +30,11 @@ from prism_control.api.agent_calls import (
     call_options,
     or_failure,
 )
+from prism_control.api.catalogue import records
+from prism_control.api.catalogue.records import NOT_THERE
 from prism_control.api.context import ApiContext, image_owner
 from prism_control.api.projects.expected_images import ExpectedImages
+from prism_control.state.catalogue import SavedRow
 from prism_control.state.commands import Command, CreateSandbox
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, plain_name
@@ -41,8 +45,6 @@ logger = logging.getLogger(__name__)
 
 #: Timeout for the removal of something that exceeds the quota. Its files may be many.
 _REMOVE_TIMEOUT_S: Final = 60.0
-#: Reasons of an agent that has nothing to remove.
-_NOT_FOUND: Final = frozenset({"IMAGE_NOT_FOUND", "SNAPSHOT_NOT_FOUND"})
 
 
 @dataclass(slots=True)
@@ -53,10 +55,12 @@ class Room:
         bytes_max: Its maximum size; 0: there is no limit.
         added: What was stored: images by their digests, snapshots by their names with the owner.
             The caller adds it.
+        rows: Their rows, which the caller adds too. They are committed if the quota has room.
     """
 
     bytes_max: int = 0
     added: set[str] = field(default_factory=set)
+    rows: list[SavedRow] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -89,7 +93,7 @@ class StoredQuota:
     async def measure(
         self, machine: Machine, project: str, *, images: bool = True, snapshots: bool = True
     ) -> StoredAmounts:
-        """Return what the nodes store for a project. Nodes that do not answer are left out."""
+        """Return what the catalogue has of a project, and what else the nodes that answer have."""
         owner, found = image_owner(machine, project), StoredAmounts()
 
         async def ask(node: NodeRow) -> None:
@@ -112,7 +116,25 @@ class StoredQuota:
                         found.snapshots[each.name] = each.data_bytes
 
         await ask_nodes(machine, "", ask)
+        for row in machine.catalogue.of_owner(owner):
+            if row.origin:  # it counts when a node has it; until then, see `check_copy`
+                continue
+            if row.is_snapshot:
+                found.snapshots[row.reference.removeprefix(SNAPSHOT)] = row.size_bytes
+            else:
+                found.images[row.id] = row.size_bytes
+                found.references[str(parse_image(without_owner(row.reference)))] = row.id
         return found
+
+    @asynccontextmanager
+    async def unlimited(self) -> AsyncIterator[Room]:
+        """Yield the room for something that no quota limits. Its rows are committed afterwards."""
+        room = Room()
+        try:
+            yield room
+        finally:
+            recorded = self._start_check(self._api.machine(), "", room.rows)
+        await asyncio.shield(recorded)
 
     @asynccontextmanager
     async def image(self, machine: Machine, project: str, reference: str) -> AsyncIterator[Room]:
@@ -129,7 +151,8 @@ class StoredQuota:
         """
         quota = _quota_of(machine, project)
         if not quota.images and not quota.image_bytes:
-            yield Room()
+            async with self.unlimited() as room:
+                yield room
             return
         found = await self.measure(machine, project, snapshots=False)
         self._expected.update(machine, project)
@@ -140,7 +163,8 @@ class StoredQuota:
             yield room
         finally:
             self._new_images[project] -= not replaced
-            checked = self._start_check(machine, project, images=room.added - found.images.keys())
+            new = room.added - found.images.keys()
+            checked = self._start_check(machine, project, room.rows, images=new)
         await asyncio.shield(checked)
 
     def _find_room(
@@ -167,7 +191,8 @@ class StoredQuota:
         """Let a project store another snapshot during the block, as `image` does for images."""
         quota = _quota_of(machine, project)
         if not quota.snapshots and not quota.snapshot_bytes:
-            yield Room()
+            async with self.unlimited() as room:
+                yield room
             return
         found = await self.measure(machine, project, images=False)
         count = len(found.snapshots) + self._new_snapshots[project]
@@ -183,7 +208,7 @@ class StoredQuota:
         finally:
             self._new_snapshots[project] -= 1
             new = room.added - found.snapshots.keys()
-            checked = self._start_check(machine, project, snapshots=new)
+            checked = self._start_check(machine, project, room.rows, snapshots=new)
         await asyncio.shield(checked)
 
     async def check_copy(
@@ -239,12 +264,18 @@ class StoredQuota:
         self,
         machine: Machine,
         project: str,
+        rows: Sequence[SavedRow],
         images: Collection[str] = (),
         snapshots: Collection[str] = (),
     ) -> asyncio.Task[None]:
-        """Start to check what a call has added. A client that cancels the call cannot stop that."""
-        check = self._check_size(machine, project, images, snapshots)
-        task = asyncio.get_running_loop().create_task(check)
+        """Start to check and record what a call has added. A client that cancels cannot stop it."""
+
+        async def check() -> None:
+            await self._check_size(machine, project, rows, images, snapshots)
+            for row in rows:
+                await records.record(self._api, row)
+
+        task = asyncio.get_running_loop().create_task(check())
         self._checks.add(task)
         task.add_done_callback(self._finish_check)
         return task
@@ -252,10 +283,15 @@ class StoredQuota:
     def _finish_check(self, task: asyncio.Task[None]) -> None:
         self._checks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.info("a call has added too much to its project: %s", error)
+            logger.info("what a call has stored is not recorded: %s", error)
 
     async def _check_size(
-        self, machine: Machine, project: str, images: Collection[str], snapshots: Collection[str]
+        self,
+        machine: Machine,
+        project: str,
+        rows: Sequence[SavedRow],
+        images: Collection[str],
+        snapshots: Collection[str],
     ) -> None:
         """Remove new images (by digest) or snapshots (by name) if they exceed the size limit.
 
@@ -270,7 +306,11 @@ class StoredQuota:
             found = await self.measure(
                 machine, project, images=bool(images), snapshots=bool(snapshots)
             )
-            used = sum((found.images if images else found.snapshots).values())
+            # An image that loses its last name to a new one makes room.
+            names = {str(parse_image(without_owner(row.reference))) for row in rows if images}
+            kept = {*images, *(key for name, key in found.references.items() if name not in names)}
+            sizes = {key: size for key, size in found.images.items() if key in kept}
+            used = sum((sizes if images else found.snapshots).values())
             if used > limit:
                 owner = image_owner(machine, project)
                 await self._remove(machine, [add_owner(owner, each) for each in images], snapshots)
@@ -298,7 +338,7 @@ class StoredQuota:
             )
             for call in calls:
                 failure = await or_failure(node, call_agent(call, node.name))
-                if isinstance(failure, image_pb2.NodeFailure) and failure.reason not in _NOT_FOUND:
+                if isinstance(failure, image_pb2.NodeFailure) and failure.reason not in NOT_THERE:
                     logger.warning("node %s still has too much: %s", node.name, failure.message)
 
         await ask_nodes(machine, "", remove)

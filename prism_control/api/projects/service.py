@@ -28,8 +28,8 @@ from prism_control.api.projects.usage import list_usage
 from prism_control.api.waiter import wait_if_leaving
 from prism_control.encoding.rows import timestamp
 from prism_control.state import projects
+from prism_control.state.catalogue import Standing
 from prism_control.state.machine import Machine
-from prism_control.state.model import IMAGE_LABEL
 from prism_control.state.projects import (
     NO_QUOTA,
     UNCHANGED,
@@ -189,11 +189,15 @@ def _check_no_snapshots(machine: Machine, project: str) -> None:
     """Check that a project has no snapshots, because nobody could remove them later.
 
     Raises:
-        WrongStateError: A node has reported some.
+        WrongStateError: It has some.
     """
-    prefix = IMAGE_LABEL + add_owner(image_owner(machine, project), SNAPSHOT)
-    found = {key for node in machine.nodes() for key, _ in node.labels if key.startswith(prefix)}
-    if found:
+    prefix = add_owner(image_owner(machine, project), SNAPSHOT)
+    catalogue = machine.catalogue
+    found = {row.reference for row in catalogue.of_owner(image_owner(machine, project))}
+    for node in machine.nodes():
+        reported = catalogue.reported(node.id).values()
+        found.update(it.reference for it in reported if catalogue.standing(it) is Standing.UNKNOWN)
+    if found := {key for key in found if key.startswith(prefix)}:
         names = ", ".join(sorted(key.removeprefix(prefix) for key in found)[:_NAMED_MAX])
         raise WrongStateError(f"project {project!r} has snapshots: remove {names} first")
 

@@ -142,6 +142,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         snapshot.origin = self._api.region()
         snapshot.ClearField("copies")
         snapshot.ClearField("registry")
+        snapshot.ClearField("redundancy")
         snapshot.spec.node_selector.pop(NODE_LABEL, None)
         return search.without_owners(snapshot)
 

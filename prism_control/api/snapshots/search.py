@@ -1,6 +1,6 @@
-"""Finds snapshots on the nodes, in the registry that has their copies, and in other regions."""
+"""Finds snapshots in the catalogue, in the registry that has their copies, and in other regions."""
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from prism.image.v1 import image_pb2
@@ -9,18 +9,20 @@ from prism.snapshot.v1 import snapshot_pb2_grpc
 
 from prism_common.errors import NotFoundError, PrismError, WrongStateError
 from prism_common.image_names import SNAPSHOT, without_owner
+from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import (
     Answer,
-    ask_nodes,
     call_agent,
     call_options,
     or_failure,
     ready_nodes,
 )
+from prism_control.api.catalogue import records
 from prism_control.api.context import ApiContext
 from prism_control.api.copies.regions import OtherRegions, Sender
+from prism_control.state.catalogue import SavedRow, Standing
 from prism_control.state.machine import Machine
-from prism_control.state.model import IMAGE_LABEL, REGISTRY_LABEL, NodeRow, NodeState, plain_name
+from prism_control.state.model import REGISTRY_LABEL, NodeRow, NodeState, plain_name
 
 #: Reason of an agent that does not have a snapshot.
 NOT_FOUND: Final = "SNAPSHOT_NOT_FOUND"
@@ -62,48 +64,72 @@ async def ask_registry(
     return answer
 
 
+def row_of(api: ApiContext, machine: Machine, name: str) -> SavedRow | None:
+    """Return the row of a snapshot by its name with the owner. Only the leader knows forks."""
+    reference = f"{SNAPSHOT}{name}"
+    return machine.catalogue.rows.get(reference) or api.memory.find(reference)
+
+
+def from_row(machine: Machine, row: SavedRow) -> pb.Snapshot:
+    """Return a snapshot as the catalogue describes it, with owners."""
+    snapshot = pb.Snapshot.FromString(row.details)
+    snapshot.redundancy.CopyFrom(records.redundancy(machine, row))
+    for node in records.holders(machine, row):
+        is_away = node.state is not NodeState.READY
+        snapshot.copies.add(node_id=node.id, node_name=node.name, is_away=is_away)
+        if machine.catalogue.reported(node.id)[row.reference].in_registry:
+            snapshot.registry.is_complete = True
+    return snapshot
+
+
 async def find_snapshot(
     api: ApiContext, machine: Machine, name: str, timeout_s: float
 ) -> tuple[pb.Snapshot, NodeRow]:
-    """Return a snapshot with all nodes that have it, and one of these nodes.
+    """Return a snapshot of the catalogue, and a node that can send it.
 
     Args:
         api: The control node.
-        machine: The nodes.
+        machine: The replicated state.
         name: Name with the owner.
         timeout_s: Timeout for each node.
 
     Raises:
-        NotFoundError: No node has it.
+        NotFoundError: There is none, or it was only a copy from another region.
         WrongStateError: No node that answers has it.
     """
+    row = row_of(api, machine, name)
+    if row is None:
+        raise not_found(machine, name)
 
-    async def ask(node: NodeRow) -> tuple[pb.Snapshot, NodeRow]:
-        return await get_snapshot(api, node, name, timeout_s), node
+    async def ask(node: NodeRow) -> NodeRow:
+        if (await get_snapshot(api, node, name, timeout_s)).id != row.id:
+            raise WrongAnswerError(f"node {node.name} has another snapshot")
+        return node
 
-    found, failures = await ask_nodes(machine, "", ask)
-    if not found:
-        others = [each for each in failures if each.reason != NOT_FOUND]
-        raise not_found(name, others)
-    snapshot = merge(snapshot for snapshot, _ in found)[0]
-    return snapshot, next(node for each, node in found if each.id == snapshot.id)
+    if nodes := await records.ask_for_copy(machine, row, ask):
+        return from_row(machine, row), nodes[0]
+    if row.origin or row.reference not in machine.catalogue.rows:
+        raise not_found(machine, name)
+    raise WrongStateError(
+        f"snapshot {plain_name(name)}: {records.why_unreachable(machine, row)}; `prismctl "
+        f"snapshot rm {plain_name(name)}` gives it up",
+        reason="SNAPSHOT_UNKNOWN",
+    )
 
 
 async def find_in_cluster_or_registry(
     api: ApiContext, machine: Machine, name: str, timeout_s: float
 ) -> pb.Snapshot:
-    """Return a snapshot with all nodes that have it; if none has it, the one in the registry.
+    """Return a snapshot of the catalogue; if that has none, the one in the registry.
 
     Raises:
         NotFoundError: There is none.
-        WrongStateError: No node that answers has it, and neither has the registry.
     """
-    try:
-        return (await find_snapshot(api, machine, name, timeout_s))[0]
-    except PrismError:
-        if (found := await find_in_registry(api, machine, name, timeout_s)) is not None:
-            return found
-        raise
+    if (row := row_of(api, machine, name)) is not None:
+        return from_row(machine, row)
+    if (found := await find_in_registry(api, machine, name, timeout_s)) is not None:
+        return found
+    raise not_found(machine, name)
 
 
 async def find_in_registry(
@@ -131,18 +157,9 @@ async def find_in_regions(
         PrismError: No region has it, or it may not be copied.
     """
     owner, _, plain = name.rpartition("/")
-    if not regions.to_ask(machine, owner):
+    # This region's own snapshot wins, also while its nodes do not answer.
+    if failure.reason != NOT_FOUND or not regions.to_ask(machine, owner):
         raise failure
-    # This region's own snapshot wins, also while its node does not answer.
-    for node in nodes_with(machine, name):
-        if node.state is not NodeState.READY:
-            raise WrongStateError(
-                f"snapshot {plain}: it is on node {node.name}, which is {node.state.name}: bring "
-                f"the node back, or remove it with `prismctl node rm {node.name}`",
-                reason="SNAPSHOT_UNKNOWN",
-            )
-        if failure.reason != NOT_FOUND:
-            raise failure
     request = pb.GetSnapshotRequest(name=plain)
     search = await regions.search(machine, owner, "GetSnapshot", request, is_patient=True)
     if search.found is not None:
@@ -152,37 +169,31 @@ async def find_in_regions(
     raise failure
 
 
-def merge(snapshots: Iterable[pb.Snapshot]) -> list[pb.Snapshot]:
-    """Return the snapshots of several nodes, each one once, in order of their names."""
-    merged: dict[str, pb.Snapshot] = {}
-    for snapshot in snapshots:
-        known = merged.setdefault(snapshot.id, snapshot)
-        if known is not snapshot:
-            known.copies.extend(snapshot.copies)
-            if snapshot.registry.is_complete:
-                known.registry.CopyFrom(snapshot.registry)
-    return sorted(merged.values(), key=position)
-
-
 def position(snapshot: pb.Snapshot) -> str:
     """Return the position of a snapshot in a list. It is unique, because the id is."""
     return f"{snapshot.name} {snapshot.id}"
 
 
-def not_found(name: str, failures: Sequence[image_pb2.NodeFailure]) -> PrismError:
-    """Return the error if no node has a snapshot, or if some did not answer."""
-    name = plain_name(name)
-    if failures:
-        return WrongStateError(
-            f"snapshot {name} was not found, but node {failures[0].node_name} failed: "
-            f"{failures[0].message}",
-            reason=failures[0].reason if len(failures) == 1 else "SNAPSHOT_UNKNOWN",
+def not_found(machine: Machine, name: str) -> PrismError:
+    """Return the error if the catalogue has no snapshot with a name, which has its owner."""
+    plain = plain_name(name)
+    text = f"there is no snapshot {plain!r}: see `prismctl snapshot ls`"
+    for node in unrecorded(machine, f"{SNAPSHOT}{name}")[:1]:
+        text = (
+            f"the catalogue has no snapshot {plain!r}, but node {node.name} reports one: if you "
+            f"trust it, use the image snapshot://{plain} there; or `prismctl snapshot rm {plain}`"
         )
-    return NotFoundError(
-        f"there is no snapshot {name!r}: see `prismctl snapshot ls`",
-        field="name",
-        reason=NOT_FOUND,
-    )
+    return NotFoundError(text, field="name", reason=NOT_FOUND)
+
+
+def unrecorded(machine: Machine, reference: str) -> list[NodeRow]:
+    """Return the nodes that report a snapshot of which the catalogue knows nothing."""
+    catalogue = machine.catalogue
+    return [
+        machine.find_node(node_id)
+        for node_id in catalogue.reporters(reference)
+        if catalogue.standing(catalogue.reported(node_id)[reference]) is Standing.UNKNOWN
+    ]
 
 
 def with_owner(owner: str, name: str) -> str:
@@ -202,9 +213,3 @@ def without_owners(snapshot: pb.Snapshot) -> pb.Snapshot:
             private = snapshot.spec.network.private
             private.name = plain_name(private.name)
     return snapshot
-
-
-def nodes_with(machine: Machine, name: str) -> list[NodeRow]:
-    """Return the nodes that have reported a snapshot, also those that are lost."""
-    label = (f"{IMAGE_LABEL}{SNAPSHOT}{name}", "")
-    return [node for node in machine.nodes() if label in node.labels]

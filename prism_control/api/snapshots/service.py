@@ -1,10 +1,5 @@
-"""SnapshotService: forwards calls to the agents that store snapshots.
+"""SnapshotService: the snapshots in the catalogue, whose disks the agents store."""
 
-The replicated state has no snapshots. Each node reports the names of its snapshots with those of
-its images, so that new sandboxes are placed where their snapshot is.
-"""
-
-import asyncio
 import contextlib
 from collections.abc import Sequence
 from typing import Final
@@ -20,15 +15,18 @@ from prism_common.errors import (
     PrismError,
     WrongStateError,
 )
-from prism_common.image_names import SNAPSHOT, fork_name
+from prism_common.image_names import SNAPSHOT, add_owner, fork_name, forked_from
 from prism_common.names import generate_id, validate_name
 from prism_control.api import validation
+from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
-    ask_nodes,
+    ask_some,
     call_agent,
     call_options,
+    ready_nodes,
 )
+from prism_control.api.catalogue import records
 from prism_control.api.context import (
     ApiContext,
     check_project,
@@ -47,18 +45,21 @@ from prism_control.api.snapshots.search import (
     find_in_cluster_or_registry,
     find_in_regions,
     find_in_registry,
+    from_row,
     get_snapshot,
-    merge,
-    nodes_with,
     not_found,
     position,
+    row_of,
     snapshots_of,
     with_owner,
     without_owners,
 )
 from prism_control.api.waiter import SandboxWaiter, condition_of, wait_if_leaving
+from prism_control.state.catalogue import Standing
+from prism_control.state.catalogue_handlers import snapshot_exists
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
+    REGISTRY_LABEL,
     NodeRow,
     SandboxRow,
     SandboxState,
@@ -67,8 +68,6 @@ from prism_control.state.model import (
 
 #: Timeout for the removal of a snapshot. Its disk may be large.
 _REMOVE_TIMEOUT_S: Final = 60.0
-#: How long to wait until a node's report about its snapshots is committed.
-_REPORT_TIMEOUT_S: Final = 2.0
 _TTL_S_MAX: Final = 86_400.0
 
 
@@ -113,6 +112,14 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             # An agent chooses the name if there is none, but without the owner.
             request.name = with_owner(owner, name or generate_id("snap"))
         key = request.name
+        if (known := machine.catalogue.rows.get(f"{SNAPSHOT}{key}")) is not None:
+            first = from_row(machine, known)
+            if request.request_id != known.request_id or request.sandbox not in (
+                first.sandbox_id,
+                first.sandbox_name,
+            ):
+                raise snapshot_exists(name).error()
+            return without_owners(first)
         if key and request.request_id not in self._new.get(key, [request.request_id]):
             raise AlreadyExistsError(
                 f"name: another snapshot {name!r} is being created: choose another name",
@@ -123,14 +130,22 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         calls.append(request.request_id)
         try:
             async with self._quota.snapshot(machine, current_project()) as room:
-                return without_owners(await self._save(request, room, machine, context))
+                return without_owners(
+                    await self._save(request, room, machine, context, is_named=bool(given.name))
+                )
         finally:
             calls.pop()
             if not calls:
                 del self._new[key]
 
     async def _save(
-        self, request: pb.CreateSnapshotRequest, room: Room, machine: Machine, context: Context
+        self,
+        request: pb.CreateSnapshotRequest,
+        room: Room,
+        machine: Machine,
+        context: Context,
+        *,
+        is_named: bool,
     ) -> pb.Snapshot:
         sandbox = find_exact_sandbox(machine, request.sandbox)
         sandbox = await SandboxWaiter(self._api).wait_if_starting(sandbox, time_left_s(context))
@@ -140,41 +155,28 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             error = WrongStateError(f"{text}; a snapshot needs READY, PAUSED or STOPPED")
             raise condition_of(sandbox).explain(error)
         if request.name:
-            await self._check_free(machine, request.name, node)
             await self._check_registry(machine, request.name, sandbox)
         request.sandbox, request.data_bytes_max = sandbox.id, room.bytes_max
         call = snapshots_of(self._api, node).CreateSnapshot(
             request, **call_options(context.time_remaining())
         )
         snapshot = await call_agent(call, node.name)
+        # A repeated request gets the name that was chosen for the first one.
+        owner, _, plain = snapshot.name.rpartition("/")
+        if owner != image_owner(machine) or (is_named and snapshot.name != request.name):
+            raise WrongAnswerError(f"node {node.name} has stored the snapshot under another name")
+        validate_name(plain, "name")
         room.added.add(snapshot.name)
-        if request.uses:
+        snapshot.origin = ""
+        row = records.snapshot_row(self._api, snapshot.name, snapshot, node, request.request_id)
+        if not request.uses:
+            room.rows.append(row)
+            snapshot.redundancy.wanted, snapshot.redundancy.reachable = row.copies, 1
+        elif forked_from(SNAPSHOT + plain):
             # A fork does not wait for a commit. No other snapshot can get this name.
-            self._api.expect_image(node.id, f"{SNAPSHOT}{snapshot.name}")
-        else:
-            await self._wait_for_report(snapshot.name, [node.name], is_there=True)
+            self._api.memory.remember(row)
+            self._api.expect_image(node.id, row.reference)
         return snapshot
-
-    async def _check_free(self, machine: Machine, name: str, own: NodeRow) -> None:
-        """Check that no other node has a snapshot with a name. The sandbox's node checks itself.
-
-        Raises:
-            AlreadyExistsError: A node has one, or does not say that it has removed it.
-        """
-        for node in nodes_with(machine, name):
-            if node.id == own.id:
-                continue
-            try:
-                await get_snapshot(self._api, node, name, AGENT_TIMEOUT_S)
-            except PrismError as error:
-                if error.reason == NOT_FOUND:
-                    continue
-            plain = plain_name(name)
-            raise AlreadyExistsError(
-                f"name: there is a snapshot {plain!r} already, on node {node.name}: choose another "
-                f"name, or remove it with `prismctl snapshot rm {plain}`",
-                field="name",
-            )
 
     async def _check_registry(self, machine: Machine, name: str, sandbox: SandboxRow) -> None:
         """Check that the registry has no snapshot with a name, of a node that was lost.
@@ -194,24 +196,10 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
                 field="name",
             )
 
-    async def _wait_for_report(self, name: str, nodes: Sequence[str], *, is_there: bool) -> None:
-        """Wait until the state says that nodes have a snapshot, or have it no more.
-
-        Then the next sandbox is placed where the snapshot is, and its name is free after a removal.
-        After a timeout, the call goes on: all this still works, but more slowly.
-        """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_REPORT_TIMEOUT_S):
-                while True:
-                    having = {node.name for node in nodes_with(self._api.machine(), name)}
-                    if having.issuperset(nodes) if is_there else having.isdisjoint(nodes):
-                        return
-                    await self._api.changed.wait_in_crowd()
-
     async def ListSnapshots(
         self, request: pb.ListSnapshotsRequest, context: Context
     ) -> pb.ListSnapshotsResponse:
-        """List the snapshots of all nodes."""
+        """List the snapshots of the catalogue, and those that only nodes or the registry have."""
         size = validation.parse_page_size(request.page_size)
         after = validation.parse_page_token(request.page_token)
         timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
@@ -227,21 +215,40 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             ]
 
         machine, owner = await self._read(context)
-        answers, failures = await ask_nodes(machine, "", ask)
-        found = merge(snapshot for answer in answers for snapshot in answer)
-        names = {snapshot.name for snapshot in found}
+        found = {
+            each.name: each
+            for row in machine.catalogue.of_owner(owner)
+            if row.is_snapshot and (each := without_owners(from_row(machine, row)))
+        }
+        answers, failures = await ask_some(_with_unrecorded(machine, owner), ask)
         stored = await ask_registry(machine, lambda node: ask(node, in_registry=True))
         if isinstance(stored, image_pb2.NodeFailure):
             failures.append(stored)
         elif stored is not None:
-            found += (each for each in stored if each.name not in names)
-        snapshots = sorted((each for each in found if position(each) > after), key=position)
+            answers.append(stored)
+        for each in (snapshot for answer in answers for snapshot in answer):
+            each.ClearField("redundancy")
+            known = found.setdefault(each.name, each)
+            if known is not each and known.id == each.id and each.registry.is_complete:
+                known.registry.CopyFrom(each.registry)
+        for each in found.values():
+            each.ClearField("spec")
+        snapshots = sorted(
+            (each for each in found.values() if position(each) > after), key=position
+        )
         page, token = validation.cut_page(snapshots, size, position)
         return pb.ListSnapshotsResponse(snapshots=page, next_page_token=token, failures=failures)
 
     async def GetSnapshot(self, request: pb.GetSnapshotRequest, context: Context) -> pb.Snapshot:
         """Return a snapshot with the nodes that have it, or that of another region."""
         validate_name(request.name, "name")
+        if forked_from(SNAPSHOT + request.name):  # only the leader knows it
+            return await self._api.forwarder.call(
+                request, context, lambda request, _left_s: self._get(request, context)
+            )
+        return await self._get(request, context)
+
+    async def _get(self, request: pb.GetSnapshotRequest, context: Context) -> pb.Snapshot:
         machine, owner = await self._read(context)
         name = with_owner(owner, request.name)
         timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
@@ -251,13 +258,39 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             if request.here_only:
                 raise
             found, _ = await find_in_regions(self._regions, machine, name, error)
+        if found.HasField("redundancy"):
+            await self._add_upload(machine, name, found, timeout_s)
         return without_owners(found)
+
+    async def _add_upload(
+        self, machine: Machine, name: str, snapshot: pb.Snapshot, timeout_s: float
+    ) -> None:
+        """Add how far the nodes of a snapshot have sent it to their registry, if they have one."""
+        having = {copy.node_id for copy in snapshot.copies}
+        nodes = (
+            node
+            for node in ready_nodes(machine)
+            if node.id in having and (REGISTRY_LABEL, "") in node.labels
+        )
+        found, _ = await ask_some(nodes, lambda it: get_snapshot(self._api, it, name, timeout_s))
+        if not found and (stored := await find_in_registry(self._api, machine, name, timeout_s)):
+            found = [stored]
+        uploads = [each.registry for each in found if each.id == snapshot.id]
+        if uploads:
+            snapshot.registry.CopyFrom(max(uploads, key=lambda it: (it.is_complete, it.done_bytes)))
 
     async def DeleteSnapshot(
         self, request: pb.DeleteSnapshotRequest, context: Context
     ) -> pb.DeleteSnapshotResponse:
-        """Remove a snapshot from all nodes and from their registry."""
+        """Remove a snapshot from the catalogue, from all nodes and from their registry."""
         validate_name(request.name, "name")
+        return await self._api.forwarder.call(
+            request, context, lambda request, _left_s: self._delete(request, context)
+        )
+
+    async def _delete(
+        self, request: pb.DeleteSnapshotRequest, context: Context
+    ) -> pb.DeleteSnapshotResponse:
         timeout_s = min(time_left_s(context), _REMOVE_TIMEOUT_S)
         machine, owner = await self._read(context)
         name = with_owner(owner, request.name)
@@ -276,23 +309,45 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             with contextlib.suppress(DeadlineError):  # then the node says what it needs
                 await wait_if_leaving(self._api, leaving, min(timeout_s, AGENT_TIMEOUT_S))
 
+        saved = row_of(self._api, machine, name)
+        is_recorded = reference in machine.catalogue.rows
+
         async def remove(node: NodeRow, in_registry: bool = False) -> str:
-            request = pb.DeleteSnapshotRequest(name=name, in_registry=in_registry)
+            request = pb.DeleteSnapshotRequest(
+                name=name, in_registry=in_registry, only_id=saved.id if saved else ""
+            )
             call = snapshots_of(self._api, node).DeleteSnapshot(request, **call_options(timeout_s))
             await call_agent(call, node.name)
             return node.name
 
-        removed, failures = await ask_nodes(machine, "", remove)
+        having = {*machine.catalogue.reporters(reference), saved.node_id if saved else ""}
+        names = [node.name for node in records.holders(machine, saved)] if saved else []
+        if saved is not None and is_recorded:
+            await records.remove(self._api, saved)
+        self._api.memory.forget(reference)
+        nodes = [node for node in ready_nodes(machine) if node.id in having]
+        removed, failures = await ask_some(nodes, remove)
+        if is_recorded:  # nodes that fail now drop it later
+            failures = []
         # Last, because the nodes may still have been sending their copies.
         in_registry = await ask_registry(machine, lambda node: remove(node, in_registry=True))
         if isinstance(in_registry, image_pb2.NodeFailure):
             failures.append(in_registry)
             in_registry = None
         others = [each for each in failures if each.reason != NOT_FOUND]
-        if not removed and in_registry is None:
-            raise not_found(name, others)
-        await self._wait_for_report(name, removed, is_there=False)
-        return pb.DeleteSnapshotResponse(node_names=removed, failures=others)
+        if not (is_recorded or removed or in_registry is not None):
+            if not others:
+                raise not_found(machine, name)
+            raise WrongStateError(
+                f"snapshot {request.name}: node {others[0].node_name} failed: {others[0].message}",
+                reason=others[0].reason,
+            )
+        # Then the name is free on these nodes, for the next snapshot and its sandboxes.
+        done = {node.id for node in nodes if node.name in removed}
+        await records.wait_for_report(
+            self._api, lambda machine: done.isdisjoint(machine.catalogue.reporters(reference))
+        )
+        return pb.DeleteSnapshotResponse(node_names=sorted({*removed, *names}), failures=others)
 
     async def _read(self, context: Context) -> tuple[Machine, str]:
         """Return the latest state, and the owner of the snapshots of the current project.
@@ -303,3 +358,18 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         machine = await latest_machine(self._api, context)
         check_project(machine, current_project())
         return machine, image_owner(machine)
+
+
+def _with_unrecorded(machine: Machine, owner: str) -> list[NodeRow]:
+    """Return the READY nodes that report snapshots of an owner which have no rows."""
+    catalogue = machine.catalogue
+    return [
+        node
+        for node in ready_nodes(machine)
+        if any(
+            reference not in catalogue.rows
+            and reference == add_owner(owner, SNAPSHOT + plain_name(reference))
+            and catalogue.standing(item) is Standing.UNKNOWN
+            for reference, item in catalogue.reported(node.id).items()
+        )
+    ]

@@ -12,6 +12,7 @@ from prism_common.names import shorten
 from prism_common.rpc import tls
 from prism_control.api import validation
 from prism_control.api.agent_calls import AGENT_TIMEOUT_S, open_call, pass_on
+from prism_control.api.catalogue import records
 from prism_control.api.context import ApiContext, latest_machine
 from prism_control.api.copies.table import Copy, CopyTable
 from prism_control.api.forward import Context
@@ -84,6 +85,10 @@ class SnapshotTransferServicer(snapshot_pb2_grpc.SnapshotTransferServiceServicer
             return await self._find_node(machine, reader, name)
         copy = Copy(reader.id, f"{SNAPSHOT}{name}", "", sender, found.data_bytes, needed_by)
         await self._copies.begin(copy)
+        known = machine.catalogue.rows.get(copy.reference)
+        if known is None or known.id != found.id:
+            _add_owners(found, name)
+            await records.record(self._api, records.snapshot_row(self._api, name, found, reader))
         return copy
 
     async def _find_node(self, machine: Machine, reader: NodeRow, name: str) -> NodeRow:
@@ -100,19 +105,25 @@ class SnapshotTransferServicer(snapshot_pb2_grpc.SnapshotTransferServiceServicer
 
     async def _read_from_region(self, copy: Copy) -> AsyncIterator[bytes | pb.ReadSnapshotResponse]:
         """Yield the responses of another region, with the owner that the project has here."""
-        owner, name = copy.key
+        name = copy.key[1]
         request, first = pb.ReadSnapshotRequest(name=plain_name(name)), None
         async for response in self._copies.regions.read(copy.sender, "ReadSnapshot", request):
             if first is None:
                 first = pb.ReadSnapshotResponse.FromString(response)
-                first.sender, snapshot = copy.sender.region, first.snapshot
-                snapshot.name = name
-                snapshot.image = add_owner(owner, without_owner(snapshot.image))
-                snapshot.parent = snapshot.parent and with_owner(owner, plain_name(snapshot.parent))
+                first.sender = copy.sender.region
+                _add_owners(first.snapshot, name)
                 yield first
             else:
                 copy.done_bytes += len(response)
                 yield response
+
+
+def _add_owners(snapshot: pb.Snapshot, name: str) -> None:
+    """Give a snapshot of another region the name and the owner that it has here."""
+    owner = name.rpartition("/")[0]
+    snapshot.name = name
+    snapshot.image = add_owner(owner, without_owner(snapshot.image))
+    snapshot.parent = snapshot.parent and with_owner(owner, plain_name(snapshot.parent))
 
 
 def authenticate_node(node: NodeRow, context: Context) -> None:

@@ -366,7 +366,7 @@ class Register(_message.Message):
 
     @_builtins.property
     def originals(self) -> Global___Originals:
-        """What would be lost with the node, unless others have it too."""
+        """Its snapshots and images with their digests, which the leader compares with the catalogue."""
 
     def __init__(
         self,
@@ -417,7 +417,7 @@ class NodeImages(_message.Message):
 
     @_builtins.property
     def originals(self) -> Global___Originals:
-        """What would be lost with the node, unless others have it too."""
+        """Its snapshots and images with their digests, which the leader compares with the catalogue."""
 
     def __init__(
         self,
@@ -435,19 +435,17 @@ Global___NodeImages: _TypeAlias = NodeImages  # noqa: Y015
 
 @_typing.final
 class Originals(_message.Message):
-    """The snapshots on a node, and its images that were committed, built or imported. Copies from other
-    regions and the cache of builds are left out.
-    """
+    """The snapshots and the images on a node, with their digests."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     LISTED_FIELD_NUMBER: _builtins.int
     UNLISTED_FIELD_NUMBER: _builtins.int
     unlisted: _builtins.int
-    """The number of the others, without those that are in the registry."""
+    """The number of the others, without caches and those that are in the registry."""
     @_builtins.property
     def listed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Original]:
-        """Up to 256 of them."""
+        """Up to 2,000 of them: first those that are no cache."""
 
     def __init__(
         self,
@@ -465,7 +463,7 @@ Global___Originals: _TypeAlias = Originals  # noqa: Y015
 
 @_typing.final
 class Original(_message.Message):
-    """A snapshot or an image that was made in this region."""
+    """A snapshot, or a reference of an image."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -473,6 +471,7 @@ class Original(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     IN_REGISTRY_FIELD_NUMBER: _builtins.int
     CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
+    IS_CACHE_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """Its reference, as in NodeImages."""
     id: _builtins.str
@@ -481,6 +480,10 @@ class Original(_message.Message):
     """Whether the registry of the node has a complete copy of the snapshot."""
     content_digest: _builtins.str
     """For an image: as in prism.image.v1.Image."""
+    is_cache: _builtins.bool
+    """The node would start a sandbox from it, but has no whole copy that it keeps, or has it from a
+    registry or another region. It is reported so that the node drops it when it is out of date.
+    """
     def __init__(
         self,
         *,
@@ -488,10 +491,11 @@ class Original(_message.Message):
         id: _builtins.str = ...,
         in_registry: _builtins.bool = ...,
         content_digest: _builtins.str = ...,
+        is_cache: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "id", b"id", "in_registry", b"in_registry", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "id", b"id", "in_registry", b"in_registry", "is_cache", b"is_cache", "reference", b"reference"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

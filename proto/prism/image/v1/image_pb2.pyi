@@ -3,9 +3,10 @@
 isort:skip_file
 The API for images, from which sandboxes get their root filesystem.
 
-Each node stores its own images. The control plane serves all methods on port 8008, and forwards
-them to the agents of the nodes. An agent serves them for its own node, on port 7117; there the
-field `node` must be empty.
+The catalogue of the cluster has the images that were built, committed, imported or shared. Nodes
+store their files, and a cache of the images of registries. The control plane serves all methods on
+port 8008, and forwards them to the agents of the nodes. An agent serves them for its own node, on
+port 7117; there the field `node` must be empty.
 
 A method that acts on several nodes succeeds or fails on each node on its own. The response lists
 the nodes that failed.
@@ -113,12 +114,15 @@ class ImageCopy(_message.Message):
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     LAST_USE_TIME_FIELD_NUMBER: _builtins.int
     IN_USE_FIELD_NUMBER: _builtins.int
+    IS_AWAY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node."""
     node_name: _builtins.str
     """Name of the node."""
     in_use: _builtins.bool
     """Whether a sandbox on this node uses the image."""
+    is_away: _builtins.bool
+    """Whether the node does not answer now."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """References of the image on this node, such as "docker.io/library/python:3.12-slim"."""
@@ -140,14 +144,41 @@ class ImageCopy(_message.Message):
         create_time: _timestamp_pb2.Timestamp | None = ...,
         last_use_time: _timestamp_pb2.Timestamp | None = ...,
         in_use: _builtins.bool = ...,
+        is_away: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "last_use_time", b"last_use_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "in_use", b"in_use", "last_use_time", b"last_use_time", "node_id", b"node_id", "node_name", b"node_name", "references", b"references"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "in_use", b"in_use", "is_away", b"is_away", "last_use_time", b"last_use_time", "node_id", b"node_id", "node_name", b"node_name", "references", b"references"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ImageCopy: _TypeAlias = ImageCopy  # noqa: Y015
+
+@_typing.final
+class Redundancy(_message.Message):
+    """How safe a saved image, a snapshot or a volume is. It is in danger if `reachable` is below `wanted`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WANTED_FIELD_NUMBER: _builtins.int
+    REACHABLE_FIELD_NUMBER: _builtins.int
+    wanted: _builtins.int
+    """How many nodes should have it."""
+    reachable: _builtins.int
+    """How many nodes that are READY have it."""
+    def __init__(
+        self,
+        *,
+        wanted: _builtins.int = ...,
+        reachable: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reachable", b"reachable", "wanted", b"wanted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Redundancy: _TypeAlias = Redundancy  # noqa: Y015
 
 @_typing.final
 class Image(_message.Message):
@@ -163,6 +194,7 @@ class Image(_message.Message):
     CONFIG_JSON_FIELD_NUMBER: _builtins.int
     SHARED_REFERENCES_FIELD_NUMBER: _builtins.int
     CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
+    REDUNDANCY_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
     """Id of the image: the digest of its configuration, such as "sha256:0f3a…"."""
     size_bytes: _builtins.int
@@ -189,6 +221,12 @@ class Image(_message.Message):
     def shared_references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """References that all projects share. An operator has stored them with `shared`."""
 
+    @_builtins.property
+    def redundancy(self) -> Global___Redundancy:
+        """Set if the catalogue has the image: it was built, committed, imported or shared. Other images are
+        a cache of their registries.
+        """
+
     def __init__(
         self,
         *,
@@ -200,10 +238,11 @@ class Image(_message.Message):
         config_json: _builtins.str = ...,
         shared_references: _abc.Iterable[_builtins.str] | None = ...,
         content_digest: _builtins.str = ...,
+        redundancy: Global___Redundancy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "redundancy", b"redundancy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "config_json", b"config_json", "content_digest", b"content_digest", "copies", b"copies", "digest", b"digest", "references", b"references", "shared_references", b"shared_references", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "config_json", b"config_json", "content_digest", b"content_digest", "copies", b"copies", "digest", b"digest", "redundancy", b"redundancy", "references", b"references", "shared_references", b"shared_references", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -391,7 +430,7 @@ class ListImagesResponse(_message.Message):
 
     @_builtins.property
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeFailure]:
-        """The nodes that did not answer. Their images are missing."""
+        """The nodes that did not answer. The images that they have only pulled are missing."""
 
     def __init__(
         self,
@@ -444,6 +483,7 @@ class RemoveImageRequest(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     REFERENCE_ONLY_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
+    ONLY_DIGEST_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Reference or digest of the image. If the image has other references, only this one is removed."""
     node: _builtins.str
@@ -454,6 +494,8 @@ class RemoveImageRequest(_message.Message):
     """
     shared: _builtins.bool
     """Remove an image that all projects share, instead of one of the project. Needs the role OPERATOR."""
+    only_digest: _builtins.str
+    """Control nodes set this for agents: remove the reference only if its image has this digest."""
     def __init__(
         self,
         *,
@@ -461,10 +503,11 @@ class RemoveImageRequest(_message.Message):
         node: _builtins.str = ...,
         reference_only: _builtins.bool = ...,
         shared: _builtins.bool = ...,
+        only_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "node", b"node", "reference_only", b"reference_only", "shared", b"shared"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "node", b"node", "only_digest", b"only_digest", "reference_only", b"reference_only", "shared", b"shared"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -519,8 +562,8 @@ class ImportImageRequest(_message.Message):
     contains several images.
     """
     node: _builtins.str
-    """Id or name of the node that stores the images. If empty, all nodes that are READY store them,
-    because no registry has them.
+    """Id or name of the node that stores the images. If empty, the control plane chooses one. Other
+    nodes get their copies from there.
     """
     data: _builtins.bytes
     """The next part of the archive, up to 1 MiB."""
@@ -566,7 +609,7 @@ class ImportImageResponse(_message.Message):
 
     @_builtins.property
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeFailure]:
-        """The nodes that did not store the images. Only if `node` was empty; otherwise the call fails."""
+        """The node that did not store the images. Only if `node` was empty; otherwise the call fails."""
 
     def __init__(
         self,

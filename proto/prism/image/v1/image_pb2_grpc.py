@@ -66,8 +66,8 @@ class ImageServiceServicer(object):
     def PullImage(self, request, context):
         """Pulls an image from its registry, and streams the progress. This is optional: a node also pulls
         the image of a new sandbox by itself. If the node has the image, it only downloads what has
-        changed in the registry. If the cluster is a region, an image that was made in this or another
-        region comes from there instead.
+        changed in the registry. An image that was made in this or another region comes from there
+        instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

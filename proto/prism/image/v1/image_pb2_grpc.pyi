@@ -3,9 +3,10 @@
 isort:skip_file
 The API for images, from which sandboxes get their root filesystem.
 
-Each node stores its own images. The control plane serves all methods on port 8008, and forwards
-them to the agents of the nodes. An agent serves them for its own node, on port 7117; there the
-field `node` must be empty.
+The catalogue of the cluster has the images that were built, committed, imported or shared. Nodes
+store their files, and a cache of the images of registries. The control plane serves all methods on
+port 8008, and forwards them to the agents of the nodes. An agent serves them for its own node, on
+port 7117; there the field `node` must be empty.
 
 A method that acts on several nodes succeeds or fails on each node on its own. The response lists
 the nodes that failed.
@@ -45,8 +46,8 @@ class ImageServiceStub:
     PullImage: _grpc.UnaryStreamMultiCallable[_image_pb2.PullImageRequest, _image_pb2.PullImageResponse]
     """Pulls an image from its registry, and streams the progress. This is optional: a node also pulls
     the image of a new sandbox by itself. If the node has the image, it only downloads what has
-    changed in the registry. If the cluster is a region, an image that was made in this or another
-    region comes from there instead.
+    changed in the registry. An image that was made in this or another region comes from there
+    instead.
     """
     ListImages: _grpc.UnaryUnaryMultiCallable[_image_pb2.ListImagesRequest, _image_pb2.ListImagesResponse]
     """Lists the images of one node or of all nodes, in order of their references."""
@@ -82,8 +83,8 @@ class ImageServiceAsyncStub(ImageServiceStub):
     PullImage: _aio.UnaryStreamMultiCallable[_image_pb2.PullImageRequest, _image_pb2.PullImageResponse]  # type: ignore[assignment]
     """Pulls an image from its registry, and streams the progress. This is optional: a node also pulls
     the image of a new sandbox by itself. If the node has the image, it only downloads what has
-    changed in the registry. If the cluster is a region, an image that was made in this or another
-    region comes from there instead.
+    changed in the registry. An image that was made in this or another region comes from there
+    instead.
     """
     ListImages: _aio.UnaryUnaryMultiCallable[_image_pb2.ListImagesRequest, _image_pb2.ListImagesResponse]  # type: ignore[assignment]
     """Lists the images of one node or of all nodes, in order of their references."""
@@ -122,8 +123,8 @@ class ImageServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_image_pb2.PullImageResponse], _abc.AsyncIterator[_image_pb2.PullImageResponse]]:
         """Pulls an image from its registry, and streams the progress. This is optional: a node also pulls
         the image of a new sandbox by itself. If the node has the image, it only downloads what has
-        changed in the registry. If the cluster is a region, an image that was made in this or another
-        region comes from there instead.
+        changed in the registry. An image that was made in this or another region comes from there
+        instead.
         """
 
     @_abc_1.abstractmethod

@@ -3,9 +3,9 @@
 isort:skip_file
 The API for snapshots: saved disks of sandboxes, from which new sandboxes start.
 
-A snapshot is stored on the node of its sandbox. Other nodes fetch it when they need it. The control
-plane serves SnapshotService on port 8008, and forwards the calls to the agents of the nodes. An agent
-serves it for its own node, on port 7117.
+A snapshot is stored on the node of its sandbox. The catalogue of the cluster records it, and
+another node gets a copy. The control plane serves SnapshotService on port 8008. An agent serves
+it for its own node, on port 7117.
 """
 
 from collections import abc as _abc
@@ -35,19 +35,23 @@ class SnapshotCopy(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     NODE_NAME_FIELD_NUMBER: _builtins.int
+    IS_AWAY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node."""
     node_name: _builtins.str
     """Name of the node."""
+    is_away: _builtins.bool
+    """Whether the node does not answer now."""
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         node_name: _builtins.str = ...,
+        is_away: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "node_name", b"node_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_away", b"is_away", "node_id", b"node_id", "node_name", b"node_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -109,10 +113,9 @@ class Snapshot(_message.Message):
     USES_FIELD_NUMBER: _builtins.int
     REGISTRY_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
+    REDUNDANCY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """Unique id, such as "snap-0f3a…". Two snapshots have the same name only if they were created at the
-    same moment, or while a node could not be reached.
-    """
+    """Unique id, such as "snap-0f3a…"."""
     name: _builtins.str
     """Name. `snapshot://NAME` stands for the snapshot where a sandbox's spec has an image."""
     image: _builtins.str
@@ -163,6 +166,10 @@ class Snapshot(_message.Message):
     def registry(self) -> Global___RegistryCopy:
         """The copy in the registry. Not set if the nodes have no registry, or the snapshot expires."""
 
+    @_builtins.property
+    def redundancy(self) -> _image_pb2.Redundancy:
+        """Set if the catalogue has the snapshot. It has all but those of forks."""
+
     def __init__(
         self,
         *,
@@ -182,10 +189,11 @@ class Snapshot(_message.Message):
         uses: _builtins.int = ...,
         registry: Global___RegistryCopy | None = ...,
         origin: _builtins.str = ...,
+        redundancy: _image_pb2.Redundancy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "registry", b"registry", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "redundancy", b"redundancy", "registry", b"registry", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "id", b"id", "image", b"image", "image_digest", b"image_digest", "name", b"name", "origin", b"origin", "parent", b"parent", "registry", b"registry", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "uses", b"uses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "id", b"id", "image", b"image", "image_digest", b"image_digest", "name", b"name", "origin", b"origin", "parent", b"parent", "redundancy", b"redundancy", "registry", b"registry", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "uses", b"uses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -288,7 +296,7 @@ class ListSnapshotsResponse(_message.Message):
 
     @_builtins.property
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[_image_pb2.NodeFailure]:
-        """The nodes that did not answer. Their snapshots are missing."""
+        """The nodes that were asked for the registry, or for snapshots outside the catalogue, and failed."""
 
     def __init__(
         self,
@@ -343,19 +351,23 @@ class DeleteSnapshotRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     IN_REGISTRY_FIELD_NUMBER: _builtins.int
+    ONLY_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the snapshot."""
     in_registry: _builtins.bool
     """Control nodes set this, to let an agent use the copy in its registry instead of its own."""
+    only_id: _builtins.str
+    """Control nodes set this for agents: remove the snapshot only if it has this id."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         in_registry: _builtins.bool = ...,
+        only_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_registry", b"in_registry", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_registry", b"in_registry", "name", b"name", "only_id", b"only_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -375,7 +387,7 @@ class DeleteSnapshotResponse(_message.Message):
 
     @_builtins.property
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[_image_pb2.NodeFailure]:
-        """The nodes that did not answer. They may still have the snapshot."""
+        """What may still have the snapshot. A node that is away is not listed: it drops its copy later."""
 
     def __init__(
         self,

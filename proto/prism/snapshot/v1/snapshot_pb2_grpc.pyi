@@ -3,9 +3,9 @@
 isort:skip_file
 The API for snapshots: saved disks of sandboxes, from which new sandboxes start.
 
-A snapshot is stored on the node of its sandbox. Other nodes fetch it when they need it. The control
-plane serves SnapshotService on port 8008, and forwards the calls to the agents of the nodes. An agent
-serves it for its own node, on port 7117.
+A snapshot is stored on the node of its sandbox. The catalogue of the cluster records it, and
+another node gets a copy. The control plane serves SnapshotService on port 8008. An agent serves
+it for its own node, on port 7117.
 """
 
 from collections import abc as _abc
@@ -47,7 +47,7 @@ class SnapshotServiceStub:
     CreateSandbox.
     """
     ListSnapshots: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.ListSnapshotsRequest, _snapshot_pb2.ListSnapshotsResponse]
-    """Lists the snapshots of all nodes, in order of their names."""
+    """Lists the snapshots, also those of nodes that are away, in order of their names."""
     GetSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]
     """Gets a snapshot by its name. If this region has none, the other regions are asked."""
     DeleteSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]
@@ -70,7 +70,7 @@ class SnapshotServiceAsyncStub(SnapshotServiceStub):
     CreateSandbox.
     """
     ListSnapshots: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.ListSnapshotsRequest, _snapshot_pb2.ListSnapshotsResponse]  # type: ignore[assignment]
-    """Lists the snapshots of all nodes, in order of their names."""
+    """Lists the snapshots, also those of nodes that are away, in order of their names."""
     GetSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
     """Gets a snapshot by its name. If this region has none, the other regions are asked."""
     DeleteSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]  # type: ignore[assignment]
@@ -102,7 +102,7 @@ class SnapshotServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_pb2.ListSnapshotsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.ListSnapshotsResponse, _abc.Awaitable[_snapshot_pb2.ListSnapshotsResponse]]:
-        """Lists the snapshots of all nodes, in order of their names."""
+        """Lists the snapshots, also those of nodes that are away, in order of their names."""
 
     @_abc_1.abstractmethod
     def GetSnapshot(

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
+from prism.image.v1 import image_pb2 as _image_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -35,6 +36,7 @@ class Volume(_message.Message):
     SANDBOX_COUNT_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
     USED_BYTES_FIELD_NUMBER: _builtins.int
+    REDUNDANCY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "vol-0f3a…". The system chooses it and never uses it again."""
     name: _builtins.str
@@ -63,6 +65,10 @@ class Volume(_message.Message):
     def sandboxes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of the sandboxes that use the volume, in order of their creation: at most 100."""
 
+    @_builtins.property
+    def redundancy(self) -> _image_pb2.Redundancy:
+        """Set if the files are on the disk of one node."""
+
     def __init__(
         self,
         *,
@@ -76,10 +82,11 @@ class Volume(_message.Message):
         sandbox_count: _builtins.int = ...,
         shared: _builtins.bool = ...,
         used_bytes: _builtins.int | None = ...,
+        redundancy: _image_pb2.Redundancy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_used_bytes", b"_used_bytes", "create_time", b"create_time", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_used_bytes", b"_used_bytes", "create_time", b"create_time", "redundancy", b"redundancy", "used_bytes", b"used_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_used_bytes", b"_used_bytes", "create_time", b"create_time", "id", b"id", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "sandbox_count", b"sandbox_count", "sandboxes", b"sandboxes", "shared", b"shared", "size_bytes", b"size_bytes", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_used_bytes", b"_used_bytes", "create_time", b"create_time", "id", b"id", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "redundancy", b"redundancy", "sandbox_count", b"sandbox_count", "sandboxes", b"sandboxes", "shared", b"shared", "size_bytes", b"size_bytes", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__used_bytes: _TypeAlias = _typing.Literal["used_bytes"]  # noqa: Y015
     _WhichOneofArgType__used_bytes: _TypeAlias = _typing.Literal["_used_bytes", b"_used_bytes"]  # noqa: Y015

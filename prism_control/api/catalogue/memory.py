@@ -1,0 +1,64 @@
+"""What only the leader knows about images and snapshots. A new leader begins without it."""
+
+import contextlib
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+from prism_common.image_names import add_owner, split_owner
+from prism_control.state.catalogue import SavedRow
+
+#: Rows that are not replicated. Above this number, the oldest are forgotten.
+_SEEN_MAX: Final = 10_000
+
+
+class LeaderMemory:
+    """The calls that are saving something now, and rows that are not worth a commit."""
+
+    def __init__(self) -> None:
+        #: By reference: the snapshots of forks, the cache of builds, and the results of pulls.
+        self._seen: dict[str, SavedRow] = {}
+        #: By node id and reference.
+        self._saving = Counter[tuple[str, str]]()
+        #: References of which a node is getting a copy, because the planner has decided so.
+        self.copying: set[str] = set()
+        #: References of the rows that were committed since the planner's last pass.
+        self.new_rows: set[str] = set()
+
+    def remember(self, row: SavedRow) -> None:
+        """Record what a call has made, so that other nodes can get exactly that."""
+        self.forget(row.reference)
+        self._seen[row.reference] = row
+        if len(self._seen) > _SEEN_MAX:
+            del self._seen[next(iter(self._seen))]
+
+    def forget(self, reference: str) -> None:
+        """Forget a row of `remember`, if there is one."""
+        self._seen.pop(reference, None)
+
+    def find(self, reference: str) -> SavedRow | None:
+        """Return a row of `remember`."""
+        return self._seen.get(reference)
+
+    @contextlib.contextmanager
+    def saving(self, node_id: str, reference: str) -> Iterator[None]:
+        """Keep a node from being told to drop a name during the block.
+
+        What the node stores can equal something that was removed, and has no row yet.
+
+        Args:
+            node_id: The node.
+            reference: The short reference; only an owner: all of its images.
+        """
+        self._saving[node_id, reference] += 1
+        try:
+            yield
+        finally:
+            self._saving[node_id, reference] -= 1
+            if not self._saving[node_id, reference]:
+                del self._saving[node_id, reference]
+
+    def is_saving(self, node_id: str, reference: str) -> bool:
+        """Return whether a call may be storing something under a name on a node."""
+        unnamed = add_owner(split_owner(reference)[0], "")
+        return (node_id, reference) in self._saving or (node_id, unnamed) in self._saving
