@@ -10,6 +10,7 @@ from prism.volume.v1 import volume_pb2 as pb
 from prism_cli.calls import call, remove_each
 from prism_cli.command import command
 from prism_cli.completion import complete_volume
+from prism_cli.image.copies import COPIES, describe_copies
 from prism_cli.option_kinds import size_option
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import print_message
@@ -46,6 +47,7 @@ COLUMNS: Final = (
     Column("NAME", lambda volume: volume.name),
     Column("USED", _used),
     Column("SIZE", lambda volume: format_bytes(volume.size_bytes)),
+    COPIES,
     Column("NODE", _node),
     Column("SANDBOXES", lambda volume: str(volume.sandbox_count)),
     Column("AGE", lambda volume: format_age(volume.create_time)),
@@ -57,6 +59,7 @@ DETAILS: Final = (
     Column("Used", _used),
     Column("Shared", lambda volume: "yes" if volume.shared else "no"),
     Column("Node", lambda volume: volume.node_name or "that of the next sandbox with the volume"),
+    Column("Copies", describe_copies),
     Column("Created", lambda volume: format_time(volume.create_time)),
     Column("Used by", _sandboxes),
 )

@@ -316,6 +316,11 @@ def restore(backup: str, name: str, data_dir: str, raft: str, api: str) -> int:
         f"Created cluster {made.cluster_id} with {made.sandboxes} sandboxes and {made.nodes} nodes "
         f"from the backup. Start it with: prismd --name={name} --data-dir={data_dir}"
     )
+    if made.saved:
+        click.echo(
+            f"The backup lists {made.saved} snapshots and saved images, but does not have their "
+            "data: `prismctl snapshot ls` and `prismctl image ls` show which ones lack a copy."
+        )
     return 0
 
 

@@ -12,6 +12,7 @@ from prism_cli.command import command
 from prism_cli.files import errors_of, write_atomically
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import write_facts, write_for_programs
+from prism_cli.terminal.quantities import format_bytes
 from prism_client.sync.client import Client
 
 
@@ -33,11 +34,11 @@ def backup(
 ) -> None:
     """Write a backup of the cluster's state to a file, which `prismd restore` can read.
 
-    The backup contains the settings of all sandboxes, but not their files. Environment
-    variables are included and may contain secrets, so only you can read the file. An existing
-    file is replaced only if the backup succeeds.
+    The backup contains the settings of all sandboxes, and the list of snapshots, saved images and
+    volumes, but none of their files. Environment variables are included and may contain secrets,
+    so only you can read the file. An existing file is replaced only if the backup succeeds.
     """
-    size = 0
+    size, contents = 0, cluster_pb2.BackupContents()
     with (
         Client(settings.client_config()) as client,
         errors_of(file, "FILE"),
@@ -46,5 +47,13 @@ def backup(
         request = cluster_pb2.BackupRequest()
         for part in client.stream(lambda stubs: stubs.cluster.Backup, request):
             size += output.write(part.data)
+            contents.MergeFrom(part.contents)
     typer.echo(f"{file}: {size} bytes", err=True)
+    if contents.snapshots or contents.images or contents.volumes:
+        typer.echo(
+            f"It lists snapshots: {contents.snapshots}, saved images: {contents.images} (together "
+            f"{format_bytes(contents.data_bytes)}, {contents.in_danger} with too few copies), "
+            f"volumes: {contents.volumes}. Their data is only on the nodes, not in this file.",
+            err=True,
+        )
     write_for_programs(settings.format, {"file": str(file), "size_bytes": size}, str(file))

@@ -78,8 +78,8 @@ def pull(
     """Pull an image from its registry, so that sandboxes with this image start at once.
 
     This is optional: when you create a sandbox, its node pulls the image if necessary. New
-    sandboxes are preferably placed on nodes that have their image. If the image was built in
-    another region, its latest version comes from there.
+    sandboxes are preferably placed on nodes that have their image. If the image was built or
+    imported in this or another region, its latest version comes from there.
     """
     pull_on_nodes(settings, image, node, all_nodes=all_nodes, shared=shared)
 
@@ -114,7 +114,11 @@ def ls(
     settings: Settings,
     node: Annotated[str, node_option("Only images on this node.")] = "",
 ) -> None:
-    """List the images with their sizes and nodes."""
+    """List the images with their sizes, copies and nodes.
+
+    COPIES is set for images that were built, committed, imported or shared. They are listed also
+    while their nodes are away. The others are a cache of their registries.
+    """
     with Client(settings.client_config()) as client:
         images, failures = run(list_images(client.connection, node))
     write_list(
@@ -209,13 +213,13 @@ def import_(
         ),
     ] = False,
     node: Annotated[
-        str, node_option("Store the image only on this node.  [default: on all nodes]")
+        str, node_option("The node that stores the first copy.  [default: one with room]")
     ] = "",
     shared: Shared = False,
 ) -> None:
-    """Send an image from this machine to the nodes, without a registry.
+    """Send an image from this machine to the cluster, without a registry.
 
-    The image goes to all nodes, so that sandboxes start with it at once.
+    One node stores it, and another one gets a second copy. Others fetch it when they need it.
     """
     if image and name:
         raise typer.BadParameter("the image has a name already: leave out --name")

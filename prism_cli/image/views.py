@@ -6,6 +6,7 @@ from typing import Final
 from google.protobuf.timestamp_pb2 import Timestamp
 from prism.image.v1 import image_pb2 as pb
 
+from prism_cli.image.copies import COPIES, describe_copies, node_of
 from prism_cli.terminal.output import Column, format_age, format_time, listed
 from prism_cli.terminal.quantities import format_bytes
 from prism_common.image_names import short_name
@@ -24,18 +25,19 @@ def name_of(image: pb.Image) -> str:
 def _nodes(image: pb.Image) -> str:
     if len(image.copies) > _NODES_MAX:
         return f"{len(image.copies)} nodes"
-    return ", ".join(copy.node_name for copy in image.copies)
+    return ", ".join(map(node_of, image.copies)) or "-"
 
 
 def _last_use(image: pb.Image) -> str:
-    latest = max((copy.last_use_time for copy in image.copies), key=Timestamp.ToNanoseconds)
-    return format_age(latest)
+    uses = [copy.last_use_time for copy in image.copies if copy.HasField("last_use_time")]
+    return format_age(max(uses, key=Timestamp.ToNanoseconds)) if uses else "-"
 
 
 COLUMNS: Final = (
     Column("IMAGE", lambda image: ", ".join(map(short_name, image.references)) or "-"),
     Column("DIGEST", lambda image: image.digest.removeprefix("sha256:")[:_DIGITS], is_minor=True),
     Column("SIZE", lambda image: format_bytes(image.size_bytes)),
+    COPIES,
     Column("NODES", _nodes),
     Column("LAST USED", _last_use),
 )
@@ -47,6 +49,9 @@ def facts(image: pb.Image) -> list[tuple[str, str]]:
     lines = listed("Image", image.references)
     lines += [("Digest", image.digest), ("Size", format_bytes(image.size_bytes))]
     lines += listed("Shared with all projects", image.shared_references)
+    lines += listed("Copies", [describe_copies(image)] if image.HasField("redundancy") else [])
+    if not image.HasField("config"):  # no node has answered
+        return lines + listed("Nodes", list(map(node_of, image.copies)))
     command = shlex.join([*config.entrypoint, *config.command])
     lines += [
         ("Command", command or "none"),
@@ -63,5 +68,7 @@ def facts(image: pb.Image) -> list[tuple[str, str]]:
 
 
 def _describe_copy(copy: pb.ImageCopy) -> str:
+    if not copy.in_use and not copy.HasField("last_use_time"):
+        return node_of(copy)
     use = "in use" if copy.in_use else f"last used {format_time(copy.last_use_time)}"
     return f"{copy.node_name}: {use}"

@@ -12,7 +12,13 @@ from prism.node.v1 import node_pb2
 from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.completion import complete_node
-from prism_cli.node.draining import describe, only_copy_of, sandboxes_to_delete, wait_until_empty
+from prism_cli.node.draining import (
+    being_copied,
+    describe,
+    only_copy_of,
+    sandboxes_to_delete,
+    wait_until_empty,
+)
 from prism_cli.node.views import COLUMNS, SHORTAGE_COLUMN, TOP_COLUMNS, ask_all, facts, health_facts
 from prism_cli.option_kinds import time_option
 from prism_cli.settings import Format, Settings
@@ -163,14 +169,14 @@ def drain(
         ),
     ] = None,
     wait: Annotated[
-        bool, typer.Option("--wait/--no-wait", help="Wait until the node has no sandboxes.")
+        bool, typer.Option("--wait/--no-wait", help="Wait until its sandboxes and data have left.")
     ] = False,
 ) -> None:
     """Remove all sandboxes from a node, for example before maintenance.
 
     The node gets no new sandboxes. Sandboxes with `--on-node-loss reschedule` are placed on other
-    nodes. All others keep running until the deadline, and are then removed. Volumes,
-    snapshots and images stay on the node; the command names those that no other node has.
+    nodes. All others keep running until the deadline, and are then removed. Snapshots and saved
+    images are copied to other nodes. Volumes stay; the command names what no other node has.
     """
     with Client(settings.client_config()) as client:
         names = [] if deadline else sandboxes_to_delete(client, node)
@@ -186,9 +192,10 @@ def drain(
                 client, found.id, Deadline((deadline or 0.0) + client.connection.timeout_s)
             )
     if found.only_copies:
+        moving = f"{being_copied(found.moving)}; the rest" if found.moving else "that"
         print_message(
-            f"{found.name} has {only_copy_of(found.only_copies)}: a drain does not move that, and "
-            "it is lost if the machine or its disk does not come back"
+            f"{found.name} has {only_copy_of(found.only_copies)}: {moving} does not move, and is "
+            "lost if the machine or its disk does not come back"
         )
     write_change(settings.format, found, found.name)
 

@@ -52,11 +52,17 @@ def only_copy_of(things: Sequence[str]) -> str:
     return f"the only copy of {', '.join(things)}"
 
 
+def being_copied(count: int) -> str:
+    """Return `moving` of a node as a part of a sentence."""
+    things = "1 snapshot or image is" if count == 1 else f"{count} snapshots and images are"
+    return f"{things} being copied to other nodes"
+
+
 def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_pb2.Node:
-    """Wait until a node has no sandboxes, and return the node.
+    """Wait until a node has no sandboxes and its data is on others, and return the node.
 
     Raises:
-        CliError: The node still has sandboxes at the deadline, or it is LOST.
+        CliError: The node is not empty at the deadline, or it is LOST.
     """
     with spinner("draining") as show:
         while True:
@@ -64,12 +70,14 @@ def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_p
             node = client.call(lambda stubs: stubs.nodes.GetNode, request)
             if node.state == node_pb2.NODE_STATE_LOST:
                 raise CliError(f"{node.name} is LOST; its sandboxes may still run when it returns")
-            if not node.sandboxes:
+            if not node.sandboxes and not node.moving:
                 return node
             if not deadline.left_s:
+                left = f"{node.sandboxes} sandboxes" if node.sandboxes else "data to move"
                 raise CliError(
-                    f"{node.name} still has {node.sandboxes} sandboxes after "
-                    f"{deadline.time_s:g} s; the drain continues: prismctl node info {node.name}"
+                    f"{node.name} still has {left} after {deadline.time_s:g} s; the drain "
+                    f"continues: prismctl node info {node.name}"
                 )
-            show(f"{node.name}: {node.sandboxes} sandboxes left")
+            moving = f"; {being_copied(node.moving)}" if node.moving else ""
+            show(f"{node.name}: {node.sandboxes} sandboxes left{moving}")
             time.sleep(_POLL_INTERVAL_S)

@@ -8,7 +8,7 @@ from prism.node.v1 import node_group_pb2 as pb
 from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.global_options import nothing_to_change
-from prism_cli.node.draining import only_copy_of
+from prism_cli.node.draining import being_copied, only_copy_of
 from prism_cli.option_kinds import time_option
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
@@ -246,6 +246,8 @@ def _write(settings: Settings, group: pb.NodeGroup) -> None:
             text += f"; {only_copy_of(each.only_copies)} will be lost with it"
         elif each.only_copies and state != "STOPPING":
             text += f"; stays, because it has {only_copy_of(each.only_copies)}"
+        if each.moving:
+            text += f"; {being_copied(each.moving)}"
         lines.append((each.name, text))
     decided = [note for note in group.notes if note.decisions]
     for note in decided[-_DECISIONS_SHOWN:]:

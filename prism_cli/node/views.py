@@ -7,6 +7,7 @@ from typing import Any, Final
 import grpc
 from prism.node.v1 import node_pb2 as pb
 
+from prism_cli.node.draining import being_copied
 from prism_cli.sandbox.views import runtime_name
 from prism_cli.terminal.output import Column, format_age, format_time, listed
 from prism_cli.terminal.quantities import format_bytes, format_cpu
@@ -108,6 +109,7 @@ def facts(node: pb.Node) -> list[tuple[str, str]]:
     if node.HasField("egress"):
         lines.append(("Networks", "ready" if node.egress.ready else f"none: {node.egress.message}"))
     lines += listed("Only copy of", node.only_copies)
+    lines += listed("Moving", [being_copied(node.moving)] if node.moving else [])
     if node.images:
         lines.append(("Images", ", ".join(("host", *node.images))))
     return lines + listed("Labels", (f"{key}={node.labels[key]}" for key in sorted(node.labels)))

@@ -22,7 +22,7 @@ from prism_common.image_names import SNAPSHOT
 
 @command("ls", examples=["prismctl snapshot ls", "prismctl snapshot ls -o json"])
 def ls(settings: Settings) -> None:
-    """List the snapshots with their sizes and nodes."""
+    """List the snapshots with their sizes, copies and nodes, also those of nodes that are away."""
     with Client(settings.client_config()) as client:
         snapshots, failures = run(list_snapshots(client.connection))
     write_list(

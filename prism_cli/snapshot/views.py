@@ -4,18 +4,23 @@ from typing import Final
 
 from prism.snapshot.v1 import snapshot_pb2 as pb
 
+from prism_cli.image.copies import COPIES, describe_copies, node_of
 from prism_cli.terminal.output import Column, format_age, format_time, listed
 from prism_cli.terminal.quantities import format_bytes
+
+
+def _nodes(snapshot: pb.Snapshot) -> str:
+    registry = ["(registry)"] if snapshot.registry.is_complete else []
+    return ", ".join([*map(node_of, snapshot.copies), *registry]) or "-"
+
 
 COLUMNS: Final = (
     Column("NAME", lambda snapshot: snapshot.name),
     Column("SANDBOX", lambda snapshot: snapshot.sandbox_name),
     Column("IMAGE", lambda snapshot: snapshot.image),
     Column("DATA", lambda snapshot: format_bytes(snapshot.data_bytes)),
-    Column(
-        "NODES",
-        lambda snapshot: ", ".join(copy.node_name for copy in snapshot.copies) or "(registry)",
-    ),
+    COPIES,
+    Column("NODES", _nodes),
     Column("AGE", lambda snapshot: format_age(snapshot.create_time)),
 )
 
@@ -41,7 +46,8 @@ def facts(snapshot: pb.Snapshot) -> list[tuple[str, str]]:
         ("Environment", [f"{key}={env[key]}" for key in sorted(env)]),
         ("Labels", [f"{key}={labels[key]}" for key in sorted(labels)]),
         ("Created in", [f"region {snapshot.origin}"] if snapshot.origin else []),
-        ("Nodes", [copy.node_name for copy in snapshot.copies]),
+        ("Copies", [describe_copies(snapshot)] if snapshot.HasField("redundancy") else []),
+        ("Nodes", list(map(node_of, snapshot.copies))),
         ("Registry", _registry_lines(snapshot)),
     ):
         lines += listed(title, texts)

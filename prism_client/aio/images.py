@@ -78,7 +78,7 @@ async def import_image(
     shared: bool = False,
     rootfs: bool = False,
 ) -> pb.ImportImageResponse:
-    """Send an archive to one node, or to all nodes if `node` is empty.
+    """Send an archive to a node. If `node` is empty, the cluster chooses one.
 
     Args:
         connection: The connection to the cluster. There is no retry.

@@ -247,6 +247,8 @@ class VolumeInfo:
         node: Name of the node that has the files. Empty until the first sandbox uses the volume.
         sandboxes: Names of the sandboxes that use the volume, at most 100.
         create_time: When the volume was created.
+        copies: How many nodes that answer have it.
+        copies_wanted: How many should have it; 0: it is shared or empty.
     """
 
     name: str
@@ -255,6 +257,8 @@ class VolumeInfo:
     sandboxes: tuple[str, ...]
     create_time: datetime
     used_bytes: int | None = None
+    copies: int = 0
+    copies_wanted: int = 0
 
     @classmethod
     def from_proto(cls, volume: "volume_pb2.Volume") -> "VolumeInfo":
@@ -266,6 +270,8 @@ class VolumeInfo:
             sandboxes=tuple(volume.sandboxes),
             create_time=to_datetime(volume.create_time),
             used_bytes=volume.used_bytes if volume.HasField("used_bytes") else None,
+            copies=volume.redundancy.reachable,
+            copies_wanted=volume.redundancy.wanted,
         )
 
 
@@ -307,6 +313,8 @@ class SnapshotInfo:
         sandbox: Name of the sandbox.
         create_time: When it was created.
         nodes: Names of the nodes that have it.
+        copies: How many of them answer.
+        copies_wanted: How many nodes should have it. It is in danger if `copies` is lower.
     """
 
     name: str
@@ -315,6 +323,8 @@ class SnapshotInfo:
     sandbox: str
     create_time: datetime
     nodes: tuple[str, ...]
+    copies: int = 0
+    copies_wanted: int = 0
 
     @classmethod
     def from_proto(cls, snapshot: "snapshot_pb2.Snapshot") -> "SnapshotInfo":
@@ -326,6 +336,8 @@ class SnapshotInfo:
             sandbox=snapshot.sandbox_name,
             create_time=to_datetime(snapshot.create_time),
             nodes=tuple(each.node_name for each in snapshot.copies),
+            copies=snapshot.redundancy.reachable,
+            copies_wanted=snapshot.redundancy.wanted,
         )
 
 
@@ -338,12 +350,16 @@ class ImageInfo:
         references: Its names, such as "docker.io/library/python:3.12-slim".
         size_bytes: Size of its files.
         nodes: Names of the nodes that have it.
+        copies: How many nodes that answer keep a whole copy.
+        copies_wanted: How many should. Both are 0 for an image that was only pulled.
     """
 
     digest: str
     references: tuple[str, ...]
     size_bytes: int
     nodes: tuple[str, ...]
+    copies: int = 0
+    copies_wanted: int = 0
 
     @classmethod
     def from_proto(cls, image: "image_pb2.Image") -> "ImageInfo":
@@ -353,6 +369,8 @@ class ImageInfo:
             references=tuple(image.references),
             size_bytes=image.size_bytes,
             nodes=tuple(each.node_name for each in image.copies),
+            copies=image.redundancy.reachable,
+            copies_wanted=image.redundancy.wanted,
         )
 
 

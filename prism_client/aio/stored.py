@@ -26,7 +26,7 @@ class AsyncSnapshots:
         return f"<{type(self).__name__}>"
 
     async def list(self) -> list[SnapshotInfo]:
-        """Return all snapshots on the nodes that answer."""
+        """Return all snapshots, also those of nodes that are away."""
         found, _ = await list_snapshots(self._connection)
         return [SnapshotInfo.from_proto(each) for each in found]
 
@@ -68,7 +68,7 @@ class AsyncImages:
         return f"<{type(self).__name__}>"
 
     async def list(self) -> list[ImageInfo]:
-        """Return all images on the nodes that answer."""
+        """Return all saved images, and those that the nodes which answer have pulled."""
         found, _ = await list_images(self._connection)
         return [ImageInfo.from_proto(each) for each in found]
 

@@ -77,10 +77,10 @@ async def ensure_image(
 async def _exists(connection: Connection, image: str) -> bool:
     try:
         request = image_pb2.GetImageRequest(image=image)
-        await connection.call(lambda stubs: stubs.images.GetImage, request)
+        found = await connection.call(lambda stubs: stubs.images.GetImage, request)
     except NotFoundError:
         return False
-    return True
+    return bool(found.redundancy.reachable or not found.redundancy.wanted)
 
 
 async def _have_internet(connection: Connection) -> bool:

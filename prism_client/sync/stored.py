@@ -18,7 +18,7 @@ class Snapshots:
         return repr(self._async).replace("AsyncSnapshots", "Snapshots")
 
     def list(self) -> list[SnapshotInfo]:
-        """Return all snapshots on the nodes that answer."""
+        """Return all snapshots, also those of nodes that are away."""
         return run(self._async.list())
 
     def get(self, name: str) -> SnapshotInfo:
@@ -57,7 +57,7 @@ class Images:
         return repr(self._async).replace("AsyncImages", "Images")
 
     def list(self) -> list[ImageInfo]:
-        """Return all images on the nodes that answer."""
+        """Return all saved images, and those that the nodes which answer have pulled."""
         return run(self._async.list())
 
     def pull(self, image: str) -> None:

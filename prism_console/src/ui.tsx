@@ -93,6 +93,18 @@ export async function copyText(text: string): Promise<void> {
   if (!isCopied) throw new Error("The browser does not allow this page to copy.");
 }
 
+export interface Redundancy {
+  wanted?: number;
+  reachable?: number;
+}
+
+/** Says if an image or a snapshot has fewer copies than it should. */
+export function Danger({ of }: { of?: Redundancy }) {
+  const reachable = of?.reachable ?? 0;
+  if (reachable >= (of?.wanted ?? 0)) return null;
+  return <span class="label">{reachable ? `${reachable} of ${of?.wanted} copies` : "no copy reachable"}</span>;
+}
+
 /** A command line that a click copies. */
 export function Command({ text }: { text: string }) {
   const [isCopied, setCopied] = useState(false);

@@ -14,10 +14,13 @@ from prism.region.v1 import region_pb2
 
 from prism_common.addresses import parse_address
 from prism_common.errors import NoLeaderError, NotLeaderError, PrismError
+from prism_common.limits import AMOUNT_MAX
 from prism_control.api import validation
+from prism_control.api.agent_calls import ready_nodes
 from prism_control.api.context import wait_for_writes
 from prism_control.api.forward import Context, Forwarder, accept_missing, time_left_s
 from prism_control.raft.types import Member, MemberId
+from prism_control.state.machine import Machine
 
 _RAFT_PORT: Final = 4200
 #: Pause between two responses of a watch.
@@ -52,6 +55,7 @@ class ClusterView:
         read_barrier: Returns when this node has applied all writes that were acknowledged before.
         backup: Returns the current state as records. Iterate over them in another thread, because
             each step encodes a record.
+        machine: Returns the replicated state.
         expect: Returns when the control node at a Raft address has got the authority.
         is_region: Returns whether the cluster is a region.
         list_regions: Serves ListRegions, here or on the leader.
@@ -63,6 +67,7 @@ class ClusterView:
     forwarder: Forwarder
     read_barrier: Callable[[], Awaitable[None]]
     backup: Callable[[], Iterable[bytes]]
+    machine: Callable[[], Machine]
     expect: Callable[[str], Awaitable[None]]
     is_region: Callable[[], bool]
     list_regions: Callable[[region_pb2.ListRegionsRequest, Context], Awaitable[Any]]
@@ -201,14 +206,31 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         """Stream a consistent copy of the state that contains all acknowledged writes."""
         await wait_for_writes(self._view.read_barrier, time_left_s(context))
         records = iter(self._view.backup())
+        contents: cluster_pb2.BackupContents | None = _contents(self._view.machine())
         while (data := await asyncio.to_thread(next, records, None)) is not None:
-            yield cluster_pb2.BackupResponse(data=data)
+            yield cluster_pb2.BackupResponse(data=data, contents=contents)
+            contents = None
 
     def _members(self) -> Members:
         members = self._view.members()
         if members is None:
             raise NotLeaderError("this control node has not joined a cluster yet")
         return members
+
+
+def _contents(machine: Machine) -> cluster_pb2.BackupContents:
+    rows = [row for row in machine.catalogue.rows.values() if not row.origin]
+    ready = {node.id for node in ready_nodes(machine)}
+    snapshots = sum(row.is_snapshot for row in rows)
+    return cluster_pb2.BackupContents(
+        snapshots=snapshots,
+        images=len(rows) - snapshots,
+        volumes=len(machine.volumes()),
+        data_bytes=min(sum({row.id: row.size_bytes for row in rows}.values()), AMOUNT_MAX),
+        in_danger=sum(
+            len(ready.intersection(machine.catalogue.holders(row))) < row.copies for row in rows
+        ),
+    )
 
 
 class _WatchedStatus:

@@ -23,6 +23,7 @@ from prism_control.api.context import (
 from prism_control.api.forward import Context, time_left_s
 from prism_control.batching.rates import WatchRates
 from prism_control.encoding.rows import node_proto
+from prism_control.scheduler.copies import count_moving
 from prism_control.state import commands
 from prism_control.state.commands import Command
 from prism_control.state.events import NodeChanged, NodeRemoved
@@ -207,6 +208,7 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         node = self._proto(machine, row)
         if caller.identity.get().role >= caller.Role.OPERATOR:
             node.only_copies.extend(machine.only_copies().on(row))
+            node.moving = count_moving(machine)[row.id] if node.only_copies else 0
         return node
 
     def _proto(self, machine: Machine, row: NodeRow) -> node_pb2.Node:

@@ -26,11 +26,12 @@ _TERM = 1
 
 @dataclass(frozen=True, slots=True)
 class RestoreResult:
-    """The new cluster's id, and how many sandboxes and nodes the backup has."""
+    """The new cluster's id, and how many sandboxes, nodes and rows of the catalogue it has."""
 
     cluster_id: str
     sandboxes: int
     nodes: int
+    saved: int
 
 
 @contextmanager
@@ -95,7 +96,9 @@ def restore(
             HardState(term=_TERM, commit=index),
             SnapshotMeta(index, _TERM, configuration),
         )
-    return RestoreResult(cluster_id, machine.sandbox_count, len(machine.nodes()))
+    return RestoreResult(
+        cluster_id, machine.sandbox_count, len(machine.nodes()), len(machine.catalogue.rows)
+    )
 
 
 def recover(data_dir: Path, member: str) -> recovery.Recovery:

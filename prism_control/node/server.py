@@ -380,6 +380,7 @@ class ControlNode:
             forwarder=context.forwarder,
             read_barrier=self._read_barrier,
             backup=lambda: encode_records(self._replica.backup()),
+            machine=context.machine,
             expect=joining.expect,
             is_region=lambda: bool(self._region()),
             list_regions=regions.ListRegions,

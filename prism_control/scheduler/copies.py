@@ -211,6 +211,25 @@ class CopyPlanner:
         return best if best is not None and busy[best.id] < _NODE_COPIES_MAX else None
 
 
+def count_moving(machine: Machine) -> Counter[str]:
+    """Return by node id how many rows are being copied so that the node can go without a loss."""
+    nodes, catalogue = _Nodes(machine, ()), machine.catalogue
+    moving = Counter[str]()
+    for node_id in nodes.sources[False] - (nodes.staying - nodes.idle):
+        for reference in catalogue.reported(node_id):
+            row = catalogue.rows.get(reference)
+            if row is None or node_id not in nodes.sources[row.is_snapshot]:
+                continue
+            holders = set(catalogue.holders(row))
+            is_only = node_id in holders and not (holders & nodes.staying) - {node_id}
+            if is_only and _wants_copy(machine, nodes, row):
+                # A copy on another node of a group does not let an idle node go for good.
+                excluded = holders | nodes.grouped if node_id in nodes.staying else holders
+                targets = nodes.targets[row.is_snapshot]
+                moving[node_id] += any(node.id not in excluded for node in targets)
+    return moving
+
+
 def _wants_copy(machine: Machine, nodes: _Nodes, row: SavedRow) -> bool:
     project = row.owner.rpartition(".")[0]
     if row.origin or (row.owner != SHARED and machine.image_owner(project) != row.owner):

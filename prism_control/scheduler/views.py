@@ -166,13 +166,15 @@ class NodeView:
         return self.row.state is NodeState.READY and not self.row.cordoned
 
     def matches(self, shape: Shape) -> bool:
+        """Whether the node has what the shape requires, and may use its image now."""
+        return self._offers(shape) and not self.is_outdated(shape.image)
+
+    def _offers(self, shape: Shape) -> bool:
         """Whether the node has the runtime, image and labels that the shape requires."""
         if not (shape.runtime in self.runtimes if shape.runtime else self.runtimes):
             return False
         labels = self.labels
         if shape.image and not (self.gets_image(shape.image) or self.has_image(shape.image)):
-            return False
-        if self.is_outdated(shape.image):
             return False
         return all(labels.get(key) == value for key, value in shape.node_selector)
 
@@ -246,7 +248,7 @@ class NodeView:
 
     def could_run(self, shape: Shape) -> bool:
         """Whether a sandbox of this shape could run on the node if it were empty and READY."""
-        return self.matches(shape) and self._is_large_enough(shape)
+        return self._offers(shape) and self._is_large_enough(shape)
 
     def _is_large_enough(self, shape: Shape) -> bool:
         capacity = self.capacity
@@ -302,7 +304,7 @@ class NodeView:
         What the node can never offer comes before its state, which can change.
         """
         row = self.row
-        if not self.matches(shape):
+        if not self._offers(shape):
             return self._unsuitable(shape)
         if self._is_large_enough(shape):
             if row.state is not NodeState.READY:
@@ -311,6 +313,9 @@ class NodeView:
                 return "is cordoned"
             if self.shortage:
                 return self.shortage[:200]
+            if self.is_outdated(shape.image):
+                name = split_owner(shape.image)[1][:200]
+                return f"has a {name} that is not the one in the catalogue"
         total = row.capacity
         amounts = (
             ("CPU", _cores, shape.cpu_millicores, self.cpu_free, total.cpu_millicores),
@@ -354,9 +359,6 @@ class NodeView:
         directory = dict(shape.node_selector).get(SHARED_VOLUMES_LABEL, "")
         if directory and self.labels.get(SHARED_VOLUMES_LABEL) != directory:
             return "does not have the shared volumes: see prism-agent --shared-volumes"
-        if self.is_outdated(shape.image):
-            name = split_owner(shape.image)[1][:200]
-            return f"has a {name} that is not the one in the catalogue"
         if shape.image and not self.pulls_images and not self.has_image(shape.image):
             return f"has no image {split_owner(shape.image)[1][:200]}, and cannot pull images"
         if shape.image and not (self.gets_image(shape.image) or self.has_image(shape.image)):

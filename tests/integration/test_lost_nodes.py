@@ -33,8 +33,8 @@ def only_the_registry_of_the_flag(registry: Registry, monkeypatch: pytest.Monkey
 async def two_nodes(
     directory: Path, *flags: str
 ) -> AsyncIterator[tuple[harness.ControlNode, dict[str, AgentProcess]]]:
-    """Run a control node and two agents, which it yields by their names."""
-    with harness.cluster(directory / "control", 1) as cluster:
+    """Run a control node and two agents, which it yields by their names. Nothing is copied."""
+    with harness.cluster(directory / "control", 1, "--copies=1") as cluster:
         async with run_agents(cluster.nodes[0], directory, *flags) as agents:
             yield cluster.nodes[0], agents
 
@@ -54,11 +54,11 @@ async def test_snapshots_survive_the_loss_of_their_node(tmp_path: Path, registry
         control.call("CordonNode", node=lost)
         await agents[lost].kill()
         listed = control.call("ListSnapshots").snapshots
-        assert [(each.name, list(each.copies)) for each in listed] == [("ready", [])]
+        assert [(each.name, each.registry.is_complete) for each in listed] == [("ready", True)]
         async with prism.create(snapshot="ready") as copy:
             assert (await copy.info()).node != lost
             assert (await copy.run("echo $A; cat /opt/file")).stdout == "1\nkept\n"
-            assert lost not in control.call("DeleteSnapshot", name="ready").node_names
+            assert not control.call("DeleteSnapshot", name="ready").failures
             with pytest.raises(PrismError, match=r"was not found|there is no snapshot"):
                 get()
 

@@ -22,14 +22,18 @@ async def run_agents(
     directory: Path,
     *flags: str,
     names: Sequence[str] = ("one", "two"),
+    is_labeled: bool = False,
 ) -> AsyncIterator[dict[str, AgentProcess]]:
-    """Run agents with real sandboxes for the block, and yield them by their names."""
+    """Run agents with real sandboxes for the block, and yield them by their names.
+
+    With `is_labeled`, each has the label n=NAME.
+    """
     if reason := why_no_sandboxes():
         pytest.skip(reason)
     async with contextlib.AsyncExitStack() as stack:
         found = {}
         for name in names:
-            own = (f"--name={name}", "--runtime=namespaces")
+            own = (f"--name={name}", "--runtime=namespaces", *[f"--label=n={name}"] * is_labeled)
             agent = AgentProcess(directory / name, control.api, *own, *flags)
             found[name] = await stack.enter_async_context(running(agent))
         await asyncio.to_thread(control.wait_for_nodes, len(names))

@@ -360,17 +360,18 @@ class _Build:
 
     async def _import_empty_image(self) -> None:
         request = image_pb2.GetImageRequest(image=_EMPTY_IMAGE)
-        try:
-            await self._connection.call(lambda stubs: stubs.images.GetImage, request)
-        except NotFoundError:
-            # Each node accepts only that for its own architecture.
-            for architecture in _ARCHITECTURES:
-                archive = io.BytesIO(_empty_image(architecture))
-                answer = await import_image(self._connection, archive, _EMPTY_IMAGE)
-                if answer.images:
-                    return
-            why = answer.failures[0].message if answer.failures else "no node is READY"
-            raise ClientError(f"no node can store images: {why}") from None
+        with suppress(NotFoundError):
+            found = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
+            if found.config_json:  # otherwise its nodes are away
+                return
+        # Each node accepts only that for its own architecture.
+        for architecture in _ARCHITECTURES:
+            archive = io.BytesIO(_empty_image(architecture))
+            answer = await import_image(self._connection, archive, _EMPTY_IMAGE)
+            if answer.images:
+                return
+        why = answer.failures[0].message if answer.failures else "no node is READY"
+        raise ClientError(f"no node can store images: {why}")
 
     def _check_platform(self, start: Instruction, image: Mapping[str, Any]) -> None:
         wanted = start.flag("platform")

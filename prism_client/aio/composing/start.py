@@ -204,8 +204,9 @@ class _Start:
             if not self._node_id:
                 request = image_pb2.GetImageRequest(image=image)
                 found = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
-                copies = sorted(found.copies, key=lambda each: each.create_time.ToNanoseconds())
-                self._node_id = copies[-1].node_id
+                copies = [each for each in found.copies if not each.is_away]
+                copies.sort(key=lambda each: each.create_time.ToNanoseconds())
+                self._node_id = copies[-1].node_id if copies else ""
 
     async def create(self, service: Service) -> None:
         """Create the sandbox of a service, and copy its files into it."""

@@ -195,7 +195,7 @@ function OnlyCopies({ node }: { node: Node }) {
   if (!data?.onlyCopies?.length) return null;
   return (
     <p class="note">
-      It has the only copy of {data.onlyCopies.join(", ")}. A drain does not move that, so keep its disk.
+      It has the only copy of {data.onlyCopies.join(", ")}. A drain copies snapshots and images to other nodes if it can. Keep its disk until nothing is named here.
     </p>
   );
 }

@@ -5,7 +5,7 @@ import { useList } from "../cluster";
 import { bytes, shortImage } from "../format";
 import { CreateSandbox } from "../sandbox/create";
 import { useRole } from "../roles";
-import { Dialog, Empty, Heading, Incomplete, Loading, Menu, Problem } from "../ui";
+import { Danger, Dialog, Empty, Heading, Incomplete, Loading, Menu, Problem, type Redundancy } from "../ui";
 import { describeFailures, ImportImage, type NodeFailure, PullImage } from "./new_image";
 
 interface Image {
@@ -14,6 +14,7 @@ interface Image {
   sharedReferences?: string[];
   sizeBytes?: string;
   copies?: { nodeName: string; inUse?: boolean }[];
+  redundancy?: Redundancy;
 }
 
 const pathOf = (reference: string): string => `/v1/images/${reference.split("/").map(part).join("/")}`;
@@ -38,7 +39,7 @@ export function ImagesPage() {
         )}
       </Heading>
       {data?.failures?.map((each) => (
-        <p key={each.nodeName} class="problem">The images of {each.nodeName} are missing here: {each.message}</p>
+        <p key={each.nodeName} class="problem">The pulled images of {each.nodeName} are missing here: {each.message}</p>
       ))}
       {error && <Problem error={error} retry={reload} />}
       {!data && !error && <Loading />}
@@ -63,6 +64,7 @@ export function ImagesPage() {
                   <td class="wide">
                     {image.copies?.map((copy) => copy.nodeName).join(", ")}
                     {image.copies?.some((copy) => copy.inUse) && <span class="label">in use</span>}
+                    <Danger of={image.redundancy} />
                   </td>
                   <td class="end">
                     {mayUse && (

@@ -6,7 +6,7 @@ import { ago, bytes, dateTime, until } from "../format";
 import { useRole } from "../roles";
 import { createCopy } from "../sandbox/actions";
 import type { SandboxSpec } from "../types";
-import { Dialog, Empty, Field, Heading, Incomplete, Loading, Menu, Problem } from "../ui";
+import { Danger, Dialog, Empty, Field, Heading, Incomplete, Loading, Menu, Problem, type Redundancy } from "../ui";
 
 interface Snapshot {
   id: string;
@@ -17,6 +17,7 @@ interface Snapshot {
   createTime?: string;
   expireTime?: string;
   copies?: { nodeName: string }[];
+  redundancy?: Redundancy;
   registry?: { reference?: string; isComplete?: boolean; problem?: string };
 }
 
@@ -51,6 +52,7 @@ export function SnapshotsPage() {
                 <td>{bytes(each.dataBytes)}</td>
                 <td class="wide">
                   {each.copies?.map((copy) => copy.nodeName).join(", ")}
+                  <Danger of={each.redundancy} />
                   {each.registry && (
                     <span class="label" title={each.registry.problem || each.registry.reference}>
                       {each.registry.isComplete ? "in the registry" : each.registry.problem ? "not in the registry" : "being sent to the registry"}

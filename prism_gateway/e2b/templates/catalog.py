@@ -79,7 +79,7 @@ class Catalog:
             _make_tag(image, name, found)
             for (image, names), found in zip(named, details, strict=True)
             for name in names
-            if found
+            if found and image.copies
         ]
         return sorted(tags, key=lambda tag: tag.time, reverse=True)
 
@@ -90,6 +90,8 @@ class Catalog:
                 async with self._requests:
                     found = await connection.call(lambda stubs: stubs.images.GetImage, request)
             except NotFoundError:  # removed meanwhile
+                return None
+            if not found.config_json:  # its nodes are away
                 return None
             details = read_image(found.config_json).details
             if details is not None:

@@ -133,7 +133,7 @@ async def test_image_is_removed_unless_a_sandbox_uses_it(
     assert error.reason == "IMAGE_NOT_FOUND"
 
 
-async def test_archive_is_imported_on_all_nodes_and_an_invalid_one_leaves_nothing(
+async def test_archive_is_imported_on_one_node_and_an_invalid_one_leaves_nothing(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     archive = tmp_path / "layout.tar"
@@ -143,11 +143,11 @@ async def test_archive_is_imported_on_all_nodes_and_an_invalid_one_leaves_nothin
     assert not response.failures
     (image,) = response.images
     assert image.references == ["docker.io/team/app:1"]
-    assert len(image.copies) == 2
+    assert len(image.copies) == 1
 
     archive.write_bytes(b"x" * 2**20)
     response = await cluster.import_file(archive, image="a")
-    assert [each.reason for each in response.failures] == ["IMAGE_INVALID"] * 2
+    assert [each.reason for each in response.failures] == ["IMAGE_INVALID"]
     assert {each.name for each in (tmp_path / "n1").iterdir() if each.is_file()} <= {"boot"}
 
 

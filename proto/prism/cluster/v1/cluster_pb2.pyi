@@ -489,17 +489,61 @@ class BackupResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DATA_FIELD_NUMBER: _builtins.int
+    CONTENTS_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     """The next part of the backup, up to 1 MiB."""
+    @_builtins.property
+    def contents(self) -> Global___BackupContents:
+        """What the backup lists. Only in the first message."""
+
     def __init__(
         self,
         *,
         data: _builtins.bytes = ...,
+        contents: Global___BackupContents | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["contents", b"contents"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contents", b"contents", "data", b"data"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BackupResponse: _TypeAlias = BackupResponse  # noqa: Y015
+
+@_typing.final
+class BackupContents(_message.Message):
+    """What a backup lists. It has the names and digests of these things, but none of their data."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    IMAGES_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    DATA_BYTES_FIELD_NUMBER: _builtins.int
+    IN_DANGER_FIELD_NUMBER: _builtins.int
+    snapshots: _builtins.int
+    """Number of snapshots."""
+    images: _builtins.int
+    """Number of references of images that were built, committed, imported or shared."""
+    volumes: _builtins.int
+    """Number of volumes."""
+    data_bytes: _builtins.int
+    """Size of the data of the snapshots and the images, in bytes."""
+    in_danger: _builtins.int
+    """How many of the snapshots and images have fewer copies that can be reached than they should."""
+    def __init__(
+        self,
+        *,
+        snapshots: _builtins.int = ...,
+        images: _builtins.int = ...,
+        volumes: _builtins.int = ...,
+        data_bytes: _builtins.int = ...,
+        in_danger: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_bytes", b"data_bytes", "images", b"images", "in_danger", b"in_danger", "snapshots", b"snapshots", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupContents: _TypeAlias = BackupContents  # noqa: Y015

@@ -201,7 +201,7 @@ class Image(_message.Message):
     """Disk space that the image needs on a node, in bytes. Images can share parts of it."""
     config_json: _builtins.str
     """The complete configuration as JSON, as the OCI image specification defines it. Only set by
-    GetImage.
+    GetImage, if a node with the image answers.
     """
     content_digest: _builtins.str
     """Digest of the configuration and of the indexes of the layers. All copies have the same one."""
@@ -211,7 +211,7 @@ class Image(_message.Message):
 
     @_builtins.property
     def config(self) -> Global___ImageConfig:
-        """How the image wants its programs to run. Not set by ListImages."""
+        """How the image wants its programs to run. Not set by ListImages, or if no node with it answers."""
 
     @_builtins.property
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImageCopy]:

@@ -67,12 +67,17 @@ class NodeInstance(_message.Message):
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     ONLY_COPIES_FIELD_NUMBER: _builtins.int
+    MOVING_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name, which its node has too."""
     state: Global___InstanceState.ValueType
     """What the cluster wants of it."""
     node_id: _builtins.str
     """Id of its node. Empty until the agent has registered."""
+    moving: _builtins.int
+    """How many of them are snapshots and images that the cluster is copying to other nodes, so that this
+    one can go.
+    """
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """Since when the cluster wants to have it."""
@@ -89,10 +94,11 @@ class NodeInstance(_message.Message):
         create_time: _timestamp_pb2.Timestamp | None = ...,
         node_id: _builtins.str = ...,
         only_copies: _abc.Iterable[_builtins.str] | None = ...,
+        moving: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "name", b"name", "node_id", b"node_id", "only_copies", b"only_copies", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "moving", b"moving", "name", b"name", "node_id", b"node_id", "only_copies", b"only_copies", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -274,6 +274,7 @@ class Node(_message.Message):
     TOTAL_FIELD_NUMBER: _builtins.int
     SHORTAGE_FIELD_NUMBER: _builtins.int
     ONLY_COPIES_FIELD_NUMBER: _builtins.int
+    MOVING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id. The agent creates it at its first start and stores it in its data directory."""
     name: _builtins.str
@@ -295,6 +296,10 @@ class Node(_message.Message):
     shortage: _builtins.str
     """Why the node takes no new sandboxes now, such as a slow disk. Empty: it takes them, or it is not
     connected to the control node that answers.
+    """
+    moving: _builtins.int
+    """How many of them are snapshots and images that the cluster is copying to other nodes, so that this
+    one can go.
     """
     @_builtins.property
     def capacity(self) -> Global___ResourceAmounts:
@@ -373,10 +378,11 @@ class Node(_message.Message):
         total: Global___ResourceAmounts | None = ...,
         shortage: _builtins.str = ...,
         only_copies: _abc.Iterable[_builtins.str] | None = ...,
+        moving: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "last_seen_time", b"last_seen_time", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "name", b"name", "only_copies", b"only_copies", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "moving", b"moving", "name", b"name", "only_copies", b"only_copies", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,6 +13,7 @@ from prism_common.errors import (
     UnauthenticatedError,
     WrongStateError,
 )
+from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.copies.regions import PROJECT_ID
 from prism_control.api.images.search import digest_of
 from prism_control.api.images.service import ImageServicer
@@ -21,7 +22,8 @@ from prism_control.api.images.users import check_unused, wait_unused
 from prism_control.api.regions.transfers import RegionTransferServicer
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.state import commands as c
-from prism_control.state.model import SandboxState
+from prism_control.state.catalogue import PutSaved, SavedRow
+from prism_control.state.model import Original, Originals, SandboxState
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionRow
 from prism_daemon import caller, tokens
@@ -77,12 +79,14 @@ def leader() -> Leader:
         return IMAGE
 
     def get_snapshot(_node: str, request: snapshot_pb2.GetSnapshotRequest) -> snapshot_pb2.Snapshot:
-        if request.name == "a-lost":
-            raise NotFoundError("it was on a node that is lost")
-        return snapshot_pb2.Snapshot(image_digest=DIGEST if request.name == "its" else "")
+        return snapshot_pb2.Snapshot(id="snap-1")
 
     made = Leader()
     made.run(*(register(key, address=key) for key in ("n1", "n2")))
+    for name in ("its", "another", "of-host", "p.new/ready"):
+        details = snapshot_pb2.Snapshot(image_digest=DIGEST if name == "its" else "")
+        row = SavedRow(f"snapshot://{name}", "snap-1", details=details.SerializeToString())
+        made.run(PutSaved(row))
     made.agents = {"FindImage": find_image, "GetSnapshot": get_snapshot}
     return made
 
@@ -143,8 +147,9 @@ async def test_a_call_reads_nothing_after_its_token_is_gone(leader: Leader) -> N
 
 async def test_new_image_takes_its_name_from_all_nodes_but_its_own(leader: Leader) -> None:
     def commit(_node: str, request: pb.CommitSandboxRequest) -> pb.Image:
-        leader.run(c.SetNodeImages("n1", "i1", (request.image,)))  # before the call has ended
-        return pb.Image()
+        originals = Originals((Original(request.image, DIGEST),))
+        leader.run(c.SetNodeImages("n1", "i1", (request.image,), originals))  # before it returns
+        return pb.Image(digest=DIGEST)
 
     forgotten = {}
     leader.agents = {"CommitSandbox": commit, "RemoveImage": forgotten.setdefault}
@@ -176,3 +181,48 @@ async def test_a_repeated_request_does_not_free_the_name_of_a_snapshot_too_early
         with pytest.raises(AlreadyExistsError, match="is being created"):
             await create("two")
         first.cancel()
+
+
+@pytest.mark.parametrize(
+    "false", [pb.FindImageResponse(config=b"[]"), pb.FindImageResponse(config=b"{}")]
+)
+async def test_only_the_image_of_the_catalogue_is_passed_on(
+    leader: Leader, false: pb.FindImageResponse
+) -> None:
+    """The second one has the right configuration, but other indexes of its layers."""
+    true = pb.FindImageResponse(config=b"{}", content_digest="true")
+    answers = {"n2": false, "n3": true}
+    leader.run(register("n3", address="n3"))
+    leader.agents["FindImage"] = lambda node, _: answers.get(node, false)
+    leader.create_in_state(SandboxState.SCHEDULED, image="app:1")
+    servicer = ImageTransferServicer(leader.api, leader.copies)
+    request = pb.FindImageRequest(image="app:1", node_id="n1")
+    with pytest.raises(NotFoundError):
+        await servicer.FindImage(request, CALL)
+    leader.run(PutSaved(SavedRow("shared//app:1", DIGEST, "true", node_id="n2")))
+    assert (await servicer.FindImage(request, CALL)).content_digest == "true"
+    del answers["n3"]
+    with pytest.raises(WrongStateError, match="no node has a copy"):
+        await servicer.FindImage(request, CALL)
+
+
+async def test_a_fork_does_not_wait_for_a_commit(leader: Leader) -> None:
+    leader.create_in_state(SandboxState.READY)
+    leader.agents["CreateSnapshot"] = lambda _, it: snapshot_pb2.Snapshot(id="snap-1", name=it.name)
+    servicer = SnapshotServicer(leader.api, leader.quota, leader.copies.regions)
+    entries = len(leader.log)
+    request = snapshot_pb2.CreateSnapshotRequest(sandbox="s1", uses=1, ttl={"seconds": 60})
+    made = await servicer.CreateSnapshot(request, CALL)
+    found = await servicer.GetSnapshot(snapshot_pb2.GetSnapshotRequest(name=made.name), CALL)
+    assert (found.id, len(leader.log)) == ("snap-1", entries)
+
+
+async def test_a_node_cannot_choose_the_name_of_a_snapshot(leader: Leader) -> None:
+    leader.create_in_state(SandboxState.READY)
+    servicer = SnapshotServicer(leader.api, leader.quota, leader.copies.regions)
+    for name, answer in (("a", "b"), ("", "victim.1/a")):
+        made = snapshot_pb2.Snapshot(id="snap-1", name=answer)
+        leader.agents["CreateSnapshot"] = lambda *_, made=made: made
+        request = snapshot_pb2.CreateSnapshotRequest(sandbox="s1", name=name)
+        with pytest.raises(WrongAnswerError):
+            await servicer.CreateSnapshot(request, CALL)

@@ -10,6 +10,7 @@ from prism.node.v1 import node_pb2
 from prism_control.api.nodes import NodeServicer
 from prism_control.dispatch.messages import parse_originals
 from prism_control.state import commands as c
+from prism_control.state.catalogue import PutSaved, SavedRow
 from prism_control.state.model import (
     REGISTRY_LABEL,
     VOLUMES_LABEL,
@@ -48,6 +49,10 @@ def fleet_with(**nodes: tuple[Original, ...]) -> Fleet:
 
 
 def report(fleet: Fleet, name: str, originals: Originals) -> None:
+    """Let a node report things. The first one with a name gets the row."""
+    for each in originals.listed:
+        if each.reference not in fleet.driver.machine.catalogue.rows:
+            fleet.run(PutSaved(SavedRow(each.reference, each.id)))
     fleet.run(c.SetNodeImages(name, fleet.driver.machine.node(name).incarnation, (), originals))
 
 
@@ -118,8 +123,8 @@ def test_a_copy_in_the_registry_counts_while_another_node_can_read_it():
     assert len(idle(fleet_with(a=(first,), b=(second,)))) == 1
 
 
-def test_a_node_with_more_than_its_row_can_list_stays():
-    many = [agent_pb2.Original(reference=f"app:{k}", id="1") for k in range(300)]
+def test_a_node_with_more_than_it_can_report_stays():
+    many = [agent_pb2.Original(reference=f"app:{k}", id="1") for k in range(2044)]
     originals = parse_originals(agent_pb2.Originals(listed=many, unlisted=1))
     fleet = fleet_with(a=(), b=())
     report(fleet, "a", originals)

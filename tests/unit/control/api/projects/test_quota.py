@@ -12,6 +12,7 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_common.errors import QuotaExceededError
 from prism_common.image_names import add_owner, split_owner
 from prism_control.api.projects.expected_images import ExpectedImages
+from prism_control.state.catalogue import PutSaved, SavedRow
 from prism_control.state.commands import DeleteSandbox
 from prism_control.state.model import IMAGE_LABEL, SandboxState
 from prism_control.state.projects import CreateProject, Quota
@@ -162,3 +163,11 @@ async def test_a_copy_from_another_region_needs_room(quota: Quota) -> None:
     await node.quota.check_copy(node.machine, "p", "new", 5, {}, is_snapshot=True)
     with pytest.raises(QuotaExceededError):
         await node.quota.check_copy(node.machine, "p", "new", 5, {"coming": 1}, is_snapshot=True)
+
+
+async def test_what_is_on_a_node_that_is_away_counts() -> None:
+    node = Node(Quota())
+    for reference in ("app:1", "snapshot://ready"):
+        node.run(PutSaved(SavedRow(add_owner(node.owner, reference), "id", size_bytes=5)))
+    found = await node.quota.measure(node.machine, "p")
+    assert (found.images, found.snapshots) == ({"id": 5}, {f"{node.owner}/ready": 5})

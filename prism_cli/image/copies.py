@@ -1,0 +1,27 @@
+"""Texts about the copies of images, snapshots and volumes."""
+
+from typing import Final, TypeAlias
+
+from prism.image.v1 import image_pb2
+from prism.snapshot.v1 import snapshot_pb2
+from prism.volume.v1 import volume_pb2
+
+from prism_cli.terminal.output import Column
+
+_Stored: TypeAlias = image_pb2.Image | snapshot_pb2.Snapshot | volume_pb2.Volume
+
+
+def describe_copies(stored: _Stored) -> str:
+    """Return how safe something is, such as "1 of 2"; "-" if the cluster keeps no copies of it."""
+    if not stored.HasField("redundancy"):
+        return "-"
+    found = stored.redundancy
+    return f"{found.reachable} of {found.wanted}" if found.reachable else "none reachable"
+
+
+def node_of(copy: image_pb2.ImageCopy | snapshot_pb2.SnapshotCopy) -> str:
+    """Return the name of the node of a copy, and whether it is away."""
+    return f"{copy.node_name} (away)" if copy.is_away else copy.node_name
+
+
+COPIES: Final = Column("COPIES", describe_copies)

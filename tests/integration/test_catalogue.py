@@ -1,0 +1,225 @@
+"""Saved images and snapshots with real agents: copies, lost nodes, drains, and a node that lies."""
+
+import asyncio
+import os
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from prism.image.v1 import image_pb2
+from prism.snapshot.v1 import snapshot_pb2
+
+from prism_client import AsyncPrism, PrismError
+from tests.image_builder import busybox_image
+from tests.integration import harness
+from tests.integration.agent.conftest import why_no_sandboxes
+from tests.integration.agent.process import AgentProcess
+from tests.integration.conftest import prismctl
+from tests.integration.harness import wait_for
+from tests.integration.two_nodes import run_agents
+
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0 or bool(why_no_sandboxes()), reason="needs sandboxes with disks"
+)
+#: No registry has them: nothing listens on port 9.
+BASE, APP = "127.0.0.1:9/base:1", "127.0.0.1:9/app:1"
+
+
+def archive(directory: Path, version: str) -> Path:
+    """Return an archive of an image whose programs get the variable VERSION."""
+    layout = busybox_image(directory / version, environment={"VERSION": version})
+    return Path(shutil.make_archive(str(layout), "tar", layout))
+
+
+@dataclass
+class Cluster:
+    """`control` does not lead if there are several control nodes."""
+
+    control: harness.ControlNode
+    leader: harness.ControlNode
+    agents: dict[str, AgentProcess]
+    prism: AsyncPrism
+
+    def run(self, command: str) -> str:
+        done = prismctl(self.control.api, *command.split())
+        assert done.returncode == 0, done.stderr
+        return done.stdout + done.stderr
+
+    def having(self, image: str) -> list[str]:
+        """Return the nodes whose reports count as copies of an image or of snapshot://NAME."""
+        if image.startswith("snapshot://"):
+            found = self.control.call("GetSnapshot", name=image.removeprefix("snapshot://"))
+        else:
+            found = self.control.call("GetImage", image=image)
+        names = [copy.node_name for copy in found.copies if not copy.is_away]
+        return names if len(names) == found.redundancy.reachable else []
+
+    async def version(self, image: str, node: str) -> str:
+        async with self.prism.create(image, node_selector={"n": node}) as sandbox:
+            return (await sandbox.run("echo -n $VERSION")).stdout
+
+
+@asynccontextmanager
+async def start(
+    directory: Path, *names: str, flags: tuple[str, ...] = (), size: int = 1
+) -> AsyncIterator[Cluster]:
+    with harness.cluster(directory / "control", size, *flags) as made:
+        leader, control = made.leader(), (made.followers() or made.nodes)[0]
+        async with (
+            run_agents(leader, directory, names=names, is_labeled=True) as agents,
+            AsyncPrism(control.api, timeout=60) as prism,
+        ):
+            yield Cluster(control, leader, agents, prism)
+
+
+async def test_a_snapshot_and_a_committed_image_survive_the_node_that_made_them(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one", "two", "three", size=2) as cluster:
+        prism = cluster.prism
+        cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE} --node one")
+        sandbox = await prism.create(BASE, node_selector={"n": "one"})
+        await sandbox.files.write("/kept", "data")
+        await sandbox.commit(APP)
+        await sandbox.snapshot("ready")
+        saved = (BASE, APP, "snapshot://ready")
+        wait_for("second copies", lambda: all(len(cluster.having(each)) == 2 for each in saved))
+        assert "2 of 2" in cluster.run("snapshot ls")
+        said = cluster.run(f"backup {tmp_path / 'backup'}")
+        assert "snapshots: 1, saved images: 2" in said
+        assert "0 with too few copies" in said
+
+        await cluster.agents["one"].kill()
+        wait_for(
+            "the copies are made again",
+            lambda: all(cluster.having(each) == ["three", "two"] for each in saved),
+            timeout_s=60,
+        )
+        for image in (APP, "snapshot://ready"):
+            async with prism.create(image) as later:
+                assert await later.files.read("/kept") == "data"
+        assert cluster.leader.metric('prism_copies_total{result="made"}') >= 6
+        wait_for("none is missing", lambda: cluster.leader.metric("prism_copies_missing") == 0)
+
+
+async def test_lists_show_what_is_on_a_node_that_is_away(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")
+        sandbox = await cluster.prism.create(BASE, volumes={"data": "/data"})
+        await sandbox.snapshot("ready")
+        assert "1 of 2" in cluster.run("image ls")
+        assert "1 of 1" in cluster.run("volume ls")
+        await cluster.agents["one"].kill()
+        wait_for("it is away", lambda: not cluster.having(BASE))
+        for command in ("image ls", f"image info {BASE}", "snapshot ls", "snapshot info ready"):
+            said = cluster.run(command)
+            assert "none reachable" in said
+            assert "one (away)" in said
+        assert "none reachable" in cluster.run("volume ls")
+        (snapshot,) = await cluster.prism.snapshots.list()
+        assert (snapshot.copies, snapshot.copies_wanted) == (0, 2)
+
+
+async def test_a_node_that_returns_drops_what_was_removed_or_replaced(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        prism, away = cluster.prism, cluster.agents["two"]
+        cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one")
+        cluster.run(f"image import {archive(tmp_path, 'gone')} {BASE} --node one")
+        async with prism.create(node_selector={"n": "one"}) as sandbox:
+            await sandbox.snapshot("ready")
+        saved = (BASE, APP, "snapshot://ready")
+        wait_for("second copies", lambda: all(len(cluster.having(each)) == 2 for each in saved))
+        await away.kill()
+        cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node one")
+        await prism.images.delete(BASE)
+        await prism.snapshots.delete("ready")
+        # This sandbox is there before the node, and must not get its old image.
+        async with asyncio.TaskGroup() as tasks:
+            version = tasks.create_task(cluster.version(APP, "two"))
+            await away.start()
+        assert version.result() == "v2"
+
+        async def has_dropped() -> bool:
+            snapshots = await away.snapshots.ListSnapshots(snapshot_pb2.ListSnapshotsRequest())
+            images = await away.images.ListImages(image_pb2.ListImagesRequest())
+            names = [name for image in images.images for name in image.references]
+            return not snapshots.snapshots and names == [APP]
+
+        await harness.until(has_dropped)
+        assert await prism.snapshots.list() == []
+
+
+async def test_one_agent_cannot_give_its_image_to_the_sandboxes_of_other_nodes(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one", "two", "evil", flags=("--copies=1",)) as cluster:
+        cluster.control.call("CordonNode", node="evil")
+        cluster.run(f"image import {archive(tmp_path, 'true')} {APP} --shared --node one")
+        # It is newer than the true one. One name exists, and the others do not.
+        false = archive(tmp_path, "false").read_bytes()
+        names = (f"shared//{APP}", APP, f"shared//{BASE}")
+        for name in names:
+            parts = [
+                image_pb2.ImportImageRequest(image=name, data=false[begin : begin + 2**20])
+                for begin in range(0, len(false), 2**20)
+            ]
+            await cluster.agents["evil"].images.ImportImage(iter(parts))
+
+        def only_copies() -> list[str]:
+            return list(cluster.control.call("GetNode", node="evil").only_copies)
+
+        wait_for("it has reported them", lambda: len(only_copies()) == len(names))
+        assert await cluster.version(APP, "two") == "true"
+        with pytest.raises(PrismError, match="base:1"):
+            await cluster.version(BASE, "two")
+        assert cluster.control.call("GetImage", image=APP).config.env["VERSION"] == "true"
+        # Prism does not know where they come from, so it does not discard them.
+        assert all(each.endswith("(not in the catalogue)") for each in only_copies())
+        assert len(only_copies()) == len(names)
+
+
+async def test_a_drain_moves_snapshots_and_images(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+        cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE} --node one")
+        async with cluster.prism.create(BASE) as sandbox:
+            await sandbox.files.write("/kept", "data")
+            await sandbox.snapshot("ready")
+        assert cluster.having("snapshot://ready") == ["one"]
+        assert "only copy" not in cluster.run("node drain one --wait")
+        await cluster.agents["one"].kill()
+        cluster.run("node rm one --force")
+        async with cluster.prism.create(snapshot="ready") as later:
+            assert await later.files.read("/kept") == "data"
+
+
+async def test_a_group_returns_to_zero_though_its_node_has_made_a_snapshot_and_an_image(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("LOCAL_NODES_DIRECTORY", str(tmp_path / "nodes"))
+    group = {"name": "cpu", "provider": "local", "nodes_max": 1, "idle": {"nanos": 1_000_000}}
+    group["options"] = {"runtime": "namespaces"}
+    async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
+        control, prism = cluster.control, cluster.prism
+        cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")
+        control.call("CordonNode", node="one")
+        control.call("CreateNodeGroup", group=group)
+        try:
+            async with prism.create(BASE) as sandbox:
+                assert (await sandbox.info()).node.startswith("cpu-")
+                await sandbox.files.write("/kept", "data")
+                await sandbox.commit(APP)
+                await sandbox.snapshot("ready")
+                control.call("UncordonNode", node="one")
+            wait_for("it stops", lambda: not control.call("GetNodeGroup", name="cpu").instances, 60)
+        finally:
+            control.call("UpdateNodeGroup", group={**group, "nodes_max": 0})
+            for each in control.call("ListNodes").nodes:
+                if each.name != "one":
+                    control.call("DeleteNode", node=each.name, force=True)
+            wait_for("all leave", lambda: not control.call("GetNodeGroup", name="cpu").instances)
+        for image in (APP, "snapshot://ready"):
+            async with prism.create(image) as later:
+                assert await later.files.read("/kept") == "data"
