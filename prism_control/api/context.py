@@ -11,8 +11,8 @@ from prism_common.causes import Condition
 from prism_common.errors import NoLeaderError, NotFoundError, PrismError, UnauthenticatedError
 from prism_common.names import shorten
 from prism_common.rpc.channels import ChannelPool
-from prism_control.api.catalogue.memory import LeaderMemory
 from prism_control.api.forward import Context, Forwarder, time_left_s
+from prism_control.api.leader_memory import LeaderMemory
 from prism_control.batching.admission import Admission
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.state.commands import Command

@@ -14,7 +14,6 @@ from prism_control.api.access.authority import Authority
 from prism_control.api.access.service import AccessServicer
 from prism_control.api.access.wrong_tokens import WrongTokens
 from prism_control.api.agent_gateway import GatewayServicer
-from prism_control.api.catalogue.keeper import CatalogueKeeper
 from prism_control.api.cluster import ClusterView
 from prism_control.api.context import ApiContext
 from prism_control.api.forward import Forwarder
@@ -32,6 +31,7 @@ from prism_control.dispatch.dispatcher import Dispatcher
 from prism_control.driver.replica import Replica
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import ControlMetrics
+from prism_control.node.catalogue_keeper import CatalogueKeeper
 from prism_control.node.formation import ClusterFormation, new_cluster_id
 from prism_control.node.gauges import Gauges
 from prism_control.node.identity import as_member, load_identity

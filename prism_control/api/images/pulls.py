@@ -8,6 +8,7 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_common.errors import InvalidArgumentError, WrongStateError
 from prism_common.image_names import SNAPSHOT, add_owner, short_name, snapshot_name, split_owner
+from prism_control.api import records
 from prism_control.api.agent_answers import check_answer
 from prism_control.api.agent_calls import (
     call_leader,
@@ -18,7 +19,6 @@ from prism_control.api.agent_calls import (
     pass_on,
     ready_nodes,
 )
-from prism_control.api.catalogue import records
 from prism_control.api.context import ApiContext, current_project
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import Context

@@ -14,6 +14,7 @@ from prism_common.image_names import (
     without_owner,
 )
 from prism_common.names import shorten
+from prism_control.api import records
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
@@ -22,7 +23,6 @@ from prism_control.api.agent_calls import (
     call_options,
     ready_nodes,
 )
-from prism_control.api.catalogue import records
 from prism_control.api.context import ApiContext
 from prism_control.state.catalogue import SavedRow, shared_name
 from prism_control.state.machine import Machine

@@ -26,7 +26,7 @@ from prism_common.image_names import (
     split_owner,
 )
 from prism_common.names import HOST_IMAGE, shorten
-from prism_control.api import validation
+from prism_control.api import records, validation
 from prism_control.api.agent_answers import WrongAnswerError, check_answer
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
@@ -43,7 +43,6 @@ from prism_control.api.agent_calls import (
     read_first,
     ready_nodes,
 )
-from prism_control.api.catalogue import records
 from prism_control.api.context import (
     ApiContext,
     check_project,

@@ -19,9 +19,8 @@ from prism_common.image_names import (
     without_owner,
 )
 from prism_common.names import shorten
-from prism_control.api import validation
+from prism_control.api import records, validation
 from prism_control.api.agent_calls import AGENT_TIMEOUT_S, open_call, pass_on
-from prism_control.api.catalogue import records
 from prism_control.api.context import ApiContext, latest_machine
 from prism_control.api.copies.regions import Sender
 from prism_control.api.copies.table import Copy, CopyTable

@@ -23,6 +23,7 @@ from prism_common.errors import PrismError
 from prism_common.image_names import SNAPSHOT, add_owner, parse_image, split_owner, without_owner
 from prism_common.limits import MIB
 from prism_common.names import HOST_IMAGE
+from prism_control.api import records
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
     ask_nodes,
@@ -30,10 +31,9 @@ from prism_control.api.agent_calls import (
     call_options,
     or_failure,
 )
-from prism_control.api.catalogue import records
-from prism_control.api.catalogue.records import NOT_THERE
 from prism_control.api.context import ApiContext, image_owner
 from prism_control.api.projects.expected_images import ExpectedImages
+from prism_control.api.records import NOT_THERE
 from prism_control.state.catalogue import SavedRow
 from prism_control.state.commands import Command, CreateSandbox
 from prism_control.state.machine import Machine

@@ -9,6 +9,7 @@ from prism.snapshot.v1 import snapshot_pb2_grpc
 
 from prism_common.errors import NotFoundError, PrismError, WrongStateError
 from prism_common.image_names import SNAPSHOT, without_owner
+from prism_control.api import records
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import (
     Answer,
@@ -17,7 +18,6 @@ from prism_control.api.agent_calls import (
     or_failure,
     ready_nodes,
 )
-from prism_control.api.catalogue import records
 from prism_control.api.context import ApiContext
 from prism_control.api.copies.regions import OtherRegions, Sender
 from prism_control.state.catalogue import SavedRow, Standing

@@ -17,7 +17,7 @@ from prism_common.errors import (
 )
 from prism_common.image_names import SNAPSHOT, add_owner, fork_name, forked_from
 from prism_common.names import generate_id, validate_name
-from prism_control.api import validation
+from prism_control.api import records, validation
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
@@ -26,7 +26,6 @@ from prism_control.api.agent_calls import (
     call_options,
     ready_nodes,
 )
-from prism_control.api.catalogue import records
 from prism_control.api.context import (
     ApiContext,
     check_project,

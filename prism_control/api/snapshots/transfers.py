@@ -10,9 +10,8 @@ from prism_common.errors import CopyInProgressError, PermissionDeniedError, Pris
 from prism_common.image_names import SNAPSHOT, add_owner, without_owner
 from prism_common.names import shorten
 from prism_common.rpc import tls
-from prism_control.api import validation
+from prism_control.api import records, validation
 from prism_control.api.agent_calls import AGENT_TIMEOUT_S, open_call, pass_on
-from prism_control.api.catalogue import records
 from prism_control.api.context import ApiContext, latest_machine
 from prism_control.api.copies.table import Copy, CopyTable
 from prism_control.api.forward import Context

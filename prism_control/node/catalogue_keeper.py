@@ -16,9 +16,9 @@ from prism_common.errors import PrismError
 from prism_common.limits import MIB
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import call_options, pass_on
-from prism_control.api.catalogue.records import drop_copy
 from prism_control.api.context import ApiContext
 from prism_control.api.copies.table import CopyTable
+from prism_control.api.records import drop_copy
 from prism_control.metrics import LeaderMetrics
 from prism_control.scheduler.copies import CopyPlanner, Task
 from prism_control.state.catalogue import RemoveSaved, SavedRow, Standing

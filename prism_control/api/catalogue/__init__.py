@@ -1,1 +1,0 @@
-"""Keeps the catalogue of saved images and snapshots, and their copies (docs/adr/0138)."""
