@@ -14,8 +14,17 @@ from e2b.sandbox.filesystem.watch_handle import FilesystemEvent
 from e2b_code_interpreter import Sandbox
 
 
+@pytest.fixture(scope="module")
+def api_key() -> Iterator[str]:
+    """A token of the cluster, made as docs/integrations/e2b.md says."""
+    name = f"e2b-test-{os.getpid()}"
+    create = ("prismctl", "token", "create", name, "--role", "user", "-o", "name")
+    yield subprocess.check_output(create, text=True).strip()
+    subprocess.run(("prismctl", "token", "rm", name), check=True)
+
+
 @pytest.fixture(scope="module", autouse=True)
-def gateway() -> Iterator[str]:
+def gateway(api_key: str) -> Iterator[str]:
     """A gateway for the cluster of these tests."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
@@ -25,7 +34,7 @@ def gateway() -> Iterator[str]:
     os.environ |= {
         "E2B_API_URL": f"{url}/e2b",
         "E2B_SANDBOX_URL": url,
-        "E2B_API_KEY": "e2b_00",
+        "E2B_API_KEY": api_key,
     }
     ends = time.monotonic() + 30
     while time.monotonic() < ends:
