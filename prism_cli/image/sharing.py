@@ -55,8 +55,8 @@ def commit(
     environment variables of the sandbox. The programs in the sandbox keep running, but cannot write
     files meanwhile.
 
-    The image is on the node of the sandbox, where new sandboxes with it are placed. To send it to
-    all nodes: prismctl image export IMAGE - | prismctl image import -
+    The image is on the node of the sandbox, and soon on a second one. To send it to all nodes:
+    prismctl image pull IMAGE --all-nodes
     """
     with Client(settings.client_config()) as client, spinner(f"making the image {image}"):
         found = run(commit_sandbox(client.connection, name, image, changes or ()))

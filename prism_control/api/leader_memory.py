@@ -6,10 +6,11 @@ from collections.abc import Iterator
 from typing import Final
 
 from prism_common.image_names import add_owner, split_owner
+from prism_common.limits import MIB
 from prism_control.state.catalogue import SavedRow
 
-#: Rows that are not replicated. Above this number, the oldest are forgotten.
-_SEEN_MAX: Final = 10_000
+#: Size of the rows that are not replicated, about 30,000. Above it, the oldest are forgotten.
+_SEEN_BYTES_MAX: Final = 32 * MIB
 
 
 class LeaderMemory:
@@ -18,6 +19,7 @@ class LeaderMemory:
     def __init__(self) -> None:
         #: By reference: the snapshots of forks, the cache of builds, and the results of pulls.
         self._seen: dict[str, SavedRow] = {}
+        self._seen_bytes = 0
         #: By node id and reference.
         self._saving = Counter[tuple[str, str]]()
         #: References of which a node is getting a copy, because the planner has decided so.
@@ -29,12 +31,14 @@ class LeaderMemory:
         """Record what a call has made, so that other nodes can get exactly that."""
         self.forget(row.reference)
         self._seen[row.reference] = row
-        if len(self._seen) > _SEEN_MAX:
-            del self._seen[next(iter(self._seen))]
+        self._seen_bytes += row.row_bytes
+        while self._seen_bytes > _SEEN_BYTES_MAX:
+            self.forget(next(iter(self._seen)))
 
     def forget(self, reference: str) -> None:
         """Forget a row of `remember`, if there is one."""
-        self._seen.pop(reference, None)
+        if (row := self._seen.pop(reference, None)) is not None:
+            self._seen_bytes -= row.row_bytes
 
     def find(self, reference: str) -> SavedRow | None:
         """Return a row of `remember`."""

@@ -20,6 +20,7 @@ from tests.integration.agent.process import AgentProcess
 from tests.integration.conftest import prismctl
 from tests.integration.harness import wait_for
 from tests.integration.two_nodes import run_agents
+from tests.registry import Registry
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or bool(why_no_sandboxes()), reason="needs sandboxes with disks"
@@ -180,6 +181,19 @@ async def test_one_agent_cannot_give_its_image_to_the_sandboxes_of_other_nodes(
         # Prism does not know where they come from, so it does not discard them.
         assert all(each.endswith("(not in the catalogue)") for each in only_copies())
         assert len(only_copies()) == len(names)
+
+
+async def test_a_shared_pull_is_recorded_and_the_next_one_replaces_it_on_all_nodes(
+    tmp_path: Path, registry: Registry
+) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        for version in ("v1", "v2"):
+            layout = busybox_image(tmp_path / version, environment={"VERSION": version})
+            image = registry.push(layout, "catalogue/shared:1")
+            cluster.run(f"image pull {image} --shared --node one")
+            assert [await cluster.version(image, node) for node in ("two", "one")] == [version] * 2
+            wait_for("a second copy", lambda image=image: len(cluster.having(image)) == 2)
+        assert not cluster.control.call("GetNode", node="two").only_copies
 
 
 async def test_a_drain_moves_snapshots_and_images(tmp_path: Path) -> None:

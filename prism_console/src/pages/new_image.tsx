@@ -92,7 +92,7 @@ export function ImportImage({ onClose, onDone }: Props) {
         };
         onDone();
         if (failures.length) throw new Error(describeFailures(failures));
-        tell(`${images.flatMap((each) => each.references ?? []).map(shortImage).join(", ")}: ready to use on all nodes.`);
+        tell(`${images.flatMap((each) => each.references ?? []).map(shortImage).join(", ")}: ready to use.`);
       }}
     >
       <Field label="File" hint="What docker save writes, or an OCI layout as a tar file">

@@ -73,7 +73,8 @@ def row_of(api: ApiContext, machine: Machine, name: str) -> SavedRow | None:
 def from_row(machine: Machine, row: SavedRow) -> pb.Snapshot:
     """Return a snapshot as the catalogue describes it, with owners."""
     snapshot = pb.Snapshot.FromString(row.details)
-    snapshot.redundancy.CopyFrom(records.redundancy(machine, row))
+    if row.reference in machine.catalogue.rows:
+        snapshot.redundancy.CopyFrom(records.redundancy(machine, row))
     for node in records.holders(machine, row):
         is_away = node.state is not NodeState.READY
         snapshot.copies.add(node_id=node.id, node_name=node.name, is_away=is_away)
@@ -125,8 +126,10 @@ async def find_in_cluster_or_registry(
     Raises:
         NotFoundError: There is none.
     """
-    if (row := row_of(api, machine, name)) is not None:
+    if (row := machine.catalogue.rows.get(f"{SNAPSHOT}{name}")) is not None:
         return from_row(machine, row)
+    if row_of(api, machine, name) is not None:  # only its nodes know whether a fork has used it up
+        return (await find_snapshot(api, machine, name, timeout_s))[0]
     if (found := await find_in_registry(api, machine, name, timeout_s)) is not None:
         return found
     raise not_found(machine, name)

@@ -128,7 +128,7 @@ def test_a_sandbox_that_needs_something_of_its_region_stays(field):
     assert is_tied(spec(**{field: f"{SNAPSHOT}ready" if field == "image" else (Mock(),)}))
 
 
-def test_regions_that_the_project_may_not_use_are_not_asked(monkeypatch):
+async def test_regions_that_the_project_may_not_use_are_not_asked(monkeypatch):
     for regions, asked in (("", ["west"]), ("east", [])):
         east = East(monkeypatch, regions)
         others = OtherRegions(replace(east.api, region=lambda: "east"), Mock())
