@@ -28,18 +28,19 @@ from prism_agent.capacity import capacity, measure_total, protect_system, usable
 from prism_agent.certificate import AgentCertificate
 from prism_agent.image_transfers import ClusterImages
 from prism_agent.images.host import remove_old_copies
+from prism_agent.images.image import Image
+from prism_agent.images.network.client import RegistryClient
 from prism_agent.images.pull import PullProgress
 from prism_agent.images.source import NodeImages, names_to_report
 from prism_agent.images.store import ImageStore
 from prism_agent.linux import cgroup_discovery, user_namespace, zram
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.machine import Machine, prepare_machine
-from prism_agent.metrics import AgentMetrics
+from prism_agent.metrics import AgentMetrics, DataMetrics
 from prism_agent.network.egress import NetworkManager
 from prism_agent.originals import originals_to_report
 from prism_agent.ports.direct import DirectPorts
 from prism_agent.reconciler.core import Reconciler
-from prism_agent.registry.client import RegistryClient
 from prism_agent.registry.images import ImageCopies
 from prism_agent.runtime.rootfs.shared_volumes import SharedVolumes, open_directory
 from prism_agent.runtime.rootfs.volumes import Volumes, keep_releasing, release_last
@@ -88,6 +89,7 @@ class Agent:
         self._sandboxes: SandboxManager | None = None
         self._snapshots: SnapshotStore | None = None
         self._registry: SnapshotRegistry | None = None
+        self._cluster_images: ClusterImages | None = None
 
     def stop(self) -> None:
         """End `run`. The setting `on_exit` says what happens to the sandboxes."""
@@ -140,6 +142,8 @@ class Agent:
                     await self._build_and_serve(data, registry, server, metrics_server, store)
             finally:
                 metrics_server.stop()
+                if self._cluster_images is not None:
+                    self._cluster_images.close()
                 if self._cgroups is not None and self._cgroups.close() and self._settings.zram:
                     zram.remove_swap()
         finally:
@@ -160,6 +164,7 @@ class Agent:
         snapshots = await self._open_snapshots(data)
         machine = await prepare_machine(settings, data, self._cgroups)
         metrics = machine.create_metrics(registry)
+        DataMetrics(registry, store.chunks, store.fetcher)
         node_images = NodeImages(machine.image, store)
         images, refresh = self._image_source(node_id, node_images, store, snapshots)
         reports = ReportQueue()
@@ -254,8 +259,6 @@ class Agent:
     ) -> ImageService:
         return ImageService(
             store,
-            data.path / "images",
-            self._settings.images.disk_bytes,
             (data.state.node_id, self._settings.name),
             Committer(store, sandboxes, data.path / _FROZEN),
             refresh,
@@ -299,8 +302,8 @@ class Agent:
             image_copies = ImageCopies(store, client("images"))
             self._registry = SnapshotRegistry(snapshots, client("snapshots"), image_copies)
         fetcher = SnapshotFetcher(snapshots, node_id, self._leader_address, self._registry)
-        store.on_local = self._report_images
-        cluster_images = ClusterImages(
+        store.on_change = self._report_images
+        cluster_images = self._cluster_images = ClusterImages(
             node_images, store, node_id, self._leader_address, image_copies
         )
         images = ImagesAndSnapshots(
@@ -309,7 +312,7 @@ class Agent:
 
         async def refresh(
             reference: str, on_progress: Callable[[PullProgress], None], size_bytes_max: int
-        ) -> object:
+        ) -> Image:
             if reference.startswith(SNAPSHOT):
                 return await images.pull(reference, on_progress)
             return await cluster_images.refresh(reference, on_progress, size_bytes_max)

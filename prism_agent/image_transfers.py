@@ -1,24 +1,25 @@
 """Gets images from other nodes and regions: mostly those that were imported or built."""
 
 import asyncio
-import errno
-import hashlib
 import logging
-from collections.abc import AsyncIterable, Callable
+from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 import grpc.aio
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
-from prism_agent.images.commits.layout import BLOBS, layer_digests, write_layout
-from prism_agent.images.errors import ImageDiskFullError, ImageError
+from prism_agent.chunks.fetcher import DataUnavailableError, Source, SourceError
+from prism_agent.images.errors import ImageError
 from prism_agent.images.fetches import Fetches
 from prism_agent.images.image import Image, OwnedName
+from prism_agent.images.loading import Offer
+from prism_agent.images.manifests import digest_of
 from prism_agent.images.pull import PullProgress
+from prism_agent.images.records import ImageRecord, content_digest
 from prism_agent.images.source import ImageSource
 from prism_agent.images.store import ImageStore
+from prism_agent.neighbours import Channels, NodeSource
 from prism_agent.registry.images import ImageCopies
 from prism_common.errors import (
     CopyInProgressError,
@@ -27,10 +28,10 @@ from prism_common.errors import (
     PermissionDeniedError,
     PrismError,
 )
-from prism_common.image_names import add_owner, parse_image, split_owner, without_owner
-from prism_common.limits import MIB
+from prism_common.image_names import parse_image, without_owner
 from prism_common.rpc.channels import open_channel
 from prism_common.rpc.status import RemoteError, from_rpc_error, to_status
+from prism_common.rpc.tls import PeerRole
 
 logger = logging.getLogger(__name__)
 
@@ -39,8 +40,6 @@ _ATTEMPTS: Final = 4
 _RETRY_S: Final = 1.0
 #: The leader may have to wait for a node that hangs, and then for a region that does not answer.
 _FIND_TIMEOUT_S: Final = 30.0
-#: The free disk space is checked each time that this much has arrived.
-_CHECK_BYTES: Final = 64 * MIB
 _UNAVAILABLE: Final = grpc.StatusCode.UNAVAILABLE.value[0]
 _NOT_FOUND: Final = "IMAGE_NOT_FOUND"
 #: With these answers of its registry, an image can still be on another node.
@@ -80,6 +79,9 @@ class ClusterImages:
         self._node_id = node_id
         self._control = control
         self._fetches = Fetches()
+        self._channels = Channels()
+        store.ask_cluster = self._ask_before_pull
+        store.loader.find_sources = self._find_sources
 
     def find(self, reference: str) -> Image | None:
         """Return an image that is on this node, or None."""
@@ -226,7 +228,7 @@ class ClusterImages:
     async def fetch(
         self, request: image_pb2.FindImageRequest, on_progress: Callable[[PullProgress], None]
     ) -> Image:
-        """Fetch an image from another node. The layers that this node has are not transferred.
+        """Fetch an image from another node. The chunks that this node has are not transferred.
 
         Args:
             request: The image. It gets the reference `image` on this node. If that belongs to
@@ -243,24 +245,13 @@ class ClusterImages:
 
         async def attempt(report: Callable[[PullProgress], None]) -> Image:
             nonlocal region
-            if not (address := self._control()):
-                raise NodeUnreachableError("this node has no session with the control plane")
             try:
-                async with open_channel(address) as channel:
-                    stub = image_pb2_grpc.ImageTransferServiceStub(channel)
-                    found = await stub.FindImage(request, timeout=_FIND_TIMEOUT_S)
-                    region = found.sender or found.origin
-                    async with self._fetches.turn(found.sender):
-                        return await self._copy(stub, request, found, report)
-            except grpc.aio.AioRpcError as error:
-                failure = from_rpc_error(error)
-                region = failure.metadata.get("region", region)
-                raise failure from None
-            except OSError as error:
-                kind = ImageDiskFullError if error.errno == errno.ENOSPC else ImageError
-                raise kind(
-                    f"image {without_owner(request.image)}: the node cannot store it: {error}"
-                ) from None
+                found = await self._ask_leader(request)
+                region = found.sender or found.origin
+                return await self._copy(request, found, report)
+            except RemoteError as error:
+                region = error.metadata.get("region", region)
+                raise
 
         async def with_retries(report: Callable[[PullProgress], None]) -> Image:
             attempts_left = _ATTEMPTS
@@ -283,13 +274,12 @@ class ClusterImages:
 
     async def _copy(
         self,
-        stub: "image_pb2_grpc.ImageTransferServiceAsyncStub",
         request: image_pb2.FindImageRequest,
         found: image_pb2.FindImageResponse,
         on_progress: Callable[[PullProgress], None],
     ) -> Image:
-        """Read the layers of an image that this node does not have, and store the image."""
-        digest = f"sha256:{hashlib.sha256(found.config).hexdigest()}"
+        """Store an image that the leader has found. Most of its data comes when it is read."""
+        digest = digest_of(found.config)
         if request.digest not in ("", digest):
             raise ImageError(
                 f"image {without_owner(request.image)}: another node sent the image {digest}"
@@ -297,38 +287,91 @@ class ClusterImages:
         image = self._find_here(request)
         if image is not None and (not request.refresh or image.digest == digest):
             return image
-        async with self._store.draft(request.image) as (draft, check_size):
-            layout = draft / "layout"
-            try:
-                await asyncio.to_thread(write_layout, layout, found.config, found.layer_sizes)
-                sizes = dict(zip(layer_digests(found.config), found.layer_sizes, strict=True))
-            except ValueError as error:
-                raise ImageError(f"image {without_owner(request.image)}: {error}") from None
-            known = {each.digest for each in self._store.storage.layers().values()}
-            missing = {key: size for key, size in sizes.items() if key not in known}
-            download = _Download(sum(missing.values()), check_size, on_progress)
-            for layer in missing:
-                responses = stub.ReadLayer(
-                    image_pb2.ReadLayerRequest(
-                        image=request.image, digest=digest, layer=layer, node_id=self._node_id
-                    )
-                )
-                await download.write(responses, layout / BLOBS / layer.removeprefix("sha256:"))
-            reference = request.image
-            if not request.refresh and (found.lacks_reference or self._images.find(reference)):
-                owner, plain = split_owner(reference)
-                other = parse_image(plain)._replace(tag=digest.replace(":", "-"), digest="")
-                reference = add_owner(owner, str(other))
-            # skopeo checks the digests of the layers.
-            (stored,) = await self._store.import_archive(
-                layout,
-                reference,
-                # Other nodes ask the registry first for an image that comes from there.
-                is_local=request.local_only or request.refresh or bool(found.origin),
-                origin=found.origin,
-                is_trusted=True,
+        name = OwnedName.parse(request.image)
+        if not request.refresh and (found.lacks_reference or self._images.find(request.image)):
+            other = parse_image(name.name)._replace(tag=digest.replace(":", "-"), digest="")
+            name = name._replace(name=str(other))
+        # Other nodes ask the registry first for an image that comes from there.
+        is_local = request.local_only or request.refresh or bool(found.origin)
+        offer, leader = self._offer(request.image, found)
+        try:
+            return await self._store.adopt(
+                name, found.config, offer, found.origin if is_local else None, on_progress
             )
-        return stored.image
+        except DataUnavailableError as error:
+            # What the leader has answered says whether it helps to try again.
+            if leader.error is not None:
+                raise from_rpc_error(leader.error) from None
+            raise ImageError(f"image {without_owner(request.image)}: {error.message}") from None
+
+    async def _ask_before_pull(
+        self, name: OwnedName, digest: str, on_progress: Callable[[PullProgress], None]
+    ) -> Offer | None:
+        """Do what `AskCluster` describes."""
+        request = image_pb2.FindImageRequest(
+            image=name.reference, digest=digest, node_id=self._node_id, before_pull=True
+        )
+
+        async def ask(_: object) -> Offer | None:
+            try:
+                return self._offer(name.reference, await self._ask_leader(request))[0]
+            except PrismError as error:
+                if error.reason == CopyInProgressError.reason:
+                    raise
+                return None
+
+        return await self._fetches.run(request.SerializeToString(), ask, on_progress)
+
+    async def _ask_leader(self, request: image_pb2.FindImageRequest) -> image_pb2.FindImageResponse:
+        if not (address := self._control()):
+            raise NodeUnreachableError("this node has no session with the control plane")
+        try:
+            async with open_channel(address) as channel:
+                stub: image_pb2_grpc.ImageTransferServiceAsyncStub
+                stub = image_pb2_grpc.ImageTransferServiceStub(channel)
+                return await stub.FindImage(request, timeout=_FIND_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            raise from_rpc_error(error) from None
+
+    def _offer(
+        self, reference: str, found: image_pb2.FindImageResponse
+    ) -> tuple[Offer, NodeSource]:
+        """Return the sources of an image, and the last of them, which is the leader.
+
+        Raises:
+            ImageError: The layers are not those that the leader has checked.
+        """
+        digest = digest_of(found.config)
+        if content_digest(digest, found.layer_blobs) != found.content_digest:
+            raise ImageError(
+                f"image {without_owner(reference)}: another node has described it wrongly"
+            )
+        request = image_pb2.ReadChunksRequest(digest=digest)
+        sources: list[Source] = []
+        for each in found.neighbours:
+            node = each.name if each.is_certified else ""
+            channel = partial(self._channels.get, each.address, PeerRole.AGENT, node)
+            sources.append(NodeSource(f"node {each.name}", "neighbour", channel, request))
+        leader = self._leader(reference, digest, "region" if found.sender else "leader")
+        return Offer([*found.layer_blobs], [*sources, leader], reference, not sources), leader
+
+    def _leader(self, reference: str, digest: str, kind: str = "leader") -> NodeSource:
+        """Return the source that asks whichever node has an image."""
+
+        def channel() -> grpc.Channel:
+            if not (address := self._control()):
+                raise SourceError("this node has no session with it")
+            return self._channels.get(address, PeerRole.CONTROL, "")
+
+        request = image_pb2.ReadChunksRequest(image=reference, digest=digest, node_id=self._node_id)
+        return NodeSource("the leader", kind, channel, request)
+
+    def _find_sources(self, record: ImageRecord) -> list[Source]:
+        return [self._leader(record.asked_as, record.digest)] if record.asked_as else []
+
+    def close(self) -> None:
+        """End the connections to other nodes."""
+        self._channels.close()
 
 
 def _final(error: PrismError, request: image_pb2.FindImageRequest, region: str) -> PrismError:
@@ -349,47 +392,3 @@ def _final(error: PrismError, request: image_pb2.FindImageRequest, region: str) 
         f"image {without_owner(request.image)}: the copy from the region {region} has failed: "
         f"{error.metadata.get('regions', error.message)}"
     )
-
-
-class _Download:
-    """Writes layers to files.
-
-    Args:
-        total_bytes: Size of all layers.
-        check_size: Called with the size of what was written from time to time.
-        on_progress: Called when the progress changes.
-    """
-
-    def __init__(
-        self,
-        total_bytes: int,
-        check_size: Callable[[int], None],
-        on_progress: Callable[[PullProgress], None],
-    ) -> None:
-        self._total_bytes = total_bytes
-        self._done_bytes = 0
-        self._checked_bytes = -_CHECK_BYTES
-        self._check_size = check_size
-        self._on_progress = on_progress
-
-    async def write(
-        self,
-        responses: AsyncIterable[image_pb2.ReadLayerResponse],
-        path: Path,
-    ) -> None:
-        """Write a layer to a new file.
-
-        Raises:
-            OSError: It cannot be written.
-            ImageDiskFullError: The node has no space for the image.
-        """
-        with path.open("xb") as file:
-            async for response in responses:
-                await asyncio.to_thread(file.write, response.data)
-                self._done_bytes += len(response.data)
-                if self._done_bytes - self._checked_bytes >= _CHECK_BYTES:
-                    self._checked_bytes = self._done_bytes
-                    await asyncio.to_thread(self._check_size, self._done_bytes)
-                self._on_progress(
-                    PullProgress(self._done_bytes, max(self._total_bytes, self._done_bytes))
-                )

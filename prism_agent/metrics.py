@@ -6,6 +6,8 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from prism_agent.chunks.fetcher import Fetcher
+from prism_agent.chunks.store import ChunkStore
 from prism_agent.linux.cgroups import CgroupUsage
 
 
@@ -77,3 +79,38 @@ class UsageMetrics(Collector):
                 "CPU time of all sandboxes, including deleted ones.",
                 value=total.cpu_ns / 1e9,
             )
+
+
+class DataMetrics(Collector):
+    """Where the data of images has come from, and how long programs have waited for it."""
+
+    def __init__(self, registry: CollectorRegistry, chunks: ChunkStore, fetcher: Fetcher) -> None:
+        self._chunks = chunks
+        self._fetcher = fetcher
+        registry.register(self)
+
+    def collect(self) -> Iterator[CounterMetricFamily | GaugeMetricFamily]:
+        """Return the current values."""
+        received = CounterMetricFamily(
+            "prism_agent_data_received_bytes",
+            "Data of images on the network, by source: registry, neighbour, leader, region.",
+            labels=["source"],
+        )
+        for source, size_bytes in sorted(self._fetcher.received_bytes.copy().items()):
+            received.add_metric([source], size_bytes)
+        yield received
+        yield CounterMetricFamily(
+            "prism_agent_data_wait_seconds",
+            "Time in which programs have waited for data of their images.",
+            value=self._fetcher.waited_s,
+        )
+        yield CounterMetricFamily(
+            "prism_agent_data_failed_reads",
+            "Requests for data of images that no source has served.",
+            value=self._fetcher.failed_reads,
+        )
+        yield GaugeMetricFamily(
+            "prism_agent_data_stored_bytes",
+            "Size of all chunks on this node.",
+            self._chunks.used_bytes,
+        )

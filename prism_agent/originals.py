@@ -7,7 +7,7 @@ from prism.agent.v1 import agent_pb2
 from prism_agent.images.store import ImageStore
 from prism_agent.snapshots.registry import SnapshotRegistry
 from prism_agent.snapshots.store import SnapshotStore
-from prism_common.image_names import SHARED, short_name
+from prism_common.image_names import BUILD_CACHE, SHARED, short_name
 from prism_common.limits import NODE_ORIGINALS_MAX
 
 
@@ -26,25 +26,31 @@ def originals_to_report(
 def _snapshots(
     images: ImageStore, snapshots: SnapshotStore, registry: SnapshotRegistry | None
 ) -> Iterator[agent_pb2.Original]:
-    whole_images = {"", *(f"sha256:{key}" for key in images.storage.images())}
+    whole_images = {"", *(each.digest for each in images.records() if each.is_complete)}
     for snapshot in snapshots.all():
         upload = None if registry is None else registry.upload(snapshot)
         yield agent_pb2.Original(
             reference=snapshot.reference,
             id=snapshot.id,
             in_registry=upload is not None and upload.is_complete,
-            # The image arrives after the disk, which is of no use without it.
-            is_cache=bool(snapshot.origin) or snapshot.image_digest not in whole_images,
+            # A copy is of no use without its image, which arrives later. The original always
+            # counts, or its node could be stopped while it still loads the image.
+            is_cache=bool(snapshot.origin)
+            or (snapshot.is_copy and snapshot.image_digest not in whole_images),
         )
 
 
 def _images(images: ImageStore) -> Iterator[agent_pb2.Original]:
-    made_here = set(images.originals())
-    for entry in images.storage.images().values():
-        for name in entry.names_of():
-            is_kept = name.owner == SHARED or (name.reference, entry.id) in made_here
+    for record in images.records():
+        image_id = record.digest.removeprefix("sha256:")
+        for name in record.names_of():
+            is_cache = name.name.startswith(f"{BUILD_CACHE}:")
+            is_kept = name.owner == SHARED or (record.names[name.reference] == "" and not is_cache)
             # An image that only a snapshot needs has its digest as its tag.
-            is_base = name.reference.endswith(f":sha256-{entry.id}")
+            is_base = name.reference.endswith(f":sha256-{image_id}")
             yield agent_pb2.Original(
-                reference=short_name(name.reference), id=entry.id, is_cache=is_base or not is_kept
+                reference=short_name(name.reference),
+                id=image_id,
+                content_digest=record.content_digest,
+                is_cache=is_base or not is_kept or not record.is_complete,
             )

@@ -67,7 +67,7 @@ async def purge(data_dir: Path) -> None:
             raise StartupError(
                 "--purge: some sandboxes could not be removed; see the log, then try again"
             )
-        # A killed agent can leave mounts beside those of sandboxes: of skopeo, below `images`.
+        # A killed agent can leave mounts beside those of sandboxes.
         unmount_below(data.path)
         if user_namespace.is_inside():
             # Their files belong to users of sandboxes. The agent's user could not delete them.

@@ -2,15 +2,16 @@
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator, Sequence
+import tempfile
+from collections.abc import Generator, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from prism_agent.images.commits.layer import write_layer
-from prism_agent.images.commits.layer_archive import NewLayer
-from prism_agent.images.errors import ImageError
-from prism_agent.images.image import StoredImage
-from prism_agent.images.store import LAYER, ImageStore
+from prism_agent.images import imports
+from prism_agent.images.changes import read_changes
+from prism_agent.images.image import OwnedName, StoredImage
+from prism_agent.images.store import ImageStore
 from prism_agent.images.worker.process import configure
 from prism_agent.runtime.rootfs.disk import (
     Disks,
@@ -18,12 +19,10 @@ from prism_agent.runtime.rootfs.disk import (
     mount_again,
     wait_until_released,
 )
-from prism_agent.runtime.rootfs.disk_copy import run_copy
 from prism_agent.runtime.rootfs.freeze import frozen, share_mounted, thaw
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.snapshots.snapshot import SourceDisk
 from prism_common.errors import SandboxGoneError, WrongStateError
-from prism_common.image_names import split_owner
 
 #: The directory with all changes in the root directory, on the disk of a sandbox.
 _UPPER: Final = "0/upper"
@@ -69,69 +68,61 @@ class Committer:
             InvalidArgumentError: An instruction or the settings are invalid.
             ImageError: The image cannot be stored.
         """
-        async with self._store.draft(reference) as (draft, check_size):
+        store, name = self._store, OwnedName.parse(reference)
+        async with store.begin(name, 0) as transfer, contextlib.AsyncExitStack() as stack:
             # Without root, nothing can freeze the files of a running sandbox.
             holding = self._sandboxes.hold_disk(sandbox_id, accepts_directory=True, may_change=True)
             async with holding as (record, disk):
-                base = self._store.load(record.image) if record.image else None
+                base = store.load(record.image) if record.image else None
                 if base is None:
-                    name = record.wanted.name or sandbox_id
+                    sandbox = record.wanted.name or sandbox_id
                     raise WrongStateError(
-                        f"sandbox {name} has the image host, which consists "
+                        f"sandbox {sandbox} has the image host, which consists "
                         "of the system directories of its node, so no other machine has it: create "
                         "the sandbox from a container image, such as --image debian:12",
                         reason="IMAGE_IS_HOST",
                     )
+                stack.enter_context(store.keep(base))
+                config = await store.workers.run(
+                    name.owner, configure, store.read_config(base).decode(), changes, settings
+                )
+                transfer.size_bytes_max = size_bytes_max
+                layer = await store.transfers.store(transfer, partial(self._read, disk, exclude))
+            return await imports.commit(store, transfer, base, config, layer)
 
-                config = await self._store.workers.run(
-                    split_owner(reference)[0],
-                    configure, self._store.read_config(base), changes, settings,
-                )  # fmt: skip
-
-                def check(size: int) -> None:
-                    if disk.stop.is_set():
-                        raise SandboxGoneError("the sandbox was stopped meanwhile")
-                    check_size(size)
-
-                try:
-                    layer = await run_copy(
-                        lambda: self._write(disk, draft, check, exclude), disk.stop
-                    )
-                except OSError as error:
-                    raise ImageError(f"image {reference}: {error.strerror or error}") from None
-            return await self._store.commit(base, config, draft, layer, reference, size_bytes_max)
-
-    def _write(
-        self,
-        disk: SourceDisk,
-        draft: Path,
-        check: Callable[[int], None],
-        exclude: Sequence[str],
-    ) -> NewLayer:
-        """Write the layer of a sandbox.
+    def _read(self, disk: SourceDisk, exclude: Sequence[str]) -> Generator[bytes, None, None]:
+        """Yield the archive with the changes in a sandbox.
 
         If the file system can share blocks, its processes do not wait. On others they cannot write
-        until the layer is complete.
+        until the archive is complete.
         """
-        layer = draft / LAYER
-        if disk.path.is_dir():
-            # A file that becomes shorter meanwhile is an error.
-            return write_layer(disk.path / _UPPER, layer, check, exclude)
         with contextlib.ExitStack() as stack:
-            if disk.is_mounted:
-                copy = draft / "disk"
-                if share_mounted(disk.path, copy):
-                    mount = Disks.mount(copy)
-                    stack.callback(discard, mount)
-                else:
-                    stack.enter_context(self._frozen(disk.path))
-                    mount = mount_again(disk.path)
-                    stack.callback(os.close, mount)
-            else:
-                wait_until_released(disk.path)
-                mount = Disks.mount(disk.path)
-                stack.callback(os.close, mount)
-            return write_layer(Path(f"/proc/self/fd/{mount}/{_UPPER}"), layer, check, exclude)
+            parts = read_changes(self._open(disk, stack) / _UPPER, exclude)
+            for data in stack.enter_context(contextlib.closing(parts)):
+                if disk.stop.is_set():
+                    raise SandboxGoneError("the sandbox was stopped meanwhile")
+                yield data
+
+    def _open(self, disk: SourceDisk, stack: contextlib.ExitStack) -> Path:
+        """Return a directory with the files of a disk, which do not change until `stack` ends."""
+        if disk.path.is_dir():
+            return disk.path  # a file that becomes shorter meanwhile is an error
+        if not disk.is_mounted:
+            wait_until_released(disk.path)
+            mount = Disks.mount(disk.path)
+            stack.callback(os.close, mount)
+            return Path(f"/proc/self/fd/{mount}")
+        copy = Path(
+            stack.enter_context(tempfile.TemporaryDirectory(dir=self._store.scratch)), "disk"
+        )
+        if share_mounted(disk.path, copy):
+            mount = Disks.mount(copy)
+            stack.callback(discard, mount)
+        else:
+            stack.enter_context(self._frozen(disk.path))
+            mount = mount_again(disk.path)
+            stack.callback(os.close, mount)
+        return Path(f"/proc/self/fd/{mount}")
 
     @contextlib.contextmanager
     def _frozen(self, disk: Path) -> Iterator[None]:

@@ -11,13 +11,10 @@ import grpc.aio
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.api.commits import Committer
-from prism_agent.images import sending
-from prism_agent.images.disk import DiskLimit
+from prism_agent.images import imports, sending
 from prism_agent.images.errors import ImageDiskFullError
-from prism_agent.images.image import OwnedName, StoredImage
+from prism_agent.images.image import Image, OwnedName, StoredImage
 from prism_agent.images.pull import PullProgress
-from prism_agent.images.rootfs import write_rootfs_layout
-from prism_agent.images.storage import ARCHITECTURE
 from prism_agent.images.store import ImageStore
 from prism_agent.snapshots.messages import timestamp
 from prism_common.errors import InvalidArgumentError, NotFoundError, PrismError
@@ -27,7 +24,7 @@ from prism_common.names import shorten
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: Takes a reference, a function for the progress, and what the quota leaves for an image.
-Refresh: TypeAlias = Callable[[str, Callable[[PullProgress], None], int], Awaitable[object]]
+Refresh: TypeAlias = Callable[[str, Callable[[PullProgress], None], int], Awaitable[Image]]
 
 #: Time between two messages about the progress of a pull.
 _PROGRESS_INTERVAL_S: Final = 0.5
@@ -44,8 +41,6 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
 
     Args:
         store: The images.
-        directory: The directory of the store, for archives that arrive.
-        disk_bytes: Disk space for images; None: the default of the store.
         node: The node's id and name.
         committer: Makes images of sandboxes.
         refresh: Gets an image or a snapshot from wherever the leader finds it; None: this node
@@ -55,15 +50,11 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     def __init__(
         self,
         store: ImageStore,
-        directory: Path,
-        disk_bytes: int | None,
         node: tuple[str, str],
         committer: Committer,
         refresh: Refresh | None = None,
     ) -> None:
         self._store = store
-        self._directory = directory
-        self._disk_bytes = disk_bytes
         self._node_id, self._node_name = node
         self._committer = committer
         self._refresh = refresh
@@ -83,9 +74,11 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             image, size_bytes_max = request.image, request.size_bytes_max
             try:
                 if request.ask_leader and self._refresh is not None:
-                    await self._refresh(image, record, size_bytes_max)
+                    found = await self._refresh(image, record, size_bytes_max)
                 else:
-                    await self._store.pull(image, record, size_bytes_max=size_bytes_max)
+                    found = await self._store.pull(image, record, size_bytes_max=size_bytes_max)
+                if found.digest:  # not the image `host` of a snapshot
+                    await self._store.complete(found, record)
             except PrismError as error:
                 return error
             return None
@@ -99,7 +92,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                     await context.write(self._progress(sent))
         if error := pulling.result():
             raise error
-        self._store.on_local()  # the leader may be waiting for this copy
+        self._store.on_change()  # the leader may be waiting for this copy
         response = self._progress(progress)
         if request.image.startswith(SNAPSHOT):
             response.image.references.append(request.image)
@@ -133,7 +126,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         self._check_node(request.node)
         stored = self._find(request.image)
         image = self._proto(stored)
-        image.config_json = self._store.read_config(stored.image)
+        image.config_json = self._store.read_config(stored.image).decode()
         return image
 
     async def RemoveImage(
@@ -144,7 +137,6 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         if request.only_digest and self._find(request.image).image.digest != request.only_digest:
             raise NotFoundError("the reference belongs to another image", reason="IMAGE_NOT_FOUND")
         await self._store.remove(request.image, reference_only=request.reference_only)
-        self._store.on_local()
         return image_pb2.RemoveImageResponse(node_names=[self._node_name])
 
     async def ImportImage(
@@ -162,9 +154,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             raise InvalidArgumentError(
                 "image: give the image a name, because a root file system has none", field="image"
             )
-        # skopeo, which is another process, opens the file by its name. The agent empties the
-        # directory when it starts, so nothing is left of the file if the agent is killed.
-        with tempfile.NamedTemporaryFile(dir=self._directory / "tmp") as archive:
+        with tempfile.NamedTemporaryFile(dir=self._store.scratch) as archive:
             size = await self._receive(archive, first.data, request_iterator)
             if not size:
                 raise InvalidArgumentError("data: the archive is empty", field="data")
@@ -172,14 +162,13 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 (name, each.image.digest)
                 for each in self._store.list()
                 for name in each.references
-                if self._store.is_local(each.image, name)
+                if self._store.origin(each.image, name) is not None
             }
+            arguments = (self._store, Path(archive.name), first.image, first.size_bytes_max)
             if first.rootfs:
-                stored = [await self._import_rootfs(Path(archive.name), first)]
+                stored = [await imports.import_rootfs(*arguments)]
             else:
-                stored = await self._store.import_archive(
-                    Path(archive.name), first.image, size_bytes_max=first.size_bytes_max
-                )
+                stored = await imports.import_archive(*arguments)
         images = [self._proto(each) for each in stored]
         named = {OwnedName.parse(first.image).reference} if given else set()
         for image in images:
@@ -189,25 +178,6 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             del image.references[:]
             image.references.extend(sorted(new))
         return image_pb2.ImportImageResponse(images=images)
-
-    async def _import_rootfs(
-        self, archive: Path, request: image_pb2.ImportImageRequest
-    ) -> StoredImage:
-        async with self._store.draft(request.image) as (draft, check_size):
-            layout = draft / "layout"
-            try:
-                await self._store.workers.run(
-                    split_owner(request.image)[0],
-                    write_rootfs_layout, archive, layout, ARCHITECTURE, check_size,
-                )  # fmt: skip
-            except OSError as error:
-                raise ImageDiskFullError(
-                    f"image archive: it cannot be stored: {error.strerror}"
-                ) from None
-            (stored,) = await self._store.import_archive(
-                layout, request.image, size_bytes_max=request.size_bytes_max
-            )
-        return stored
 
     async def CommitSandbox(
         self, request: image_pb2.CommitSandboxRequest, context: _Context
@@ -273,7 +243,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             ImageDiskFullError: The disk is almost full, or the archive is larger than the space for
                 images.
         """
-        limit = DiskLimit(self._directory, self._disk_bytes)
+        cache = self._store.cache
         size = checked = 0
         try:
             await asyncio.to_thread(archive.write, data)
@@ -283,7 +253,9 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 size += len(request.data)
                 if size - checked >= _CHECK_BYTES:
                     checked = size
-                    await asyncio.to_thread(limit.check, "archive", size)
+                    if size > cache.limit_bytes:
+                        raise cache.too_large("archive")
+                    await cache.make_room("archive", 0)
             await asyncio.to_thread(archive.flush)
         except OSError as error:
             raise ImageDiskFullError(
@@ -305,6 +277,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         config = stored.image.config
         return image_pb2.Image(
             digest=stored.image.digest,
+            content_digest=stored.content_digest,
             references=stored.references,
             size_bytes=stored.size_bytes,
             config=image_pb2.ImageConfig(

@@ -22,6 +22,7 @@ from prism_common.rpc import tls
 from prism_common.rpc.tls import PeerRole
 from prism_daemon import caller
 from prism_daemon.caller import Caller
+from prism_rpc.call_limiter import CallLimiter
 from prism_rpc.local_user import user_of_call, user_of_listener
 from prism_rpc.server import RpcServer
 
@@ -40,10 +41,18 @@ def add_services(
     image_transfers: ImageTransferService,
     volumes: VolumeService,
 ) -> None:
-    """Serve the services, only to control nodes."""
+    """Serve the services, only to control nodes. Other agents can read chunks."""
     server.add(image_pb2_grpc.add_ImageServiceServicer_to_server, images, PeerRole.CONTROL)
     server.add(
         image_pb2_grpc.add_ImageTransferServiceServicer_to_server, image_transfers, PeerRole.CONTROL
+    )
+    server.add(
+        image_pb2_grpc.add_ChunkServiceServicer_to_server,
+        image_transfers,
+        PeerRole.CONTROL,
+        PeerRole.AGENT,
+        # Other nodes must not take the room for the calls of control nodes.
+        limiter=CallLimiter(),
     )
     server.add(agent_pb2_grpc.add_AgentServiceServicer_to_server, sandboxes, PeerRole.CONTROL)
     server.add(volume_pb2_grpc.add_VolumeServiceServicer_to_server, volumes, PeerRole.CONTROL)

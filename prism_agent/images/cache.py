@@ -1,251 +1,222 @@
-"""Keeps the images of a node within their disk space: removes old ones, and what pulls left."""
+"""Keeps the images of a node within their disk space, and removes blobs that nothing needs."""
 
 import asyncio
 import contextlib
 import logging
 import os
-import time
-from collections.abc import AsyncIterator, Callable, Collection
-from datetime import UTC, datetime, timedelta
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from prism_agent.images.disk import DiskLimit
-from prism_agent.images.errors import ImageDiskFullError, ImageError
-from prism_agent.images.skopeo import Skopeo
-from prism_agent.images.storage import Storage
-from prism_agent.storage.directory import sync_path
+import msgspec
+
+from prism_agent.chunks.store import ChunkStore
+from prism_agent.images.errors import ImageDiskFullError
+from prism_agent.images.manifests import digest_of
+from prism_agent.images.records import ImageRecord, ImageTable, Layer
 from prism_agent.storage.journal import boot_id
-from prism_common.image_names import BUILD_CACHE
+from prism_common.image_names import BUILD_CACHE, SHARED
 from prism_daemon.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
-#: How long the finished layers of an interrupted pull are kept for the next one.
-_KEEP_UNUSED: Final = timedelta(days=1)
-#: Time between two writes of the same image's last use. Thousands of sandboxes can start with it.
-_WRITE_EVERY_S: Final = 60.0
-_NEVER: Final = datetime.fromtimestamp(0, UTC)
+#: Space that images leave free on the disk, at most: with less, the node would stop sandboxes.
+_RESERVE_BYTES: Final = 2 << 30
+#: The same as a part of the disk, also for the number of files.
+_RESERVE_PART: Final = 0.05
 
 
-class LastUses:
-    """The time of the last use of each image: the modification time of a file.
+class _Spare(msgspec.Struct):
+    """A layer that a project has pulled, and that no image has yet."""
 
-    The file exists only after all files of the image were synced to the disk. After a crash of the
-    machine, the files of other images may be empty. Its lines are the local references: those that
-    the image got by an import, a commit or a build. If that happened in another region, its name
-    follows after a space.
-
-    Args:
-        directory: An existing directory for the files.
-    """
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._times = {path.name: path.stat().st_mtime for path in directory.iterdir()}
-        self._written = dict(self._times)
-        #: The lines of the files that were read, by image. Each heartbeat needs them.
-        self._origins: dict[str, dict[str, str]] = {}
-
-    def get(self, image_id: str) -> float:
-        """Return the wall clock time of the last use in seconds; 0 if there was none."""
-        return self._times.get(image_id, 0.0)
-
-    def touch(self, image_id: str) -> None:
-        """Record that an image is used now."""
-        now = self._times[image_id] = time.time()
-        if image_id in self._written and now - self._written[image_id] > _WRITE_EVERY_S:
-            self._written[image_id] = now
-            with contextlib.suppress(OSError):
-                os.utime(self._directory / image_id, (now, now))
-
-    def is_synced(self, image_id: str) -> bool:
-        """Return whether the image's files survive a crash of the machine."""
-        return image_id in self._written
-
-    def mark_synced(self, image_id: str) -> None:
-        """Record that all files of an image were synced."""
-        (self._directory / image_id).touch(mode=0o600)
-        self._written[image_id] = time.time()
-
-    def add_local(self, image_id: str, name: str, origin: str = "") -> None:
-        """Record that a synced image got a reference in a cluster, and not from a registry."""
-        if self.origin(image_id, name) != origin:
-            with (self._directory / image_id).open("a", encoding="utf-8") as file:
-                file.write(f"{name} {origin}\n")
-            self._origins[image_id][name] = origin
-
-    def is_local(self, image_id: str, name: str) -> bool:
-        """Return whether an image got a reference in a cluster, and not from a registry."""
-        return self.origin(image_id, name) is not None
-
-    def origin(self, image_id: str, name: str) -> str | None:
-        """Return the region in which an image got a reference; empty: this one; None: none."""
-        if image_id not in self._origins:
-            lines = []
-            with contextlib.suppress(FileNotFoundError):
-                lines = (self._directory / image_id).read_text(encoding="utf-8").splitlines()
-            self._origins[image_id] = dict(line.partition(" ")[::2] for line in lines)
-        return self._origins[image_id].get(name)
-
-    def remove(self, image_id: str) -> None:
-        """Forget an image."""
-        (self._directory / image_id).unlink(missing_ok=True)
-        self._times.pop(image_id, None)
-        self._written.pop(image_id, None)
-        self._origins.pop(image_id, None)
+    owner: str
+    layer: Layer
+    boot_id: str
 
 
 class ImageCache:
-    """Removes images and layers from the storage.
+    """Decides what stays on the disk. Methods run on the event loop, unless they say otherwise.
 
     Args:
-        directory: Existing directory for the times of the last uses.
-        skopeo: Removes images.
-        storage: The storage.
-        limit: The disk space for images.
+        directory: Directory for the notes about spare layers; created if necessary.
+        chunks: The blobs.
+        table: The images.
+        limit_bytes: The disk space for images; None: half of the disk.
         in_use: Returns the digests of the images that must not be removed.
+        release: Gives up what else this node has of a blob. Blocking.
     """
 
     def __init__(
         self,
         directory: Path,
-        skopeo: Skopeo,
-        storage: Storage,
-        limit: DiskLimit,
+        chunks: ChunkStore,
+        table: ImageTable,
+        limit_bytes: int | None,
         in_use: Callable[[], Collection[str]],
+        release: Callable[[str], None],
     ) -> None:
-        (directory / "used").mkdir(mode=0o700, exist_ok=True)
-        self.uses = LastUses(directory / "used")
-        #: Ids of images that are being removed.
-        self.leaving: set[str] = set()
-        self._boot_file = directory / "boot"
-        self._skopeo = skopeo
-        self._storage = storage
-        self._limit = limit
+        directory.mkdir(mode=0o700, exist_ok=True)
+        self._directory = directory
+        self._chunks = chunks
+        self._table = table
         self._in_use = in_use
-        #: Number of skopeo processes that use the storage. A sweep needs it to be 0.
-        self._writers = 0
-        #: Held by a sweep, and briefly by each new writer.
-        self._lock = asyncio.Lock()
-        #: What the next sweep removes: unused layers from before this time.
-        self._sweep_before: datetime | None = None
+        self._release = release
+        disk = os.statvfs(directory)
+        self.limit_bytes = limit_bytes or disk.f_blocks * disk.f_frsize // 2
+        #: Layers of pulls that run or were interrupted, by the owner and the digest.
+        self._spare: dict[tuple[str, str], Layer] = {}
+        #: Blobs that transfers use now.
+        self._held = Counter[str]()
+        #: Held while blobs are removed.
+        self.removing = asyncio.Lock()
+        #: Called with the digest of an image that was removed.
+        self.on_remove: Callable[[str], None] = lambda _: None
 
     async def recover(self) -> None:
-        """Remove what an earlier agent process has left unfinished.
+        """Load the spare layers, and remove what an earlier agent process has left."""
+        for path in self._directory.iterdir():
+            with contextlib.suppress(msgspec.MsgspecError):
+                spare = msgspec.json.decode(path.read_bytes(), type=_Spare)
+                if spare.boot_id == boot_id():
+                    self._spare[spare.owner, spare.layer.digest] = spare.layer
+                    continue
+            path.unlink()
+        await self.collect(self._chunks.ids())
 
-        After a crash of the machine, files can be empty that were not synced before.
-        """
-        boot, keep_since = boot_id(), datetime.now(UTC) - _KEEP_UNUSED
-        if not self._boot_file.exists() or self._boot_file.read_text(encoding="ascii") != boot:
-            keep_since = datetime.now(UTC)
-            for image_id in self._storage.images():
-                if not self.uses.is_synced(image_id):
-                    await self.delete(image_id)
-        await asyncio.to_thread(self._storage.sweep, keep_since)
-        write_atomically(self._boot_file, boot.encode(), durable=False)
+    # ── what is needed ──
 
-    @contextlib.asynccontextmanager
-    async def writer(self) -> AsyncIterator[None]:
-        """Use the storage for a skopeo process that writes. Afterwards, remove what it left."""
-        async with self._lock:
-            self._writers += 1
+    @contextlib.contextmanager
+    def holding(self) -> Iterator[Callable[[str], None]]:
+        """Return a function that keeps a blob until the end of the block."""
+        held: list[str] = []
+
+        def hold(blob_id: str) -> None:
+            held.append(blob_id)
+            self._held[blob_id] += 1
+
         try:
-            yield
-        except BaseException as error:
-            # The next attempt needs finished layers only if it can succeed.
-            permanent = isinstance(error, ImageDiskFullError) or (
-                isinstance(error, ImageError) and error.retry_after_s is None
+            yield hold
+        finally:
+            self._held -= Counter(held)
+
+    def spare(self, owner: str, digest: str) -> Layer | None:
+        """Return a layer that an unfinished pull of a project has stored."""
+        return self._spare.get((owner, digest))
+
+    def add_spare(self, owner: str, layer: Layer) -> None:
+        """Keep a layer for the next attempt, as long as there is room."""
+        self._spare[owner, layer.digest] = layer
+        with contextlib.suppress(OSError):
+            content = msgspec.json.encode(_Spare(owner, layer, boot_id()))
+            write_atomically(self._note(owner, layer.digest), content, durable=False)
+
+    async def remove_spare(self, owner: str, digests: Iterable[str]) -> None:
+        """Give up spare layers."""
+        blobs = set()
+        for digest in digests:
+            if (layer := self._spare.pop((owner, digest), None)) is not None:
+                self._note(owner, digest).unlink(missing_ok=True)
+                blobs.add(layer.blob)
+        await self.collect(blobs)
+
+    def _note(self, owner: str, digest: str) -> Path:
+        return self._directory / digest_of(f"{owner} {digest}".encode()).removeprefix("sha256:")
+
+    # ── remove ──
+
+    async def delete(self, record: ImageRecord) -> None:
+        """Remove an image that nobody uses."""
+        self._table.remove(record)
+        self.on_remove(record.digest)
+        await self.collect(record.blobs)
+
+    async def collect(self, blobs: set[str]) -> None:
+        """Remove those of some blobs that nothing needs."""
+        if blobs:
+            async with self.removing:
+                await self._collect(blobs)
+
+    async def _collect(self, blobs: set[str]) -> None:
+        blobs = blobs - self._held.keys() - {layer.blob for layer in self._spare.values()}
+        for record in self._table.records.values():
+            blobs.difference_update(layer.blob for layer in record.layers)
+        # In this turn of the loop, so that a transfer that begins later does not find them.
+        directories = {each: self._chunks.discard(each) for each in blobs & self._chunks.ids()}
+
+        def remove() -> None:
+            for blob_id, directory in directories.items():
+                self._release(blob_id)
+                self._chunks.remove(directory)
+
+        if directories:
+            await asyncio.to_thread(remove)
+
+    # ── room ──
+
+    def shortage(self, name: str, more_bytes: int) -> ImageDiskFullError | None:
+        """Return why there is no room for more data; None if there is. For any thread."""
+        if self._chunks.used_bytes + more_bytes > self.limit_bytes:
+            return self.too_large(name)
+        disk = os.statvfs(self._directory)
+        reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * _RESERVE_PART))
+        # Some file systems, such as Btrfs, have no fixed number of files.
+        files_are_few = disk.f_files and disk.f_favail < disk.f_files * _RESERVE_PART
+        if disk.f_bavail * disk.f_frsize - more_bytes < reserve or files_are_few:
+            return ImageDiskFullError(
+                f"image {name}: the node's disk is almost full: free some space, or use another "
+                "node"
             )
-            before = datetime.now(UTC) if permanent else _NEVER
-            self._sweep_before = max(before, self._sweep_before or _NEVER)
-            raise
-        finally:
-            self._writers -= 1
-            self._storage.refresh()
-            if self._sweep_before is not None:
-                await self._sweep()
+        return None
 
-    async def _sweep(self) -> None:
-        async with self._lock:
-            before = self._sweep_before
-            if self._writers == 0 and before is not None:
-                self._sweep_before = None
-                await asyncio.to_thread(self._storage.sweep, before)
+    def too_large(self, name: str) -> ImageDiskFullError:
+        """Return the error for an image that does not fit beside those that must stay."""
+        return ImageDiskFullError(
+            f"image {name}: it needs more space than the node has for images "
+            f"({self.limit_bytes >> 20} MiB): use a smaller image, remove others with `prismctl "
+            "image rm`, or raise --image-disk"
+        )
 
-    def kept_bytes(self) -> int:
-        """Return the disk space of the images that cannot be removed now."""
-        return self._storage.used_bytes(self._needed())
-
-    def _needed(self) -> set[str]:
-        """Return the ids of the images that somebody uses, or that no registry has."""
-        return {each.removeprefix("sha256:") for each in self._in_use()} | {
-            entry.id
-            for entry in self._storage.images().values()
-            for name in entry.names_of()
-            if not name.name.startswith(f"{BUILD_CACHE}:")
-            and self.uses.is_local(entry.id, name.reference)
-        }
-
-    async def sync(self, image_id: str) -> None:
-        """Write the files of a new image to the disk, so that they survive a crash of the machine.
-
-        Raises:
-            OSError: The disk has failed.
-        """
-        if not self.uses.is_synced(image_id):
-            await asyncio.to_thread(sync_path, self._skopeo.storage)
-            self.uses.mark_synced(image_id)
-
-    @contextlib.asynccontextmanager
-    async def writing_early(self) -> AsyncIterator[None]:
-        """Write new files to the disk during the block, so that less is left for `sync`."""
-        loop = asyncio.get_running_loop()
-        writing = loop.run_in_executor(None, sync_path, self._skopeo.storage)
-        try:
-            yield
-        finally:
-            # `sync` reports an error of the disk.
-            await asyncio.wait([writing])
-            writing.exception()
-
-    async def make_room(self, free_bytes: int = 0) -> bool:
-        """Remove unused images until the others fit in their disk space.
+    async def make_room(self, name: str, more_bytes: int) -> None:
+        """Remove what was used least recently, until there is room for more data.
 
         Images that were committed, built or imported stay, because no registry has them.
 
-        Args:
-            free_bytes: Remove images of this size in any case, because the disk is full.
-
-        Returns:
-            Whether it has removed an image.
-        """
-        removed, freed_bytes = False, 0
-        while freed_bytes < free_bytes or self._is_too_large():
-            unused = self._storage.images().keys() - self._needed() - self.leaving
-            if not unused:
-                break
-            oldest = min(unused, key=lambda each: (self.uses.get(each), each))
-            logger.info("removing an unused image", extra={"image": oldest})
-            size_bytes = self._storage.used_bytes([oldest])
-            await self.delete(oldest)
-            removed, freed_bytes = True, freed_bytes + size_bytes
-        return removed
-
-    def _is_too_large(self) -> bool:
-        images = self._storage.images().keys() - self.leaving
-        return self._storage.used_bytes(images) > self._limit.size_bytes
-
-    async def delete(self, image_id: str) -> None:
-        """Remove an image that nobody uses.
-
         Raises:
-            ImageError: It cannot be removed.
+            ImageDiskFullError: There is none, and nothing more can be removed.
         """
-        self.leaving.add(image_id)
-        try:
-            async with self.writer():
-                await self._skopeo.delete(image_id)
-            self.uses.remove(image_id)
-        finally:
-            self.leaving.discard(image_id)
+        async with self.removing:
+            while (error := self.shortage(name, more_bytes)) is not None:
+                if not await self._remove_one():
+                    raise error
+
+    async def _remove_one(self) -> bool:
+        for (owner, digest), layer in self._spare.items():
+            if layer.blob not in self._held:
+                del self._spare[owner, digest]
+                self._note(owner, digest).unlink(missing_ok=True)
+                await self._collect({layer.blob})
+                return True
+        in_use = self._in_use()
+        unused = [
+            record
+            for record in self._table.records.values()
+            if record.digest not in in_use and not is_saved(record)
+        ]
+        if not unused:
+            return False
+        oldest = min(unused, key=lambda each: self._table.last_use_s(each.digest))
+        logger.info("removing an unused image", extra={"image": oldest.digest})
+        self._table.remove(oldest)
+        self.on_remove(oldest.digest)
+        await self._collect(oldest.blobs)
+        return True
+
+
+def is_saved(record: ImageRecord) -> bool:
+    """Return whether this node has a whole copy of an image that the cluster keeps."""
+    return record.is_complete and any(
+        (record.names[name.reference] is not None or name.owner == SHARED)
+        and not name.name.startswith(f"{BUILD_CACHE}:")
+        for name in record.names_of()
+    )

@@ -1,13 +1,12 @@
 """The credentials for image registries: those of projects, of this node, and of the cluster."""
 
 import json
-import os
 import subprocess
-from base64 import b64decode, b64encode
-from collections.abc import Collection, Iterable, Mapping
+from base64 import b64decode
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from subprocess import SubprocessError
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from prism_agent.images.errors import ImageError
 from prism_common.errors import InvalidArgumentError, StartupError
@@ -19,7 +18,18 @@ _HELPER_TIMEOUT_S: Final = 30.0
 #: What Docker's programs for credentials print if they have none.
 _NOT_FOUND: Final = b"credentials not found"
 #: The user name that such a program returns with a token that replaces a login.
-_IDENTITY_TOKEN: Final = "<token>"  # noqa: S105
+IDENTITY_TOKEN: Final = "<token>"  # noqa: S105
+
+
+class Login(NamedTuple):
+    """The credentials for a registry."""
+
+    username: str
+    password: str
+
+    def __repr__(self) -> str:
+        """Return a text without the password, because it can get into a log."""
+        return f"Login({self.username!r})"
 
 
 def check_credentials(path: Path) -> Path:
@@ -53,8 +63,8 @@ class Credentials:
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
-        #: Owner as in `OwnedName` → registry → entry of `auths`. The empty owner is the cluster.
-        self._logins: dict[str, dict[str, dict[str, str]]] = {}
+        #: Owner as in `OwnedName` → registry → credentials. The empty owner is the cluster.
+        self._logins: dict[str, dict[str, Login]] = {}
 
     def set_logins(self, logins: Iterable[tuple[str, str, str]], owner: str = "") -> None:
         """Replace the credentials of the cluster or of a project.
@@ -64,7 +74,7 @@ class Credentials:
             owner: The project, as in `OwnedName`; empty: the cluster.
         """
         self._logins[owner] = {
-            registry: _entry(username, password) for registry, username, password in logins
+            registry: Login(username, password) for registry, username, password in logins
         }
 
     def keep_projects(self, owners: Iterable[str]) -> None:
@@ -72,89 +82,36 @@ class Credentials:
         kept = {"", *owners}
         self._logins = {owner: each for owner, each in self._logins.items() if owner in kept}
 
-    def write(
-        self,
-        path: Path,
-        owner: str = "",
-        *,
-        project_only: bool = False,
-        stored: Mapping[str, dict[str, str]] | None = None,
-    ) -> None:
-        """Write a new file for skopeo.
+    def find(self, repository: str, owner: str = "", *, project_only: bool = False) -> Login | None:
+        """Return the credentials for a repository; None if there are none. Blocking.
 
         Args:
-            path: The file.
-            owner: The project that uses the credentials, as in `OwnedName`.
-            project_only: Whether to write only the project's own credentials.
-            stored: The result of `ask_programs`.
+            repository: Its registry and its path.
+            owner: The project that uses them, as in `OwnedName`.
+            project_only: Whether to use only the project's own.
 
         Raises:
-            ImageError: The node's own file cannot be read.
-            OSError: The new file cannot be written.
+            ImageError: The node's own file cannot be read, or a program that it names fails.
         """
-        own = self._logins.get(owner, {}) if owner else {}
-        content: dict[str, Any] = {} if project_only else dict(self._read_file())
-        for part in _PARTS:
-            # An entry for a part of a registry would win over the project's for the whole registry.
-            entries = (content.get(part) or {}).items()
-            content[part] = {key: each for key, each in entries if _host_of(key) not in own}
-        for key, entry in (stored or {}).items():
-            content["credHelpers"].pop(key, None)
-            if entry:
-                content["auths"][key] = entry
-        if not project_only:
-            known = {_registry_of(key) for part in _PARTS for key in content[part]}
-            of_cluster = self._logins.get("", {}).items()
-            own = {key: entry for key, entry in of_cluster if key not in known} | own
-        content["auths"] = {**content["auths"], **own}
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-            json.dump(content, file)
-
-    def ask_programs(
-        self, registries: Collection[str], owner: str = ""
-    ) -> dict[str, dict[str, str]]:
-        """Return the credentials that programs of this node store, for `write`. Blocking.
-
-        skopeo would run these programs too, but in its own network, where they reach no server.
-
-        Args:
-            registries: The registries that skopeo will ask.
-            owner: The project. Its own credentials come first.
-
-        Raises:
-            ImageError: The node's own file cannot be read, or a program fails.
-        """
-        own = self._logins.get(owner, {}) if owner else {}
-        found = {}
-        for key, helper in (self._read_file().get("credHelpers") or {}).items():
-            if _registry_of(key) in registries and _host_of(key) not in own:
-                username, password = _ask_helper(helper, key)
-                entry = _entry(username, password) if username else {}
-                is_token = username == _IDENTITY_TOKEN
-                found[key] = {"identitytoken": password} if is_token else entry
-        return found
-
-    def find(self, registry: str) -> str:
-        """Return `USER:PASSWORD` for a registry: that of this node or the cluster. Blocking.
-
-        The result is empty if there is none.
-
-        Raises:
-            ImageError: The credentials cannot be read.
-        """
+        registry = repository.partition("/")[0]
+        own = self._logins.get(owner, {}).get(registry) if owner else None
+        if own is not None or project_only:
+            return own
         content = self._read_file()
         try:
             for key, helper in (content.get("credHelpers") or {}).items():
-                if _registry_of(key) == registry:
-                    return ":".join(_ask_helper(helper, key)).removeprefix(":")
-            for key, entry in (content.get("auths") or {}).items():
-                if _registry_of(key) == registry and entry.get("auth"):
-                    return b64decode(entry["auth"]).decode()
-            entry = self._logins.get("", {}).get(registry, {})
-            return b64decode(entry.get("auth", "")).decode()
+                if _registry_of(key) == registry and (login := _ask_helper(helper, key)):
+                    return login
+            # An entry can be for a part of a registry. The longest one counts.
+            entries = {
+                _registry_of(key): each for key, each in (content.get("auths") or {}).items()
+            }
+            for key in sorted(entries, key=len, reverse=True):
+                if f"{repository}/".startswith(f"{key}/") and (login := _read_entry(entries[key])):
+                    return login
         except (AttributeError, TypeError, ValueError) as error:
             raise ImageError(f"the node's credentials for {registry}: {error}") from None
+        return self._logins.get("", {}).get(registry)
 
     def _read_file(self) -> dict[str, Mapping[str, Any]]:
         if self._file is None:
@@ -167,13 +124,16 @@ class Credentials:
             ) from None
 
 
-def _entry(username: str, password: str) -> dict[str, str]:
-    """Return an entry of `auths`."""
-    return {"auth": b64encode(f"{username}:{password}".encode()).decode("ascii")}
+def _read_entry(entry: Mapping[str, str]) -> Login | None:
+    """Return the credentials in an entry of `auths`."""
+    if token := entry.get("identitytoken"):
+        return Login(IDENTITY_TOKEN, str(token))
+    username, _, password = b64decode(entry.get("auth", "")).decode().partition(":")
+    return Login(username, password) if username else None
 
 
-def _ask_helper(helper: str, registry: str) -> tuple[str, str]:
-    """Return the user and password that a program `docker-credential-NAME` stores, or empty texts.
+def _ask_helper(helper: str, registry: str) -> Login | None:
+    """Return the credentials that a program `docker-credential-NAME` stores.
 
     Raises:
         ImageError: The program fails.
@@ -184,17 +144,12 @@ def _ask_helper(helper: str, registry: str) -> tuple[str, str]:
             input=registry.encode(), capture_output=True, timeout=_HELPER_TIMEOUT_S, check=False,
         )  # fmt: skip
         if done.returncode != 0 and _NOT_FOUND in done.stdout:
-            return "", ""
+            return None
         done.check_returncode()
         answer = json.loads(done.stdout)
-        return str(answer["Username"]), str(answer["Secret"])
+        return Login(str(answer["Username"]), str(answer["Secret"]))
     except (KeyError, TypeError, ValueError, OSError, SubprocessError) as error:
         raise ImageError(f"the node's credentials for {registry}: {error}") from None
-
-
-def _host_of(key: str) -> str:
-    """Return the registry of a key in config.json, also of a key for a part of the registry."""
-    return _registry_of(_registry_of(key).partition("/")[0])
 
 
 def _registry_of(key: str) -> str:

@@ -3,16 +3,15 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeVar
 
-from prism_agent.images.pull import PullProgress
+from prism_agent.images.pull import OnProgress, PullProgress
 from prism_common.errors import CopyInProgressError, PrismError
 
 Result = TypeVar("Result")
-OnProgress: TypeAlias = Callable[[PullProgress], None]
 
-#: How often the leader is asked while another node gets the same from another region.
-_ASK_EVERY_S: Final = 1.0
+#: How often the leader is asked while another node gets the same from elsewhere.
+_ASK_EVERY_S: Final = 0.25
 
 
 @dataclass(slots=True)
@@ -57,7 +56,7 @@ class Fetches:
         Args:
             key: Stands for the image or snapshot.
             fetch: Gets it, and returns at once if the node has it. It is called again as long as
-                the leader answers that another node gets it from another region.
+                the leader answers that another node gets it from a registry or a region.
             on_progress: Called when the progress changes, also that of the other node.
         """
         shared = self._fetches.setdefault(key, _Fetch())

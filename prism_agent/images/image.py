@@ -1,23 +1,16 @@
 """An image: the read-only files and the settings from which a sandbox is made."""
 
+import contextlib
 import os
 import stat
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from prism_agent.images.errors import ImageUnusableError
-from prism_common.errors import InvalidArgumentError
 from prism_common.image_names import add_owner, parse_image, split_owner
 
-#: Ends the first part of the names that images with an owner have in the storage. No registry can
-#: have such an address (RFC 6761).
-_STORED_END: Final = ".project.invalid"
-#: Owner of the names that images have until they are complete and were checked.
-NEW: Final = "new"
-#: Stands for the colon before the port of a registry. No address contains it.
-_PORT: Final = "__"
 #: Directories at which a sandbox has file systems of the kernel.
 _KERNEL_DIRECTORIES: Final = ("dev", "proc", "sys")
 #: Words for what an image can have there instead, by the type in the file's mode.
@@ -45,30 +38,12 @@ class OwnedName(NamedTuple):
         """Return the name in a request, a spec or an archive.
 
         Raises:
-            InvalidArgumentError: It is not a valid reference, or cannot be stored.
+            InvalidArgumentError: It is not a valid reference.
         """
         owner, plain = split_owner(reference)
         if plain.startswith("sha256:"):
             return cls(owner, plain)
-        name = parse_image(plain)
-        if name.registry.lower().endswith(_STORED_END):
-            raise InvalidArgumentError(
-                f"image {name}: there is no registry {name.registry}", field="image"
-            )
-        if owner and (name.registry != name.registry.lower() or name.registry.startswith("[")):
-            raise InvalidArgumentError(
-                f"image {name}: write the registry as a host name in small letters", field="image"
-            )
-        return cls(owner, str(name))
-
-    @classmethod
-    def from_storage(cls, stored: str) -> "OwnedName":
-        """Return the name of which `stored` was the property."""
-        first, _, rest = stored.partition("/")
-        if not first.endswith(_STORED_END):
-            return cls("", stored)
-        registry, _, path = rest.partition("/")
-        return cls(first.removesuffix(_STORED_END), f"{registry.replace(_PORT, ':')}/{path}")
+        return cls(owner, str(parse_image(plain)))
 
     def __str__(self) -> str:
         return self.name
@@ -82,14 +57,6 @@ class OwnedName(NamedTuple):
     def reference(self) -> str:
         """The name with its owner, for control nodes."""
         return add_owner(self.owner, self.name)
-
-    @property
-    def stored(self) -> str:
-        """The name in the storage, where it must be a reference that skopeo accepts."""
-        if not self.owner:
-            return self.name
-        registry, _, path = self.name.partition("/")
-        return f"{self.owner}{_STORED_END}/{registry.replace(':', _PORT)}/{path}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +82,17 @@ class ImageConfig:
     volumes: tuple[str, ...] = ()
 
 
+class MountedLayer(Protocol):
+    """A layer whose files are in no directory of the node."""
+
+    def mount(self) -> int:
+        """Return a descriptor of a new mount with its files. Blocking.
+
+        Raises:
+            OSError, PrismError: Its data is missing, or cannot be used.
+        """
+
+
 @dataclass(frozen=True, slots=True)
 class Image:
     """An image that is on this node.
@@ -122,8 +100,8 @@ class Image:
     Attributes:
         reference: Its name, such as docker.io/library/python:3.12-slim; or `host`.
         digest: Its id, the digest of its configuration: sha256:…; empty for `host`.
-        layers: Directories with its files, topmost first. They are lower directories for overlayfs,
-            and the ids of their files are those inside a sandbox.
+        layers: Its files, topmost first. They are lower directories for overlayfs, and the ids of
+            their files are those inside a sandbox.
         config: Its settings.
         directories: Directories of the node that are part of the image, by their paths inside. Only
             `host` has them.
@@ -132,7 +110,7 @@ class Image:
 
     reference: str
     digest: str
-    layers: tuple[Path, ...]
+    layers: tuple[Path | MountedLayer, ...]
     config: ImageConfig = ImageConfig()
     directories: Mapping[str, Path] = field(default_factory=dict)
     disk: Path | None = None
@@ -145,6 +123,7 @@ class StoredImage:
     Attributes:
         image: The image, with the first of its references.
         references: All its references, with their owners.
+        content_digest: As in `ImageRecord`.
         size_bytes: Size of its files. Images can share layers.
         created_s: Wall clock time of its pull.
         last_used_s: Wall clock time of its last use by a sandbox; 0: never.
@@ -153,16 +132,18 @@ class StoredImage:
 
     image: Image
     references: tuple[str, ...]
+    content_digest: str
     size_bytes: int
     created_s: float
     last_used_s: float
     in_use: bool
 
 
-def check_kernel_directories(name: str, layers: Iterable[Path]) -> None:
+def check_kernel_directories(name: str, layers: Iterable[MountedLayer]) -> None:
     """Check that an image has directories, or nothing, where a sandbox needs those of the kernel.
 
     The launcher follows no links there. But a sandbox would not have what its image describes.
+    Blocking.
 
     Args:
         name: The image, for the error.
@@ -171,20 +152,23 @@ def check_kernel_directories(name: str, layers: Iterable[Path]) -> None:
     Raises:
         ImageUnusableError: There is something else.
     """
-    for path in _KERNEL_DIRECTORIES:
-        for layer in layers:
-            try:
-                found = (layer / path).lstat()
-            except FileNotFoundError:
-                continue
-            # A device with the number 0 deletes the file from the layers below.
-            if not stat.S_ISDIR(found.st_mode) and not _is_whiteout(found):
-                kind = _KINDS.get(stat.S_IFMT(found.st_mode), "device")
-                raise ImageUnusableError(
-                    f"image {name}: /{path} is a {kind}; build the image with a directory there, "
-                    "or with nothing"
-                )
-            break
+    topmost: dict[str, os.stat_result] = {}
+    for layer in layers:
+        mount = layer.mount()
+        try:
+            for path in set(_KERNEL_DIRECTORIES) - topmost.keys():
+                with contextlib.suppress(FileNotFoundError):
+                    topmost[path] = os.lstat(path, dir_fd=mount)
+        finally:
+            os.close(mount)
+    for path, found in topmost.items():
+        # A device with the number 0 deletes the file from the layers below.
+        if not stat.S_ISDIR(found.st_mode) and not _is_whiteout(found):
+            kind = _KINDS.get(stat.S_IFMT(found.st_mode), "device")
+            raise ImageUnusableError(
+                f"image {name}: /{path} is a {kind}; build the image with a directory there, or "
+                "with nothing"
+            )
 
 
 def _is_whiteout(found: os.stat_result) -> bool:

@@ -1,30 +1,30 @@
 """A pull in progress, which several sandboxes can wait for."""
 
 import asyncio
-import itertools
+import time
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NamedTuple
-
-import msgspec
+from typing import Final, NamedTuple, TypeAlias
 
 from prism_agent.images.errors import ImageError
-from prism_agent.images.image import NEW, Image, OwnedName
-from prism_agent.images.skopeo import Skopeo
-from prism_agent.images.storage import ARCHITECTURE
+from prism_agent.images.image import Image, OwnedName
 
-_numbers: Final = itertools.count()
+_REPORT_EVERY_S: Final = 0.1
 
 
 class PullProgress(NamedTuple):
     """The progress of a pull.
 
     Attributes:
-        done_bytes: Size of the compressed layers that the node has.
-        total_bytes: Size of all compressed layers of the image; 0 if it is not known yet.
+        done_bytes: What the node has of the layers.
+        total_bytes: Size of all layers, compressed if they come from a registry; 0 if it is not
+            known yet.
     """
 
     done_bytes: int
     total_bytes: int
+
+
+OnProgress: TypeAlias = Callable[[PullProgress], None]
 
 
 class Pull:
@@ -32,21 +32,10 @@ class Pull:
 
     Args:
         name: Reference that the image gets.
-        size_bytes_max: Size of the image, if its project does not have it yet; 0: no limit.
     """
 
-    def __init__(self, name: OwnedName, size_bytes_max: int = 0) -> None:
+    def __init__(self, name: OwnedName) -> None:
         self.name = name
-        self.size_bytes_max = size_bytes_max
-        #: Its reference in the storage until it is complete and was checked.
-        self.new_name = OwnedName(NEW, f"localhost/{next(_numbers)}:new")
-        self.progress = PullProgress(0, 0)
-        #: Bytes that the running copy has written to the disk.
-        self.written_bytes = 0
-        #: Digests of the compressed layers that were there before the running copy.
-        self.present: set[str] = set()
-        #: Sizes of all compressed layers by digest; empty if they are not known yet.
-        self.sizes: Mapping[str, int] = {}
         self._listeners: list[Callable[[PullProgress], None]] = []
         self._result: asyncio.Future[Image] = asyncio.get_running_loop().create_future()
         self._task: asyncio.Task[None] | None = None
@@ -92,64 +81,31 @@ class Pull:
         else:
             self._result.set_result(result)
 
-    def report(self, downloaded_bytes: int) -> None:
-        """Tell all who wait about progress. The numbers never decrease.
+    def report(self, progress: PullProgress) -> None:
+        """Tell all who wait about progress."""
+        for listener in tuple(self._listeners):
+            listener(progress)
+
+    def counter(self, sizes: Mapping[str, int]) -> Callable[[str, int], None]:
+        """Return a function that takes a layer and how much of it has come, in any thread.
 
         Args:
-            downloaded_bytes: What the running copy has downloaded.
+            sizes: The size of each layer.
         """
-        present_bytes = sum(size for key, size in self.sizes.items() if key in self.present)
-        total_bytes = sum(self.sizes.values())
-        done_bytes = max(present_bytes + downloaded_bytes, self.progress.done_bytes)
-        if total_bytes:
-            done_bytes = min(done_bytes, total_bytes)
-        progress = PullProgress(done_bytes, total_bytes)
-        if progress != self.progress:
-            self.progress = progress
-            for listener in tuple(self._listeners):
-                listener(progress)
+        loop, done, total_bytes = (
+            asyncio.get_running_loop(),
+            dict.fromkeys(sizes, 0),
+            sum(sizes.values()),
+        )
+        due_s = 0.0
 
+        def count(layer: str, done_bytes: int) -> None:
+            nonlocal due_s
+            done[layer] = done_bytes
+            if done_bytes == sizes[layer] or time.monotonic() >= due_s:
+                due_s = time.monotonic() + _REPORT_EVERY_S
+                loop.call_soon_threadsafe(
+                    lambda: self.report(PullProgress(sum(done.values()), total_bytes))
+                )
 
-class _Descriptor(msgspec.Struct):
-    digest: str = ""
-    size: int = 0
-    platform: dict[str, Any] | None = None
-
-
-class _Manifest(msgspec.Struct):
-    """An image manifest, or an index of manifests for several architectures."""
-
-    layers: list[_Descriptor] | None = None
-    manifests: list[_Descriptor] | None = None
-
-
-async def fetch_layer_sizes(
-    skopeo: Skopeo, source: str, owner: str, *, plain_http: bool
-) -> Mapping[str, int]:
-    """Return the sizes of an image's compressed layers by digest, from its registry.
-
-    Args:
-        skopeo: Talks to the registry.
-        source: The image, as skopeo names it.
-        owner: The project whose credentials to use, as in `OwnedName`.
-        plain_http: Whether the registry may use HTTP.
-
-    Raises:
-        ImageError: The registry does not return the manifest.
-        ValueError: The manifest is invalid.
-    """
-    manifest = _parse(await skopeo.read_manifest(source, owner, plain_http=plain_http))
-    for each in manifest.manifests or ():
-        wanted = each.platform or {}
-        if (wanted.get("os"), wanted.get("architecture")) == ("linux", ARCHITECTURE):
-            repository = source.partition("@")[0]
-            if ":" in repository.rpartition("/")[2]:
-                repository = repository.rpartition(":")[0]
-            image = f"{repository}@{each.digest}"
-            manifest = _parse(await skopeo.read_manifest(image, owner, plain_http=plain_http))
-            break
-    return {each.digest: each.size for each in manifest.layers or () if each.size > 0}
-
-
-def _parse(content: bytes) -> _Manifest:
-    return msgspec.json.decode(content, type=_Manifest)
+        return count

@@ -15,9 +15,7 @@ They are read from the TOML file of `prism-agent --registries`:
     insecure = true
 """
 
-import json
 import os
-import shutil
 import tomllib
 from ipaddress import ip_address
 from pathlib import Path
@@ -77,11 +75,6 @@ class Registries(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         mirrors = (mirror for each in self.registry.values() for mirror in each.mirrors)
         names = {*self.registry, *(mirror.split("/")[0] for mirror in mirrors)}
         return {name: self.registry.get(name, RegistrySettings()) for name in sorted(names)}
-
-    def sources_of(self, registry: str) -> set[str]:
-        """Return a registry and its mirrors."""
-        settings = self.registry.get(registry, RegistrySettings())
-        return {registry, *(mirror.split("/")[0] for mirror in settings.mirrors)}
 
     def check_allowed(self, name: ImageName) -> None:
         """Raise an error if images of this name may not be used.
@@ -156,32 +149,3 @@ def is_loopback(registry: str) -> bool:
         return ip_address(split_registry(registry)[0]).is_loopback
     except ValueError:
         return False
-
-
-def write_configuration(registries: Registries, home: Path) -> None:
-    """Write the settings into a directory that skopeo uses as its home directory.
-
-    Raises:
-        OSError: A file cannot be written.
-    """
-    directory = home / ".config" / "containers"
-    shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir(parents=True)
-    lines = ["unqualified-search-registries = []", 'short-name-mode = "disabled"']
-    for name, settings in registries.named().items():
-        lines += ["[[registry]]", *_location(name, registries)]
-        for mirror in settings.mirrors:
-            lines += ["[[registry.mirror]]", *_location(mirror, registries)]
-        if settings.ca:
-            certificates = directory / "certs.d" / name
-            certificates.mkdir(parents=True)
-            shutil.copyfile(settings.ca, certificates / "ca.crt")
-    (directory / "registries.conf").write_text("\n".join(lines) + "\n", encoding="utf-8")
-
-
-def _location(address: str, registries: Registries) -> list[str]:
-    registry = address.split("/")[0]
-    settings = registries.registry.get(registry, RegistrySettings())
-    insecure = settings.insecure or is_loopback(registry)
-    # A TOML string has the escapes of JSON.
-    return [f"location = {json.dumps(address)}", f"insecure = {json.dumps(insecure)}"]

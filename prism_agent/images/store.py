@@ -2,49 +2,73 @@
 
 import asyncio
 import contextlib
-import json
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
-from contextlib import AbstractAsyncContextManager
+import os
+import time
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Generator,
+    Iterator,
+)
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Final, Self, TypeAlias
 
-from prism_agent.images import skopeo
-from prism_agent.images.archive import open_archive, read_archive
-from prism_agent.images.cache import ImageCache
-from prism_agent.images.commits.layer_archive import NewLayer
-from prism_agent.images.commits.layout import add_layer, write_layout
+import msgspec
+
+from prism_agent.chunks.fetcher import DataUnavailableError
+from prism_agent.chunks.store import ChunkStore
+from prism_agent.images.cache import ImageCache, is_saved
 from prism_agent.images.credentials import Credentials
-from prism_agent.images.disk import DiskLimit
 from prism_agent.images.errors import ImageError, ImageUnusableError
-from prism_agent.images.image import Image, OwnedName, StoredImage
-from prism_agent.images.layer_rights import LayerRights
-from prism_agent.images.pull import Pull, PullProgress
-from prism_agent.images.registries import is_loopback
+from prism_agent.images.image import Image, OwnedName, StoredImage, check_kernel_directories
+from prism_agent.images.layers import LayerFiles, StoredLayer
+from prism_agent.images.loading import Loader, Offer
+from prism_agent.images.manifests import Configuration, Descriptor, digest_of, parse_config
+from prism_agent.images.pull import OnProgress, Pull
+from prism_agent.images.records import ImageRecord, ImageTable, Layer, size_of
+from prism_agent.images.remote import Remote, RemoteImage, damaged
 from prism_agent.images.settings import ImageSettings
-from prism_agent.images.skopeo import Skopeo
-from prism_agent.images.storage import ImageEntry, Storage
-from prism_agent.images.transfers import Transfers
-from prism_agent.images.worker.process import WorkerTurns
-from prism_agent.linux.mounts import unmount_below
-from prism_common.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
-from prism_common.image_names import BUILD_CACHE, SHARED, add_owner, parse_image, split_owner
+from prism_agent.images.transfers import Transfer, Transfers, storing
+from prism_agent.images.worker.process import WorkerTurns, on_stop
+from prism_agent.storage.directory import sync_path
+from prism_agent.storage.file_remover import remove_tree
+from prism_agent.storage.journal import boot_id
+from prism_common.errors import NotFoundError, PrismError, WrongStateError
+from prism_common.image_names import SHARED, parse_image
 
 logger = logging.getLogger(__name__)
 
-#: Name of the new layer in the directory of `ImageStore.draft`.
-LAYER: Final = "layer"
+#: The rest of an image comes this long after its first part, so that it delays no first command.
+#: The same time is between two looks for such images.
+_REST_AFTER_S: Final = 3.0
+#: Time until the next attempt, if the rest has not come.
+_REST_AGAIN_S: Final = 30.0
+#: Tasks of the worker that take a moment, and requests for manifests, at the same time.
+_WORKERS_MAX, _LOOKUPS_MAX = 4, 16
 
-
+#: Takes the reference and the digest of an image that is about to be pulled. Returns other nodes
+#: that have it, perhaps after one of them has pulled it; None: this node is to pull it.
+AskCluster: TypeAlias = Callable[[OwnedName, str, OnProgress], Awaitable[Offer | None]]
 # The method `list` hides the type in the class.
 _StoredImages = list[StoredImage]
 _References = list[str]
+_Layers = list[Layer]
+
+
+def problem() -> str:
+    """Return why this process cannot use container images; empty if it can."""
+    return "" if os.geteuid() == 0 else "the agent does not run as root"
 
 
 class ImageStore:
     """The container images of this node. Pulls work within an `async with` block.
 
-    Images have names for each project (`OwnedName`). All projects share the files of equal layers.
+    Images have names for each project (`OwnedName`). All projects share equal chunks.
 
     Args:
         directory: Directory for the images; created if necessary.
@@ -59,66 +83,102 @@ class ImageStore:
         in_use: Callable[[], Collection[str]] = tuple,
     ) -> None:
         #: Why this node can only use the image `host`; empty if it can use others.
-        self.problem = skopeo.problem()
-        self._directory = directory
+        self.problem = problem()
         self.settings = settings
         self._in_use = in_use
         self._group = asyncio.TaskGroup()
-        self._exit = contextlib.AsyncExitStack()
+        self._tasks: set[asyncio.Task[None]] = set()
         #: Running pulls, by reference. An image stays here until each caller has received it.
         self._pulls: dict[OwnedName, Pull] = {}
-        #: Digests of the images that are being exported, pushed, or extended by a commit.
+        #: Digests of the images that are being completed, sent, or extended by a commit.
         self._read: list[str] = []
         directory.mkdir(mode=0o700, exist_ok=True)
-        self._limit = DiskLimit(directory, settings.disk_bytes)
+        #: For files that are removed soon. It is emptied at the start.
+        self.scratch = directory / "tmp"
         #: The credentials for registries, to which the session adds those of the cluster.
         self.credentials = Credentials(settings.credentials)
-        self.skopeo = Skopeo(directory, self.credentials, settings.registries)
-        #: The files of the images.
-        self.storage = Storage(self.skopeo.storage)
-        self._cache = ImageCache(directory, self.skopeo, self.storage, self._limit, self._used)
-        self._rights = LayerRights(directory, self.storage, self._cache.uses.is_local)
-        #: For code that reads what users send.
-        self.workers = WorkerTurns()
-        self._transfers = Transfers(
-            directory / "tmp", self.skopeo, self.storage, self._cache, self._limit, self._rights,
-            in_use, self._group,
+        self._remote = Remote(self.credentials, settings.registries)
+        self.chunks = ChunkStore(directory / "chunks")
+        self._table = ImageTable(directory / "records")
+        self.cache = ImageCache(
+            directory / "spare", self.chunks, self._table, settings.disk_bytes, self._used,
+            self._release,
         )  # fmt: skip
-        #: Called when an image got a reference that no registry has.
-        self.on_local: Callable[[], None] = lambda: None
+        self.loader = Loader(self.chunks, self._table, self.cache, self._remote)
+        self.fetcher = self.loader.fetcher
+        self.files = LayerFiles(directory / "unpacked", self.chunks, self.fetcher)
+        self.transfers = Transfers(self.chunks, self._table, self.cache)
+        #: For code that reads what users send, and takes only a moment.
+        self.workers = WorkerTurns(_WORKERS_MAX)
+        self._lookups = WorkerTurns(_LOOKUPS_MAX)
+        self._writing = asyncio.Lock()
+        #: By the digest: the last image that `find` has returned. Most starts need the same ones.
+        self._loaded: dict[str, Image] = {}
+        self.ask_cluster: AskCluster | None = None
+        #: Called when an image or a reference was added or removed, or an image became complete.
+        self.on_change: Callable[[], None] = lambda: None
 
     async def __aenter__(self) -> Self:
         """Remove what an earlier agent process has left unfinished."""
-        try:
-            self.storage.refresh()
-        except ImageError as error:
-            self.problem = error.message
-        if not self.problem:
-            try:
-                await self._exit.enter_async_context(self.skopeo.network)
-            except OSError as error:
-                self.problem = f"skopeo cannot have a network of its own: {error}"
-        if not self.problem:
-            await asyncio.to_thread(self.skopeo.prepare)
-            await self._cache.recover()
+        self.cache.on_remove = self._note_removal
+        await asyncio.to_thread(self._recover)
+        await self.cache.recover()
+        self.fetcher.__enter__()
         await self._group.__aenter__()
+        self._start(self._load_the_rest())
+        for record in self._table.records.values():
+            if record.boot_id:
+                self._start(self._try_sync(record))
+        if self.files.problem and not self.problem:
+            logger.info("images are loaded completely and unpacked: %s", self.files.problem)
         return self
 
+    def _recover(self) -> None:
+        remove_tree(self.scratch, ignore_errors=True)
+        self.scratch.mkdir(mode=0o700)
+        self._table.load()
+        self.chunks.recover()
+        self.files.recover()
+
     async def __aexit__(self, *error: object) -> None:
-        """Cancel all pulls."""
+        """Cancel all pulls. Sandboxes keep their images."""
         for pull in self._pulls.values():
             pull.cancel()
-        await self._group.__aexit__(None, None, None)
-        await self._exit.aclose()
-        # A skopeo process that was killed can have left some.
-        await asyncio.to_thread(unmount_below, self._directory)
+        for task in self._tasks:
+            task.cancel()
+        try:
+            await self._group.__aexit__(None, None, None)
+        finally:
+            await asyncio.to_thread(self.loader.close)
+            await self.files.close(is_needed=bool(self._in_use()))
+
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        task = self._group.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     def _used(self) -> set[str]:
         """Return the digests of images that sandboxes use, or that a caller is about to get."""
-        pulls = {*self._pulls.values(), *self._transfers.running}
-        names = [name for pull in pulls for name in (pull.name, pull.new_name)]
-        entries = (self.storage.find(name) for name in names)
-        return {*self._in_use(), *self._read, *(f"sha256:{entry.id}" for entry in entries if entry)}
+        pulled = (self._table.find(name) for name in self._pulls)
+        return {*self._in_use(), *self._read, *(each.digest for each in pulled if each)}
+
+    def _release(self, blob_id: str) -> None:
+        self.files.release(blob_id)
+        self.loader.forget(blob_id)
+
+    def _note_removal(self, digest: str) -> None:
+        self._loaded.pop(digest, None)
+        self.on_change()
+
+    def check_usable(self, name: object) -> None:
+        """Raise an ImageUnusableError if this node cannot use container images."""
+        if self.problem:
+            raise ImageUnusableError(
+                f"image {name}: this node only has the image `host`, because {self.problem}",
+                reason="IMAGES_UNSUPPORTED",
+            )
+
+    # ── find ──
 
     def find(self, reference: str) -> Image | None:
         """Return an image that a project has on this node, or that all projects share.
@@ -132,15 +192,12 @@ class ImageStore:
             ImageError: The image is damaged.
         """
         name = OwnedName.parse(reference)
-        return self._load(self._search(name), name)
+        return self._use(self._search(name), name)
 
     def get(self, reference: str) -> StoredImage | None:
         """Return what is known about the image of `find`. This does not count as a use of it."""
-        entry = self._search(OwnedName.parse(reference))
-        return self._describe(entry) if entry else None
-
-    def _search(self, name: OwnedName) -> ImageEntry | None:
-        return self.storage.find(name) or self.storage.find(name._replace(owner=SHARED))
+        record = self._search(OwnedName.parse(reference))
+        return self._describe(record, self._used()) if record else None
 
     def load(self, digest: str, owner: str = "") -> Image | None:
         """Return the image of a sandbox or snapshot, also if it has lost its references.
@@ -152,197 +209,90 @@ class ImageStore:
         Raises:
             ImageError: The image is damaged.
         """
-        entry = self.storage.images().get(digest.removeprefix("sha256:"))
-        return self._load(entry, OwnedName(owner, digest))
+        return self._use(self._table.records.get(digest), OwnedName(owner, digest))
 
-    def _load(self, entry: ImageEntry | None, name: OwnedName) -> Image | None:
-        if entry is None or entry.id in self._cache.leaving:
+    def record(self, image: Image) -> ImageRecord:
+        """Return the record of an image that was just found, or is kept. Do not change it."""
+        return self._table.records[image.digest]
+
+    def _search(self, name: OwnedName) -> ImageRecord | None:
+        return self._table.find(name) or self._table.find(name._replace(owner=SHARED))
+
+    def _use(self, record: ImageRecord | None, name: OwnedName) -> Image | None:
+        if record is None:
             return None
         if name.is_digest:
-            name = next(iter(entry.names_of(name.owner) or entry.names_of(SHARED)), name)
-        image = self.storage.load(entry, str(name))
-        self._cache.uses.touch(entry.id)
+            name = next(iter(record.names_of(name.owner) or record.names_of(SHARED)), name)
+        self._table.touch(record.digest)
+        return self._image(record, str(name))
+
+    def _image(self, record: ImageRecord, reference: str) -> Image:
+        image = self._loaded.get(record.digest)
+        if image is None or image.reference != reference:
+            settings = parse_config(reference, self._read_config(record.digest, reference)).settings
+            image = Image(reference, record.digest, self._stack(record.layers), settings)
+            self._loaded[record.digest] = image
         return image
 
-    async def pull(
-        self,
-        reference: str,
-        on_progress: Callable[[PullProgress], None] = lambda _: None,
-        *,
-        is_copy: bool = False,
-        size_bytes_max: int = 0,
-    ) -> Image:
-        """Fetch an image from its registry; parts that are on this node are not fetched again.
+    def _stack(self, layers: _Layers) -> tuple[StoredLayer, ...]:
+        # overlayfs refuses a layer that it has already. The upper one hides all of the lower one.
+        blobs = dict.fromkeys(layer.blob for layer in reversed(layers))
+        return tuple(StoredLayer(each, self.files) for each in blobs)
 
-        Simultaneous pulls of one reference share one transfer. A cancelled pull ends when nobody
-        else waits for it.
-
-        Args:
-            reference: A reference as Docker reads it, with its owner.
-            on_progress: Called when the progress changes, at most ten times a second.
-            is_copy: Whether the agent itself gets a copy of an image of the cluster.
-            size_bytes_max: What the quota of the project leaves for a new image; 0: no limit.
-
-        Raises:
-            InvalidArgumentError: The reference is invalid.
-            ImageError: The image cannot be used; `code` is the reason.
-        """
-        key = OwnedName.parse(reference)
-        self._check_usable(str(key))
-        if key.is_digest:
-            raise NotFoundError(
-                f"image {key} is not on this node, and a digest does not say which registry has "
-                "it: use NAME@sha256:…",
-                reason="IMAGE_NOT_FOUND",
-            )
-        name = parse_image(str(key))
-        if name.registry.startswith("["):
-            raise InvalidArgumentError(
-                f"image {name}: skopeo does not support IPv6 addresses: use the registry's host "
-                "name",
-                field="image",
-            )
-        if not is_copy:
-            self.settings.check_allowed(name)
-        pull = self._pulls.get(key)
-        if pull is None:
-            pull = self._pulls[key] = Pull(key, size_bytes_max)
-            plain_http = is_loopback(name.registry)
-            pull.start(self._group.create_task(self._run(pull, plain_http, is_trusted=is_copy)))
-        try:
-            return await pull.wait(on_progress)
-        finally:
-            if pull.is_abandoned:
-                pull.cancel()
-                if self._pulls.get(key) is pull:
-                    del self._pulls[key]
-
-    async def import_archive(
-        self,
-        path: Path,
-        reference: str = "",
-        *,
-        is_local: bool = True,
-        origin: str = "",
-        is_trusted: bool = False,
-        size_bytes_max: int = 0,
-    ) -> _StoredImages:
-        """Store the images of an archive: of `docker save`, or an OCI layout (directory or tar).
-
-        Args:
-            path: The archive.
-            reference: Reference for the image, with its owner; if it is empty except for the owner:
-                the references in the archive.
-            is_local: Whether the image gets the reference in this cluster, and no registry has it.
-            origin: The region in which a local image got its reference, if it is another one.
-            is_trusted: Whether the archive may leave out layers that this node has. Then it must
-                not come from a user.
-            size_bytes_max: What the quota of the project leaves for new images; 0: no limit.
-
-        Raises:
-            InvalidArgumentError: The reference is missing or invalid, or does not fit the archive.
-            ImageError: The archive or an image in it cannot be used; `code` is the reason.
-        """
-        owner, given = split_owner(reference)
-        self._check_usable(given or str(path))
-        stored = []
-        archive = open_archive(path, self._directory / "tmp", self._limit.size_bytes)
-        opened = await self.workers.run(owner, archive.__enter__)
-        try:
-            for each in await self.workers.run(owner, read_archive, opened, given):
-                source = f"{each.transport}:{opened}{each.selector}"
-                name = OwnedName.parse(add_owner(owner, each.name))
-                image = await self._copy(Pull(name, size_bytes_max), source, is_trusted=is_trusted)
-                entry = self.storage.entry(image)
-                stored.append(self._describe(entry))
-                if is_local:
-                    await self._keep_local(entry.id, name, origin)
-                else:
-                    await self._cache.sync(entry.id)
-        finally:
-            archive.__exit__(None, None, None)
-        return stored
-
-    def draft(
-        self, reference: str
-    ) -> AbstractAsyncContextManager[tuple[Path, Callable[[int], None]]]:
-        """Return a directory for the layers of a new image, as `Transfers.draft` describes it."""
-        return self._transfers.draft(reference)
-
-    def read_config(self, image: Image) -> str:
+    def read_config(self, image: Image) -> bytes:
         """Return the configuration of an image on this node: the content of its JSON file.
 
         Raises:
             ImageError: It cannot be read.
         """
-        try:
-            return self.storage.read_config(self.storage.entry(image)).decode()
-        except (OSError, ValueError) as error:
-            raise ImageError(f"image {image.reference}: it is damaged: {error}") from None
+        return self._read_config(image.digest, image.reference)
 
-    async def commit(
-        self,
-        base: Image,
-        config: dict[str, Any],
-        draft: Path,
-        layer: NewLayer,
-        reference: str,
-        size_bytes_max: int = 0,
-    ) -> StoredImage:
-        """Store an image that has one more layer than another one.
-
-        Args:
-            base: The image below, which must be in use.
-            config: Its configuration, with changed settings.
-            draft: The directory of `draft`, with the layer in `LAYER`.
-            layer: The layer.
-            reference: Reference for the new image, with its owner. An older image loses it.
-            size_bytes_max: What the quota of the project leaves for the image; 0: no limit.
-
-        Raises:
-            ImageError: The image cannot be stored.
-        """
-        name, entry = OwnedName.parse(reference), self.storage.entry(base)
-        sizes = [each.size_bytes for each in self.storage.layers_of(entry)][::-1]
-        layout, pull = draft / "layout", Pull(name, size_bytes_max)
-        try:
-            # One use of the storage: nothing may remove the layer before the image has it.
-            with self.keep(base):
-                async with self._cache.writer():
-                    await asyncio.to_thread(
-                        self.storage.add_layer, entry.layer, layer, draft / LAYER
-                    )
-                    content = json.dumps(add_layer(config, layer)).encode()
-                    await asyncio.to_thread(
-                        write_layout, layout, content, [*sizes, layer.size_bytes]
-                    )
-                    async with self._cache.writing_early():
-                        image = await self._copy(pull, f"oci:{layout}", is_trusted=True)
-        except (OSError, ValueError, KeyError) as error:
-            raise ImageError(f"image {name}: it cannot be written: {error}") from None
-        stored = self.storage.entry(image)
-        await self._keep_local(stored.id, name)
-        self._group.create_task(self._tidy(stored.id))
-        return self._describe(stored)
-
-    async def _keep_local(self, image_id: str, name: OwnedName, origin: str = "") -> None:
-        """Write an image to the disk that no registry has under a name, and remember that."""
-        await self._cache.sync(image_id)
-        self._cache.uses.add_local(image_id, name.reference, origin)
-        self.on_local()
-
-    def is_local(self, image: Image, reference: str) -> bool:
-        """Return whether an image got a reference in a cluster, and not from a registry."""
-        return self.origin(image, reference) is not None
+    def _read_config(self, digest: str, name: str) -> bytes:
+        with contextlib.suppress(OSError):
+            if digest_of(data := self._table.read_config(digest)) == digest:
+                return data
+        raise ImageUnusableError(
+            f"image {name}: its configuration on this node is damaged: remove the image, and get "
+            "it again"
+        )
 
     def origin(self, image: Image, reference: str) -> str | None:
         """Return the region in which an image got a reference; empty: this one; None: none."""
-        name, image_id = OwnedName.parse(reference), image.digest.removeprefix("sha256:")
-        origins = (
-            self._cache.uses.origin(image_id, name._replace(owner=owner).reference)
-            for owner in (name.owner, SHARED)
-        )
+        name, names = OwnedName.parse(reference), self.record(image).names
+        origins = (names.get(name._replace(owner=each).reference) for each in (name.owner, SHARED))
         return next((each for each in origins if each is not None), None)
+
+    def list(self) -> _StoredImages:
+        """Return all container images of this node, the most recently used first."""
+        found, used = [], self._used()
+        for record in self._table.records.values():
+            with contextlib.suppress(ImageError):
+                found.append(self._describe(record, used))
+        return sorted(found, key=lambda each: (-each.last_used_s, each.references))
+
+    def references(self) -> _References:
+        """Return all references with their owners, those of the most recently used images first.
+
+        This is cheap.
+        """
+        latest_first = sorted(self._table.records, key=lambda each: -self._table.last_use_s(each))
+        return [name for each in latest_first for name in sorted(self._table.records[each].names)]
+
+    def records(self) -> Collection[ImageRecord]:
+        """Return the records of all images. Do not change them."""
+        return self._table.records.values()
+
+    def _describe(self, record: ImageRecord, used: Collection[str]) -> StoredImage:
+        names = record.names_of()
+        return StoredImage(
+            image=self._image(record, str(names[0]) if names else record.digest),
+            references=tuple(name.reference for name in names),
+            content_digest=record.content_digest,
+            size_bytes=record.size_bytes,
+            created_s=record.created_s,
+            last_used_s=self._table.last_use_s(record.digest),
+            in_use=record.digest in used,
+        )
 
     @contextlib.contextmanager
     def keep(self, image: Image) -> Iterator[None]:
@@ -353,26 +303,268 @@ class ImageStore:
         finally:
             self._read.remove(image.digest)
 
-    @contextlib.asynccontextmanager
-    async def reading(
-        self, reference: str, image: Image | None
-    ) -> AsyncIterator[tuple[Image, str]]:
-        """Keep an image while it is sent. Return it, and what skopeo calls it."""
+    # ── pull ──
+
+    async def pull(
+        self,
+        reference: str,
+        on_progress: OnProgress = lambda _: None,
+        *,
+        is_copy: bool = False,
+        size_bytes_max: int = 0,
+    ) -> Image:
+        """Get the image that a registry has under a name, so that a sandbox can start from it.
+
+        If another node has pulled it, the data comes from there, when it is read; see `complete`.
+        Simultaneous pulls of one reference share one transfer. A cancelled pull ends when nobody
+        else waits for it.
+
+        Args:
+            reference: A reference as Docker reads it, with its owner.
+            on_progress: Called when the progress changes.
+            is_copy: Whether the agent itself gets a copy of an image of the cluster.
+            size_bytes_max: What the quota of the project leaves for a new image; 0: no limit.
+
+        Raises:
+            InvalidArgumentError: The reference is invalid.
+            ImageError: The image cannot be used; `code` is the reason.
+        """
         name = OwnedName.parse(reference)
-        self._check_usable(str(name))
-        if image is None:
-            raise _not_here(name)
-        with self.keep(image):
-            async with self._transfers.slots.turn(name.owner), self._cache.writer():
+        self.check_usable(name)
+        if name.is_digest:
+            raise NotFoundError(
+                f"image {name} is not on this node, and a digest does not say which registry has "
+                "it: use NAME@sha256:…",
+                reason="IMAGE_NOT_FOUND",
+            )
+        if not is_copy:
+            self.settings.check_allowed(parse_image(name.name))
+        pull = self._pulls.get(name)
+        if pull is None:
+            pull = self._pulls[name] = Pull(name)
+            pull.start(self._group.create_task(self._run(pull, size_bytes_max)))
+        try:
+            return await pull.wait(on_progress)
+        finally:
+            if pull.is_abandoned:
+                pull.cancel()
+                if self._pulls.get(name) is pull:
+                    del self._pulls[name]
+
+    async def _run(self, pull: Pull, size_bytes_max: int) -> None:
+        try:
+            remote = await self._lookups.run(pull.name.owner, self._remote.find, pull.name)
+            async with self.begin(pull.name, size_bytes_max, remote.config) as transfer:
+                layers = await self._from_cluster(pull, transfer, remote)
+                layers = layers or await self._from_registry(pull, transfer, remote)
+                record = await self._add(transfer, remote.config, layers, None, pull.name.reference)
+            pull.finish(self._image(record, str(pull.name)))
+        except PrismError as error:
+            pull.finish(error)
+
+    async def _from_cluster(self, pull: Pull, transfer: Transfer, remote: RemoteImage) -> _Layers:
+        """Return the layers of an image if other nodes have them, and this one needs them."""
+        config = remote.config
+        known = self.transfers.known(pull.name.owner, config.layers)
+        if self.ask_cluster is None or known.keys() >= set(config.layers):
+            return []
+        if offer := await self.ask_cluster(pull.name, config.digest, pull.report):
+            try:
+                return await self._take(transfer, config, offer, pull.report, remote.layers)
+            except (DataUnavailableError, ImageUnusableError) as error:
+                logger.info("other nodes fail", extra={"image": pull.name, "error": error.message})
+        return []
+
+    async def _from_registry(self, pull: Pull, transfer: Transfer, remote: RemoteImage) -> _Layers:
+        packed = dict(zip(remote.config.layers, remote.layers, strict=True))
+        count = pull.counter({digest: each.size for digest, each in packed.items()})
+
+        def download(digest: str) -> Generator[bytes, None, None]:
+            on_stop(remote.client.abort)
+            parts = remote.client.stream_blob(packed[digest], partial(count, digest))
+            return self.fetcher.counted("registry", parts)
+
+        wanted = [(each, partial(download, each), packed[each]) for each in remote.config.layers]
+        return await self.transfers.store_all(
+            transfer, wanted, lambda digest: count(digest, packed[digest].size)
+        )
+
+    # ── add ──
+
+    @contextlib.asynccontextmanager
+    async def begin(
+        self, name: OwnedName, size_bytes_max: int, config: Configuration | None = None
+    ) -> AsyncIterator[Transfer]:
+        """Return a transfer, as `Transfers.begin` does. An image that the project has is free."""
+        self.check_usable(name)
+        if config is not None and self._table.find(name._replace(name=config.digest)):
+            size_bytes_max = 0
+        async with self.transfers.begin(name, size_bytes_max) as transfer:
+            yield transfer
+
+    async def adopt(
+        self, name: OwnedName, config: bytes, offer: Offer, origin: str | None, report: OnProgress
+    ) -> Image:
+        """Get an image that other nodes have.
+
+        Args:
+            name: The reference that it gets.
+            config: Its configuration.
+            offer: Its layers, and where they are.
+            origin: As in `ImageRecord.names`.
+            report: Called when the progress changes.
+
+        Raises:
+            ImageError: It cannot be used or stored.
+            DataUnavailableError: The nodes do not send it.
+        """
+        parsed = parse_config(str(name), config)
+        async with self.begin(name, 0) as transfer:
+            layers = await self._take(transfer, parsed, offer, report)
+            return self._image(await self._add(transfer, parsed, layers, origin), str(name))
+
+    async def _take(
+        self,
+        transfer: Transfer,
+        config: Configuration,
+        offer: Offer,
+        report: OnProgress,
+        packed: Collection[Descriptor] = (),
+    ) -> _Layers:
+        """Get what a start needs of the layers that other nodes offer, and return these layers."""
+        record = self._table.records.get(config.digest)
+        if record and record.is_foreign and [each.blob for each in record.layers] != offer.blobs:
+            raise damaged(transfer.name, "other nodes disagree about its files")
+        is_whole = offer.is_far or bool(self.files.problem)
+        layers = await self.loader.take(transfer, config, offer, packed)
+        if is_whole:
+            await self.loader.load_all(str(transfer.name), layers, report)
+        transfer.is_complete, transfer.is_foreign = is_whole, True
+        transfer.asked_as = offer.asked_as
+        return layers
+
+    async def save(self, transfer: Transfer, config: Configuration, layers: _Layers) -> StoredImage:
+        """Store an image that no registry has. It is complete and on the disk when this returns.
+
+        Raises:
+            ImageError: It cannot be used or stored.
+        """
+        if not transfer.is_complete:
+            await self.loader.load_all(str(transfer.name), layers, lambda _: None)
+            transfer.is_complete = True
+        return self._describe(await self._add(transfer, config, layers, ""), self._used())
+
+    async def _add(
+        self,
+        transfer: Transfer,
+        config: Configuration,
+        layers: _Layers,
+        origin: str | None,
+        pulled_as: str = "",
+    ) -> ImageRecord:
+        """Check an image whose layers are here, and give it its reference."""
+        name = transfer.name
+        for layer in layers:
+            transfer.hold(layer.blob)
+        if not self._table.find(name._replace(name=config.digest)):
+            transfer.check_quota(size_of(layers))
+        await self.loader.run(check_kernel_directories, str(name), self._stack(layers))
+        record, replaced = self._table.records.get(config.digest), set[str]()
+        if record is None:
+            self._table.write_config(config.digest, config.data)
+            record = ImageRecord(config.digest, layers, time.time(), boot_id=boot_id())
+            record.is_foreign = True
+            self._table.add(record)
+        # What this node has indexed itself is never replaced by what others say.
+        same = record.blobs == {layer.blob for layer in layers}
+        if same or (record.is_foreign and not transfer.is_foreign):
+            replaced = record.blobs
+            record.is_complete = transfer.is_complete or (same and record.is_complete)
+            record.is_foreign &= transfer.is_foreign
+            record.asked_as = transfer.asked_as or record.asked_as
+            if pulled_as or not same:
+                record.layers, record.pulled_as = layers, pulled_as
+            self._loaded.pop(record.digest, None)
+        if origin is None:
+            origin = record.names.get(name.reference)
+        older = self._table.name(record, name.reference, origin)
+        self._table.touch(record.digest)
+        self._read.append(record.digest)
+        try:
+            if is_saved(record) or (origin is not None and record.is_complete):
+                await self._sync(record)
+            else:
+                await self._write(record)
+                self._start(self._try_sync(record))
+            if older is not None:
+                await self._write(older)
+            if record.digest not in self._in_use():
+                await self.cache.collect(replaced - record.blobs)
+        finally:
+            self._read.remove(record.digest)
+            self.on_change()
+        return record
+
+    async def _write(self, record: ImageRecord) -> None:
+        async with self._writing:
+            if self._table.records.get(record.digest) is record:
+                write = partial(self._table.write, record.digest, msgspec.json.encode(record))
+                await asyncio.to_thread(write, durable=not record.boot_id)
+
+    async def _sync(self, record: ImageRecord) -> None:
+        """Write an image to the disk, so that it survives a crash of the machine."""
+        await asyncio.to_thread(sync_path, self.chunks.directory)
+        record.boot_id = ""
+        await self._write(record)
+
+    async def _try_sync(self, record: ImageRecord) -> None:
+        await asyncio.sleep(_REST_AFTER_S)
+        try:
+            await self._sync(record)
+        except OSError as error:
+            logger.warning("cannot sync an image", extra={"error": str(error)})
+
+    # ── complete ──
+
+    async def complete(self, image: Image, on_progress: OnProgress = lambda _: None) -> None:
+        """Get all data of an image that this node does not have yet.
+
+        Raises:
+            DataUnavailableError: No source has some of it.
+            ImageError: It cannot be stored.
+        """
+        record = self.record(image)
+        if record.is_complete:
+            return
+        with self.keep(image), storing(image.reference):
+            await self.loader.load_all(image.reference, record.layers, on_progress)
+            await asyncio.to_thread(sync_path, self.chunks.directory)
+            record.is_complete, record.boot_id = True, ""
+            await self._write(record)
+        self.on_change()
+
+    async def _load_the_rest(self) -> None:
+        """Complete the images that are in use, one after the other. Runs until cancelled."""
+        due_s: dict[str, float] = {}
+        while True:
+            await asyncio.sleep(_REST_AFTER_S)
+            # Reads of programs do not wait for room.
+            with contextlib.suppress(PrismError, OSError):
+                await self.cache.make_room("", 0)
+            incomplete = {key for key, each in self._table.records.items() if not each.is_complete}
+            wanted = incomplete and incomplete.intersection(self._in_use())
+            # One that is new now is due at the next look.
+            due = [each for each in wanted if due_s.get(each, float("inf")) <= time.monotonic()]
+            due_s = {each: due_s.get(each, 0.0) for each in wanted}
+            for digest in due:
                 try:
-                    await asyncio.to_thread(
-                        self.storage.prepare_archives, self.storage.entry(image)
-                    )
-                except OSError as error:
-                    raise ImageError(
-                        f"image {name}: its layers cannot be prepared: {error}"
-                    ) from None
-                yield image, f"containers-storage:@{image.digest.removeprefix('sha256:')}"
+                    if (record := self._table.records.get(digest)) is not None:
+                        await self.complete(self._image(record, digest))
+                except PrismError as error:
+                    logger.warning("an image stays incomplete", extra={"error": error.message})
+                    due_s[digest] = time.monotonic() + _REST_AGAIN_S
+
+    # ── remove ──
 
     async def remove(self, reference: str, *, reference_only: bool = False) -> None:
         """Remove an image, or only the reference if the image has others.
@@ -390,98 +582,30 @@ class ImageStore:
             ImageError: The image cannot be removed.
         """
         name = OwnedName.parse(reference)
-        entry = self.storage.find(name)
-        if entry is None and self._search(name):
+        record = self._table.find(name)
+        if record is None and self._search(name):
             raise WrongStateError(
                 f"image {name}: all projects share it, so only an operator can remove it, with "
                 "`prismctl image rm --shared`",
                 reason="IMAGE_SHARED",
             )
-        if entry is None or entry.id in self._cache.leaving:
-            raise _not_here(name)
-        names = entry.names_of(name.owner) if name.is_digest else [name]
-        keeps = reference_only and not name.is_digest
-        if keeps or len(entry.names_of()) > len(names):
-            await asyncio.to_thread(self.storage.remove_names, names)
-        elif f"sha256:{entry.id}" in self._used():
-            raise WrongStateError(
-                f"image {name}: a sandbox or a snapshot uses it; delete that first",
-                reason="IMAGE_IN_USE",
-            )
-        else:
-            await self._cache.delete(entry.id)
-
-    def list(self) -> _StoredImages:
-        """Return all container images of this node, the most recently used first."""
-        found = []
-        for entry in self.storage.images().values():
-            with contextlib.suppress(ImageError):
-                found.append(self._describe(entry))
-        return sorted(found, key=lambda each: (-each.last_used_s, each.references))
-
-    def references(self) -> _References:
-        """Return all references with their owners, those of the most recently used images first.
-
-        This is cheap.
-        """
-        entries = self.storage.images().values()
-        latest_first = sorted(entries, key=lambda each: -self._cache.uses.get(each.id))
-        return [name.reference for entry in latest_first for name in entry.names_of()]
-
-    def originals(self) -> Iterator[tuple[str, str]]:
-        """Yield the references that images got in this region, with the ids of the images."""
-        for entry in self.storage.images().values():
-            for name in entry.names_of():
-                is_cache = name.name.startswith(f"{BUILD_CACHE}:")
-                if not is_cache and self._cache.uses.origin(entry.id, name.reference) == "":
-                    yield name.reference, entry.id
-
-    def _describe(self, entry: ImageEntry) -> StoredImage:
-        names = entry.names_of()
-        digest = f"sha256:{entry.id}"
-        return StoredImage(
-            image=self.storage.load(entry, str(names[0]) if names else digest),
-            references=tuple(name.reference for name in names),
-            size_bytes=self.storage.used_bytes([entry.id]),
-            created_s=entry.created.timestamp(),
-            last_used_s=self._cache.uses.get(entry.id),
-            in_use=digest in self._used(),
-        )
-
-    def _check_usable(self, name: str) -> None:
-        if self.problem:
-            raise ImageUnusableError(
-                f"image {name}: this node only has the image `host`, because {self.problem}",
-                reason="IMAGES_UNSUPPORTED",
-            )
-
-    async def _run(self, pull: Pull, plain_http: bool, *, is_trusted: bool) -> None:
-        """Perform a pull. Its callers get the result before the image is synced to the disk."""
-        source = f"docker://{pull.name}"
-        try:
-            image = await self._copy(pull, source, plain_http, is_trusted=is_trusted)
-        except (PrismError, OSError) as error:
-            pull.finish(error)
-            return
-        pull.finish(image)
-        await self._tidy(image.digest.removeprefix("sha256:"))
-
-    async def _copy(
-        self, pull: Pull, source: str, plain_http: bool = False, *, is_trusted: bool = False
-    ) -> Image:
-        """Copy an image into the storage, and return it. See `Transfers.copy`."""
-        entry = await self._transfers.copy(pull, source, plain_http, is_trusted=is_trusted)
-        self._cache.uses.touch(entry.id)
-        return self.storage.load(entry, str(pull.name))
-
-    async def _tidy(self, image_id: str) -> None:
-        """Sync a new image to the disk, and remove old ones. Errors are only logged."""
-        try:
-            await self._cache.sync(image_id)
-            await self._cache.make_room()
-        except (PrismError, OSError) as error:
-            logger.warning("cannot tidy images", extra={"error": str(error)})
+        if record is None:
+            raise not_here(name)
+        names = record.names_of(name.owner) if name.is_digest else [name]
+        with storing(name):
+            if (reference_only and not name.is_digest) or len(record.names) > len(names):
+                self._table.remove_names(record, (each.reference for each in names))
+                self.on_change()
+                await self._write(record)
+            elif record.digest in self._used():
+                raise WrongStateError(
+                    f"image {name}: a sandbox or a snapshot uses it; delete that first",
+                    reason="IMAGE_IN_USE",
+                )
+            else:
+                await self.cache.delete(record)
 
 
-def _not_here(name: OwnedName) -> NotFoundError:
+def not_here(name: OwnedName) -> NotFoundError:
+    """Return the error for an image that this node does not have."""
     return NotFoundError(f"image {name} is not on this node", reason="IMAGE_NOT_FOUND")

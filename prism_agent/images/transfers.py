@@ -1,221 +1,227 @@
-"""Copies images into the storage of a node: from registries, archives and commits."""
+"""Stores the layers of new images: of registries, of archives and of commits."""
 
 import asyncio
 import contextlib
-import tempfile
-from collections.abc import AsyncIterator, Callable, Collection
-from pathlib import Path
-from typing import Final
+import errno
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final, TypeAlias
+from weakref import WeakValueDictionary
 
+import msgspec
+
+from prism_agent.chunks.store import ChunkStore, Draft
+from prism_agent.errors import first_exception
 from prism_agent.images.cache import ImageCache
-from prism_agent.images.disk import DiskLimit
 from prism_agent.images.errors import ImageDiskFullError, ImageError, ImageQuotaError
 from prism_agent.images.image import OwnedName
-from prism_agent.images.layer_rights import LayerRights
-from prism_agent.images.pull import Pull, fetch_layer_sizes
-from prism_agent.images.skopeo import Activity, Skopeo
-from prism_agent.images.storage import ImageEntry, Storage
-from prism_agent.storage.file_remover import remove_tree
+from prism_agent.images.layers import CHECK_BYTES, index_layer
+from prism_agent.images.manifests import Descriptor
+from prism_agent.images.records import ImageRecord, ImageTable, Layer
+from prism_agent.images.remote import damaged
+from prism_agent.images.worker.process import WorkerError, WorkerTurns
+from prism_common.errors import PrismError
 from prism_common.limits import MIB
-from prism_daemon.fairness import SharedSlots
+from prism_daemon.cancellation import join_thread
 
-#: Attempts of a pull whose connection breaks. Finished layers are not fetched again.
-_ATTEMPTS: Final = 4
-#: Transfers at the same time. Others wait: skopeo needs 50 to 100 MB of memory and much CPU time.
-#: One project has up to four: its registry, or the reader of an export, can be slow forever.
-_TRANSFERS_MAX: Final = 8
-#: After this time, a pull asks the registry for the sizes of the layers, to report its progress.
-#: Not before: a registry may count that as another pull, and pulls of small images are over then.
-_SIZES_AFTER_S: Final = 1.0
+#: Returns the archive of a layer, which can be compressed. It is called in a thread.
+OpenLayer: TypeAlias = Callable[[], Generator[bytes, None, None]]
+#: Layers that are read at the same time. One project has up to four: its registry can be slow
+#: forever.
+_LAYERS_AT_ONCE: Final = 8
+
+
+@dataclass(slots=True)
+class Transfer:
+    """The layers of one new image.
+
+    Attributes:
+        name: The reference that the image gets.
+        size_bytes_max: What the quota of the project leaves for it; 0: no limit.
+        hold: Keeps a blob until the transfer ends.
+        sizes: The size so far of each layer.
+        is_complete: As in `ImageRecord`; so are the following.
+    """
+
+    name: OwnedName
+    size_bytes_max: int
+    hold: Callable[[str], None]
+    sizes: dict[object, int] = field(default_factory=dict)
+    is_complete: bool = True
+    is_foreign: bool = False
+    asked_as: str = ""
+
+    def borrow(self, record: ImageRecord) -> None:
+        """Note that the image gets a layer of another one."""
+        self.is_complete &= record.is_complete
+        self.is_foreign |= record.is_foreign
+
+    def check_quota(self, size_bytes: int) -> None:
+        """Raise an ImageQuotaError if the project has no room for an image of this size."""
+        if 0 < self.size_bytes_max < size_bytes:
+            raise ImageQuotaError(
+                f"image {self.name}: it needs {size_bytes / MIB:.0f} MiB or more, and the quota of "
+                f"the project for images has {self.size_bytes_max / MIB:.0f} MiB left"
+            )
 
 
 class Transfers:
-    """Runs skopeo for pulls and imports, within the limits of the disk and of projects.
+    """Stores layers, within the limits of the disk and of projects.
+
+    A project gets a layer only if it has sent or pulled all of it, also if another project has the
+    same one (docs/adr/0078). So it cannot get, or notice, the layers of others by their digests.
 
     Args:
-        directory: Directory for drafts.
-        skopeo: Copies images.
-        storage: The storage.
-        cache: Makes room in it.
-        limit: The disk space for images.
-        rights: Knows which layers a project may use.
-        in_use: Returns the digests of the images that sandboxes use.
-        group: For tasks beside the copies.
+        chunks: The blobs.
+        table: The images.
+        cache: Makes room.
     """
 
-    def __init__(
-        self,
-        directory: Path,
-        skopeo: Skopeo,
-        storage: Storage,
-        cache: ImageCache,
-        limit: DiskLimit,
-        rights: LayerRights,
-        in_use: Callable[[], Collection[str]],
-        group: asyncio.TaskGroup,
-    ) -> None:
-        self._directory = directory
-        self._skopeo = skopeo
-        self._storage = storage
+    def __init__(self, chunks: ChunkStore, table: ImageTable, cache: ImageCache) -> None:
+        self._chunks = chunks
+        self._table = table
         self._cache = cache
-        self._limit = limit
-        self._rights = rights
-        self._in_use = in_use
-        self._group = group
-        #: The transfers in progress.
-        self.running: set[Pull] = set()
-        #: Each transfer needs one; so does each export.
-        self.slots = SharedSlots(_TRANSFERS_MAX)
+        #: For code that reads or writes a whole layer.
+        self.workers = WorkerTurns(_LAYERS_AT_ONCE)
+        #: By owner and digest: held while a layer is stored, so that it comes only once.
+        self._locks = WeakValueDictionary[tuple[str, str], asyncio.Lock]()
 
     @contextlib.asynccontextmanager
-    async def draft(self, reference: str) -> AsyncIterator[tuple[Path, Callable[[int], None]]]:
-        """Return a directory for the new layers of an image, and a function that checks their size.
+    async def begin(self, name: OwnedName, size_bytes_max: int) -> AsyncIterator[Transfer]:
+        """Return a transfer. Layers that no image has at the end of the block are removed.
 
-        The function raises an ImageDiskFullError if the disk has no space for this many bytes. The
-        directory is removed at the end.
+        They stay for the next attempt if it is cancelled, or its registry fails.
+
+        Raises:
+            ImageError: Instead of an OSError of the block.
         """
-        name, kept_bytes = str(OwnedName.parse(reference)), self._cache.kept_bytes()
-        path = Path(tempfile.mkdtemp(dir=self._directory))
+        blobs, is_over = set[str](), True
+
+        def hold(blob_id: str) -> None:
+            blobs.add(blob_id)
+            keep(blob_id)
+
+        transfer = Transfer(name, size_bytes_max, hold)
         try:
-            yield path, lambda size: self._limit.check(name, kept_bytes + size)
+            with self._cache.holding() as keep, storing(name):
+                yield transfer
+        except (asyncio.CancelledError, PrismError) as error:
+            is_over = isinstance(error, PrismError) and error.reason != "REGISTRY_UNREACHABLE"
+            raise
         finally:
-            # It can have millions of files.
-            removal = asyncio.to_thread(remove_tree, path, ignore_errors=True)
-            await asyncio.shield(removal)
+            if is_over:
+                digests = [each for each in transfer.sizes if isinstance(each, str)]
+                await self._cache.remove_spare(name.owner, digests)
+                await self._cache.collect(blobs)
 
-    async def copy(
-        self, pull: Pull, source: str, plain_http: bool = False, *, is_trusted: bool = False
-    ) -> ImageEntry:
-        """Copy an image into the storage, and return its entry.
+    def known(self, owner: str, digests: Sequence[str]) -> dict[str, tuple[ImageRecord, Layer]]:
+        """Return those of some layers that a project has on this node, each with its image."""
+        wanted = set(digests)
+        found = (each for each in self._table.layers_of(owner) if each[1].digest in wanted)
+        return {each[1].digest: each for each in sorted(found, key=lambda it: it[0].is_complete)}
 
-        Args:
-            pull: Has the reference for the image, which gets it after all checks.
-            source: The image, as skopeo names it.
-            plain_http: Whether the registry may use HTTP.
-            is_trusted: Whether the image may have all its layers that this node has, because not a
-                user says which ones these are.
-
-        Raises:
-            ImageError: The image cannot be used; `code` is the reason.
-        """
-        is_pull = source.startswith("docker:")
-        async with self.slots.turn(pull.name.owner):
-            self.running.add(pull)
-            sizes = self._group.create_task(self._find_sizes(pull, source, plain_http))
-            known = set(self._storage.images())
-            try:
-                with self._rights.transfer(pull.name, is_pull=is_pull) as transfer:
-                    await self._store_copy(pull, source, plain_http)
-                    entry = self._storage.find(pull.new_name)
-                    if entry and not is_trusted and not self._rights.covers(transfer, entry):
-                        await self._copy_again(pull, source, plain_http)
-                        entry = self._storage.find(pull.new_name)
-                if entry:
-                    self._storage.load(entry, str(pull.name))  # checks it
-                    # A small image can arrive before anyone has looked at its size.
-                    if entry.id not in known:
-                        self._limit.check_size(str(pull.name), self._cache.kept_bytes())
-                    self._check_quota(pull, entry)
-                    await asyncio.to_thread(self._storage.rename, pull.new_name, pull.name)
-            except BaseException:
-                await self._discard(pull.new_name, known)
-                raise
-            finally:
-                self.running.discard(pull)
-                sizes.cancel()
-                await asyncio.wait([sizes])  # its process needs memory until it has ended
-        entry = self._storage.find(pull.name)
-        if entry is None or entry.id in self._cache.leaving:
-            raise ImageError(f"image {pull.name}: it was removed during the pull: try again")
-        return entry
-
-    def _check_quota(self, pull: Pull, entry: ImageEntry) -> None:
-        """Check that the quota of a project has room for an image that it does not have yet.
-
-        Raises:
-            ImageQuotaError: It has not.
-        """
-        size_bytes = self._storage.used_bytes([entry.id])
-        if 0 < pull.size_bytes_max < size_bytes and not entry.names_of(pull.name.owner):
-            raise ImageQuotaError(
-                f"image {pull.name}: it needs {size_bytes / MIB:.0f} MiB, and the quota of the "
-                f"project for images has {pull.size_bytes_max / MIB:.0f} MiB left"
-            )
-
-    async def _copy_again(self, pull: Pull, source: str, plain_http: bool) -> None:
-        """Copy an image with all its layers, also with those that this node has.
-
-        This fails if the source does not have them.
-        """
-        async with self.draft(pull.name.reference) as (draft, _):
-            target = f"dir:{draft}/image"
-            await self._copy_with_retries(pull, source, target, plain_http)
-            await self._store_copy(pull, target)
-
-    async def _store_copy(self, pull: Pull, source: str, plain_http: bool = False) -> None:
-        target = f"containers-storage:{pull.new_name.stored}"
-        await self._copy_with_retries(pull, source, target, plain_http)
-
-    async def _copy_with_retries(
-        self, pull: Pull, source: str, target: str, plain_http: bool
-    ) -> None:
-        kept_bytes = self._cache.kept_bytes()
-
-        def watch(activity: Activity) -> None:
-            pull.written_bytes = activity.written_bytes
-            written_bytes = sum(each.written_bytes for each in self.running)
-            self._limit.check(str(pull.name), kept_bytes + written_bytes)
-            pull.report(activity.downloaded_bytes)
-
-        for attempt in range(1, _ATTEMPTS + 1):
-            pull.present = {each.compressed_digest for each in self._storage.layers().values()}
-            try:
-                async with self._cache.writer():
-                    await self._skopeo.copy(
-                        source, target, pull.name, plain_http=plain_http, watch=watch
-                    )
-                return
-            except ImageError as error:
-                if error.retry_after_s is None or attempt == _ATTEMPTS:
-                    raise
-                is_full = isinstance(error, ImageDiskFullError)
-                # The size of the rest is unknown: assume that it is as large as this part.
-                if is_full and not await self._cache.make_room(2 * pull.written_bytes + 1):
-                    raise
-                await asyncio.sleep(error.retry_after_s)
-
-    async def _discard(self, name: OwnedName, known: Collection[str]) -> None:
-        """Remove an image that was copied, but may not be used.
+    async def store_all(
+        self,
+        transfer: Transfer,
+        layers: Sequence[tuple[str, OpenLayer, Descriptor | None]],
+        on_known: Callable[[str], None] = lambda _: None,
+    ) -> list[Layer]:
+        """Store the layers that the project does not have yet, several at a time. Return all.
 
         Args:
-            name: Its name during the copy.
-            known: Ids of the images from before the copy, which stay.
+            transfer: The transfer.
+            layers: Of each one the digest, the archive, and what the registry calls it.
+            on_known: Called with the digest of each layer that was not needed.
+
+        Raises:
+            ImageError: A layer cannot be read or stored.
         """
-        entry = self._storage.find(name) or self._find_nameless(known)
-        if entry is None:
-            return
-        if entry.id in known or set(entry.names or ()) - {name.stored}:
-            await asyncio.to_thread(self._storage.remove_names, [name])
-        elif f"sha256:{entry.id}" not in self._in_use():
-            await self._cache.delete(entry.id)
+        owner = transfer.name.owner
 
-    def _find_nameless(self, known: Collection[str]) -> ImageEntry | None:
-        """Return a new image without a name; None if it can belong to another transfer.
+        async def store(digest: str, archive: OpenLayer, packed: Descriptor | None) -> Layer:
+            lock = self._locks.setdefault((owner, digest), asyncio.Lock())
+            was_busy = lock.locked()
+            async with lock:
+                record, layer = (self.known(owner, [digest]) if was_busy else known).get(
+                    digest, (None, self._cache.spare(owner, digest))
+                )
+                if record is not None and self._table.records.get(record.digest) is record:
+                    transfer.borrow(record)
+                elif record is not None:  # it was removed meanwhile
+                    layer = None
+                if layer is None:
+                    layer = await self.store(transfer, archive, digest)
+                    self._cache.add_spare(owner, layer)
+                else:
+                    transfer.hold(layer.blob)
+                    transfer.sizes[digest] = layer.size_bytes
+                    on_known(digest)
+            return msgspec.structs.replace(layer, packed=packed or layer.packed)
 
-        skopeo names an image after it has stored it, and may have been killed before that.
+        known = self.known(owner, [digest for digest, _, _ in layers])
+        distinct = {each[0]: each for each in layers}
+        # The largest first, so that it does not begin when all others have ended.
+        ordered = sorted(distinct.values(), key=lambda each: -each[2].size if each[2] else 0)
+        try:
+            async with asyncio.TaskGroup() as group:
+                tasks = {each[0]: group.create_task(store(*each)) for each in ordered}
+        except ExceptionGroup as errors:
+            raise first_exception(errors) from None
+        return [tasks[digest].result() for digest, _, _ in layers]
+
+    async def store(self, transfer: Transfer, archive: OpenLayer, digest: str = "") -> Layer:
+        """Store one layer.
+
+        Args:
+            transfer: The transfer.
+            archive: The layer.
+            digest: The digest that it must have; empty: any.
+
+        Raises:
+            ImageError: It cannot be read or stored.
         """
-        if len(self.running) > 1:
-            return None
-        images = self._storage.images().values()
-        return next((each for each in images if each.id not in known and not each.names), None)
+        name, loop = transfer.name, asyncio.get_running_loop()
+        key, draft = digest or object(), Draft(self._chunks)
+        transfer.sizes[key] = 0
 
-    async def _find_sizes(self, pull: Pull, source: str, plain_http: bool) -> None:
-        """Find out how much there is to download. Archives are on this node already."""
-        if not source.startswith("docker://"):
-            return
-        await asyncio.sleep(_SIZES_AFTER_S)
-        # Without the sizes, there is no total. The copy itself reports errors.
-        with contextlib.suppress(ImageError, OSError, ValueError):
-            pull.sizes = await fetch_layer_sizes(
-                self._skopeo, source, pull.name.owner, plain_http=plain_http
+        def check(size_bytes: int) -> None:
+            transfer.sizes[key] = size_bytes
+            total_bytes = sum(transfer.sizes.copy().values())
+            transfer.check_quota(total_bytes)
+            # Equal chunks take no space, but each has a place in the index.
+            if total_bytes > self._cache.limit_bytes:
+                raise self._cache.too_large(str(name))
+            self.need_room(loop, str(name), CHECK_BYTES)
+
+        try:
+            try:
+                layer = await self.workers.run(
+                    name.owner, lambda: index_layer(draft, archive(), check)
+                )
+            except WorkerError as error:
+                raise damaged(name, f"a layer: {error}") from None
+            if digest not in ("", layer.digest):
+                raise damaged(name, "a layer has another digest")
+            transfer.hold(layer.blob)
+            await join_thread(
+                loop.run_in_executor(None, self._chunks.keep, draft.directory, layer.blob)
             )
+        except BaseException:
+            await join_thread(loop.run_in_executor(None, self._chunks.remove, draft.directory))
+            raise
+        return layer
+
+    def need_room(self, loop: asyncio.AbstractEventLoop, name: str, size_bytes: int) -> None:
+        """Do what `ImageCache.make_room` does, from a thread."""
+        if self._cache.shortage(name, size_bytes) is not None:
+            asyncio.run_coroutine_threadsafe(self._cache.make_room(name, size_bytes), loop).result()
+
+
+@contextlib.contextmanager
+def storing(name: object) -> Iterator[None]:
+    """Turn an OSError of the block into an ImageError."""
+    try:
+        yield
+    except OSError as error:
+        kind = ImageDiskFullError if error.errno in (errno.ENOSPC, errno.EDQUOT) else ImageError
+        raise kind(f"image {name}: the node cannot store it: {error.strerror or error}") from None

@@ -33,7 +33,7 @@ _ATTEMPTS: Final = 64
 _PAUSE_S: Final = 0.0005
 
 
-def attach(path: Path) -> int:
+def attach(path: Path, *, read_only: bool = False) -> int:
     """Attach a file to a free loop device.
 
     The kernel detaches the file when nothing uses the device any more: neither the returned
@@ -45,7 +45,7 @@ def attach(path: Path) -> int:
     Raises:
         OSError: This machine has no loop devices, or the file cannot be opened.
     """
-    file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    file = os.open(path, (os.O_RDONLY if read_only else os.O_RDWR) | os.O_CLOEXEC)
     try:
         block_bytes = _block_bytes(os.fstat(file).st_dev)
         control = _open_control()

@@ -13,8 +13,10 @@ from prism_agent.linux.libc import check, libc, syscall
 _MS_NOSUID, _MS_NODEV, _MS_REMOUNT = 2, 4, 32
 _MNT_DETACH: Final = 2
 #: System calls without functions in glibc before 2.36. All architectures have the same numbers.
+_SYS_OPEN_TREE: Final = 428
 _SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT, _SYS_FSPICK = 430, 431, 432, 433
 _CLOEXEC: Final = 1
+_AT_FDCWD, _OPEN_TREE_CLONE = -100, 1
 _FSPICK_EMPTY_PATH: Final = 8
 _OVERLAY: Final = 0x794C7630
 _FSCONFIG_SET_FLAG, _FSCONFIG_SET_STRING, _FSCONFIG_CREATE, _FSCONFIG_RECONFIGURE = 0, 1, 6, 7
@@ -49,6 +51,16 @@ def create_mount(kind: str, source: str, options: Mapping[str, str | None]) -> i
         return syscall(action, _SYS_FSMOUNT, context, _CLOEXEC, _MOUNT_ATTRIBUTES)
     finally:
         os.close(context)
+
+
+def clone_mount(path: Path) -> int:
+    """Return a descriptor of a new mount of a directory, which is not attached to any path.
+
+    Raises:
+        OSError: The mount failed.
+    """
+    flags = _OPEN_TREE_CLONE | os.O_CLOEXEC
+    return syscall(f"mount {path}", _SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(path), flags)
 
 
 def change_option(mount: int, name: str, value: str) -> None:

@@ -14,9 +14,9 @@ from typing import Final
 from prism_agent.images import sending
 from prism_agent.images.errors import ImageError
 from prism_agent.images.image import Image, OwnedName
+from prism_agent.images.network.client import RegistryClient
 from prism_agent.images.pull import PullProgress
 from prism_agent.images.store import ImageStore
-from prism_agent.registry.client import RegistryClient
 from prism_common.image_names import add_owner, split_owner
 
 logger = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ class ImageCopies:
         return (
             image is not None
             and image.digest == digest
-            and not self._store.is_local(image, reference)
+            and self._store.origin(image, reference) is None
             and not name.name.startswith(f"{self._client.name}:")
         )
 

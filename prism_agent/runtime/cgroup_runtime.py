@@ -142,7 +142,7 @@ class CgroupRuntime(Runtime):
         yield f"resolv={resolv_conf(record).decode()}"
         if self._cgroups is not None:
             yield from (f"cgroup={path}" for path in self._cgroups.procs_files(record.cgroup))
-        yield from tree_settings(image, self._base)
+        yield from tree_settings(image, self._base, descriptors.add)
 
     def _tag(self, record: Record) -> str:
         """Return the text that identifies a sandbox's supervisor in the host's process list."""

@@ -63,6 +63,7 @@ def from_proto(proto: snapshot_pb2.Snapshot, host_directories: tuple[str, ...]) 
         spec=proto.spec.SerializeToString(deterministic=True),
         boot_id=boot_id() if expire_time_s else "",
         origin=proto.origin,
+        is_copy=True,
     )
 
 

@@ -19,8 +19,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from prism_agent.images.errors import RegistryError
+from prism_agent.images.network.client import RegistryClient
 from prism_agent.images.pull import PullProgress
-from prism_agent.registry.client import RegistryClient
 from prism_agent.registry.images import ImageCopies, image_tag, snapshot_tag
 from prism_agent.runtime.rootfs.disk_copy import check_space, run_copy
 from prism_agent.snapshots.parts import BLOB_BYTES_MAX, read_parts, write_part

@@ -73,6 +73,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     boot_id: str = ""
     #: The region in which it was created, if it is another one.
     origin: str = ""
+    #: Whether another node has created it.
+    is_copy: bool = False
 
     @property
     def reference(self) -> str:

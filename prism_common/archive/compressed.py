@@ -64,7 +64,7 @@ class CompressedFile:
         return data
 
 
-class _XzFile:
+class XzFile:
     """Reads a file of xz as `lzma.open` does, but with a limit for the memory."""
 
     def __init__(self, file: IO[bytes]) -> None:
@@ -78,6 +78,7 @@ class _XzFile:
         return self._lzma.LZMADecompressor(self._lzma.FORMAT_XZ, memlimit=_XZ_MEMORY_BYTES_MAX)
 
     def read(self, size: int) -> bytes:
+        """Return up to `size` bytes; none at the end."""
         while True:
             data = b""
             if self._stream.eof:
@@ -117,7 +118,7 @@ def _read_bzip2(file: IO[bytes]) -> Any:
 _READERS: Final[dict[bytes, Callable[[IO[bytes]], Any]]] = {
     b"\x1f\x8b": _read_gzip,
     b"BZh": _read_bzip2,
-    b"\xfd7zXZ\0": _XzFile,
+    b"\xfd7zXZ\0": XzFile,
 }
 _ZSTD: Final = b"\x28\xb5\x2f\xfd"
 _START_BYTES: Final = 8

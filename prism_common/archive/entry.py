@@ -53,6 +53,8 @@ class Entry:
         attributes: Extended attributes of a file or directory, by name; see `attributes`.
         areas: For a file with holes: offset and size of each area with data, one after the other.
             None: the file has no holes.
+        type_flag: What a reader has found in the header, if the kind is OTHER.
+        device: Major and minor number, if it is a device.
     """
 
     path: bytes
@@ -65,6 +67,8 @@ class Entry:
     target: bytes = b""
     attributes: dict[bytes, bytes] = field(default_factory=dict)
     areas: "array[int] | None" = field(default=None)
+    type_flag: bytes = b""
+    device: tuple[int, int] = (0, 0)
 
     @property
     def data_bytes(self) -> int:

@@ -78,10 +78,16 @@ class ArchiveReader:
         self.is_complete = False
         self._handler = handler
         self._data = memoryview(b"")
+        self._fed_bytes = 0
         #: What the additional headers of the next entry may still have.
         self._header_bytes = HEADER_BYTES_MAX
         self._steps = self._read_archive()
         next(self._steps)
+
+    @property
+    def position(self) -> int:
+        """Bytes that were parsed. In `EntryHandler.begin`, the data of a file begins there."""
+        return self._fed_bytes - len(self._data)
 
     def feed(self, data: bytes) -> None:
         """Parse the next piece of the archive. Data after its end is ignored.
@@ -92,6 +98,7 @@ class ArchiveReader:
         """
         if self.is_complete or not data:
             return
+        self._fed_bytes += len(data)
         self._data = memoryview(bytes(self._data) + data if self._data else data)
         next(self._steps, None)
 
@@ -244,7 +251,7 @@ class _Header:
             raise ArchiveError("a name has a NUL character")
         if max(len(path), len(target)) > PATH_BYTES_MAX:
             raise ArchiveError(f"a path has more than {PATH_BYTES_MAX} bytes")
-        return Entry(
+        entry = Entry(
             path=path,
             kind=kind,
             mode=_parse_number(self._mode) & 0o7777,
@@ -252,8 +259,12 @@ class _Header:
             gid=_number(records, b"gid", _parse_number(self._gid)),
             modified_ns=_time_ns(records, _parse_number(self._time, can_be_negative=True)),
             target=target,
-            attributes=dict(_attributes(records)),
+            attributes=dict(_attributes(records)) if records else {},
         )
+        if kind is Kind.OTHER:
+            entry.type_flag = self.kind
+            entry.device = (_parse_number(self.block[329:337]), _parse_number(self.block[337:345]))
+        return entry
 
 
 def _attributes(records: dict[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:

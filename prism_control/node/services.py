@@ -126,11 +126,9 @@ def _add_services_for_daemons(
         SnapshotTransferServicer(context, copies),
         PeerRole.AGENT,
     )
-    server.add(
-        image_pb2_grpc.add_ImageTransferServiceServicer_to_server,
-        ImageTransferServicer(context, copies),
-        PeerRole.AGENT,
-    )
+    transfers = ImageTransferServicer(context, copies)
+    server.add(image_pb2_grpc.add_ImageTransferServiceServicer_to_server, transfers, PeerRole.AGENT)
+    server.add(image_pb2_grpc.add_ChunkServiceServicer_to_server, transfers, PeerRole.AGENT)
     server.add(
         agent_pb2_grpc.add_AgentGatewayServicer_to_server,
         gateway,

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from prism_client import AsyncPrism, BuildError
 from prism_client.aio.building import build
 from prism_common.dockerfile.parser import DockerfileError
@@ -19,7 +19,7 @@ from tests.integration.agent.conftest import why_no_sandboxes
 from tests.integration.agent.process import AgentProcess
 from tests.integration.conftest import prismctl
 
-_REASON = why_no_sandboxes() or skopeo.problem() or ("needs root" if os.geteuid() else "")
+_REASON = why_no_sandboxes() or image_store.problem() or ("needs root" if os.geteuid() else "")
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.skipif(bool(_REASON), reason=_REASON),

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from prism_client import AsyncPrism, ClientError
 from tests.integration import harness
 from tests.integration.agent.conftest import why_no_sandboxes
 from tests.integration.conftest import prismctl
 
-_REASON = why_no_sandboxes() or skopeo.problem() or ("needs root" if os.geteuid() else "")
+_REASON = why_no_sandboxes() or image_store.problem() or ("needs root" if os.geteuid() else "")
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.skipif(bool(_REASON), reason=_REASON),

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from tests.image_builder import debian_image
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
@@ -48,7 +48,7 @@ async def test_example_prints_what_it_says(
     cluster: harness.Cluster, node: AgentProcess, path: Path, tmp_path: Path
 ) -> None:
     if needs_image(path):
-        if os.geteuid() != 0 or skopeo.problem():
+        if os.geteuid() != 0 or image_store.problem():
             pytest.skip("needs root and skopeo")
         await asyncio.to_thread(import_python, cluster.nodes[0].api, tmp_path)
     expected = promised_output(path)

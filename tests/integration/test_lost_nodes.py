@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from prism_agent.images.credentials import Credentials
-from prism_agent.registry.client import RegistryClient
+from prism_agent.images.network.client import RegistryClient
 from prism_client import AsyncPrism, PrismError
 from tests.image_builder import busybox_image
 from tests.integration import harness

@@ -10,7 +10,7 @@ import psutil
 import pytest
 from prism.node.v1 import node_group_pb2 as pb
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from prism_client import AsyncPrism
 from tests.image_builder import busybox_image
 from tests.integration.agent.conftest import why_no_sandboxes
@@ -80,7 +80,7 @@ async def test_nodes_come_though_a_provider_fails_and_a_killed_agent_leaves_noth
 async def test_a_node_comes_for_a_new_volume_and_stays_as_long_as_it_has_the_only_copy_of_anything(
     tmp_path: Path, directory: Path
 ) -> None:
-    if reason := why_no_sandboxes() or skopeo.problem():
+    if reason := why_no_sandboxes() or image_store.problem():
         pytest.skip(reason)
     group = {"name": "cpu", "provider": "local", "nodes_max": 1, "idle": {"nanos": 1_000_000}}
     group["options"] = {"runtime": "namespaces"}

@@ -23,7 +23,7 @@ from prism.image.v1 import image_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2 as snapshots
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from prism_common.rpc.status import RemoteError, from_rpc_error
 from prism_daemon.caller import Role
 from tests.image_builder import busybox_image
@@ -37,7 +37,7 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.usefixtures("registry"),  # before the agents start, which read its settings
     pytest.mark.skipif(
-        os.geteuid() != 0 or bool(why_no_sandboxes() or skopeo.problem()),
+        os.geteuid() != 0 or bool(why_no_sandboxes() or image_store.problem()),
         reason="needs sandboxes with disks, and skopeo",
     ),
 ]
@@ -141,14 +141,10 @@ async def test_other_projects_do_not_see_the_images_or_start_sandboxes_from_them
 
 
 async def test_no_reference_reaches_into_another_project(teams: Teams) -> None:
-    """These are the names that control nodes, agents and the storage use among each other."""
+    """These are the names that control nodes and agents use among each other."""
     for revision in range(1, 12):
         for name in (f"blue.{revision}//{APP}", f"snapshot://blue.{revision}/saved"):
             assert refusal(teams.red.create, "thief", name).startswith("INVALID_ARGUMENT")
-        inside = f"blue.{revision}.project.invalid/127.0.0.1__9/blue/app:1"
-        for team in (teams.red, teams.operator):
-            for method in ("GetImage", "PullImage"):
-                assert "there is no registry" in refusal(team.call, method, image=inside)
 
 
 async def test_same_names_in_two_projects_do_not_affect_each_other(

@@ -14,7 +14,7 @@ import pytest_asyncio
 from prism.image.v1 import image_pb2
 from prism.region.v1 import transfer_pb2_grpc
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from prism_client import AsyncPrism, NotFoundError, PrismError
 from prism_daemon.caller import Role
 from tests.image_builder import busybox_image
@@ -27,7 +27,7 @@ from tests.registry import Registry
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.skipif(
-        os.geteuid() != 0 or bool(why_no_sandboxes() or skopeo.problem()),
+        os.geteuid() != 0 or bool(why_no_sandboxes() or image_store.problem()),
         reason="needs sandboxes with disks, and skopeo",
     ),
 ]
@@ -70,7 +70,7 @@ class Regions:
         return last.image.digest
 
     def sent(self, method: str) -> int:
-        """Return how many layers or snapshots east has sent to west."""
+        """Return how many calls of west east has served."""
         lines = self.east.get("/metrics")[1].splitlines()
         wanted = ("grpc_server_handled_total", "RegionTransferService", f'"{method}"')
         return sum(int(float(it.split()[-1])) for it in lines if all(x in it for x in wanted))
@@ -127,7 +127,8 @@ async def test_an_image_is_copied_once_and_only_for_its_project(regions: Regions
         # Somebody else's image in the registry has the same name.
         harness.wait_for("east knows of it", partial(regions.is_reported, regions.taken))
         assert await versions(west, regions.taken) == {"one"}
-        assert regions.sent("ReadLayer") == 2
+        # Each of the two layers comes in three calls: its index, its file system, and the rest.
+        assert regions.sent("ReadChunks") == 6
 
         assert regions.pull("blue", regions.taken) != first
         # Even an operator cannot pretend to be a region.
@@ -140,7 +141,7 @@ async def test_an_image_is_copied_once_and_only_for_its_project(regions: Regions
         second = await regions.build("red", regions.taken, "two")
         assert regions.pull("red", regions.taken) == second
         assert await versions(west, regions.taken) == {"two"}
-        assert regions.sent("ReadLayer") == 3
+        assert regions.sent("ReadChunks") == 9
 
 
 async def test_a_snapshot_comes_with_its_image_and_its_settings(regions: Regions) -> None:
@@ -186,7 +187,7 @@ async def test_the_sending_region_checks_the_policy(regions: Regions) -> None:
         regions.east.call(
             "UpdateProject", bearer(regions.token), name="default", regions="east,eu-*"
         )
-        before = regions.sent("ReadLayer"), regions.sent("ReadSnapshot")
+        before = regions.sent("ReadChunks"), regions.sent("ReadSnapshot")
         for attempt in (
             lambda: west.create(APP),
             lambda: west.images.pull(APP),
@@ -195,7 +196,7 @@ async def test_the_sending_region_checks_the_policy(regions: Regions) -> None:
         ):
             with pytest.raises(PrismError, match=r"must stay in .*eu-\*, so .* not copied to west"):
                 await attempt()
-        assert (regions.sent("ReadLayer"), regions.sent("ReadSnapshot")) == before
+        assert (regions.sent("ReadChunks"), regions.sent("ReadSnapshot")) == before
 
 
 async def test_without_the_other_region_registries_work(regions: Regions) -> None:

@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 from click.testing import CliRunner
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from prism_agent.runtime.rootfs.disk_copy import data_ranges
 from prism_cli.app import app
 from prism_client import AsyncPrism, AsyncSandbox
@@ -27,7 +27,7 @@ from tests.integration.agent.process import AgentProcess
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.skipif(
-        os.geteuid() != 0 or bool(why_no_sandboxes() or skopeo.problem()),
+        os.geteuid() != 0 or bool(why_no_sandboxes() or image_store.problem()),
         reason="needs sandboxes with disks, and skopeo",
     ),
 ]

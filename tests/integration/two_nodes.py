@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from prism_client import AsyncPrism
 from tests.integration import harness
 from tests.integration.agent.conftest import running, why_no_sandboxes
@@ -45,7 +45,7 @@ async def agents(
     cluster: harness.Cluster, registry: Registry, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[dict[str, AgentProcess]]:
     """The agents by their names. They may use the registry."""
-    if reason := skopeo.problem():
+    if reason := image_store.problem():
         pytest.skip(reason)
     directory = tmp_path_factory.mktemp("agents")
     async with run_agents(cluster.nodes[0], directory, "--on-exit=delete") as found:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from tests.image_builder import busybox_image, directory, file, layer, link, member
 from tests.integration.agent.conftest import agent, running, why_no_sandboxes
 from tests.integration.agent.control_plane import FakeControlPlane
@@ -18,7 +18,9 @@ from tests.registry import Registry
 
 __all__ = ["agent"]
 
-_WHY_NOT = why_no_sandboxes() or skopeo.problem() or ("" if os.geteuid() == 0 else "needs root")
+_WHY_NOT = (
+    why_no_sandboxes() or image_store.problem() or ("" if os.geteuid() == 0 else "needs root")
+)
 pytestmark = pytest.mark.skipif(bool(_WHY_NOT), reason=_WHY_NOT)
 
 

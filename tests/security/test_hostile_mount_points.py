@@ -14,7 +14,7 @@ import pytest
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from prism_agent.runtime.rootfs.disk import DISK
 from tests.image_builder import busybox_image, file, layer, link
 from tests.integration.agent.conftest import runtime
@@ -33,7 +33,7 @@ __all__ = ["control_plane", "delete_sandboxes", "runtime"]
 
 pytestmark = [
     SHARED_LOOP,
-    pytest.mark.skipif(bool(skopeo.problem()), reason=skopeo.problem() or "skopeo works"),
+    pytest.mark.skipif(bool(image_store.problem()), reason=image_store.problem() or "skopeo works"),
 ]
 agent = agent_of_each_runtime
 

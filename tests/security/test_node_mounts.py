@@ -16,7 +16,7 @@ import pytest_asyncio
 from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from prism_common.archive.entry import END, Entry, Kind, encode
 from prism_common.limits import MIB
 from tests.image_builder import busybox_image
@@ -32,7 +32,9 @@ from tests.integration.agent.unprivileged import UID, home, rootless_agent, why_
 from tests.registry import Registry
 
 __all__ = ["control_plane", "delete_sandboxes"]
-_WHY_NOT = why_no_sandboxes() or skopeo.problem() or ("" if os.geteuid() == 0 else "needs root")
+_WHY_NOT = (
+    why_no_sandboxes() or image_store.problem() or ("" if os.geteuid() == 0 else "needs root")
+)
 pytestmark = [SHARED_LOOP, pytest.mark.skipif(bool(_WHY_NOT), reason=_WHY_NOT)]
 
 SECRET: Final = b"secret of the node"

@@ -1,1 +1,1 @@
-"""The connections of a node to registries: which addresses are open, and the network of skopeo."""
+"""How a node talks to container registries, and to which servers they may send it."""

@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import fcntl
 import json
 import logging
 import os
@@ -11,12 +12,13 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from typing import IO, Any, Final, ParamSpec, TypeVar
 
+from prism_agent.images.worker.protocol import FRAME
 from prism_common.errors import InvalidArgumentError
 from prism_common.limits import MIB
 from prism_daemon.cancellation import join_thread
@@ -27,37 +29,43 @@ logger = logging.getLogger(__name__)
 #: Sizes of a result, and of the text of an error.
 _RESULT_BYTES_MAX, _ERROR_BYTES_MAX = 8 * MIB, 4096
 _PART_BYTES: Final = 1 * MIB
-#: Workers at once, so that together they take no more than 1.6 GiB of memory.
-_WORKERS_MAX: Final = 4
+#: Smaller parts of the input are sent together.
+_FEED_BYTES: Final = 64 * 1024
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
 
 
 class Stop:
-    """Kills the workers of a thread, from another thread."""
+    """Ends the work of a thread, from another thread."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._is_set = False
-        self._process: subprocess.Popen[bytes] | None = None
+        self._ends: list[Callable[[], None]] = []
 
     def set(self) -> None:
-        """Kill the worker that runs now, and those that the thread starts later."""
+        """End what runs now, and what the thread starts later."""
         with self._lock:
             self._is_set = True
-            if self._process is not None:
-                self._process.kill()
+            for end in self._ends:
+                end()
 
-    def watch(self, process: subprocess.Popen[bytes]) -> None:
-        """Remember the worker that runs now."""
+    def watch(self, end: Callable[[], None]) -> None:
+        """Remember a function that ends a worker, or a transfer."""
         with self._lock:
-            self._process = process
+            self._ends.append(end)
             if self._is_set:
-                process.kill()
+                end()
 
 
 #: Ends the workers that the current thread starts.
 stop_of_thread: Final[ContextVar[Stop]] = ContextVar("stop_of_thread")
+
+
+def on_stop(end: Callable[[], None]) -> None:
+    """Call a function if the work of `WorkerTurns.run` in this thread is cancelled."""
+    if stop := stop_of_thread.get(None):
+        stop.watch(end)
 
 
 class WorkerError(Exception):
@@ -95,54 +103,120 @@ def run(task: str, file: IO[bytes]) -> Any:
         InvalidArgumentError: An argument of the user is invalid.
         WorkerError: The input cannot be read, or takes too much memory or time.
     """
-    with _started(task, file) as output:
+    # Opened again, so that the worker cannot write to it, and reads from its beginning.
+    with open(f"/proc/self/fd/{file.fileno()}", "rb") as source, _started(task, source) as output:
         result = output.read(_RESULT_BYTES_MAX + 1)
         if len(result) > _RESULT_BYTES_MAX:
             raise WorkerError("its description is too large")
     return json.loads(result)
 
 
-def stream(task: str, file: IO[bytes]) -> Iterator[bytes]:
-    """Run a task that returns data, and yield it in parts of at most 1 MiB.
+@contextmanager
+def piped(task: str, parts: Generator[bytes, None, None]) -> Iterator[IO[bytes]]:
+    """Run a task that reads its input while it arrives, and return its output.
+
+    Args:
+        task: Name of a function in `layers`.
+        parts: The input. Another thread reads and closes it before the block ends. What it raises
+            is raised here, instead of what follows from the missing input.
 
     Raises:
         WorkerError: The input cannot be read, or takes too much memory or time.
     """
-    with _started(task, file) as output:
-        while data := output.read(_PART_BYTES):
-            yield data
+    failures: list[BaseException] = []
+    reading, writing = _pipe()
+
+    def feed() -> None:
+        with suppress(BrokenPipeError), open(writing, "wb", _FEED_BYTES) as pipe:
+            while True:
+                try:
+                    data = next(parts, None)
+                except BaseException as error:  # noqa: BLE001 - raised in the other thread
+                    failures.append(error)
+                    return
+                if data is None:
+                    return
+                pipe.write(data)
+
+    feeder = threading.Thread(target=feed, name="image-input")
+    feeder.start()
+    try:
+        with open(reading, "rb") as source, _started(task, source) as output:
+            yield output
+    except WorkerError:
+        feeder.join()
+        if not failures:
+            raise
+    finally:
+        feeder.join()
+        parts.close()
+    if failures:
+        raise failures[0]
+
+
+def read_frames(output: IO[bytes], size_max: int) -> Iterator[bytes]:
+    """Yield the frames of a worker up to an empty one.
+
+    Raises:
+        EOFError: The worker has failed. The end of its block says why.
+    """
+    while len(header := output.read(FRAME.size)) == FRAME.size:
+        (size,) = FRAME.unpack(header)
+        if not size:
+            return
+        if size > size_max:
+            raise WorkerError("its description is too large")
+        if len(data := output.read(size)) < size:
+            break
+        yield data
+    raise EOFError
+
+
+def _pipe() -> tuple[int, int]:
+    """Return a pipe that holds several chunks, so that its ends seldom wait for each other."""
+    reading, writing = os.pipe2(os.O_CLOEXEC)
+    with suppress(OSError):  # a user without root has only some such pipes
+        fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, _PART_BYTES)
+    return reading, writing
 
 
 @contextmanager
-def _started(task: str, file: IO[bytes]) -> Iterator[IO[bytes]]:
-    """Start a worker, and return its output. It has ended when the block ends."""
+def _started(task: str, source: IO[bytes]) -> Iterator[IO[bytes]]:
+    """Start a worker, and return its output. It has ended when the block ends.
+
+    Args:
+        task: Name of its function.
+        source: Its input. It is closed here, so that a pipe ends with the worker.
+    """
     module = f"{__package__}.main"
-    reading, writing = os.pipe2(os.O_CLOEXEC)
+    reading, writing = _pipe()
     with open(reading, "rb") as output, tempfile.TemporaryFile() as errors:
         try:
-            # Opened again, so that the worker cannot write to it, and reads from its beginning.
-            with open(f"/proc/self/fd/{file.fileno()}", "rb") as source:
-                process = subprocess.Popen(  # noqa: S603
-                    # Without the module `site`, it starts in half the time.
-                    [sys.executable, "-S", "-m", module, task],
-                    stdin=source,
-                    stdout=writing,
-                    stderr=errors,
-                    start_new_session=True,
-                    cwd="/",
-                    env={"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-                )
+            process = subprocess.Popen(  # noqa: S603
+                # Without the module `site`, it starts in half the time.
+                [sys.executable, "-S", "-m", module, task],
+                stdin=source,
+                stdout=writing,
+                stderr=errors,
+                start_new_session=True,
+                cwd="/",
+                env={"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+            )
         finally:
             os.close(writing)
-        if stop := stop_of_thread.get(None):
-            stop.watch(process)
+            source.close()
+        on_stop(process.kill)
+        is_cut = False
         try:
             yield output
+        except EOFError:
+            is_cut = True
         except BaseException:
             process.kill()
             process.wait()
             raise
-        if process.wait():
+        output.close()
+        if process.wait() or is_cut:
             errors.seek(0)
             raise _read_error(errors.read()[-_ERROR_BYTES_MAX:])
 
@@ -165,11 +239,14 @@ class WorkerTurns:
     """Limits the workers, and those of each project. A worker can be busy for an hour.
 
     The code has threads of its own: if it waited in those of the agent, nothing else could run.
+
+    Args:
+        limit: Workers at the same time. One project can have half of them.
     """
 
-    def __init__(self) -> None:
-        self._slots = SharedSlots(_WORKERS_MAX)
-        self._threads = ThreadPoolExecutor(_WORKERS_MAX, "image-worker")
+    def __init__(self, limit: int) -> None:
+        self._slots = SharedSlots(limit)
+        self._threads = ThreadPoolExecutor(limit, "image-worker")
 
     async def run(
         self,

@@ -1,23 +1,21 @@
 """The tasks of the worker: archives, Dockerfile instructions and settings of images."""
 
-import bz2  # noqa: F401 - the process cannot import it later
 import io
 import json
-import lzma  # noqa: F401 - the process cannot import it later
-import sys
+import posixpath
 import tarfile
-from collections.abc import Iterator
 from typing import IO, Any, Final
 
-from prism_common.archive.compressed import CompressedFile
+import msgspec
+
+from prism_agent.images.manifests import choose_manifest, parse_manifest
+from prism_agent.images.worker.protocol import ArchivedImage, UnreadableError
 from prism_common.dockerfile.config import CONFIG_BYTES_MAX, apply
 from prism_common.dockerfile.parser import parse_change
 from prism_common.errors import InvalidArgumentError
 from prism_common.image_names import parse_image
 from prism_common.limits import MIB
-from prism_common.names import shorten
 
-_PART_BYTES: Final = 1 * MIB
 #: Larger lists of images are refused.
 _LIST_BYTES_MAX: Final = 4 * MIB
 #: All headers of an archive, with its list of images. `tarfile` keeps them in memory.
@@ -35,10 +33,6 @@ _KEPT: Final = frozenset({"architecture", "variant", "os", "config", "rootfs", "
 _DAMAGED: Final = (
     OSError, tarfile.TarError, ValueError, RecursionError, LookupError, TypeError, AttributeError,
 )  # fmt: skip
-
-
-class UnreadableError(Exception):
-    """An archive cannot be read. The message says why."""
 
 
 # ── Settings ─────────────────────────────────────────────────────────────────────────────────────
@@ -86,79 +80,89 @@ class _HeaderFile(io.FileIO):
         return super().read(size) or b""
 
 
-def list_images(file: IO[bytes]) -> dict[str, Any]:
-    """Return the images in a tar file of `docker save`, or with an OCI layout.
+class _Archive:
+    """The files in a tar file. Links lead only to other files in it."""
 
-    Returns:
-        `transport`: how skopeo reads the archive; and `images`: for each image what chooses it,
-        after the path of the archive, and its complete name, which can be empty.
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = _HeaderFile(file.fileno(), closefd=False)
+        with tarfile.open(fileobj=self._file, mode="r:") as archive:
+            # `tar -cf layout.tar .` puts ./ before the names.
+            self._members = {posixpath.normpath(each.name): each for each in archive}
+
+    def find(self, name: str) -> tuple[int, int] | None:
+        """Return the position and the size of a file; None if there is none."""
+        member = self._members.get(posixpath.normpath(name))
+        # `docker save` writes a link for a layer that is equal to another one.
+        if member is not None and (member.issym() or member.islnk()):
+            above = posixpath.dirname(member.name) if member.issym() else ""
+            member = self._members.get(posixpath.normpath(posixpath.join(above, member.linkname)))
+        if member is None or not member.isreg() or member.issparse():
+            return None
+        return member.offset_data, member.size
+
+    def need(self, name: str) -> tuple[int, int]:
+        if (found := self.find(name)) is None:
+            raise ValueError(f"it has no file {name[:100]}")
+        return found
+
+    def read(self, name: str) -> bytes:
+        position, size = self.need(name)
+        if size > _LIST_BYTES_MAX:
+            raise ValueError(f"{name[:100]} is too large")
+        self._file.seek(position)
+        return self._file.read(size)
+
+
+def list_images(file: IO[bytes]) -> Any:
+    """Return an `ArchivedImage` for each image in a tar file of `docker save` or of an OCI layout.
 
     Raises:
         UnreadableError: It is no such file.
         InvalidArgumentError: A name in it is invalid.
     """
     try:
-        name, content = _find_list(file)
-        return (_list_docker if name == "manifest.json" else _list_layout)(json.loads(content))
+        archive = _Archive(file)
+        # Newer versions of Docker write both lists; the first one has the names.
+        if archive.find("manifest.json"):
+            return msgspec.to_builtins(_list_docker(archive))
+        if archive.find("index.json"):
+            return msgspec.to_builtins(_list_layout(archive))
     except _DAMAGED as error:
         raise UnreadableError(str(error)) from None
+    raise UnreadableError("it has neither manifest.json nor index.json")
 
 
-def list_layout(file: IO[bytes]) -> dict[str, Any]:
-    """Return the images in the `index.json` of an OCI layout, as `list_images` does."""
-    try:
-        return {**_list_layout(json.load(file)), "transport": "oci"}
-    except _DAMAGED as error:
-        raise UnreadableError(str(error)) from None
-
-
-def _find_list(file: IO[bytes]) -> tuple[str, bytes]:
-    """Return the name and the content of the list of images in a tar file.
-
-    skopeo unpacks the archive of an OCI layout. It would then follow links to files of the node,
-    and read devices and pipes.
-    """
-    index, unsafe = b"", ""
-    source = _HeaderFile(file.fileno(), closefd=False)
-    with tarfile.open(fileobj=source, mode="r:") as archive:
-        for member in archive:
-            # `tar -cf layout.tar .` puts ./ before the names.
-            name = member.name.removeprefix("./")
-            if name in ("manifest.json", "index.json") and member.isreg():
-                content = archive.extractfile(member)
-                if content is None or member.size > _LIST_BYTES_MAX:
-                    raise ValueError(f"{name} is too large")
-                if name == "manifest.json":
-                    # Newer versions of Docker write both lists; this one has the names.
-                    return name, content.read()
-                index = content.read()
-            elif not (member.isreg() or member.isdir() or member.islnk()):
-                unsafe = f"{shorten(name)} is {'a link' if member.issym() else 'no file'}"
-    if unsafe:
-        raise ValueError(unsafe)
-    if not index:
-        raise ValueError("it has neither manifest.json nor index.json")
-    return "index.json", index
-
-
-def _list_docker(listed: Any) -> dict[str, Any]:
-    images = [
-        (f":@{number}", _complete(name))
-        for number, each in enumerate(listed)
+def _list_docker(archive: _Archive) -> list[ArchivedImage]:
+    return [
+        ArchivedImage(
+            _complete(name), archive.need(each["Config"]), [*map(archive.find, each["Layers"])]
+        )
+        for each in json.loads(archive.read("manifest.json"))
         for name in each.get("RepoTags") or [""]
     ]
-    return {"transport": "docker-archive", "images": images}
 
 
-def _list_layout(listed: Any) -> dict[str, Any]:
+def _list_layout(archive: _Archive) -> list[ArchivedImage]:
+    def path(digest: str) -> str:
+        return f"blobs/{digest.replace(':', '/')}"
+
     images = []
-    for each in listed["manifests"]:
+    for each in json.loads(archive.read("index.json"))["manifests"]:
         annotations = each.get("annotations") or {}
         short = annotations.get(_SHORT_NAME, "")
         # A short name such as `latest` is only a tag.
         full = annotations.get(_FULL_NAME) or (short if "/" in short or ":" in short else "")
-        images.append((f":{short}" if short else "", _complete(full)))
-    return {"transport": "oci-archive", "images": images}
+        manifest = parse_manifest(archive.read(path(each["digest"])))
+        if manifest.manifests is not None:
+            if (chosen := choose_manifest(manifest)) is None:
+                raise ValueError("it has no variant for this node's architecture")
+            manifest = parse_manifest(archive.read(path(chosen.digest)))
+        if manifest.config is None:
+            raise ValueError("a manifest has no configuration")
+        layers = [archive.find(path(layer.digest)) for layer in manifest.layers]
+        config = archive.need(path(manifest.config.digest))
+        images.append(ArchivedImage(_complete(full), config, layers))
+    return images
 
 
 def _complete(name: str) -> str:
@@ -182,21 +186,3 @@ def check_rootfs(file: IO[bytes]) -> None:
         raise UnreadableError("it is empty")
     if names & _LISTS:
         raise UnreadableError("it is an archive of images: leave out --rootfs")
-
-
-# ── Compressed files ─────────────────────────────────────────────────────────────────────────────
-
-
-def decompress(file: IO[bytes]) -> Iterator[bytes]:
-    """Yield the content of a file of gzip, bzip2 or xz in parts of at most 1 MiB.
-
-    Raises:
-        UnreadableError: It is damaged, or needs too much memory.
-    """
-    try:
-        # The agent checks the space on its disk.
-        source = CompressedFile(file, sys.maxsize)
-        while data := source.read(_PART_BYTES):
-            yield data
-    except _DAMAGED as error:
-        raise UnreadableError(str(error)) from None

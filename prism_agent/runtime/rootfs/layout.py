@@ -38,15 +38,20 @@ def create_mount_points(base: Path) -> None:
         os.chown(path, owner, owner)
 
 
-def tree_settings(image: Image, base: Path) -> Iterator[str]:
+def tree_settings(image: Image, base: Path, add: Callable[[int], int]) -> Iterator[str]:
     """Yield the launcher's settings for the overlays of the root directory.
 
     Args:
         image: The image.
         base: The directory below all of its layers.
+        add: Passes a descriptor to the launcher, and returns its number there.
+
+    Raises:
+        OSError, ImageError: A layer cannot be mounted.
     """
     yield "tree=/"
-    yield from (f"layer={path}" for path in (*image.layers, base))
+    for layer in (*image.layers, base):
+        yield f"layer={layer}" if isinstance(layer, Path) else f"layer-mount={add(layer.mount())}"
     for name, path in image.directories.items():
         yield from (f"tree={name}", f"layer={path}")
 

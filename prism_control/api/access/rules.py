@@ -117,7 +117,7 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
     # Only with the secret of a region, which has this role.
     "prism.region.v1.RegionTransferService": {
         "FindImage": _OPERATOR,
-        "ReadLayer": _OPERATOR,
+        "ReadChunks": _OPERATOR,
         "GetSnapshot": _OPERATOR,
         "ReadSnapshot": _OPERATOR,
     },
@@ -167,7 +167,7 @@ AGENTS: Final = frozenset(
         "/prism.agent.v1.AgentGateway/Session",
         "/prism.agent.v1.AgentGateway/RenewCertificate",
         "/prism.image.v1.ImageTransferService/FindImage",
-        "/prism.image.v1.ImageTransferService/ReadLayer",
+        "/prism.image.v1.ChunkService/ReadChunks",
         "/prism.snapshot.v1.SnapshotTransferService/ReadSnapshot",
     }
 )

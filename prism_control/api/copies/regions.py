@@ -166,7 +166,7 @@ class OtherRegions:
         self._silent_until_s[region] = time.monotonic() + _SILENT_S
 
     async def read(self, sender: Sender, method: str, request: Message) -> AsyncIterator[bytes]:
-        """Yield the encoded responses of ReadLayer or ReadSnapshot.
+        """Yield the encoded responses of ReadChunks or ReadSnapshot.
 
         There is no deadline, because sizes have no limit. Keepalives notice a broken link.
 

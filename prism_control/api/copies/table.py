@@ -86,13 +86,18 @@ class CopyTable:
         finally:
             del self._pulls[key]
 
-    def needs(self, machine: Machine, node_id: str) -> dict[str, list[str]]:
-        """Return the short references that a node needs, with the ids of the sandboxes or pulls."""
+    def needs(
+        self, machine: Machine, node_id: str, *, with_started: bool = False
+    ) -> dict[str, list[str]]:
+        """Return the short references that a node needs, with the ids of the sandboxes or pulls.
+
+        Sandboxes that have started count only if `with_started` is set.
+        """
         waiting = [
             *(
                 (row.id, row.spec.image)
                 for row in machine.sandboxes_on(node_id)
-                if row.state in WAITING
+                if with_started or row.state in WAITING
             ),
             *((key, image) for key, (node, image) in self._pulls.items() if node == node_id),
         ]

@@ -33,6 +33,7 @@ Found: TypeAlias = tuple[pb.FindImageResponse, NodeRow]
 
 #: Images that readers have found lately.
 _FOUND_MAX: Final = 10_000
+READ_CHUNKS: Final = "/prism.image.v1.ChunkService/ReadChunks"
 
 
 class FoundImages:
@@ -44,6 +45,8 @@ class FoundImages:
     def __init__(self) -> None:
         #: As keys: the reader, the short reference and the digest.
         self._found: dict[tuple[str, str, str], None] = {}
+        #: By the id of a blob: the id of the node that has sent chunks of it last.
+        self._holders: dict[str, str] = {}
 
     def add(self, reader: str, reference: str, image: pb.FindImageResponse) -> None:
         """Record that a reader has found an image."""
@@ -54,6 +57,26 @@ class FoundImages:
     def has(self, reader: str, reference: str, digest: str) -> bool:
         """Return whether a reader has found an image."""
         return (reader, reference, digest) in self._found
+
+    async def holder(
+        self, api: ApiContext, machine: Machine, image: pb.FindImageRequest, blob: str, reader: str
+    ) -> NodeRow:
+        """Return a node with all of an image that has a blob, other than the reader.
+
+        An image is read with many calls, so the last node is asked before all others.
+
+        Raises:
+            PrismError: There is none.
+        """
+        last = machine.node(self._holders.pop(blob, ""))
+        for nodes in ([last], None) if last is not None else (None,):
+            for each, node in await find_images(api, machine, image, nodes):
+                if each.is_complete and blob in each.layer_blobs and node.id != reader:
+                    self._holders[blob] = node.id
+                    if len(self._holders) > _FOUND_MAX:
+                        del self._holders[next(iter(self._holders))]
+                    return node
+        raise not_found(machine, image.image)
 
 
 def digest_of(image: pb.FindImageResponse) -> str:

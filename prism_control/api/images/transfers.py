@@ -1,4 +1,4 @@
-"""ImageTransferService: gives a node the images that only other nodes or regions have."""
+"""ImageTransferService and ChunkService: give a node the images of other nodes and regions."""
 
 import contextlib
 from collections.abc import AsyncIterator
@@ -25,7 +25,9 @@ from prism_control.api.context import ApiContext, latest_machine
 from prism_control.api.copies.regions import Sender
 from prism_control.api.copies.table import Copy, CopyTable
 from prism_control.api.forward import Context
+from prism_control.api.images.first_pulls import FirstPulls, with_neighbours
 from prism_control.api.images.search import (
+    READ_CHUNKS,
     FoundImages,
     digest_of,
     find_images,
@@ -72,52 +74,64 @@ class _Need(NamedTuple):
         }
 
 
-class ImageTransferServicer(image_pb2_grpc.ImageTransferServiceServicer):
-    """Implements ImageTransferService on a control node, for agents."""
+class ImageTransferServicer(
+    image_pb2_grpc.ImageTransferServiceServicer, image_pb2_grpc.ChunkServiceServicer
+):
+    """Implements ImageTransferService and ChunkService on a control node, for agents."""
 
     def __init__(self, api: ApiContext, copies: CopyTable) -> None:
         self._api = api
         self._copies = copies
         self._found = FoundImages()
+        self._first_pulls = FirstPulls(api, lambda node: copies.needs(api.machine(), node))
 
     async def FindImage(
         self, request: pb.FindImageRequest, context: Context
     ) -> pb.FindImageResponse:
         """Find an image for a node that needs it."""
         need = await self._check(request, context)
-        image = await self._find(need)
+        if request.before_pull:
+            image = await self._first_pulls.find(
+                need.machine, need.reader, need.name, request.digest
+            )
+        else:
+            image = await self._find(need)
         self._found.add(need.reader.id, short_name(request.image), image)
         return image
 
-    async def ReadLayer(  # type: ignore[override]  # encoded already
-        self, request: pb.ReadLayerRequest, context: Context
+    async def ReadChunks(  # type: ignore[override]  # encoded already
+        self, request: pb.ReadChunksRequest, context: Context
     ) -> AsyncIterator[bytes]:
-        """Read a layer from a node or a region that has its image."""
+        """Read chunks of a layer from a node or a region that has its image."""
         wanted = pb.FindImageRequest(
             image=request.image, digest=request.digest, node_id=request.node_id
         )
-        need = await self._check(wanted, context)
+        need = await self._check(wanted, context, is_read=True)
         copy = self._copies.find((need.owner, request.digest))
         if copy is not None and copy.node_id == need.reader.id:
-            far = pb.ReadLayerRequest(
-                digest=request.digest, layer=request.layer, **need.for_regions()
+            far = pb.ReadChunksRequest(
+                digest=request.digest,
+                blob=request.blob,
+                chunks=request.chunks,
+                **need.for_regions(),
             )
-            async for response in self._copies.regions.read(copy.sender, "ReadLayer", far):
+            async for response in self._copies.regions.read(copy.sender, "ReadChunks", far):
                 copy.done_bytes += len(response)
                 yield response
             return
-        found = await find_images(self._api, need.machine, need.request)
-        found = [each for each in found if each[1].id != need.reader.id]
-        if not found:
-            raise not_found(need.machine, request.image)
-        _, node = latest(found)
-        path = "/prism.image.v1.ImageTransferService/ReadLayer"
-        call = open_call(self._api.channel_to(node), path, request, context)
+        node = await self._found.holder(
+            self._api, need.machine, need.request, request.blob, need.reader.id
+        )
+        call = open_call(self._api.channel_to(node), READ_CHUNKS, request, context)
         async for response in pass_on(call, node.name):
             yield response
 
-    async def _check(self, request: pb.FindImageRequest, context: Context) -> _Need:
+    async def _check(
+        self, request: pb.FindImageRequest, context: Context, *, is_read: bool = False
+    ) -> _Need:
         """Return why the node that asks may read an image.
+
+        It may read chunks also for sandboxes that have started, because these load them on demand.
 
         Raises:
             PermissionDeniedError: No sandbox that the node is to start needs the image.
@@ -126,7 +140,8 @@ class ImageTransferServicer(image_pb2_grpc.ImageTransferServiceServicer):
         machine = await latest_machine(self._api, context)
         reader = machine.find_node(validation.check_reference(request.node_id, "node_id"))
         authenticate_node(reader, context)
-        needs, wanted = self._copies.needs(machine, reader.id), short_name(request.image)
+        needs = self._copies.needs(machine, reader.id, with_started=is_read)
+        wanted = short_name(request.image)
         is_known = not request.digest or self._found.has(reader.id, wanted, request.digest)
         if wanted in needs and is_known:
             return _Need(machine, reader, wanted, needs[wanted], request)
@@ -165,7 +180,7 @@ class ImageTransferServicer(image_pb2_grpc.ImageTransferServiceServicer):
             # For a pull, the node's own image may be the latest, and one of a registry will not do.
             if (image.is_local if request.refresh else node.id != need.reader.id)
         ]
-        near = latest(found)[0] if found else None
+        near = with_neighbours(latest(found)[0], found, need.reader) if found else None
         if near is not None and not (request.refresh and near.origin):
             return near
         if not request.digest and is_made_here(machine, request.image):
@@ -201,6 +216,7 @@ class ImageTransferServicer(image_pb2_grpc.ImageTransferServiceServicer):
     ) -> pb.FindImageResponse:
         """Return the image of another region. Its layers come from there unless a node has them."""
         digest, size_bytes = digest_of(image), sum(image.layer_sizes)
+        image.ClearField("neighbours")  # another region must not choose where a node connects
         copy = Copy(need.reader.id, need.name, digest, sender, size_bytes, need.needed_by)
         copy.replaces = need.request.refresh
         await self._check_complete(need, self._copies.find(copy.key))

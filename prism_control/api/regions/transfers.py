@@ -25,7 +25,7 @@ from prism_control.api.context import (
 )
 from prism_control.api.copies.regions import PROJECT_ID, check_policy
 from prism_control.api.forward import Context
-from prism_control.api.images.search import FoundImages, find_images, latest, not_found
+from prism_control.api.images.search import READ_CHUNKS, FoundImages, find_images, latest, not_found
 from prism_control.api.snapshots import search
 from prism_control.state.machine import Machine
 from prism_control.state.model import NODE_LABEL, NodeRow
@@ -48,10 +48,10 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
             image.origin = self._api.region()
         return image
 
-    async def ReadLayer(  # type: ignore[override]  # encoded already
-        self, request: image_pb2.ReadLayerRequest, context: Context
+    async def ReadChunks(  # type: ignore[override]  # encoded already
+        self, request: image_pb2.ReadChunksRequest, context: Context
     ) -> AsyncIterator[bytes]:
-        """Read a layer from a node that has its image."""
+        """Read chunks of a layer from a node that has its image."""
         wanted = image_pb2.FindImageRequest(
             image=request.image,
             digest=request.digest,
@@ -59,8 +59,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
             shared=request.shared,
         )
         _, node = await self._find_image(wanted, context)
-        path = "/prism.image.v1.ImageTransferService/ReadLayer"
-        call = open_call(self._api.channel_to(node), path, request, context)
+        call = open_call(self._api.channel_to(node), READ_CHUNKS, request, context)
         async for response in pass_on(call, node.name):
             yield response
 
@@ -74,7 +73,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         wanted = image_pb2.FindImageRequest(
             image=name, digest=request.digest, local_only=request.local_only
         )
-        found = await find_images(self._api, machine, wanted)
+        found = [it for it in await find_images(self._api, machine, wanted) if it[0].is_complete]
         if not request.digest:
             # A copy can be older than its original, or the original was removed on purpose.
             found = [each for each in found if not each[0].origin]

@@ -1,36 +1,39 @@
-"""Archives, manifests and configurations of images."""
+"""Archives, layers, indexes, manifests and configurations of images."""
 
 import contextlib
 import io
+import itertools
 import json
 import tempfile
-from pathlib import Path
 
-from prism_agent.images import storage
-from prism_agent.images.archive import open_archive, read_archive
-from prism_agent.images.commits import layout
-from prism_agent.images.worker import tasks
+from prism_agent.chunks.blob import Index
+from prism_agent.images import manifests
+from prism_agent.images.worker import layers, tasks
+from prism_agent.images.worker.protocol import UnreadableError
 from prism_common.errors import PrismError
-from prism_common.image_names import parse_image
 
-_SIZE_MAX = 1 << 20
+_SIZE_MAX = 4 << 20
 
 
 def run(data: bytes) -> None:
-    with tempfile.TemporaryDirectory() as directory:
-        path, scratch = Path(directory, "image"), Path(directory, "scratch")
-        path.write_bytes(data)
-        scratch.mkdir()
-        with contextlib.suppress(PrismError), open_archive(path, scratch, _SIZE_MAX) as opened:
-            assert opened.stat().st_size <= max(_SIZE_MAX, len(data))
-            for image in read_archive(opened, ""):
-                parse_image(image.name)
-        assert not list(scratch.iterdir())
-    # These functions say that they raise ValueError.
+    with tempfile.TemporaryFile() as file, contextlib.suppress(PrismError, UnreadableError):
+        file.write(data)
+        file.flush()
+        file.seek(0)
+        tasks.list_images(file)
+    for task in (layers.index_layer, layers.list_layer):
+        with contextlib.suppress(UnreadableError):
+            # The agent ends a worker whose output is too large.
+            if sum(map(len, itertools.islice(layers.decompress(io.BytesIO(data)), 20))) < _SIZE_MAX:
+                assert list(task(io.BytesIO(data)))[-1] == bytes(4)
     with contextlib.suppress(ValueError):
-        layout.layer_digests(data)
-    with contextlib.suppress(ValueError):
-        _, config = storage.parse_config(data)
+        manifests.choose_manifest(manifests.parse_manifest(data))
+    with contextlib.suppress(ValueError, IndexError):
+        index = Index(data)
+        index.check()
+        assert all(0 <= at <= 4096 - size for at, _, _, size in index.on_device(0, 4096))
+    with contextlib.suppress(PrismError):
+        config = manifests.parse_config("image", data).settings
         assert config.working_directory[:1] in ("", "/")
         assert "\0" not in "".join((*config.command, *config.entrypoint, config.user))
     request = {"base": data.decode(errors="replace"), "changes": ["ENV A=1"], "settings": ""}

@@ -69,9 +69,7 @@ async def cluster(tmp_path: Path, registry: Registry) -> AsyncIterator[Cluster]:
             directory = tmp_path / node_id
             store = ImageStore(directory, open_registries(registry.address), lambda: in_use)
             stores.append(await stack.enter_async_context(store))
-            service = ImageService(
-                store, directory, None, (node_id, f"name-{node_id}"), cast("Committer", None)
-            )
+            service = ImageService(store, (node_id, f"name-{node_id}"), cast("Committer", None))
             address = str((await stack.enter_async_context(serving(add, service))).address)
             leader.run(register(node_id, address=address, labels=((PULLS_IMAGES_LABEL, ""),)))
 

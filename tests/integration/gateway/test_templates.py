@@ -14,7 +14,7 @@ import psutil
 import pytest
 import pytest_asyncio
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from prism_client import AsyncPrism, Prism
 from tests.archives import hostile_xz
 from tests.image_builder import busybox_image
@@ -23,7 +23,7 @@ from tests.integration.conftest import prismctl
 from tests.integration.gateway.client import GatewayClient
 from tests.integration.gateway.conftest import run_gateway, watched
 
-_REASON = skopeo.problem() or ("needs root" if os.geteuid() else "")
+_REASON = image_store.problem() or ("needs root" if os.geteuid() else "")
 pytestmark = pytest.mark.skipif(bool(_REASON), reason=_REASON)
 #: Templates need bash, which busybox does not have.
 _BASE = """FROM busybox:1

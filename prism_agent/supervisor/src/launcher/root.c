@@ -44,13 +44,16 @@ int clone_mount(const char *path)
     return open_tree(AT_FDCWD, path, OPEN_TREE_CLONE | OPEN_TREE_CLOEXEC | AT_SYMLINK_NOFOLLOW);
 }
 
-int add_layer(const char *path)
+int add_layer(int mount_fd)
 {
+    if (mount_fd < 0)
+        return -1;
     errno = E2BIG;
     if (layer_count == LAYERS_MAX || tree_count == 0)
         return -1;
     trees[tree_count - 1].layer_count++;
-    return (layers[layer_count++] = clone_mount(path)) < 0 ? -1 : 0;
+    layers[layer_count++] = mount_fd;
+    return 0;
 }
 
 int clone_lowest(const char *path)

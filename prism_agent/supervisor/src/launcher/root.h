@@ -13,7 +13,7 @@
 /* Add a tree at a path of the sandbox, "/" first; and a layer to the last tree, topmost first. Both
  * return 0, or -1 with errno. */
 int add_tree(const char *path);
-int add_layer(const char *path);
+int add_layer(int mount_fd);
 
 /* Mount all trees at ROOT. `users` is the sandbox's user namespace, `owner` its root on the host, and
  * `disk` the mount of its disk. If `users` is -1, files are used with the ids that they have. Returns 0

@@ -19,7 +19,8 @@
 
 #define SOCKET_FD 3
 #define FIRST_FD 4
-#define FDS_MAX 32
+/* The most that the kernel passes in one message. Each layer of an image is one. */
+#define FDS_MAX 253
 #define USERS_FD 900
 #define PACKET_BYTES_MAX (128 * 1024)
 #define ARGUMENTS_MAX 2048

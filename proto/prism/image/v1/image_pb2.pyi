@@ -803,6 +803,7 @@ class FindImageRequest(_message.Message):
     REFRESH_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
+    BEFORE_PULL_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Reference of the image."""
     digest: _builtins.str
@@ -817,6 +818,11 @@ class FindImageRequest(_message.Message):
     """Between regions: name of the snapshot that needs the image with `digest`."""
     shared: _builtins.bool
     """Between regions: find an image that all projects share, instead of one of the project."""
+    before_pull: _builtins.bool
+    """The node has got `digest` from the registry, and is about to pull the layers. The answer has nodes that
+    have them. COPY_IN_PROGRESS means that another node pulls them now, and IMAGE_NOT_FOUND that this one
+    is to do it.
+    """
     def __init__(
         self,
         *,
@@ -827,10 +833,11 @@ class FindImageRequest(_message.Message):
         refresh: _builtins.bool = ...,
         snapshot: _builtins.str = ...,
         shared: _builtins.bool = ...,
+        before_pull: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "image", b"image", "local_only", b"local_only", "node_id", b"node_id", "refresh", b"refresh", "shared", b"shared", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_pull", b"before_pull", "digest", b"digest", "image", b"image", "local_only", b"local_only", "node_id", b"node_id", "refresh", b"refresh", "shared", b"shared", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -850,6 +857,9 @@ class FindImageResponse(_message.Message):
     LACKS_REFERENCE_FIELD_NUMBER: _builtins.int
     SENDER_FIELD_NUMBER: _builtins.int
     CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
+    LAYER_BLOBS_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    NEIGHBOURS_FIELD_NUMBER: _builtins.int
     config: _builtins.bytes
     """The configuration of the image. Its SHA-256 digest is the digest of the image."""
     is_local: _builtins.bool
@@ -862,6 +872,8 @@ class FindImageResponse(_message.Message):
     """The region from which the layers will come. Empty: this one."""
     content_digest: _builtins.str
     """As in Image."""
+    is_complete: _builtins.bool
+    """Whether the node has all chunks of the image."""
     @_builtins.property
     def layer_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Sizes of the layers as tar files, in bytes, the lowest layer first. The configuration has their
@@ -871,6 +883,14 @@ class FindImageResponse(_message.Message):
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """When the node stored the image."""
+
+    @_builtins.property
+    def layer_blobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of the blobs of the layers, the lowest first."""
+
+    @_builtins.property
+    def neighbours(self) -> _containers.RepeatedCompositeFieldContainer[Global___Neighbour]:
+        """The leader sets this: nodes that have the image, the best first."""
 
     def __init__(
         self,
@@ -883,78 +903,127 @@ class FindImageResponse(_message.Message):
         lacks_reference: _builtins.bool = ...,
         sender: _builtins.str = ...,
         content_digest: _builtins.str = ...,
+        layer_blobs: _abc.Iterable[_builtins.str] | None = ...,
+        is_complete: _builtins.bool = ...,
+        neighbours: _abc.Iterable[Global___Neighbour] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content_digest", b"content_digest", "create_time", b"create_time", "is_local", b"is_local", "lacks_reference", b"lacks_reference", "layer_sizes", b"layer_sizes", "origin", b"origin", "sender", b"sender"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content_digest", b"content_digest", "create_time", b"create_time", "is_complete", b"is_complete", "is_local", b"is_local", "lacks_reference", b"lacks_reference", "layer_blobs", b"layer_blobs", "layer_sizes", b"layer_sizes", "neighbours", b"neighbours", "origin", b"origin", "sender", b"sender"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FindImageResponse: _TypeAlias = FindImageResponse  # noqa: Y015
 
 @_typing.final
-class ReadLayerRequest(_message.Message):
-    """Request for ReadLayer."""
+class Neighbour(_message.Message):
+    """A node from which another one can read chunks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    IS_CERTIFIED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Name of the node."""
+    address: _builtins.str
+    """Address of its agent, as host:port."""
+    is_certified: _builtins.bool
+    """Whether its certificate has its name."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        address: _builtins.str = ...,
+        is_certified: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "is_certified", b"is_certified", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Neighbour: _TypeAlias = Neighbour  # noqa: Y015
+
+@_typing.final
+class ReadChunksRequest(_message.Message):
+    """Request for ReadChunks."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     IMAGE_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
-    LAYER_FIELD_NUMBER: _builtins.int
+    BLOB_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
+    CHUNKS_FIELD_NUMBER: _builtins.int
     image: _builtins.str
-    """Reference of the image."""
+    """For control nodes: reference of the image."""
     digest: _builtins.str
     """Digest of the image."""
-    layer: _builtins.str
-    """Digest of the layer as a tar file."""
+    blob: _builtins.str
+    """Id of the blob of one of its layers."""
     node_id: _builtins.str
-    """Id of the node that asks."""
+    """For control nodes: id of the node that asks."""
     snapshot: _builtins.str
     """Between regions: as in FindImageRequest."""
     shared: _builtins.bool
     """Between regions: as in FindImageRequest."""
+    @_builtins.property
+    def chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Numbers of the chunks, up to 4,096. Without any, the index is read."""
+
     def __init__(
         self,
         *,
         image: _builtins.str = ...,
         digest: _builtins.str = ...,
-        layer: _builtins.str = ...,
+        blob: _builtins.str = ...,
         node_id: _builtins.str = ...,
         snapshot: _builtins.str = ...,
         shared: _builtins.bool = ...,
+        chunks: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "image", b"image", "layer", b"layer", "node_id", b"node_id", "shared", b"shared", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "chunks", b"chunks", "digest", b"digest", "image", b"image", "node_id", b"node_id", "shared", b"shared", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadLayerRequest: _TypeAlias = ReadLayerRequest  # noqa: Y015
+Global___ReadChunksRequest: _TypeAlias = ReadChunksRequest  # noqa: Y015
 
 @_typing.final
-class ReadLayerResponse(_message.Message):
-    """Response for ReadLayer."""
+class ReadChunksResponse(_message.Message):
+    """Response for ReadChunks."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     DATA_FIELD_NUMBER: _builtins.int
+    CHUNK_FIELD_NUMBER: _builtins.int
+    FIRST_READS_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
-    """The next part of the tar file, up to 1 MiB."""
+    """A chunk, or the next 1 MiB of the index, as a frame of zstd."""
+    chunk: _builtins.int
+    """Number of the chunk."""
+    @_builtins.property
+    def first_reads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """With the first part of the index: the chunks that the first programs have read on this node."""
+
     def __init__(
         self,
         *,
         data: _builtins.bytes = ...,
+        chunk: _builtins.int = ...,
+        first_reads: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "data", b"data", "first_reads", b"first_reads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadLayerResponse: _TypeAlias = ReadLayerResponse  # noqa: Y015
+Global___ReadChunksResponse: _TypeAlias = ReadChunksResponse  # noqa: Y015
 
 @_typing.final
 class RegistryLogin(_message.Message):

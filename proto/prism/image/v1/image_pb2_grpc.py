@@ -582,7 +582,7 @@ class RegistryService(object):
 
 
 class ImageTransferServiceStub(object):
-    """Transfers images between nodes. Control nodes serve it to agents, and forward the calls to the agents
+    """Finds images for nodes. Control nodes serve it to agents, and forward the calls to the agents
     that have the images, or to another region. A node can only read images that one of its sandboxes needs
     to start, or that it was asked to pull.
     """
@@ -598,15 +598,10 @@ class ImageTransferServiceStub(object):
                 request_serializer=prism_dot_image_dot_v1_dot_image__pb2.FindImageRequest.SerializeToString,
                 response_deserializer=prism_dot_image_dot_v1_dot_image__pb2.FindImageResponse.FromString,
                 _registered_method=True)
-        self.ReadLayer = channel.unary_stream(
-                '/prism.image.v1.ImageTransferService/ReadLayer',
-                request_serializer=prism_dot_image_dot_v1_dot_image__pb2.ReadLayerRequest.SerializeToString,
-                response_deserializer=prism_dot_image_dot_v1_dot_image__pb2.ReadLayerResponse.FromString,
-                _registered_method=True)
 
 
 class ImageTransferServiceServicer(object):
-    """Transfers images between nodes. Control nodes serve it to agents, and forward the calls to the agents
+    """Finds images for nodes. Control nodes serve it to agents, and forward the calls to the agents
     that have the images, or to another region. A node can only read images that one of its sandboxes needs
     to start, or that it was asked to pull.
     """
@@ -621,13 +616,6 @@ class ImageTransferServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReadLayer(self, request, context):
-        """Reads a layer of an image as a tar file.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_ImageTransferServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -635,11 +623,6 @@ def add_ImageTransferServiceServicer_to_server(servicer, server):
                     servicer.FindImage,
                     request_deserializer=prism_dot_image_dot_v1_dot_image__pb2.FindImageRequest.FromString,
                     response_serializer=prism_dot_image_dot_v1_dot_image__pb2.FindImageResponse.SerializeToString,
-            ),
-            'ReadLayer': grpc.unary_stream_rpc_method_handler(
-                    servicer.ReadLayer,
-                    request_deserializer=prism_dot_image_dot_v1_dot_image__pb2.ReadLayerRequest.FromString,
-                    response_serializer=prism_dot_image_dot_v1_dot_image__pb2.ReadLayerResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -650,7 +633,7 @@ def add_ImageTransferServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ImageTransferService(object):
-    """Transfers images between nodes. Control nodes serve it to agents, and forward the calls to the agents
+    """Finds images for nodes. Control nodes serve it to agents, and forward the calls to the agents
     that have the images, or to another region. A node can only read images that one of its sandboxes needs
     to start, or that it was asked to pull.
     """
@@ -682,8 +665,75 @@ class ImageTransferService(object):
             metadata,
             _registered_method=True)
 
+
+class ChunkServiceStub(object):
+    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id of a blob
+    is the digest of its index, which has the digests of its chunks: so the caller checks all data, and only
+    a node that the leader has told the id can ask for it.
+
+    The leader serves it to agents that do not reach each other, and passes the calls on to a node or to
+    another region. There, a node can only read the images of its sandboxes, and those that it was asked to
+    pull.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.ReadChunks = channel.unary_stream(
+                '/prism.image.v1.ChunkService/ReadChunks',
+                request_serializer=prism_dot_image_dot_v1_dot_image__pb2.ReadChunksRequest.SerializeToString,
+                response_deserializer=prism_dot_image_dot_v1_dot_image__pb2.ReadChunksResponse.FromString,
+                _registered_method=True)
+
+
+class ChunkServiceServicer(object):
+    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id of a blob
+    is the digest of its index, which has the digests of its chunks: so the caller checks all data, and only
+    a node that the leader has told the id can ask for it.
+
+    The leader serves it to agents that do not reach each other, and passes the calls on to a node or to
+    another region. There, a node can only read the images of its sandboxes, and those that it was asked to
+    pull.
+    """
+
+    def ReadChunks(self, request, context):
+        """Reads the index of a blob, or some of its chunks. Chunks that the node does not have are left out.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_ChunkServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'ReadChunks': grpc.unary_stream_rpc_method_handler(
+                    servicer.ReadChunks,
+                    request_deserializer=prism_dot_image_dot_v1_dot_image__pb2.ReadChunksRequest.FromString,
+                    response_serializer=prism_dot_image_dot_v1_dot_image__pb2.ReadChunksResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'prism.image.v1.ChunkService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('prism.image.v1.ChunkService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class ChunkService(object):
+    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id of a blob
+    is the digest of its index, which has the digests of its chunks: so the caller checks all data, and only
+    a node that the leader has told the id can ask for it.
+
+    The leader serves it to agents that do not reach each other, and passes the calls on to a node or to
+    another region. There, a node can only read the images of its sandboxes, and those that it was asked to
+    pull.
+    """
+
     @staticmethod
-    def ReadLayer(request,
+    def ReadChunks(request,
             target,
             options=(),
             channel_credentials=None,
@@ -696,9 +746,9 @@ class ImageTransferService(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/prism.image.v1.ImageTransferService/ReadLayer',
-            prism_dot_image_dot_v1_dot_image__pb2.ReadLayerRequest.SerializeToString,
-            prism_dot_image_dot_v1_dot_image__pb2.ReadLayerResponse.FromString,
+            '/prism.image.v1.ChunkService/ReadChunks',
+            prism_dot_image_dot_v1_dot_image__pb2.ReadChunksRequest.SerializeToString,
+            prism_dot_image_dot_v1_dot_image__pb2.ReadChunksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -276,7 +276,7 @@ class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
 def add_RegistryServiceServicer_to_server(servicer: RegistryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class ImageTransferServiceStub:
-    """Transfers images between nodes. Control nodes serve it to agents, and forward the calls to the agents
+    """Finds images for nodes. Control nodes serve it to agents, and forward the calls to the agents
     that have the images, or to another region. A node can only read images that one of its sandboxes needs
     to start, or that it was asked to pull.
     """
@@ -291,12 +291,10 @@ class ImageTransferServiceStub:
     reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
     again.
     """
-    ReadLayer: _grpc.UnaryStreamMultiCallable[_image_pb2.ReadLayerRequest, _image_pb2.ReadLayerResponse]
-    """Reads a layer of an image as a tar file."""
 
 @_typing.type_check_only
 class ImageTransferServiceAsyncStub(ImageTransferServiceStub):
-    """Transfers images between nodes. Control nodes serve it to agents, and forward the calls to the agents
+    """Finds images for nodes. Control nodes serve it to agents, and forward the calls to the agents
     that have the images, or to another region. A node can only read images that one of its sandboxes needs
     to start, or that it was asked to pull.
     """
@@ -308,11 +306,9 @@ class ImageTransferServiceAsyncStub(ImageTransferServiceStub):
     reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
     again.
     """
-    ReadLayer: _aio.UnaryStreamMultiCallable[_image_pb2.ReadLayerRequest, _image_pb2.ReadLayerResponse]  # type: ignore[assignment]
-    """Reads a layer of an image as a tar file."""
 
 class ImageTransferServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Transfers images between nodes. Control nodes serve it to agents, and forward the calls to the agents
+    """Finds images for nodes. Control nodes serve it to agents, and forward the calls to the agents
     that have the images, or to another region. A node can only read images that one of its sandboxes needs
     to start, or that it was asked to pull.
     """
@@ -329,12 +325,56 @@ class ImageTransferServiceServicer(metaclass=_abc_1.ABCMeta):
         again.
         """
 
-    @_abc_1.abstractmethod
-    def ReadLayer(
-        self,
-        request: _image_pb2.ReadLayerRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_image_pb2.ReadLayerResponse], _abc.AsyncIterator[_image_pb2.ReadLayerResponse]]:
-        """Reads a layer of an image as a tar file."""
-
 def add_ImageTransferServiceServicer_to_server(servicer: ImageTransferServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class ChunkServiceStub:
+    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id of a blob
+    is the digest of its index, which has the digests of its chunks: so the caller checks all data, and only
+    a node that the leader has told the id can ask for it.
+
+    The leader serves it to agents that do not reach each other, and passes the calls on to a node or to
+    another region. There, a node can only read the images of its sandboxes, and those that it was asked to
+    pull.
+    """
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ChunkServiceAsyncStub: ...
+    ReadChunks: _grpc.UnaryStreamMultiCallable[_image_pb2.ReadChunksRequest, _image_pb2.ReadChunksResponse]
+    """Reads the index of a blob, or some of its chunks. Chunks that the node does not have are left out."""
+
+@_typing.type_check_only
+class ChunkServiceAsyncStub(ChunkServiceStub):
+    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id of a blob
+    is the digest of its index, which has the digests of its chunks: so the caller checks all data, and only
+    a node that the leader has told the id can ask for it.
+
+    The leader serves it to agents that do not reach each other, and passes the calls on to a node or to
+    another region. There, a node can only read the images of its sandboxes, and those that it was asked to
+    pull.
+    """
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ReadChunks: _aio.UnaryStreamMultiCallable[_image_pb2.ReadChunksRequest, _image_pb2.ReadChunksResponse]  # type: ignore[assignment]
+    """Reads the index of a blob, or some of its chunks. Chunks that the node does not have are left out."""
+
+class ChunkServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id of a blob
+    is the digest of its index, which has the digests of its chunks: so the caller checks all data, and only
+    a node that the leader has told the id can ask for it.
+
+    The leader serves it to agents that do not reach each other, and passes the calls on to a node or to
+    another region. There, a node can only read the images of its sandboxes, and those that it was asked to
+    pull.
+    """
+
+    @_abc_1.abstractmethod
+    def ReadChunks(
+        self,
+        request: _image_pb2.ReadChunksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_image_pb2.ReadChunksResponse], _abc.AsyncIterator[_image_pb2.ReadChunksResponse]]:
+        """Reads the index of a blob, or some of its chunks. Chunks that the node does not have are left out."""
+
+def add_ChunkServiceServicer_to_server(servicer: ChunkServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -27,10 +27,10 @@ class RegionTransferServiceStub(object):
                 request_serializer=prism_dot_image_dot_v1_dot_image__pb2.FindImageRequest.SerializeToString,
                 response_deserializer=prism_dot_image_dot_v1_dot_image__pb2.FindImageResponse.FromString,
                 _registered_method=True)
-        self.ReadLayer = channel.unary_stream(
-                '/prism.region.v1.RegionTransferService/ReadLayer',
-                request_serializer=prism_dot_image_dot_v1_dot_image__pb2.ReadLayerRequest.SerializeToString,
-                response_deserializer=prism_dot_image_dot_v1_dot_image__pb2.ReadLayerResponse.FromString,
+        self.ReadChunks = channel.unary_stream(
+                '/prism.region.v1.RegionTransferService/ReadChunks',
+                request_serializer=prism_dot_image_dot_v1_dot_image__pb2.ReadChunksRequest.SerializeToString,
+                response_deserializer=prism_dot_image_dot_v1_dot_image__pb2.ReadChunksResponse.FromString,
                 _registered_method=True)
         self.GetSnapshot = channel.unary_unary(
                 '/prism.region.v1.RegionTransferService/GetSnapshot',
@@ -60,8 +60,8 @@ class RegionTransferServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReadLayer(self, request, context):
-        """Reads a layer of an image as a tar file.
+    def ReadChunks(self, request, context):
+        """Reads the index of a layer of an image, or some of its chunks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -89,10 +89,10 @@ def add_RegionTransferServiceServicer_to_server(servicer, server):
                     request_deserializer=prism_dot_image_dot_v1_dot_image__pb2.FindImageRequest.FromString,
                     response_serializer=prism_dot_image_dot_v1_dot_image__pb2.FindImageResponse.SerializeToString,
             ),
-            'ReadLayer': grpc.unary_stream_rpc_method_handler(
-                    servicer.ReadLayer,
-                    request_deserializer=prism_dot_image_dot_v1_dot_image__pb2.ReadLayerRequest.FromString,
-                    response_serializer=prism_dot_image_dot_v1_dot_image__pb2.ReadLayerResponse.SerializeToString,
+            'ReadChunks': grpc.unary_stream_rpc_method_handler(
+                    servicer.ReadChunks,
+                    request_deserializer=prism_dot_image_dot_v1_dot_image__pb2.ReadChunksRequest.FromString,
+                    response_serializer=prism_dot_image_dot_v1_dot_image__pb2.ReadChunksResponse.SerializeToString,
             ),
             'GetSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.GetSnapshot,
@@ -149,7 +149,7 @@ class RegionTransferService(object):
             _registered_method=True)
 
     @staticmethod
-    def ReadLayer(request,
+    def ReadChunks(request,
             target,
             options=(),
             channel_credentials=None,
@@ -162,9 +162,9 @@ class RegionTransferService(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/prism.region.v1.RegionTransferService/ReadLayer',
-            prism_dot_image_dot_v1_dot_image__pb2.ReadLayerRequest.SerializeToString,
-            prism_dot_image_dot_v1_dot_image__pb2.ReadLayerResponse.FromString,
+            '/prism.region.v1.RegionTransferService/ReadChunks',
+            prism_dot_image_dot_v1_dot_image__pb2.ReadChunksRequest.SerializeToString,
+            prism_dot_image_dot_v1_dot_image__pb2.ReadChunksResponse.FromString,
             options,
             channel_credentials,
             insecure,

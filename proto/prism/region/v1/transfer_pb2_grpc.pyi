@@ -42,8 +42,8 @@ class RegionTransferServiceStub:
     def __new__(cls, channel: _aio.Channel) -> RegionTransferServiceAsyncStub: ...
     FindImage: _grpc.UnaryUnaryMultiCallable[_image_pb2.FindImageRequest, _image_pb2.FindImageResponse]
     """Finds an image on the nodes of this region. Copies from other regions are only found by their digest."""
-    ReadLayer: _grpc.UnaryStreamMultiCallable[_image_pb2.ReadLayerRequest, _image_pb2.ReadLayerResponse]
-    """Reads a layer of an image as a tar file."""
+    ReadChunks: _grpc.UnaryStreamMultiCallable[_image_pb2.ReadChunksRequest, _image_pb2.ReadChunksResponse]
+    """Reads the index of a layer of an image, or some of its chunks."""
     GetSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]
     """Finds a snapshot that was created in this region."""
     ReadSnapshot: _grpc.UnaryStreamMultiCallable[_snapshot_pb2.ReadSnapshotRequest, _snapshot_pb2.ReadSnapshotResponse]
@@ -62,8 +62,8 @@ class RegionTransferServiceAsyncStub(RegionTransferServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     FindImage: _aio.UnaryUnaryMultiCallable[_image_pb2.FindImageRequest, _image_pb2.FindImageResponse]  # type: ignore[assignment]
     """Finds an image on the nodes of this region. Copies from other regions are only found by their digest."""
-    ReadLayer: _aio.UnaryStreamMultiCallable[_image_pb2.ReadLayerRequest, _image_pb2.ReadLayerResponse]  # type: ignore[assignment]
-    """Reads a layer of an image as a tar file."""
+    ReadChunks: _aio.UnaryStreamMultiCallable[_image_pb2.ReadChunksRequest, _image_pb2.ReadChunksResponse]  # type: ignore[assignment]
+    """Reads the index of a layer of an image, or some of its chunks."""
     GetSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
     """Finds a snapshot that was created in this region."""
     ReadSnapshot: _aio.UnaryStreamMultiCallable[_snapshot_pb2.ReadSnapshotRequest, _snapshot_pb2.ReadSnapshotResponse]  # type: ignore[assignment]
@@ -87,12 +87,12 @@ class RegionTransferServiceServicer(metaclass=_abc_1.ABCMeta):
         """Finds an image on the nodes of this region. Copies from other regions are only found by their digest."""
 
     @_abc_1.abstractmethod
-    def ReadLayer(
+    def ReadChunks(
         self,
-        request: _image_pb2.ReadLayerRequest,
+        request: _image_pb2.ReadChunksRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_image_pb2.ReadLayerResponse], _abc.AsyncIterator[_image_pb2.ReadLayerResponse]]:
-        """Reads a layer of an image as a tar file."""
+    ) -> _typing.Union[_abc.Iterator[_image_pb2.ReadChunksResponse], _abc.AsyncIterator[_image_pb2.ReadChunksResponse]]:
+        """Reads the index of a layer of an image, or some of its chunks."""
 
     @_abc_1.abstractmethod
     def GetSnapshot(

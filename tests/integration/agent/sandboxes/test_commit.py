@@ -8,7 +8,7 @@ import pytest
 from prism.image.v1 import image_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from tests.image_builder import busybox_image, directory, file, layer
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
@@ -19,7 +19,7 @@ agent = agent_of_each_runtime
 pytestmark = [
     SHARED_LOOP,
     pytest.mark.skipif(os.geteuid() != 0, reason="without root, sandboxes have no disks"),
-    pytest.mark.skipif(bool(skopeo.problem()), reason=skopeo.problem()),
+    pytest.mark.skipif(bool(image_store.problem()), reason=image_store.problem()),
 ]
 #: Changes files in each way that a layer can describe.
 _CHANGES = """

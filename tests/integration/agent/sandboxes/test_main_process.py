@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from tests.image_builder import busybox_image, file, layer
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
@@ -14,7 +14,10 @@ from tests.integration.agent.shared_fixtures import SHARED_LOOP
 from tests.integration.agent.steps import FAILED, kill_and_restart
 from tests.registry import Registry
 
-pytestmark = [SHARED_LOOP, pytest.mark.skipif(bool(skopeo.problem()), reason=skopeo.problem())]
+pytestmark = [
+    SHARED_LOOP,
+    pytest.mark.skipif(bool(image_store.problem()), reason=image_store.problem()),
+]
 
 
 class Images:

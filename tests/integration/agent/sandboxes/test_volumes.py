@@ -8,7 +8,7 @@ import pytest
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.images import skopeo
+from prism_agent.images import store as image_store
 from prism_common.limits import MIB
 from tests.image_builder import busybox_image, directory, file, layer, link
 from tests.integration.agent import file_calls
@@ -61,7 +61,7 @@ async def test_sandboxes_share_files_which_stay_when_they_are_deleted(
     assert await agent.sh("c", "cat /data/f; ls -A /data") == "1\nf"
 
 
-@pytest.mark.skipif(bool(skopeo.problem()), reason=skopeo.problem())
+@pytest.mark.skipif(bool(image_store.problem()), reason=image_store.problem())
 async def test_two_sandboxes_write_to_a_volume_only_if_they_see_the_locks_of_each_other(
     control_plane: FakeControlPlane, agent: AgentProcess
 ) -> None:

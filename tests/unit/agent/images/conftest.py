@@ -2,6 +2,8 @@
 
 import contextlib
 import itertools
+import os
+import shutil
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
@@ -9,7 +11,10 @@ from typing import Any
 
 import pytest
 
+from prism_agent.images import imports
 from prism_agent.images.errors import ImageError
+from prism_agent.images.image import Image, StoredImage
+from prism_agent.images.layers import StoredLayer
 from prism_agent.images.store import ImageStore
 from tests.image_builder import ImageLayout, Member, file, layer
 from tests.registry import Registry, open_registries
@@ -54,6 +59,40 @@ def small_image(path: Path, *layers: bytes, **config: Any) -> Path:
     """Write an image that no sandbox can run, and return its OCI layout."""
     ImageLayout(path).add_image(layers or [layer([file("file")])], **config)
     return path
+
+
+async def import_layout(store: ImageStore, layout: Path, reference: str) -> StoredImage:
+    """Import the image of an OCI layout."""
+    archive = Path(shutil.make_archive(str(layout), "tar", layout))
+    (stored,) = await imports.import_archive(store, archive, reference)
+    return stored
+
+
+@contextlib.contextmanager
+def mounted(image: Image) -> Iterator[list[Path]]:
+    """Return a directory for each layer of an image, topmost first. Other processes can use it."""
+    with contextlib.ExitStack() as stack:
+        mounts = [each.mount() for each in image.layers if not isinstance(each, Path)]
+        for each in mounts:
+            stack.callback(os.close, each)
+        yield [Path(f"/proc/{os.getpid()}/fd/{each}") for each in mounts]
+
+
+def read(image: Image, path: str) -> bytes | None:
+    """Return a file of the topmost layer that has it; None if none does."""
+    with mounted(image) as layers:
+        return next(((it / path).read_bytes() for it in layers if (it / path).exists()), None)
+
+
+def blobs(image: Image) -> list[str]:
+    """Return the ids of the blobs of an image's layers, topmost first."""
+    return [each.blob for each in image.layers if isinstance(each, StoredLayer)]
+
+
+def stored_bytes(directory: Path) -> int:
+    """Return the disk space of all files below a directory."""
+    found = (path.lstat() for path in directory.rglob("*") if not path.is_dir())
+    return sum({each.st_ino: each.st_blocks * 512 for each in found}.values())
 
 
 def layer_blob(layout: Path) -> Path:

@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import json
 import threading
 from collections.abc import AsyncIterator, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, Final
+from urllib.parse import parse_qs
 
 #: Part of each page of the internal server.
 PAGE: Final = "internal page 7f3a"
@@ -100,6 +102,31 @@ def sends_to(target: str, *, for_login: bool = False) -> type[BaseHTTPRequestHan
     return Hostile
 
 
+def gives_tokens(target: str) -> type[BaseHTTPRequestHandler]:
+    """Return a registry with a server for tokens, which sends clients on to another registry."""
+
+    class WithTokens(_Handler):
+        def do_GET(self) -> None:
+            authorization = self.headers.get("Authorization")
+            if self.path.startswith("/token?"):
+                self._give(self.path.partition("?")[2], is_known=authorization == "Basic dTpw")
+            elif authorization == "Bearer good":
+                self.answer(307, Location=f"{target}{self.path}")
+            else:
+                realm = f'Bearer realm="http://{self.server.address}/token",service="s"'
+                self.answer(401, WWW_Authenticate=realm)
+
+        def do_POST(self) -> None:
+            form = self.rfile.read(int(self.headers["Content-Length"])).decode()
+            self._give(form, is_known=parse_qs(form)["refresh_token"] == ["refresh"])
+
+        def _give(self, form: str, *, is_known: bool) -> None:
+            is_good = is_known and parse_qs(form)["scope"] == ["repository:team/tokens:pull"]
+            self.answer(200, json.dumps({"access_token": "good" if is_good else "anonymous"}))
+
+    return WithTokens
+
+
 class Proxy:
     """Forwards connections to a registry, and stops the data where a test wants."""
 
@@ -110,6 +137,8 @@ class Proxy:
         self.sent_bytes = 0
         #: Never answer requests with this text, such as the digest of a layer.
         self.hold: str | None = None
+        #: Break the connection that passes this number of bytes; 0: none.
+        self.break_after_bytes = 0
         self.connections: list[asyncio.Task[None]] = []
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -135,6 +164,9 @@ class Proxy:
             self.sent_bytes += len(data)
             writer.write(data)
             await writer.drain()
+            if 0 < self.break_after_bytes < self.sent_bytes:
+                self.break_after_bytes = 0
+                break
         writer.close()
 
 

@@ -1,7 +1,9 @@
 """Images from archives, for nodes without a registry."""
 
+import asyncio
 import bz2
 import gzip
+import json
 import lzma
 import os
 import subprocess
@@ -9,17 +11,16 @@ import tarfile
 from pathlib import Path
 
 import pytest
+import zstandard
 
-from prism_agent.images.archive import read_archive
-from prism_agent.images.errors import ImageUnusableError
-from prism_agent.images.rootfs import write_rootfs_layout
-from prism_agent.images.storage import ARCHITECTURE
+from prism_agent.images import sending
+from prism_agent.images.imports import import_archive, import_rootfs
 from prism_agent.images.store import ImageStore
 from prism_agent.images.worker import process as worker
 from prism_common.errors import InvalidArgumentError
 from tests.archives import hostile_xz
-from tests.image_builder import file, layer
-from tests.unit.agent.images.conftest import refused, small_image
+from tests.image_builder import digest, file, layer
+from tests.unit.agent.images.conftest import blobs, import_layout, read, refused, small_image
 
 
 def save(layout: Path, archive: str) -> None:
@@ -32,24 +33,22 @@ async def test_archive_of_docker_save(store: ImageStore, tmp_path: Path) -> None
     layout = small_image(tmp_path / "layout", user="app")
     save(layout, f"docker-archive:{tmp_path}/saved.tar:team/app:v1")
     (tmp_path / "saved.tar").rename(archive)
-    (stored,) = await store.import_archive(archive)
+    (stored,) = await import_archive(store, archive)
     assert stored.references == ("docker.io/team/app:v1",)
     assert stored.image.config.user == "app"
     archive.write_bytes(gzip.compress(archive.read_bytes()))
-    (renamed,) = await store.import_archive(archive, "other")
+    (renamed,) = await import_archive(store, archive, "other")
     assert renamed.references == ("docker.io/library/other:latest", "docker.io/team/app:v1")
 
 
-async def test_oci_layout_as_a_directory_and_as_an_archive(
-    store: ImageStore, tmp_path: Path
-) -> None:
+async def test_archive_with_an_oci_layout(store: ImageStore, tmp_path: Path) -> None:
     layout = small_image(tmp_path / "layout")
-    (stored,) = await store.import_archive(layout, "from-directory:1")
+    stored = await import_layout(store, layout, "from-layout:1")
     save(layout, f"oci-archive:{tmp_path}/saved.tar:x")
     with pytest.raises(InvalidArgumentError, match="name"):
-        await store.import_archive(tmp_path / "saved.tar")
-    (same,) = await store.import_archive(tmp_path / "saved.tar", "from-archive:1")
-    assert same.image.layers == stored.image.layers
+        await import_archive(store, tmp_path / "saved.tar")
+    (same,) = await import_archive(store, tmp_path / "saved.tar", "from-archive:1")
+    assert blobs(same.image) == blobs(stored.image)
 
 
 async def test_root_file_system_gives_the_same_image_however_it_is_compressed(
@@ -57,12 +56,12 @@ async def test_root_file_system_gives_the_same_image_however_it_is_compressed(
 ) -> None:
     tar = layer([file("etc/issue", "hello")])
     several_streams = lzma.compress(tar[:1000]) + bytes(8) + lzma.compress(tar[1000:]) + bytes(4)
-    for number, content in enumerate((tar, gzip.compress(tar), bz2.compress(tar), several_streams)):
+    compressed = (gzip.compress(tar), bz2.compress(tar), zstandard.compress(tar), several_streams)
+    for number, content in enumerate((tar, *compressed)):
         (tmp_path / "file").write_bytes(content)
-        write_rootfs_layout(tmp_path / "file", tmp_path / str(number), ARCHITECTURE, lambda _: None)
-    assert len({(tmp_path / name / "index.json").read_bytes() for name in "0123"}) == 1
-    (stored,) = await store.import_archive(tmp_path / "3", "localhost/minimal:1")
-    assert (stored.image.layers[0] / "etc/issue").read_text() == "hello"
+        await import_rootfs(store, tmp_path / "file", f"localhost/minimal:{number}")
+    (stored,) = store.list()
+    assert (len(stored.references), read(stored.image, "etc/issue")) == (5, b"hello")
 
 
 @pytest.mark.parametrize(
@@ -73,14 +72,16 @@ async def test_root_file_system_gives_the_same_image_however_it_is_compressed(
         (hostile_xz(), "Memory usage limit"),
         (b"", "no usable tar file"),
         (gzip.compress(layer([file("a")]))[:-20], "no usable tar file"),
-        (b"\x28\xb5\x2f\xfd" + b"x" * 100, "zstd -dc"),
+        (b"\x28\xb5\x2f\xfd" + b"x" * 100, "no usable tar file"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_other_files_are_no_root_file_system(content: bytes, message: str, tmp_path: Path) -> None:
+async def test_other_files_are_no_root_file_system(
+    store: ImageStore, content: bytes, message: str, tmp_path: Path
+) -> None:
     (tmp_path / "file").write_bytes(content)
-    with pytest.raises(ImageUnusableError, match=message):
-        write_rootfs_layout(tmp_path / "file", tmp_path / "layout", ARCHITECTURE, lambda _: None)
+    with refused("IMAGE_INVALID", message):
+        await import_rootfs(store, tmp_path / "file", "localhost/minimal:1")
 
 
 async def test_headers_cannot_take_the_memory_of_the_agent(
@@ -91,17 +92,46 @@ async def test_headers_cannot_take_the_memory_of_the_agent(
     (tmp_path / "file").write_bytes(header.tobuf())
     os.truncate(tmp_path / "file", 2 << 30)
     with refused("IMAGE_INVALID", "docker save.*headers are too large"):
-        await store.import_archive(tmp_path / "file")
+        await import_archive(store, tmp_path / "file")
     os.truncate(tmp_path / "file", 10_000)
-    with pytest.raises(ImageUnusableError, match="headers are too large"):
-        write_rootfs_layout(tmp_path / "file", tmp_path / "layout", ARCHITECTURE, lambda _: None)
+    with refused("IMAGE_INVALID", "headers are too large"):
+        await import_rootfs(store, tmp_path / "file", "localhost/minimal:1")
 
 
-def test_a_worker_that_was_taken_over_cannot_choose_other_images(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    "answer",
+    [
+        {"name": "mine", "config": "/etc/passwd", "layers": []},
+        {"name": "mine", "config": [-5, 1 << 70], "layers": []},
+    ],
+)
+async def test_a_worker_that_was_taken_over_can_only_name_parts_of_the_archive(
+    store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: object
 ) -> None:
-    answer = {"transport": "containers-storage", "images": [["", "docker.io/library/mine:1"]]}
-    monkeypatch.setattr(worker, "run", lambda *_: answer)
+    monkeypatch.setattr(worker, "run", lambda *_: [answer])
     (tmp_path / "archive").write_bytes(b"")
-    with pytest.raises(ImageUnusableError, match="description is invalid"):
-        read_archive(tmp_path / "archive", "")
+    with refused("IMAGE_INVALID"):
+        await import_archive(store, tmp_path / "archive")
+
+
+async def test_image_with_127_layers_comes_back_as_the_same_archives(
+    store: ImageStore, tmp_path: Path
+) -> None:
+    """Some of them are equal, and `docker save` writes links for those."""
+    layers = [layer([file(f"n/{each % 20}"), file("last", str(each % 20))]) for each in range(127)]
+    save(small_image(tmp_path / "layout", *layers), f"docker-archive:{tmp_path}/saved.tar:many:1")
+    (stored,) = await import_archive(store, tmp_path / "saved.tar")
+    assert read(stored.image, "last") == b"6"
+    exported = b"".join([part async for part in sending.export(store, "many:1")])
+    (tmp_path / "exported.tar").write_bytes(exported)
+    copy = [
+        "skopeo",
+        "copy",
+        "--quiet",
+        f"docker-archive:{tmp_path}/exported.tar",
+        f"dir:{tmp_path}/d",
+    ]
+    await asyncio.to_thread(subprocess.run, copy, check=True)
+    manifest = json.loads((tmp_path / "d/manifest.json").read_bytes())
+    assert manifest["config"]["digest"] == stored.image.digest
+    assert [each["digest"] for each in manifest["layers"]] == [*map(digest, layers)]

@@ -1,14 +1,11 @@
 """Old images make room for new ones, but never those that are needed."""
 
 import os
+import random
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from prism_agent.images import skopeo
-from prism_agent.images.errors import ImageError
-from prism_agent.images.image import OwnedName
 from prism_agent.images.store import ImageStore
 from prism_agent.linux.mounts import mount_tmpfs, unmount_below
 from prism_common.errors import NotFoundError, WrongStateError
@@ -16,11 +13,18 @@ from prism_common.image_names import BUILD_CACHE
 from prism_common.limits import MIB
 from tests.image_builder import Member, file, layer
 from tests.registry import Registry, open_registries
-from tests.unit.agent.images.conftest import Push, refused, small_image
+from tests.unit.agent.images.conftest import (
+    Push,
+    import_layout,
+    read,
+    refused,
+    small_image,
+    stored_bytes,
+)
 
 
-def zeros(name: str, size_mib: int) -> Member:
-    return file(name, bytes(size_mib * MIB))
+def noise(name: str, size_mib: int) -> Member:
+    return file(name, random.Random(f"{name} {size_mib}").randbytes(size_mib * MIB))
 
 
 def references(store: ImageStore) -> set[str]:
@@ -30,65 +34,58 @@ def references(store: ImageStore) -> set[str]:
 async def test_least_recently_used_images_make_room_unless_no_registry_has_them(
     registry: Registry, push: Push, tmp_path: Path
 ) -> None:
-    first, second, third = (push(zeros(name, 10)) for name in "abc")
+    first, second, third = (push(noise(name, 10)) for name in "abc")
     settings = open_registries(registry.address, disk_bytes=35 * MIB)
     async with ImageStore(tmp_path / "images", settings) as store:
         for name, reference in (("mine", "localhost/mine:1"), ("cached", f"{BUILD_CACHE}:1")):
-            layout = small_image(tmp_path / name, layer([zeros(name, 10)]))
-            await store.import_archive(layout, reference)
+            layout = small_image(tmp_path / name, layer([noise(name, 10)]))
+            await import_layout(store, layout, reference)
         await store.pull(first)
         await store.pull(second)
         assert store.find(first) is not None  # this counts as a use
         await store.pull(third)
-    # The store is closed only after it has removed images.
     async with ImageStore(tmp_path / "images", settings) as store:
         assert references(store) == {"localhost/mine:1", first, third}
 
 
 async def test_used_images_stay_and_one_that_does_not_fit_is_refused(
-    registry: Registry, push: Push, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    registry: Registry, push: Push, tmp_path: Path
 ) -> None:
-    reference, used = push(zeros("used", 10)), set[str]()
+    reference, used = push(noise("used", 10)), set[str]()
     settings = open_registries(registry.address, disk_bytes=20 * MIB)
     async with ImageStore(tmp_path / "images", settings, lambda: used) as store:
         used.add((await store.pull(reference)).digest)
-        # The image arrives before the agent looks at its size for the first time.
-        monkeypatch.setattr(skopeo, "_LOOK_S", 600.0)
         with refused("IMAGE_DISK_FULL", "image rm"):
-            await store.pull(push(zeros("large", 11)))
+            await store.pull(push(noise("large", 11)))
         assert [(each.references, each.in_use) for each in store.list()] == [((reference,), True)]
         with pytest.raises(WrongStateError, match="uses it"):
             await store.remove(reference)
         used.clear()
         await store.remove(reference)
-        assert list((tmp_path / "images/storage/overlay").glob("?" * 64)) == []
+        assert stored_bytes(tmp_path / "images") == 0
         with pytest.raises(NotFoundError):
             await store.remove(reference)
 
 
-@pytest.mark.parametrize("has_name", [True, False])
-async def test_image_does_not_stay_if_skopeo_is_killed_after_it_has_stored_it(
-    store: ImageStore, push: Push, monkeypatch: pytest.MonkeyPatch, has_name: bool
+async def test_equal_files_of_different_layers_are_stored_once_and_stay_until_the_last_goes(
+    store: ImageStore, push: Push, tmp_path: Path
 ) -> None:
-    copy = skopeo.Skopeo.copy
-
-    async def copy_and_fail(self: Any, source: str, target: str, *args: Any, **named: Any) -> None:
-        await copy(self, source, target, *args, **named)
-        if not has_name:  # skopeo names an image last
-            store.storage.remove_names([OwnedName.from_storage(target.partition(":")[2])])
-        raise ImageError("killed")
-
-    monkeypatch.setattr(skopeo.Skopeo, "copy", copy_and_fail)
-    with pytest.raises(ImageError, match="killed"):
-        await store.pull(push(file("a")))
-    assert store.list() == []
+    """They are at other positions in their archives."""
+    first, second = push(noise("same", 4)), push(file("before", "x" * 700), noise("same", 4))
+    await store.pull(first)
+    image = await store.pull(second)
+    assert 4 * MIB < store.chunks.used_bytes <= stored_bytes(tmp_path / "images") < 5 * MIB
+    await store.remove(first)
+    assert read(image, "same") == noise("same", 4).content
+    await store.remove(second)
+    assert store.chunks.used_bytes == stored_bytes(tmp_path / "images") == 0
 
 
 async def test_full_disk_makes_room_or_is_reported(
     registry: Registry, push: Push, tmp_path: Path
 ) -> None:
     """The limit for images can be larger than the space that the disk really has."""
-    first, second, large = (push(zeros("a", size_mib)) for size_mib in (15, 16, 40))
+    first, second, large = (push(noise("a", size_mib)) for size_mib in (15, 16, 40))
     settings, disk = open_registries(registry.address, disk_bytes=100 * MIB), tmp_path / "disk"
     disk.mkdir()
     mount_tmpfs(disk, 30 * MIB, 0)

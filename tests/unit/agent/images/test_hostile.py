@@ -1,6 +1,7 @@
 """Hostile images cannot leave the storage, fill the disk, or be stored in part."""
 
 import contextlib
+import gzip
 import os
 import tarfile
 from pathlib import Path
@@ -8,12 +9,20 @@ from pathlib import Path
 import pytest
 
 from prism_agent.images import sending
-from prism_agent.images.errors import ImageError, ImageUnusableError
+from prism_agent.images.errors import ImageUnusableError
+from prism_agent.images.imports import import_archive
 from prism_agent.images.store import ImageStore
 from prism_common.limits import MIB
 from tests.image_builder import Member, directory, file, layer, link, member
 from tests.registry import Registry, open_registries
-from tests.unit.agent.images.conftest import Push, layer_blob, refused, small_image
+from tests.unit.agent.images.conftest import (
+    Push,
+    layer_blob,
+    read,
+    refused,
+    small_image,
+    stored_bytes,
+)
 
 
 def attacks(outside: Path) -> dict[str, list[Member]]:
@@ -45,14 +54,14 @@ def outside(tmp_path: Path) -> Path:
     return tmp_path / "outside"
 
 
+@pytest.mark.parametrize("is_unpacked", [False, True])
 async def test_layer_cannot_reach_files_of_the_host(
-    store: ImageStore, push: Push, outside: Path
+    store: ImageStore, push: Push, outside: Path, *, is_unpacked: bool
 ) -> None:
-    secret = outside / "secret"
+    secret, store.files.problem = outside / "secret", "a test" * is_unpacked
     for name, members in attacks(outside).items():
         with contextlib.suppress(ImageUnusableError):
-            image = await store.pull(push(*members))
-            assert not (image.layers[0] / "mine").exists(), name
+            assert read(await store.pull(push(*members)), "mine") is None, name
         assert os.listdir(outside) == ["secret"], name
         assert (secret.read_text(), secret.stat().st_nlink) == ("secret", 1), name
 
@@ -73,16 +82,11 @@ async def test_image_without_directories_for_mount_points_is_refused(
 async def test_export_reads_no_files_of_the_host(
     store: ImageStore, push: Push, outside: Path
 ) -> None:
-    """An export writes each layer as an archive again, from its files.
-
-    If it read a file of the host, it would succeed only if the content is the same. So an attacker
-    could guess a secret. From a device such as /dev/zero, it would read until the disk is full.
-    """
+    """Each layer comes back as it was, whatever its links would lead to."""
     for path in ("a/secret", f"{'/..' * 14}{outside}/secret"):
-        reference = push(file(path, "secret"), link("a", str(outside)))
-        await store.pull(reference)
-        with pytest.raises(ImageError, match="is no file of its layer"):
-            await anext(sending.export(store, reference))
+        members = (file(path, "public"), link("a", str(outside)))
+        await store.pull(reference := push(*members))
+        assert layer(members) in b"".join([part async for part in sending.export(store, reference)])
 
 
 async def test_import_reads_no_files_of_the_host(store: ImageStore, tmp_path: Path) -> None:
@@ -92,8 +96,8 @@ async def test_import_reads_no_files_of_the_host(store: ImageStore, tmp_path: Pa
     blob.symlink_to(blob.rename(tmp_path / "outside"))
     with tarfile.open(tmp_path / "archive.tar", "w") as archive:
         archive.add(layout, ".")
-    with pytest.raises(ImageUnusableError, match="is a link"):
-        await store.import_archive(tmp_path / "archive.tar", "localhost/archive:1")
+    with pytest.raises(ImageUnusableError, match="lacks a layer"):
+        await import_archive(store, tmp_path / "archive.tar", "localhost/archive:1")
 
 
 async def test_decompression_bomb_is_stopped_while_it_grows(
@@ -106,8 +110,7 @@ async def test_decompression_bomb_is_stopped_while_it_grows(
         with refused("IMAGE_DISK_FULL", "--image-disk"):
             await store.pull(reference)
         assert store.list() == []
-        size = sum(path.lstat().st_blocks * 512 for path in images.rglob("*"))
-        assert size < MIB, "nothing of it is left"
+        assert stored_bytes(images) == 0, "nothing of it is left"
 
 
 async def test_damaged_layer_is_never_used(
@@ -116,9 +119,10 @@ async def test_damaged_layer_is_never_used(
     layout = small_image(tmp_path / "layout", layer([file("srv/damaged", "content")]))
     reference, name = registry.push(layout, "hostile/damaged:1"), layer_blob(layout).name
     blob = registry.directory / "docker/registry/v2/blobs/sha256" / name[:2] / name / "data"
-    content = bytearray(blob.read_bytes())
-    content[-12] ^= 1
-    blob.write_bytes(content)
-    with refused("IMAGE_INVALID"):
+    # A valid layer of the same size.
+    blob.write_bytes(
+        gzip.compress(layer([file("srv/damaged", "contend")])).ljust(blob.stat().st_size, b"\0")
+    )
+    with refused("IMAGE_INVALID", "another digest"):
         await store.pull(reference)
     assert store.find(reference) is None

@@ -10,12 +10,12 @@ import pytest
 
 from prism_agent.images import sending
 from prism_agent.images.credentials import Credentials
-from prism_agent.images.errors import ImageError, from_skopeo
+from prism_agent.images.errors import ImageError
+from prism_agent.images.network.client import _CHALLENGE, RegistryClient
 from prism_agent.images.store import ImageStore
-from prism_agent.registry.client import _CHALLENGE, RegistryClient
 from tests.image_builder import digest
 from tests.registry import open_registries
-from tests.unit.agent.images.conftest import refused, small_image
+from tests.unit.agent.images.conftest import import_layout, layer_blob, refused, small_image
 from tests.unit.agent.images.servers import PAGE, Internal, Server, run_server, sends_to
 
 
@@ -26,7 +26,6 @@ def internal() -> Iterator[Server]:
         yield server
 
 
-# Programs in Go use no proxy for loopback addresses, so a name takes another way than an address.
 @pytest.fixture(params=["http://127.0.0.1", "http://internal.test", "https://internal.test"])
 def target(internal: Server, request: pytest.FixtureRequest) -> str:
     """Return the URL of the internal server."""
@@ -46,7 +45,7 @@ async def test_no_login_redirect_or_upload_reaches_an_internal_server(
             for registry in (login, redirect):
                 with refused("REGISTRY_CLOSED", advice):
                     await store.pull(f"{registry.address}/app:1")
-            await store.import_archive(small_image(tmp_path / "layout"), "localhost/mine:1")
+            await import_layout(store, small_image(tmp_path / "layout"), "localhost/mine:1")
             with refused("REGISTRY_CLOSED", advice):
                 await sending.push(store, "localhost/mine:1", f"{redirect.address}/app:1")
         # The agent itself sends and reads the copies of snapshots.
@@ -67,6 +66,7 @@ async def test_an_imported_image_does_not_reach_an_internal_server(
     index = json.loads((layout / "index.json").read_bytes())
     path = layout / "blobs" / index["manifests"][0]["digest"].replace(":", "/")
     manifest = json.loads(path.read_bytes())
+    layer_blob(layout).unlink()
     for each in manifest["layers"]:
         each["urls"] = [f"{target}/layer"]
         each["mediaType"] = "application/vnd.oci.image.layer.nondistributable.v1.tar+gzip"
@@ -76,7 +76,7 @@ async def test_an_imported_image_does_not_reach_an_internal_server(
     (layout / "index.json").write_text(json.dumps(index))
     async with ImageStore(tmp_path / "images", open_registries()) as store:
         with pytest.raises(ImageError, match="all its layers"):
-            await store.import_archive(layout, "localhost/mine:1")
+            await import_layout(store, layout, "localhost/mine:1")
     assert internal.connections == 0
 
 
@@ -96,23 +96,6 @@ async def test_errors_contain_nothing_that_a_server_has_sent(
             client.write_manifest("a", {})
     assert internal.connections
     assert PAGE not in caught.value.message + failed.value.message
-
-
-@pytest.mark.parametrize(
-    ("output", "expected"),
-    [
-        ("StatusCode: 418, secret", "status 418"),
-        ("received unexpected HTTP status: 502 Bad Gateway: secret", "try again"),
-        ("secret: unexpected EOF", "try again"),
-        ("manifest unknown: secret", "check the name and the tag (manifest unknown)"),
-        ("secret", "the log of the node's agent says why"),
-        ("", "skopeo was killed"),
-    ],
-)
-def test_messages_of_skopeo_are_replaced(output: str, expected: str) -> None:
-    message = from_skopeo("example.org/app:1", f'level=fatal msg="{output}"').message
-    assert expected in message
-    assert "secret" not in message
 
 
 def test_challenge_of_a_registry_cannot_stop_the_agent() -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import random
 import subprocess
 import sys
@@ -11,16 +12,23 @@ from typing import Final
 
 import pytest
 
-from prism_agent.images import skopeo
+from prism_agent.images import records, remote
+from prism_agent.images.pull import PullProgress
 from prism_agent.images.settings import ImageSettings
-from prism_agent.images.storage import Storage
-from prism_agent.images.store import ImageStore, PullProgress
+from prism_agent.images.store import ImageStore
 from prism_common.limits import MIB
 from tests.image_builder import file, layer
 from tests.integration.agent.steps import wait_until
 from tests.integration.harness import ROOT, environment
 from tests.registry import Registry, open_registries
-from tests.unit.agent.images.conftest import Push, refused, small_image
+from tests.unit.agent.images.conftest import (
+    Push,
+    import_layout,
+    read,
+    refused,
+    small_image,
+    stored_bytes,
+)
 from tests.unit.agent.images.servers import Proxy, run_proxy
 
 _AGENT: Final = """
@@ -39,6 +47,10 @@ asyncio.run(main())
 """
 
 
+def _content(name: str) -> bytes:
+    return random.Random(name).randbytes(MIB)
+
+
 @pytest.fixture
 async def proxy(registry: Registry) -> AsyncIterator[Proxy]:
     async with run_proxy(registry.address) as running:
@@ -48,8 +60,7 @@ async def proxy(registry: Registry) -> AsyncIterator[Proxy]:
 @pytest.fixture
 def large(registry: Registry, proxy: Proxy, tmp_path: Path) -> str:
     """Return an image with two layers of 1 MiB. The proxy holds the upper one back."""
-    content = random.Random(1).randbytes(MIB)
-    layout = small_image(tmp_path / "layout", *(layer([file(name, content)]) for name in "ab"))
+    layout = small_image(tmp_path / "layout", *(layer([file(it, _content(it))]) for it in "ab"))
     registry.push(layout, "interrupted:1")
     index = json.loads((layout / "index.json").read_bytes())
     manifest = layout / "blobs" / index["manifests"][0]["digest"].replace(":", "/")
@@ -68,20 +79,19 @@ async def test_pull_shows_its_progress_and_survives_a_broken_connection(
         proxy.hold = None
         proxy.break_connections()
         image = await pull
-    assert (image.layers[0] / "b").stat().st_size == MIB
+    assert read(image, "b") == _content("b")
     assert seen == sorted(seen), "progress never goes back"
 
 
 async def test_silent_registry_is_reported_but_an_archive_may_be_slow(
     proxy: Proxy, large: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(skopeo, "_SILENCE_S", 0.0)
-    monkeypatch.setattr(skopeo, "_LOOK_S", 0.001)
+    monkeypatch.setattr(remote, "_SILENCE_S", 0.05)
     proxy.hold = ""
     async with ImageStore(tmp_path / "images", open_registries(proxy.address)) as store:
         with refused("REGISTRY_UNREACHABLE", "timeout"):
             await store.pull(large)
-        await store.import_archive(tmp_path / "layout", "localhost/slow:1")
+        await import_layout(store, tmp_path / "layout", "localhost/slow:1")
 
 
 async def test_killed_agent_loses_no_finished_layer(
@@ -89,11 +99,9 @@ async def test_killed_agent_loses_no_finished_layer(
 ) -> None:
     """A new agent process continues the pull of a killed one, and removes its temporary files."""
     images = tmp_path / "images"
-    storage = Storage(images / "storage")
 
     def has_a_layer() -> bool:
-        storage.refresh()
-        return bool(storage.layers())
+        return any(images.glob("spare/[!.]*"))
 
     def has_ended() -> bool:
         return subprocess.run(["pgrep", "-f", large], stdout=subprocess.DEVNULL).returncode != 0
@@ -106,33 +114,55 @@ async def test_killed_agent_loses_no_finished_layer(
     await wait_until(has_ended)
     proxy.hold, proxy.sent_bytes = None, 0
     async with ImageStore(images, open_registries(proxy.address)) as store:
-        assert (list((images / "tmp").iterdir()), store.list()) == ([], [])
-        top, bottom = (await store.pull(large)).layers
+        assert (list(images.glob("**/tmp/*")), store.list()) == ([], [])
+        image = await store.pull(large)
+        assert [read(image, name) for name in "ab"] == [*map(_content, "ab")]
     assert proxy.sent_bytes < 2 * MIB, "a finished layer was sent again"
-    assert (top / "b").stat().st_size == (bottom / "a").stat().st_size == MIB
+
+
+async def test_download_goes_on_where_its_connection_broke(
+    registry: Registry, proxy: Proxy, tmp_path: Path
+) -> None:
+    registry.push(small_image(tmp_path / "layout", layer([file("a", _content("a"))])), "half:1")
+    proxy.break_after_bytes = 3 * MIB // 4
+    async with ImageStore(tmp_path / "images", open_registries(proxy.address)) as store:
+        assert read(await store.pull(f"{proxy.address}/half:1"), "a") == _content("a")
+    assert MIB < proxy.sent_bytes < 3 * MIB // 2
+
+
+async def test_cancelled_pull_ends_at_once_although_its_registry_is_silent(
+    proxy: Proxy, large: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(remote, "_SILENCE_S", 600.0)
+    async with ImageStore(tmp_path / "images", open_registries(proxy.address)) as store:
+        pull = asyncio.get_running_loop().create_task(store.pull(large))
+        await wait_until(lambda: any(tmp_path.glob("images/spare/[!.]*")))
+        pull.cancel()
+    assert not os.listdir(tmp_path / "images/chunks/tmp")
 
 
 async def test_only_synced_images_survive_a_crash_of_the_machine(
-    registry: Registry, push: Push, tmp_path: Path
+    registry: Registry, push: Push, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without a sync, files that were written shortly before a power failure can be empty."""
-    images, synced = tmp_path / "images", push(file("synced"))
+    images = tmp_path / "images"
+    monkeypatch.setattr("prism_agent.images.store._REST_AFTER_S", 600.0)
     async with ImageStore(images, open_registries(registry.address)) as store:
-        await store.pull(synced)
-        new = await store.pull(push(file("new")))
+        await import_layout(store, small_image(tmp_path / "layout"), "localhost/synced:1")
+        await store.pull(push(file("new", _content("new"))))
     async with ImageStore(images, ImageSettings()) as store:
         assert len(store.list()) == 2, "a new agent process keeps all"
-    (images / "used" / new.digest.removeprefix("sha256:")).unlink()
-    (images / "boot").write_text("an earlier boot")
+    monkeypatch.setattr(records, "boot_id", lambda: "the next boot")
     async with ImageStore(images, ImageSettings()) as store:
-        assert store.references() == [synced]
+        assert store.references() == ["localhost/synced:1"]
+    assert stored_bytes(images) < MIB
 
 
-async def test_damaged_list_of_images_does_not_stop_the_agent(tmp_path: Path) -> None:
-    damaged = tmp_path / "storage/overlay-images/images.json"
-    damaged.parent.mkdir(parents=True)
-    damaged.write_text("[{")
-    async with ImageStore(tmp_path, ImageSettings()) as store:
-        assert store.list() == []
-        with refused("IMAGES_UNSUPPORTED", f"remove the directory {tmp_path}"):
-            await store.pull("localhost/app:1")
+async def test_damaged_record_costs_only_its_image(tmp_path: Path) -> None:
+    async with ImageStore(tmp_path / "images", ImageSettings()) as store:
+        for name in "ab":
+            layout = small_image(tmp_path / name, layer([file(name)]))
+            last = await import_layout(store, layout, f"localhost/{name}:1")
+    (tmp_path / f"images/records/{last.image.digest.removeprefix('sha256:')}.json").write_text("[{")
+    async with ImageStore(tmp_path / "images", ImageSettings()) as store:
+        assert store.references() == ["localhost/a:1"]

@@ -1,11 +1,13 @@
 """Which changes of a sandbox become a layer."""
 
+import io
 import os
+import tarfile
 from pathlib import Path
 
 import pytest
 
-from prism_agent.images.commits.layer import write_layer
+from prism_agent.images.changes import read_changes
 from prism_agent.images.errors import ImageError
 
 
@@ -14,8 +16,9 @@ def test_files_that_each_sandbox_gets_anew_are_left_out(tmp_path: Path) -> None:
     etc.mkdir(parents=True)
     for name in ("hosts", "hostname", "resolv.conf", "excluded", "motd"):
         (etc / name).write_text("changed")
-    write_layer(etc.parent, tmp_path / "layer", lambda _: None, ["/etc/excluded"])
-    assert [each.name for each in (tmp_path / "layer/diff/etc").iterdir()] == ["motd"]
+    data = b"".join(read_changes(etc.parent, ["/etc/excluded"]))
+    with tarfile.open(fileobj=io.BytesIO(data)) as archive:
+        assert archive.getnames() == ["etc", "etc/motd"]
 
 
 def test_error_names_the_file_that_cannot_be_read(
@@ -33,6 +36,6 @@ def test_error_names_the_file_that_cannot_be_read(
 
     monkeypatch.setattr(os, "open", refuse)
     with pytest.raises(ImageError, match="file '/250' cannot be copied: Input/output error"):
-        write_layer(upper, tmp_path / "layer", lambda _: None)
+        list(read_changes(upper))
     targets = (os.readlink(each.path) for each in os.scandir("/proc/self/fd") if each.is_symlink())
     assert not [each for each in targets if each.startswith(f"{upper}/")], "files are still open"

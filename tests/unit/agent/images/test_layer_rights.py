@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from prism_agent.images.errors import ImageError
+from prism_agent.images.imports import import_archive
 from prism_agent.images.settings import ImageSettings
 from prism_agent.images.store import ImageStore
 from tests.image_builder import file, layer
 from tests.registry import Registry
-from tests.unit.agent.images.conftest import layer_blob, refused, small_image
+from tests.unit.agent.images.conftest import blobs, import_layout, layer_blob, refused, small_image
 
 _SECRET = layer([file("srv/secret", "only blue knows")])
 _BLUE, _RED = "blue.7//localhost/app:1", "red.8//localhost/app:1"
@@ -34,31 +35,31 @@ async def test_project_gets_a_layer_of_another_one_only_if_it_has_the_content(
     registry: Registry, store: ImageStore, tmp_path: Path
 ) -> None:
     layout = small_image(tmp_path / "blue", _SECRET)
-    (blue,) = await store.import_archive(layout, _BLUE)
+    blue = await import_layout(store, layout, _BLUE)
     blob = layer_blob(layout)
 
     with pytest.raises(ImageError):
-        await store.import_archive(Path(save_without_the_secret(layout, tmp_path / "files")), _RED)
+        await import_archive(store, Path(save_without_the_secret(layout, tmp_path / "files")), _RED)
     reference = registry.push(layout, "rights/named:1")
-    blobs = registry.directory / "docker/registry/v2/blobs/sha256"
-    (blobs / blob.name[:2] / blob.name / "data").unlink()
+    kept = registry.directory / "docker/registry/v2/blobs/sha256"
+    (kept / blob.name[:2] / blob.name / "data").unlink()
     with pytest.raises(ImageError):
         await store.pull(f"red.8//{reference}")
     for content, name in ((b"", _RED), (gzip.compress(b"wrong"), "localhost/of-default:1")):
         blob.write_bytes(content)
         with pytest.raises(ImageError):
-            await store.import_archive(layout, name)
+            await import_layout(store, layout, name)
     blob.unlink()
     with pytest.raises(ImageError):
-        await store.import_archive(layout, _RED)
+        await import_layout(store, layout, _RED)
     assert store.references() == [_BLUE]
 
     # The project itself needs no second copy of its layer.
-    await store.import_archive(layout, "blue.7//localhost/app:2")
+    await import_layout(store, layout, "blue.7//localhost/app:2")
     complete = small_image(tmp_path / "complete", _SECRET)
-    (red,) = await store.import_archive(complete, _RED)
+    red = await import_layout(store, complete, _RED)
     pulled = await store.pull(f"grey.9//{registry.push(complete, 'rights/complete:1')}")
-    assert red.image.layers == pulled.layers == blue.image.layers
+    assert blobs(red.image) == blobs(pulled) == blobs(blue.image)
     assert len(store.list()) == 1
 
 

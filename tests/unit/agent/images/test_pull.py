@@ -10,7 +10,7 @@ from prism_agent.images.image import ImageConfig
 from prism_agent.images.store import ImageStore
 from tests.image_builder import ImageLayout, file, layer
 from tests.registry import Registry
-from tests.unit.agent.images.conftest import Push, refused, small_image
+from tests.unit.agent.images.conftest import Push, mounted, read, refused, small_image
 
 
 async def test_pulled_image_has_its_configuration_and_layers(
@@ -31,11 +31,11 @@ async def test_pulled_image_has_its_configuration_and_layers(
     image = await store.pull(reference)
     assert image == store.find(reference) == store.find(image.digest)
     assert image.config == config
-    top, bottom = image.layers
-    assert ((top / "srv/a").read_text(), (top / "srv/a").stat().st_uid) == ("1", 1000)
-    assert stat.S_ISCHR((top / "bin/sed").lstat().st_mode), "a whiteout of overlayfs"
-    assert os.getxattr(top / "home", "trusted.overlay.opaque") == b"y"
-    assert (bottom / "bin/sed").is_file()
+    with mounted(image) as (top, bottom):
+        assert ((top / "srv/a").read_text(), (top / "srv/a").stat().st_uid) == ("1", 1000)
+        assert stat.S_ISCHR((top / "bin/sed").lstat().st_mode), "a whiteout of overlayfs"
+        assert os.getxattr(top / "home", "trusted.overlay.opaque") == b"y"
+        assert (bottom / "bin/sed").is_file()
     # Users of the node must not reach the devices and setuid programs of images.
     assert (tmp_path / "images").stat().st_mode & 0o777 == 0o700
 
@@ -67,7 +67,7 @@ async def test_node_gets_only_images_for_its_architecture(
     # A digest names a manifest, and stays valid when the tag moves.
     reference = f"{registry.address}/pull/variants@{index['digest']}"
     image = await store.pull(reference)
-    assert (image.layers[0] / "mine").exists()
+    assert read(image, "mine") is not None
     assert store.references() == [reference]
 
 

@@ -1,8 +1,8 @@
 """Registry settings: credentials, an allow-list, mirrors, and private CAs."""
 
+import contextlib
 import json
-import os
-from base64 import b64decode, b64encode
+from base64 import b64encode
 from pathlib import Path
 
 import pytest
@@ -21,16 +21,15 @@ from prism_common.errors import StartupError
 from prism_common.image_names import parse_image
 from tests.registry import PASSWORD, USER, Registry, open_registries, run_registry
 from tests.unit.agent.images.conftest import refused, small_image
+from tests.unit.agent.images.servers import gives_tokens, run_server
 
 
 async def test_private_image_needs_credentials_of_the_node_or_the_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answer = json.dumps({"Username": USER, "Secret": PASSWORD})
-    # Such programs ask the services of a cloud, so they must not run in the network of skopeo.
-    has_network = f'"$(readlink /proc/self/ns/net)" = "{os.readlink("/proc/self/ns/net")}"'
     for name, script in (
-        ("cloud", f"[ {has_network} ] && echo '{answer}'"),
+        ("cloud", f"echo '{answer}'"),
         ("empty", "echo credentials not found in native keychain; exit 1"),
     ):
         (tmp_path / f"docker-credential-{name}").write_text(f"#!/bin/sh\n{script}\n")
@@ -54,9 +53,7 @@ async def test_private_image_needs_credentials_of_the_node_or_the_cluster(
             for content in ({"auths": {address: login}}, {"credHelpers": {address: "cloud"}}):
                 file.write_text(json.dumps(content))
                 assert check_credentials(file) == file
-                assert store.credentials.find(address) == f"{USER}:{PASSWORD}"  # for snapshots
                 await store.pull(reference)
-    assert not list(images.rglob("credentials.json")), "a password is on the disk"
 
 
 async def test_mirror_is_asked_first(registry: Registry, tmp_path: Path) -> None:
@@ -119,32 +116,40 @@ def test_invalid_registries_file_is_refused(tmp_path: Path, content: str, proble
 
 def test_a_project_uses_its_own_credentials_first(tmp_path: Path) -> None:
     file = tmp_path / "config.json"
-    file.write_text(
-        json.dumps({
-            "auths": {"ghcr.io/team": {"auth": "eA=="}, "https://quay.io/v1/": {"auth": "eQ=="}},
-            "credHelpers": {"ghcr.io": "helper"},
-        })
-    )  # fmt: skip
+    auths = {"ghcr.io/team": "team:1", "ghcr.io": "node:1", "https://quay.io/v1/": "node:1"}
+    entries = {key: {"auth": b64encode(each.encode()).decode()} for key, each in auths.items()}
+    file.write_text(json.dumps({"auths": entries}))
     credentials = Credentials(file)
     credentials.set_logins((each, "cluster", "2") for each in ("ghcr.io", "docker.io", "quay.io"))
     credentials.set_logins([("ghcr.io", "red", "3")], "red.1")
     credentials.set_logins([("docker.io", "blue", "4")], "blue.2")
 
-    def written(name: str, owner: str, *, project_only: bool = False) -> dict[str, str]:
-        credentials.write(tmp_path / name, owner, project_only=project_only)
-        assert (tmp_path / name).stat().st_mode & 0o777 == 0o600
-        content = json.loads((tmp_path / name).read_bytes())
-        found = {key: b64decode(each["auth"]).decode() for key, each in content["auths"].items()}
-        return found | content["credHelpers"]
+    def users(owner: str, *, project_only: bool = False) -> list[str]:
+        repositories = ("ghcr.io/team/a", "ghcr.io/team2/a", "quay.io/a", "docker.io/a")
+        found = (credentials.find(each, owner, project_only=project_only) for each in repositories)
+        return [each.username if each else "" for each in found]
 
-    of_red = {"ghcr.io": "red:3", "https://quay.io/v1/": "y", "docker.io": "cluster:2"}
-    assert written("red", "red.1") == of_red
-    assert written("red-push", "red.1", project_only=True) == {"ghcr.io": "red:3"}
+    assert users("red.1") == ["red", "red", "node", "cluster"]
+    assert users("red.1", project_only=True) == ["red", "red", "", ""]
     # A project without logins, the images that all projects share, and the default project.
-    for number, owner in enumerate(("green.3", "shared", "")):
-        of_cluster = {"ghcr.io/team": "x", "https://quay.io/v1/": "y", "docker.io": "cluster:2"}
-        assert written(f"other-{number}", owner) == of_cluster | {"ghcr.io": "helper"}
-        assert written(f"push-{number}", owner, project_only=True) == {}
+    for owner in ("green.3", "shared", ""):
+        assert users(owner) == ["team", "node", "node", "cluster"]
+        assert not any(users(owner, project_only=True))
     credentials.keep_projects(["blue.2"])
-    assert written("gone", "red.1", project_only=True) == {}
-    assert written("kept", "blue.2", project_only=True) == {"docker.io": "blue:4"}
+    assert not any(users("red.1", project_only=True))
+    assert users("blue.2", project_only=True) == ["", "", "", "blue"]
+
+
+@pytest.mark.parametrize("login", [{"auth": "dTpw"}, {"identitytoken": "refresh"}])
+async def test_registry_that_gives_tokens_and_redirects_to_its_storage(
+    registry: Registry, tmp_path: Path, login: dict[str, str]
+) -> None:
+    """Docker Hub and the registries of clouds work like this."""
+    registry.push(small_image(tmp_path / "layout"), "team/tokens:1")
+    with run_server(gives_tokens(f"http://{registry.address}")) as front:
+        (tmp_path / "config.json").write_text(json.dumps({"auths": {front.address: login}}))
+        for file in (None, tmp_path / "config.json"):
+            settings = open_registries(front.address, registry.address, credentials=file)
+            async with ImageStore(tmp_path / "images", settings) as store:
+                with contextlib.nullcontext() if file else refused("IMAGE_DENIED"):
+                    await store.pull(f"{front.address}/team/tokens:1")

@@ -1,7 +1,6 @@
 """ImageService of an agent: how it streams the progress of a pull."""
 
 import asyncio
-from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -11,15 +10,16 @@ from prism_agent.api.images import ImageService
 from prism_agent.images.pull import PullProgress
 
 
-async def test_pull_can_end_while_its_progress_is_being_sent(tmp_path: Path) -> None:
+async def test_pull_can_end_while_its_progress_is_being_sent() -> None:
     """A call allows one write at a time, also if the task of the first one was cancelled."""
     is_sending, has_ended, written = asyncio.Event(), asyncio.Event(), []
 
-    async def pull(_: str, on_progress: Any, **__: object) -> None:
+    async def pull(_: str, on_progress: Any, **__: object) -> Mock:
         on_progress(PullProgress(1, 2))
         await is_sending.wait()
         on_progress(PullProgress(2, 2))
         has_ended.set()
+        return Mock(digest="")
 
     async def write(response: pb.PullImageResponse) -> None:
         is_sending.set()
@@ -28,6 +28,6 @@ async def test_pull_can_end_while_its_progress_is_being_sent(tmp_path: Path) -> 
             await asyncio.sleep(0)
         written.append(response.done_bytes)
 
-    service = ImageService(Mock(pull=pull), tmp_path, None, ("n1", "name"), Mock())
+    service = ImageService(Mock(pull=pull), ("n1", "name"), Mock())
     await service.PullImage(pb.PullImageRequest(image="snapshot://a"), Mock(write=write))
     assert written == [1, 2]

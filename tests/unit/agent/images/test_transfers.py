@@ -1,45 +1,281 @@
-"""Images from other nodes."""
+"""Images of other nodes: their data comes when it is read, and no read hangs or gets wrong data."""
 
+import asyncio
+import contextlib
+import errno
+import os
+import random
+import signal
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any, Final
 
 import grpc.aio
+import psutil
 import pytest
+import zstandard
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.api.image_transfers import ImageTransferService
+from prism_agent.chunks.blob import CHUNK_BYTES
 from prism_agent.image_transfers import ClusterImages
 from prism_agent.images.image import Image
 from prism_agent.images.settings import ImageSettings
 from prism_agent.images.source import NodeImages
 from prism_agent.images.store import ImageStore
+from prism_common.errors import PrismError
+from prism_common.limits import MIB
 from prism_common.names import HOST_IMAGE
-from tests.unit.agent.images.conftest import small_image
+from tests.image_builder import file, layer
+from tests.integration.agent.steps import wait_until
+from tests.registry import Registry
+from tests.unit.agent.images.conftest import blobs, import_layout, mounted, read, small_image
+
+FILES: Final = {name: random.Random(name).randbytes(MIB) for name in "abcdefgh"}
+LOCAL: Final = "registry.invalid/app:v1"
+
+
+class OtherNode(ImageTransferService):
+    """A node with images, which also plays the leader."""
+
+    address = ""
+    #: What it does with requests for chunks: "", "lie", "fail" or "hold".
+    fault = ""
+    held = 0
+
+    async def FindImage(self, request: Any, context: Any) -> image_pb2.FindImageResponse:
+        found = await super().FindImage(request, context)
+        found.neighbours.add(name="other", address=self.address)
+        return found
+
+    async def ReadChunks(self, request: Any, context: Any) -> AsyncIterator[Any]:
+        if self.fault == "fail":
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "gone")
+        self.held += self.fault == "hold"
+        await wait_until(lambda: self.fault != "hold")
+        try:
+            async for each in super().ReadChunks(request, context):
+                if self.fault == "lie":
+                    each.data = zstandard.compress(zstandard.decompress(each.data)[::-1])
+                yield each
+        except PrismError as error:
+            await context.abort(grpc.StatusCode.NOT_FOUND, error.message)
 
 
 @pytest.fixture
-async def other_node(store: ImageStore) -> AsyncIterator[str]:
-    """Serve the images of `store`, and return the address."""
-    server = grpc.aio.server()
-    service = ImageTransferService(store, "other")
+async def other(store: ImageStore, tmp_path: Path) -> AsyncIterator[OtherNode]:
+    """Return a node that has the image `LOCAL`."""
+    layout = small_image(tmp_path / "layout", layer(file(*each) for each in FILES.items()))
+    await import_layout(store, layout, LOCAL)
+    server, service = grpc.aio.server(), OtherNode(store, "other")
     image_pb2_grpc.add_ImageTransferServiceServicer_to_server(service, server)
-    port = server.add_insecure_port("127.0.0.1:0")
+    image_pb2_grpc.add_ChunkServiceServicer_to_server(service, server)
+    service.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
-    yield f"127.0.0.1:{port}"
+    yield service
     await server.stop(0)
+
+
+@dataclass
+class Node:
+    """The images of a node."""
+
+    store: ImageStore
+    cluster: ClusterImages
+
+    async def fetch(self, *, local_only: bool = True) -> Image:
+        request = image_pb2.FindImageRequest(image=LOCAL, local_only=local_only)
+        return await self.cluster.fetch(request, lambda _: None)
+
+    def received(self) -> dict[str, int]:
+        """Return the MiB from each kind of source."""
+        return {kind: round(size / MIB) for kind, size in self.store.fetcher.received_bytes.items()}
+
+
+@contextlib.asynccontextmanager
+async def run_node(
+    directory: Path, other: OtherNode, settings: ImageSettings | None = None, used: Any = ()
+) -> AsyncIterator[Node]:
+    async with ImageStore(directory / "own", settings or ImageSettings(), lambda: used) as store:
+        known = NodeImages(Image(HOST_IMAGE, "", ()), store)
+        with contextlib.closing(ClusterImages(known, store, "n", lambda: other.address)) as cluster:
+            yield Node(store, cluster)
+
+
+async def read_file(image: Image, name: str) -> bytes | None:
+    return await asyncio.to_thread(read, image, name)
+
+
+def servers(directory: Path) -> list[psutil.Process]:
+    """Return the process that watches the chunk server of a node, and the one that serves."""
+    found = [
+        each
+        for each in psutil.process_iter(["cmdline", "ppid"])
+        if str(directory / "own/chunks") in (each.info["cmdline"] or ())
+    ]
+    return sorted(found, key=lambda each: each.info["ppid"] in {it.pid for it in found})
 
 
 @pytest.mark.parametrize("local_only", [False, True])
 async def test_image_of_a_registry_does_not_become_one_of_the_cluster(
-    store: ImageStore, other_node: str, tmp_path: Path, *, local_only: bool
+    other: OtherNode, tmp_path: Path, *, local_only: bool
 ) -> None:
     """Otherwise other nodes would never ask the registry for a later version."""
-    reference = "registry.invalid/app:v1"
-    (original,) = await store.import_archive(small_image(tmp_path / "layout"), reference)
-    async with ImageStore(tmp_path / "own", ImageSettings()) as own:
-        known = NodeImages(Image(HOST_IMAGE, "", ()), own)
-        images = ClusterImages(known, own, "node-1", lambda: other_node)
-        request = image_pb2.FindImageRequest(image=reference, local_only=local_only)
-        image = await images.fetch(request, lambda _: None)
-        assert image.digest == original.image.digest
-        assert own.is_local(image, reference) == local_only
+    async with run_node(tmp_path, other) as node:
+        image = await node.fetch(local_only=local_only)
+        assert (node.store.origin(image, LOCAL) is not None) == local_only
+
+
+async def test_only_what_is_read_comes_and_the_rest_later_if_the_image_is_in_use(
+    other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("prism_agent.images.store._REST_AFTER_S", 0.01)
+    used = set[str]()
+    async with run_node(tmp_path, other, used=used) as node:
+        image = await node.fetch()
+        assert node.received() == {"neighbour": 0}
+        assert await read_file(image, "c") == FILES["c"]
+        assert node.received() == {"neighbour": 1}
+        assert not node.store.record(image).is_complete
+        used.add(image.digest)
+        await wait_until(lambda: node.store.record(image).is_complete)
+        other.fault = "fail"
+        assert {name: await read_file(image, name) for name in FILES} == FILES
+        assert node.received() == {"neighbour": 8}
+        used.clear()
+    assert not servers(tmp_path)
+
+
+async def test_what_the_first_command_has_read_comes_first_on_the_next_node(
+    store: ImageStore, other: OtherNode, tmp_path: Path
+) -> None:
+    await read_file(store.list()[0].image, "f")
+    async with run_node(tmp_path, other) as node:
+        image = await node.fetch()
+        await wait_until(lambda: node.store.chunks.used_bytes > MIB)
+        other.fault = "fail"
+        assert await read_file(image, "f") == FILES["f"]
+        assert node.received() == {"neighbour": 1}
+
+
+@pytest.mark.parametrize(("fault", "reason"), [("lie", "wrong data"), ("fail", "does not answer")])
+async def test_read_fails_if_no_source_has_the_right_data_and_works_again_later(
+    other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, reason: str
+) -> None:
+    monkeypatch.setattr("prism_agent.chunks.fetcher._FAILED_S", 0.0)
+    async with run_node(tmp_path, other) as node:
+        image, failures = await node.fetch(), {}
+        node.store.fetcher.on_failure, other.fault = failures.__setitem__, fault
+        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+            await read_file(image, "a")
+        assert reason in failures[blobs(image)[0]]
+        other.fault = ""
+        assert await read_file(image, "a") == FILES["a"]
+
+
+@pytest.mark.parametrize("fault", ["lie", "fail"])
+async def test_registry_sends_the_rest_if_the_neighbour_fails(
+    registry: Registry, store: ImageStore, other: OtherNode, tmp_path: Path, fault: str
+) -> None:
+    reference = registry.push(tmp_path / "layout", "lazy:1")
+    async with run_node(tmp_path, other, store.settings) as node:
+        image = await node.store.pull(reference)
+        assert await read_file(image, "a") == FILES["a"]
+        assert node.received() == {"neighbour": 1}
+        other.fault = fault
+        assert await read_file(image, "h") == FILES["h"]
+        assert node.received()["registry"] == 8
+
+
+async def test_registry_sends_all_if_the_neighbour_sends_a_wrong_index(
+    registry: Registry, store: ImageStore, other: OtherNode, tmp_path: Path
+) -> None:
+    other.fault = "lie"
+    async with run_node(tmp_path, other, store.settings) as node:
+        image = await node.store.pull(registry.push(tmp_path / "layout", "lazy:1"))
+        assert await read_file(image, "a") == FILES["a"]
+        assert node.received() == {"registry": 8}
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+async def test_read_goes_on_if_a_process_of_the_chunk_server_is_killed_meanwhile(
+    other: OtherNode, tmp_path: Path, victim: int
+) -> None:
+    async with run_node(tmp_path, other) as node, asyncio.TaskGroup() as tasks:
+        image, other.fault = await node.fetch(), "hold"
+        reading = tasks.create_task(read_file(image, "a"))
+        await wait_until(lambda: other.held)
+        servers(tmp_path)[victim].send_signal(signal.SIGKILL)
+        other.fault = ""
+        assert await reading == FILES["a"]
+
+
+async def test_reads_fail_if_the_whole_chunk_server_is_killed_and_new_mounts_work(
+    other: OtherNode, tmp_path: Path
+) -> None:
+    async with run_node(tmp_path, other) as node:
+        image = await node.fetch()
+        with mounted(image) as (files,):
+            for each in servers(tmp_path):
+                each.kill()
+            await wait_until(lambda: not servers(tmp_path))
+            with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+                await asyncio.to_thread((files / "a").read_bytes)
+        assert await read_file(image, "a") == FILES["a"]
+
+
+async def test_chunk_server_outlives_the_agent_and_the_next_one_serves_its_reads(
+    other: OtherNode, tmp_path: Path
+) -> None:
+    with contextlib.ExitStack() as stack:
+        async with run_node(tmp_path, other, used={"one"}) as node:
+            image = await node.fetch()
+            (files,) = stack.enter_context(mounted(image))
+            layer = node.store.chunks.open(blobs(image)[0])
+            await asyncio.to_thread(node.store.fetcher.fetch, layer, range(1 + MIB // CHUNK_BYTES))
+        assert await asyncio.to_thread((files / "a").read_bytes) == FILES["a"]
+        reading = asyncio.get_running_loop().run_in_executor(None, (files / "h").read_bytes)
+        async with run_node(tmp_path, other) as node:
+            assert await reading == FILES["h"]
+            assert node.received() == {"leader": 1}
+    await wait_until(lambda: not servers(tmp_path))
+
+
+async def test_chunk_that_a_power_failure_has_damaged_is_fetched_again(
+    other: OtherNode, tmp_path: Path
+) -> None:
+    async with run_node(tmp_path, other) as node:
+        await node.store.complete(await node.fetch())
+    for path in (tmp_path / "own/chunks/pool").glob("*/*"):
+        with path.open("r+b") as damaged:
+            damaged.write(bytes(100))
+        os.utime(path, (0, 0))
+    async with run_node(tmp_path, other) as node:
+        assert await read_file(node.store.list()[0].image, "a") == FILES["a"]
+
+
+async def test_node_that_cannot_mount_gets_all_and_unpacks_it(
+    other: OtherNode, tmp_path: Path
+) -> None:
+    async with run_node(tmp_path, other) as node:
+        node.store.files.problem = "a test"
+        image, other.fault = await node.fetch(), "fail"
+        assert {name: await read_file(image, name) for name in FILES} == FILES
+        assert not servers(tmp_path)
+
+
+async def test_node_sends_chunks_only_to_who_knows_the_id_of_their_blob(
+    store: ImageStore, other: OtherNode, tmp_path: Path
+) -> None:
+    layout = small_image(tmp_path / "secret", layer([file("secret")]))
+    secret, known = (
+        (await import_layout(store, layout, "blue.7//secret:1")).image,
+        store.find(LOCAL),
+    )
+    assert known is not None
+    async with grpc.aio.insecure_channel(other.address) as channel:
+        for digest, blob_id in ((secret.digest, blobs(known)[0]), (known.digest, blobs(secret)[0])):
+            request = image_pb2.ReadChunksRequest(digest=digest, blob=blob_id)
+            call: Any = image_pb2_grpc.ChunkServiceStub(channel).ReadChunks(request)
+            assert await call.code() is grpc.StatusCode.NOT_FOUND

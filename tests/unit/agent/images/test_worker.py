@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from prism_agent.images.archive import read_all
 from prism_agent.images.worker import process
 from prism_agent.images.worker.process import WorkerTurns, configure
 from prism_common.errors import InvalidArgumentError
@@ -71,13 +72,13 @@ def test_time_and_memory_are_limited(work: str, status: int) -> None:
 
 
 async def test_a_project_with_slow_archives_keeps_no_other_waiting(tmp_path: Path) -> None:
-    turns, slow = WorkerTurns(), tmp_path / "slow"
+    turns, slow = WorkerTurns(4), tmp_path / "slow"
     # Without content, so the worker returns nothing for much longer than this test takes.
     slow.write_bytes(gzip.compress(b"") * (64 * MIB // 20))
 
     def read() -> bytes:
-        with slow.open("rb") as file:
-            return next(process.stream("decompress", file))
+        with slow.open("rb") as file, process.piped("decompress", read_all(file)) as output:
+            return output.read()
 
     async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
         hostile = [tasks.create_task(turns.run("hostile", read)) for _ in range(40)]

@@ -9,7 +9,7 @@ import pytest
 
 from prism_agent.images.credentials import Credentials
 from prism_agent.images.errors import ImageDeniedError, ImageError
-from prism_agent.registry.client import RegistryClient
+from prism_agent.images.network.client import RegistryClient
 from prism_agent.registry.images import ImageCopies
 from prism_agent.snapshots.registry import SnapshotRegistry
 from prism_agent.snapshots.snapshot import Snapshot, SourceDisk

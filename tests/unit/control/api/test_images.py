@@ -30,7 +30,7 @@ from prism_daemon import caller, tokens
 from tests.unit.control.api.leader import CALL, Leader
 from tests.unit.control.state.builders import Driver, register
 
-IMAGE = pb.FindImageResponse(config=b"{}")
+IMAGE = pb.FindImageResponse(config=b"{}", is_complete=True)
 DIGEST = digest_of(IMAGE)
 NAME = "docker.io/library/python:3"
 

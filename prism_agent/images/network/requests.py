@@ -1,7 +1,9 @@
 """Sends HTTP requests only to servers that the operator's settings open, also after redirects."""
 
+import socket
 import ssl
 import urllib.request
+from collections.abc import Callable
 from functools import partial
 from http.client import HTTP_PORT, HTTPS_PORT, HTTPConnection, HTTPResponse
 
@@ -12,12 +14,19 @@ class _Connection(HTTPConnection):
     """A connection that a `Connector` opens. Without a context, it has no TLS."""
 
     def __init__(
-        self, connector: Connector, context: ssl.SSLContext | None, host: str, *, timeout: float
+        self,
+        connector: Connector,
+        context: ssl.SSLContext | None,
+        on_open: Callable[[socket.socket], None],
+        host: str,
+        *,
+        timeout: float,
     ) -> None:
         self.default_port = HTTP_PORT if context is None else HTTPS_PORT
         super().__init__(host, timeout=timeout)
         self._connector = connector
         self._context = context
+        self._on_open = on_open
 
     def connect(self) -> None:
         """Open the connection."""
@@ -26,34 +35,46 @@ class _Connection(HTTPConnection):
         self.sock.settimeout(self.timeout)
         if self._context is not None:
             self.sock = self._context.wrap_socket(self.sock, server_hostname=self.host)
+        self._on_open(self.sock)
 
 
 class _Handler(urllib.request.AbstractHTTPHandler):
-    def __init__(self, connector: Connector, context: ssl.SSLContext) -> None:
+    def __init__(
+        self,
+        connector: Connector,
+        context: ssl.SSLContext,
+        on_open: Callable[[socket.socket], None],
+    ) -> None:
         super().__init__()
+        self._on_open = on_open
         self._connector = connector
         self._context = context
 
     def http_open(self, request: urllib.request.Request) -> HTTPResponse:
-        return self.do_open(partial(_Connection, self._connector, None), request)
+        return self.do_open(partial(_Connection, self._connector, None, self._on_open), request)
 
     def https_open(self, request: urllib.request.Request) -> HTTPResponse:
-        return self.do_open(partial(_Connection, self._connector, self._context), request)
+        return self.do_open(
+            partial(_Connection, self._connector, self._context, self._on_open), request
+        )
 
     http_request = https_request = urllib.request.AbstractHTTPHandler.do_request_
 
 
-def make_opener(connector: Connector, context: ssl.SSLContext) -> urllib.request.OpenerDirector:
+def make_opener(
+    connector: Connector, context: ssl.SSLContext, on_open: Callable[[socket.socket], None]
+) -> urllib.request.OpenerDirector:
     """Return what sends requests.
 
     Args:
         connector: Opens the connections.
         context: Settings for TLS.
+        on_open: Called with the socket of each new connection.
     """
     # `urllib.request.build_opener` would add more handlers, such as for files of this node.
     opener = urllib.request.OpenerDirector()
     for handler in (
-        _Handler(connector, context),
+        _Handler(connector, context, on_open),
         urllib.request.HTTPRedirectHandler(),
         urllib.request.HTTPErrorProcessor(),
         urllib.request.HTTPDefaultErrorHandler(),

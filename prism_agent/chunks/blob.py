@@ -1,0 +1,223 @@
+"""A blob on this node: its index, and those of its chunks that are here."""
+
+import bisect
+import contextlib
+import os
+import struct
+import time
+from array import array
+from collections.abc import Iterator
+from typing import Final
+
+from blake3 import blake3
+
+#: Size of a chunk, at most. Smaller ones need more files and requests, and larger ones bring more
+#: data that nobody reads.
+CHUNK_BYTES: Final = 256 * 1024
+#: Size of an index, at most: that of a layer with two million files and 250 GiB.
+INDEX_BYTES_MAX: Final = 128 * 1024 * 1024
+#: Names of files in the directory of a blob. The others are its chunks.
+INDEX, FIRST_READS = "index", "first-reads"
+#: Chunks in the file `FIRST_READS`, at most.
+FIRST_READS_MAX: Final = 1024
+
+_MAGIC: Final = b"prism-b1"
+#: The magic, `content_bytes`, `device_bytes`, and the numbers of chunks and of extents.
+_HEADER: Final = struct.Struct("<8sQQII")
+_DIGEST_BYTES: Final = 32
+#: Files from before this time may have lost their data in a power failure.
+_BOOT_S: Final = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def name_of(data: bytes) -> str:
+    """Return the name of a chunk, or the id of the blob with an index."""
+    return blake3(data).hexdigest()
+
+
+class Index:
+    """The list of a blob's chunks.
+
+    The chunks are one stream of bytes. It begins with the content, such as the archive of a layer.
+    A blob can also be read as a device with a file system. *Extents* say which parts of the stream
+    are where on the device; the rest of the device is zeros.
+
+    Args:
+        data: A result of `encode`.
+
+    Raises:
+        ValueError: The data is no index.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        view = memoryview(data)
+        if len(view) < _HEADER.size:
+            raise ValueError("the index is too short")
+        magic, content_bytes, device_bytes, count, extents = _HEADER.unpack_from(view)
+        digests_at = _HEADER.size + 8 * count
+        extents_at = digests_at + _DIGEST_BYTES * count
+        if magic != _MAGIC or len(view) != extents_at + 24 * extents:
+            raise ValueError("the index has an unknown format")
+        self.data = data
+        self.count: int = count
+        self.content_bytes: int = content_bytes
+        self.device_bytes: int = device_bytes
+        self._ends = view[_HEADER.size : digests_at].cast("Q")
+        self._digests = view[digests_at:extents_at]
+        numbers = view[extents_at:].cast("Q")
+        self._on_device, self._in_stream, self._sizes = numbers[::3], numbers[1::3], numbers[2::3]
+
+    @staticmethod
+    def encode(
+        ends: "array[int]", digests: bytes, content_bytes: int, device_bytes: int, extents: bytes
+    ) -> bytes:
+        """Return an index.
+
+        Args:
+            ends: For each chunk, the position in the stream after it.
+            digests: The digests of the chunks, one after the other.
+            content_bytes: Size of the content. A chunk ends there.
+            device_bytes: Size of the device.
+            extents: For each one, as numbers of 64 bits: its position on the device, its position
+                in the stream, and its size. They are in the order of the device.
+        """
+        header = _HEADER.pack(_MAGIC, content_bytes, device_bytes, len(ends), len(extents) // 24)
+        return b"".join((header, ends.tobytes(), digests, extents))
+
+    def check(self) -> None:
+        """Raise a ValueError if a chunk has a size that no chunk can have."""
+        if not all(0 < self.size(number) <= CHUNK_BYTES for number in range(self.count)):
+            raise ValueError("the index has chunks of a wrong size")
+        if self.content_bytes > self.size_bytes:
+            raise ValueError("the index has too few chunks")
+
+    @property
+    def size_bytes(self) -> int:
+        """Size of all chunks."""
+        return self._ends[-1] if self.count else 0
+
+    @property
+    def content_chunks(self) -> int:
+        """Number of chunks with the content. The later ones describe the file system."""
+        return bisect.bisect_right(self._ends, self.content_bytes)
+
+    def name(self, number: int) -> str:
+        """Return the digest of a chunk in hexadecimal digits."""
+        return self._digests[_DIGEST_BYTES * number : _DIGEST_BYTES * (number + 1)].hex()
+
+    def size(self, number: int) -> int:
+        """Return the size of a chunk in bytes."""
+        return self._ends[number] - (self._ends[number - 1] if number else 0)
+
+    def in_stream(self, start: int, size: int) -> Iterator[tuple[int, int, int]]:
+        """Yield the chunks with a part of the stream: the number, an offset in it, and a size.
+
+        Raises:
+            IndexError: The part is behind the end.
+        """
+        number, end = bisect.bisect_right(self._ends, start), start + size
+        while start < end:
+            offset = start - (self._ends[number - 1] if number else 0)
+            taken = min(end, self._ends[number]) - start
+            yield number, offset, taken
+            number, start = number + 1, start + taken
+
+    def on_device(self, start: int, size: int) -> Iterator[tuple[int, int, int, int]]:
+        """Yield the same for a part of the device, each after its position in this part."""
+        end = start + size
+        first = max(0, bisect.bisect_right(self._on_device, start) - 1)
+        for extent in range(first, len(self._sizes)):
+            begin = self._on_device[extent]
+            if begin >= end:
+                return
+            position, stop = max(begin, start), min(begin + self._sizes[extent], end)
+            in_stream = self._in_stream[extent] + position - begin
+            for number, offset, taken in self.in_stream(in_stream, stop - position):
+                yield position - start, number, offset, taken
+                position += taken
+
+
+class Blob:
+    """The directory of a blob. Methods block, and can run in any thread.
+
+    Args:
+        path: The directory. Its name is the id of the blob.
+
+    Raises:
+        OSError: Its index cannot be read.
+        ValueError: Its index is damaged.
+    """
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.id = os.path.basename(path)
+        with open(f"{path}/{INDEX}", "rb") as file:
+            data = file.read(INDEX_BYTES_MAX)
+        if name_of(data) != self.id:
+            raise ValueError("the index is damaged")
+        self.index = Index(data)
+
+    def has(self, number: int) -> bool:
+        """Return whether a chunk is here."""
+        return os.access(f"{self.path}/{self.index.name(number)}", os.F_OK)
+
+    def missing(self) -> list[int]:
+        """Return the numbers of the chunks that are not here. Of equal ones, only the first."""
+        names, missing = set(os.listdir(self.path)), []
+        for number in range(self.index.count):
+            if (name := self.index.name(number)) not in names:
+                names.add(name)
+                missing.append(number)
+        return missing
+
+    def open(self, number: int) -> int | None:
+        """Return a descriptor of a chunk; None if it is not here."""
+        return open_chunk(f"{self.path}/{self.index.name(number)}", self.index.size(number))
+
+    def read(self, number: int) -> bytes | None:
+        """Return a chunk; None if it is not here."""
+        descriptor = self.open(number)
+        if descriptor is None:
+            return None
+        try:
+            return os.pread(descriptor, CHUNK_BYTES, 0)
+        finally:
+            os.close(descriptor)
+
+    def first_reads(self) -> list[int]:
+        """Return the chunks that the first programs have read, in this order."""
+        numbers = array("I")
+        with contextlib.suppress(OSError), open(f"{self.path}/{FIRST_READS}", "rb") as file:
+            data = file.read(numbers.itemsize * FIRST_READS_MAX)
+            numbers.frombytes(data[: len(data) - len(data) % numbers.itemsize])
+        return [number for number in numbers if number < self.index.count]
+
+
+def open_chunk(path: str, size: int) -> int | None:
+    """Return a descriptor of the file of a chunk; None if there is none, or it is damaged.
+
+    Files are not synced when they are written. So one from before the start of the machine is
+    compared with its name once. If it is damaged, it is removed.
+
+    Raises:
+        OSError: It cannot be read.
+    """
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return None
+    try:
+        status = os.fstat(descriptor)
+        if status.st_size == size and status.st_mtime > _BOOT_S:
+            return descriptor
+        data = os.pread(descriptor, CHUNK_BYTES + 1, 0)
+        if len(data) == size and name_of(data) == os.path.basename(path):
+            with contextlib.suppress(OSError):  # then it is compared again
+                os.utime(descriptor)
+            return descriptor
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(path)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    os.close(descriptor)
+    return None

@@ -1,0 +1,233 @@
+"""Writes the changes in a sandbox as the archive of a layer.
+
+The upper directory of an overlay has all new and changed files. It marks removed files with
+character devices, and replaced directories with attributes. The archive has files with the prefix
+`.wh.` instead.
+"""
+
+import contextlib
+import errno
+import os
+import stat
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+from prism_agent.images.errors import ImageError
+from prism_agent.linux.user_namespace import owner_in_sandboxes
+from prism_common.archive.attributes import read_attributes
+from prism_common.archive.directories import DirectoryWalk
+from prism_common.archive.entry import END, Entry, Kind, encode, padding
+from prism_common.limits import CHUNK_BYTES_MAX
+from prism_common.names import shorten
+
+_REMOVED: Final = b".wh."
+_REPLACED: Final = b".wh..wh..opq"
+#: Without root on the node, overlays use attributes with the second prefix.
+_PREFIXES: Final = ("trusted.overlay.", "user.overlay.")
+#: What the launcher writes for each sandbox (supervisor/src/launcher/create.c), as Docker does. The
+#: next sandbox or container has other values.
+_OF_THE_SANDBOX: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/resolv.conf"})
+#: Other file systems are mounted there.
+_MOUNT_POINTS: Final = frozenset({b"dev", b"proc", b"sys"})
+#: Programs cannot open longer paths, so Docker could not unpack such an image.
+_PATH_BYTES_MAX: Final = 4095
+#: Files that are opened before their turn, so that the kernel reads many of them at once. A copied
+#: disk is not in memory yet, and otherwise each small file would wait for the disk.
+_FILES_AHEAD: Final = 128
+#: What is read ahead of each file. The kernel itself reads ahead in larger files.
+_BYTES_AHEAD: Final = 128 * 1024
+_OLD: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+_SECOND_NS: Final = 10**9
+
+
+class _Changes:
+    """Reads the upper directory of an overlay.
+
+    Args:
+        root: Descriptor of the directory.
+        exclude: Paths whose changes are left out.
+    """
+
+    def __init__(self, root: int, exclude: frozenset[bytes]) -> None:
+        self._root = root
+        self._exclude = exclude
+        self._shift = owner_in_sandboxes(0)
+        #: The first name of each file that has several, and how many are still to come.
+        self._linked: dict[int, tuple[bytes, int]] = {}
+        #: What is being read, for errors.
+        self.path = b""
+
+    def archive(self) -> Iterator[bytes]:
+        """Yield the archive.
+
+        Raises:
+            OSError: A file cannot be read: `path`.
+        """
+        with contextlib.closing(DirectoryWalk(self._root, os.O_RDONLY)) as walk:
+            _refuse_redirect(self._root)
+            #: For each directory on the way to the current one: directories still to visit.
+            waiting = [(yield from self._files(self._root, b""))]
+            while waiting:
+                if waiting[-1]:
+                    name = waiting[-1].pop()
+                    self.path = path = b"/".join([*walk.names, name])
+                    yield self._directory(walk.enter(name), walk.descriptor, path)
+                    waiting.append((yield from self._files(walk.descriptor, path + b"/")))
+                    continue
+                waiting.pop()
+                if waiting:
+                    walk.leave()
+        yield END
+
+    def _entry(self, path: bytes, kind: Kind, status: os.stat_result, target: bytes = b"") -> Entry:
+        owner = (status.st_uid - self._shift, status.st_gid - self._shift)
+        # As in Docker, times are whole seconds. Then most files need only one header.
+        modified_ns = status.st_mtime_ns // _SECOND_NS * _SECOND_NS
+        return Entry(path, kind, stat.S_IMODE(status.st_mode), *owner, modified_ns, target=target)
+
+    def _directory(self, status: os.stat_result, directory: int, path: bytes) -> bytes:
+        _refuse_redirect(directory)
+        entry = self._entry(path, Kind.DIRECTORY, status)
+        entry.attributes = read_attributes(directory, lambda number: number - self._shift)
+        if _overlay_attribute(directory, "opaque") != b"y":
+            return encode(entry)
+        return encode(entry) + encode(Entry(path + b"/" + _REPLACED, Kind.FILE))
+
+    def _files(self, directory: int, prefix: bytes) -> Generator[bytes, None, list[bytes]]:
+        """Yield what is in a directory, except its directories, and return their names."""
+        directories = []
+        opened = _open_ahead(directory, self._entries(directory, prefix))
+        with contextlib.closing(opened):
+            for found, source in opened:
+                name = os.fsencode(found.name)
+                self.path = path = prefix + name
+                if source >= 0:
+                    yield from self._file(source, path)
+                elif found.is_dir(follow_symlinks=False):
+                    if path not in _MOUNT_POINTS:
+                        directories.append(name)
+                else:
+                    status = os.stat(name, dir_fd=directory, follow_symlinks=False)
+                    if stat.S_ISLNK(status.st_mode):
+                        target = os.readlink(name, dir_fd=directory)
+                        yield encode(self._entry(path, Kind.SYMLINK, status, target))
+                    elif stat.S_ISCHR(status.st_mode) and status.st_rdev == 0:
+                        yield encode(Entry(prefix + _REMOVED + name, Kind.FILE))
+        return directories
+
+    def _entries(self, directory: int, prefix: bytes) -> Iterator["os.DirEntry[str]"]:
+        """Yield what is in a directory and belongs to the image."""
+        with os.scandir(directory) as entries:
+            for found in entries:
+                name = os.fsencode(found.name)
+                self.path = path = prefix + name
+                # A name with the prefix would remove another file.
+                if path in _OF_THE_SANDBOX or path in self._exclude or name.startswith(_REMOVED):
+                    continue
+                if len(path) > _PATH_BYTES_MAX:
+                    raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
+                yield found
+
+    def _file(self, source: int, path: bytes) -> Iterator[bytes]:
+        status = os.fstat(source)
+        if not stat.S_ISREG(status.st_mode):
+            return  # it was replaced meanwhile, which is possible without root on the node
+        entry = self._entry(path, Kind.FILE, status)
+        if status.st_nlink > 1:
+            first, left = self._linked.pop(status.st_ino, (path, status.st_nlink))
+            if left > 1:
+                self._linked[status.st_ino] = (first, left - 1)
+            if first is not path:
+                entry.kind, entry.target = Kind.HARD_LINK, first
+                yield encode(entry)
+                return
+        entry.attributes = read_attributes(source, lambda number: number - self._shift)
+        entry.size = left_bytes = status.st_size
+        yield encode(entry)
+        while left_bytes:
+            if not (data := os.read(source, min(left_bytes, CHUNK_BYTES_MAX))):
+                raise OSError(errno.EIO, "it became shorter during the copy")
+            left_bytes -= len(data)
+            yield data
+        yield padding(entry.size)
+
+
+def read_changes(upper: Path, exclude: Iterable[str] = ()) -> Generator[bytes, None, None]:
+    """Yield the upper directory of an overlay, which must not change, as an archive. Blocking.
+
+    Sockets and pipes are left out.
+
+    Args:
+        upper: The directory.
+        exclude: Absolute paths in the sandbox whose changes are left out.
+
+    Raises:
+        ImageError: A file cannot be read.
+        OSError: The directory cannot be opened.
+    """
+    root = os.open(upper, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    changes = _Changes(root, frozenset(os.fsencode(path.strip("/")) for path in exclude))
+    try:
+        yield from changes.archive()
+    except OSError as error:
+        path = shorten(f"/{os.fsdecode(changes.path)}")
+        if error.errno == errno.ENAMETOOLONG:
+            raise ImageError(
+                f"the sandbox's file {path} has a path of {len(changes.path)} bytes, and an "
+                f"image can have at most {_PATH_BYTES_MAX}: remove the file, or move it"
+            ) from None
+        raise ImageError(f"the sandbox's file {path} cannot be copied: {error.strerror}") from None
+    finally:
+        os.close(root)
+
+
+def _open_ahead(
+    directory: int, entries: Iterable["os.DirEntry[str]"]
+) -> Generator[tuple["os.DirEntry[str]", int], None, None]:
+    """Yield the entries of a directory, each file with an open descriptor, and all others with -1.
+
+    The next files are open already, so the kernel reads many of them at once. The generator closes
+    all descriptors.
+    """
+    opened: deque[tuple[os.DirEntry[str], int]] = deque()
+    try:
+        for found in entries:
+            source = -1
+            if found.is_file(follow_symlinks=False):
+                source = os.open(found.name, _OLD, dir_fd=directory)
+            opened.append((found, source))
+            if source >= 0:
+                with contextlib.suppress(OSError):  # it was replaced by something else
+                    os.posix_fadvise(source, 0, _BYTES_AHEAD, os.POSIX_FADV_WILLNEED)
+            if len(opened) > _FILES_AHEAD:
+                yield opened[0]
+                _close(opened.popleft()[1])
+        while opened:
+            yield opened[0]
+            _close(opened.popleft()[1])
+    finally:
+        for _, source in opened:
+            _close(source)
+
+
+def _close(descriptor: int) -> None:
+    if descriptor >= 0:
+        os.close(descriptor)
+
+
+def _refuse_redirect(directory: int) -> None:
+    if _overlay_attribute(directory, "redirect"):
+        raise OSError(errno.ENOTSUP, "it was moved, and overlays of this node use redirect_dir")
+
+
+def _overlay_attribute(directory: int, name: str) -> bytes:
+    """Return the value of an attribute of overlayfs; empty if the directory does not have it."""
+    for prefix in _PREFIXES:
+        try:
+            return os.getxattr(directory, prefix + name)
+        except OSError as error:
+            if error.errno not in (errno.ENODATA, errno.ENOTSUP):
+                raise
+    return b""

@@ -1,1 +1,0 @@
-"""Images that are made of the disks of sandboxes."""

@@ -1,0 +1,181 @@
+"""Loads the layers that other nodes have indexed: first what a start needs, later the rest."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final, NamedTuple, TypeVar
+
+from prism_agent.chunks.blob import CHUNK_BYTES, Blob
+from prism_agent.chunks.fetcher import Fetcher, Source
+from prism_agent.chunks.store import ID, ChunkStore
+from prism_agent.images.cache import ImageCache
+from prism_agent.images.image import OwnedName
+from prism_agent.images.manifests import Configuration, Descriptor
+from prism_agent.images.pull import OnProgress, PullProgress
+from prism_agent.images.records import ImageRecord, ImageTable, Layer
+from prism_agent.images.remote import RegistrySource, Remote, damaged
+from prism_agent.images.transfers import Transfer
+from prism_common.errors import PrismError
+
+#: Threads that wait for sources. Those of the agent must stay free.
+_THREADS_MAX: Final = 32
+#: Chunks in one request. The reads of programs must not wait long behind it.
+_STEP_CHUNKS: Final = 32
+#: The same for the chunks that programs are about to read.
+_FIRST_STEP_CHUNKS: Final = 8
+_Result = TypeVar("_Result")
+
+
+class Offer(NamedTuple):
+    """An image on other nodes.
+
+    Attributes:
+        blobs: The ids of the blobs of its layers, the lowest first.
+        sources: Where they are, the best first.
+        asked_as: As in `ImageRecord`.
+        is_far: Whether all of it must come at once, because it is in another region.
+    """
+
+    blobs: list[str]
+    sources: list[Source]
+    asked_as: str
+    is_far: bool = False
+
+
+class Loader:
+    """Knows the sources of each layer, and fetches its chunks.
+
+    Args:
+        chunks: The blobs.
+        table: The images.
+        cache: Makes room.
+        remote: Reads from registries.
+    """
+
+    def __init__(
+        self, chunks: ChunkStore, table: ImageTable, cache: ImageCache, remote: Remote
+    ) -> None:
+        self._table = table
+        self._cache = cache
+        self._remote = remote
+        self._threads = ThreadPoolExecutor(_THREADS_MAX, "image-loader")
+        self.fetcher = Fetcher(chunks, self._sources)
+        #: By the id of a blob: the sources of its last offer.
+        self._offered: dict[str, list[Source]] = {}
+        #: Returns the sources in the cluster that have an image, when those of its offer are gone.
+        self.find_sources: Callable[[ImageRecord], Iterable[Source]] = lambda _: ()
+
+    def close(self) -> None:
+        """Stop all transfers. Blocking."""
+        self._threads.shutdown(wait=False, cancel_futures=True)
+        self.fetcher.__exit__()
+
+    def forget(self, blob_id: str) -> None:
+        """Forget the sources of a blob that was removed."""
+        self._offered.pop(blob_id, None)
+
+    async def run(self, work: Callable[..., _Result], *arguments: object) -> _Result:
+        """Run a function that may wait for sources. It goes on if this is cancelled."""
+        return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
+
+    def _sources(self, blob_id: str) -> Iterator[Source]:
+        """Yield the sources of a layer: neighbours, the rest of the cluster, its registry."""
+        offered = self._offered.get(blob_id, [])
+        yield from sorted(offered, key=lambda each: each.has_failed)
+        having = [
+            (record, layer)
+            for record in tuple(self._table.records.values())
+            for layer in record.layers
+            if layer.blob == blob_id
+        ]
+        having.sort(key=lambda each: not each[0].asked_as)
+        for record, _ in having[:1] if not offered else ():
+            yield from self.find_sources(record)
+        pulled = [
+            (it.pulled_as, each.packed) for it, each in having if it.pulled_as and each.packed
+        ]
+        for reference, packed in pulled[-1:]:
+            for client in self._remote.clients(OwnedName.parse(reference)):
+                yield RegistrySource(client, packed)
+
+    async def take(
+        self,
+        transfer: Transfer,
+        config: Configuration,
+        offer: Offer,
+        packed: Collection[Descriptor],
+    ) -> list[Layer]:
+        """Get the indexes and the file systems of an image's layers, without their data.
+
+        Then what the first command has read on another node is on its way.
+
+        Args:
+            transfer: The transfer.
+            config: The image.
+            offer: Its layers.
+            packed: What its registry calls them; empty: it has none.
+
+        Raises:
+            ImageError: It cannot be used or stored.
+            DataUnavailableError: The sources do not send it.
+        """
+        if len(offer.blobs) != len(config.layers) or not all(map(ID.fullmatch, offer.blobs)):
+            raise damaged(transfer.name, "another node has described it wrongly")
+        blobs = list(dict.fromkeys(offer.blobs))
+        # Not during a removal, which would then forget the new sources.
+        async with self._cache.removing:
+            for blob_id in blobs:
+                transfer.hold(blob_id)
+                self._offered[blob_id] = offer.sources
+        await self._cache.make_room(str(transfer.name), CHUNK_BYTES)
+        results = await asyncio.gather(
+            *(self.run(self._open, each) for each in blobs), return_exceptions=True
+        )
+        sizes = {}
+        for blob_id, result in zip(blobs, results, strict=True):
+            if isinstance(result, BaseException):
+                raise result
+            sizes[blob_id] = result
+        descriptors: Collection[Descriptor | None] = packed or [None] * len(config.layers)
+        return [
+            Layer(digest, blob_id, sizes[blob_id], each)
+            for digest, blob_id, each in zip(config.layers, offer.blobs, descriptors, strict=True)
+        ]
+
+    def _open(self, blob_id: str) -> int:
+        """Do the work of `take` for one layer, and return its size."""
+        blob = self.fetcher.open(blob_id)
+        # So no program, and no thread of the agent, ever waits to list or open a file.
+        self.fetcher.fetch(blob, range(blob.index.content_chunks, blob.index.count))
+        with contextlib.suppress(RuntimeError):  # the agent stops
+            self._threads.submit(self._fetch_first_reads, blob)
+        return blob.index.content_bytes
+
+    def _fetch_first_reads(self, blob: Blob) -> None:
+        numbers = blob.first_reads()
+        with contextlib.suppress(PrismError, OSError):  # a program that needs them reports it
+            for start in range(0, len(numbers), _FIRST_STEP_CHUNKS):
+                self.fetcher.fetch(blob, numbers[start : start + _FIRST_STEP_CHUNKS])
+
+    async def load_all(self, name: str, layers: Sequence[Layer], report: OnProgress) -> None:
+        """Get all chunks of some layers, which must be kept meanwhile.
+
+        Raises:
+            ImageDiskFullError: There is no room for them.
+            DataUnavailableError: No source has some of them.
+            OSError: They cannot be stored.
+        """
+        sizes = {layer.blob: layer.size_bytes for layer in layers}
+        done_bytes, total_bytes = 0, sum(sizes.values())
+        for blob_id, size_bytes in sizes.items():
+            blob = await self.run(self.fetcher.open, blob_id)
+            missing, done_bytes = await self.run(blob.missing), done_bytes + size_bytes
+            left_bytes = sum(map(blob.index.size, missing))
+            for start in range(0, len(missing), _STEP_CHUNKS):
+                step = missing[start : start + _STEP_CHUNKS]
+                step_bytes = sum(map(blob.index.size, step))
+                await self._cache.make_room(name, step_bytes)
+                await self.run(self.fetcher.fetch, blob, step)
+                left_bytes -= step_bytes
+                report(PullProgress(max(0, done_bytes - left_bytes), total_bytes))

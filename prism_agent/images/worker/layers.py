@@ -1,0 +1,172 @@
+"""The tasks of the worker that read a layer, while it arrives. The layer can be compressed."""
+
+import bz2
+import io
+import lzma
+import struct
+from collections import deque
+from collections.abc import Iterator
+from typing import IO, Any, Final
+
+import msgspec
+import zstandard
+from isal import igzip, isal_zlib
+
+from prism_agent.chunks.blob import CHUNK_BYTES
+from prism_agent.images.worker import erofs
+from prism_agent.images.worker.protocol import FRAME, ListedFile, UnreadableError
+from prism_agent.images.worker.tree import LayerError, Tree
+from prism_common.archive.compressed import XzFile
+from prism_common.archive.entry import BLOCK, Entry
+from prism_common.archive.reader import ArchiveError, ArchiveReader
+
+#: The data of a file of this size gets chunks of its own, so it is stored once however many layers
+#: have it. Smaller files share chunks with their neighbours, which programs often read too.
+_OWN_CHUNKS_BYTES: Final = 64 * 1024
+#: Small enough for the cache of a processor.
+_PART_BYTES: Final = 256 * 1024
+_START_BYTES: Final = 6
+_DAMAGED: Final[Any] = (
+    ArchiveError, LayerError, OSError, EOFError, ValueError, isal_zlib.error, lzma.LZMAError,
+    zstandard.ZstdError,
+)  # fmt: skip
+
+
+class _Again(io.RawIOBase):
+    """A stream whose first bytes were read already."""
+
+    def __init__(self, start: bytes, rest: Any) -> None:
+        self._start, self._rest = start, rest
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        if not self._start:
+            return int(self._rest.readinto1(buffer))
+        size = min(len(buffer), len(self._start))
+        buffer[:size], self._start = self._start[:size], self._start[size:]
+        return size
+
+
+def decompress(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the content of a file, which can be compressed with gzip, zstd, bzip2 or xz.
+
+    Raises:
+        UnreadableError: It is damaged, or needs too much memory.
+    """
+    start = file.read(_START_BYTES)
+    source: Any = io.BufferedReader(_Again(start, file))
+    if start.startswith(b"\x1f\x8b"):
+        source = igzip.IGzipFile(fileobj=source)  # type: ignore[no-untyped-call]
+    # The second form is a frame that readers skip.
+    elif start.startswith(b"\x28\xb5\x2f\xfd") or start[1:4] == b"\x2a\x4d\x18":
+        source = zstandard.ZstdDecompressor().stream_reader(source, read_across_frames=True)
+    elif start.startswith(b"BZh") and start[4:] == b"1A":
+        source = bz2.BZ2File(source)
+    elif start == b"\xfd7zXZ\0":
+        source = XzFile(source)
+    try:
+        while data := source.read(_PART_BYTES):
+            yield data
+    except _DAMAGED as error:
+        raise UnreadableError(str(error)) from None
+
+
+class _Layer:
+    """Reads the archive of a layer, and decides where its chunks end."""
+
+    def __init__(self) -> None:
+        self.tree = Tree()
+        self.size_bytes = 0
+        #: Positions at which a chunk must end, in order.
+        self.cuts = deque[int]()
+        self._reader = ArchiveReader(self)
+        #: The end of the last entry's data.
+        self._end = 0
+
+    def read(self, file: IO[bytes]) -> Iterator[bytes]:
+        """Yield the archive, each part after its entries were added to the tree."""
+        try:
+            for data in decompress(file):
+                self.size_bytes += len(data)
+                self._reader.feed(data)
+                yield data
+        except _DAMAGED as error:
+            raise UnreadableError(str(error)) from None
+        # Some programs leave out the blocks that end an archive, and even the last zeros.
+        last_block = range(self._end, self._end + -self._end % BLOCK + 1)
+        if not self._reader.is_complete and self.size_bytes not in last_block:
+            raise UnreadableError("it ends too early")
+
+    def begin(self, entry: Entry) -> None:
+        position, size = self._reader.position, entry.data_bytes
+        self.tree.add(entry, position)
+        self._end = position + size
+        if size >= _OWN_CHUNKS_BYTES:
+            self.cuts += (position, self._end)
+
+    def write(self, data: memoryview) -> None:
+        """Do nothing: the data stays in the archive."""
+
+    def end(self) -> None:
+        """Do nothing."""
+
+
+def index_layer(file: IO[bytes]) -> Iterator[bytes | memoryview]:
+    """Yield three lists of frames, each with an empty frame at its end.
+
+    They are the chunks of the archive; the chunks of the file system's metadata; and the size of
+    the device (64 bits) with the extents.
+
+    Raises:
+        UnreadableError: It is no layer.
+    """
+    layer, start, held = _Layer(), 0, list[memoryview]()
+    for data in layer.read(file):
+        rest = memoryview(data)
+        while True:
+            while layer.cuts and layer.cuts[0] <= start:
+                layer.cuts.popleft()
+            end = min(start + CHUNK_BYTES, layer.cuts[0]) if layer.cuts else start + CHUNK_BYTES
+            if end > layer.size_bytes:
+                break
+            taken = len(rest) - (layer.size_bytes - end)
+            yield FRAME.pack(end - start)
+            yield from (*held, rest[:taken])
+            start, held, rest = end, [], rest[taken:]
+        held.append(rest)
+    yield from _frames(b"".join(held))
+    try:
+        built = erofs.build(layer.tree, layer.size_bytes)
+    except LayerError as error:
+        raise UnreadableError(str(error)) from None
+    yield from _frames(built.metadata)
+    yield from _frames(struct.pack("<Q", built.device_bytes) + built.extents)
+
+
+def list_layer(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield a frame with a `ListedFile` for each name in a layer, and then an empty one.
+
+    Raises:
+        UnreadableError: It is no layer.
+    """
+    layer = _Layer()
+    deque(layer.read(file), 0)
+    numbers = {layer.tree.root: 0}
+    for number, (directory, name, node) in enumerate(layer.tree.walk(), 1):
+        listed = ListedFile(
+            numbers[directory], name, numbers.setdefault(node, number), node.mode, node.uid,
+            node.gid, node.modified_ns, node.size, node.target, node.device,
+            node.attributes or {}, list(node.data()),
+        )  # fmt: skip
+        data = msgspec.msgpack.encode(listed)
+        yield FRAME.pack(len(data)) + data
+    yield FRAME.pack(0)
+
+
+def _frames(data: bytes | bytearray) -> Iterator[bytes | memoryview]:
+    for start in range(0, len(data), CHUNK_BYTES):
+        part = memoryview(data)[start : start + CHUNK_BYTES]
+        yield from (FRAME.pack(len(part)), part)
+    yield FRAME.pack(0)

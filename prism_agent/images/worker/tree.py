@@ -1,0 +1,187 @@
+"""The files of a layer, as they would be after its archive was unpacked into an empty directory.
+
+Removed files and replaced directories have the form in which overlayfs expects them. Where the OCI
+image specification (layer.md) is silent, the result is that of Podman.
+"""
+
+import os
+import stat
+from collections.abc import Iterator
+from typing import Final, cast
+
+from prism_common.archive.entry import Entry, Kind
+from prism_common.names import shorten
+
+#: The attribute of a directory that hides what the layers below have in it.
+OPAQUE: Final = b"trusted.overlay.opaque"
+#: Files of a layer. Each takes about 400 bytes of the worker's memory.
+FILES_MAX: Final = 1_500_000
+_REMOVED: Final = b".wh."
+_REPLACED: Final = b".wh..wh..opq"
+#: The limits of the kernel.
+_NAME_BYTES_MAX, _PATH_BYTES_MAX, _LINKS_MAX, _ID_MAX = 255, 4095, 40, 2**32 - 2
+_TYPES: Final = {Kind.FILE: stat.S_IFREG, Kind.SYMLINK: stat.S_IFLNK, Kind.DIRECTORY: stat.S_IFDIR}
+_SPECIAL_TYPES: Final = {b"3": stat.S_IFCHR, b"4": stat.S_IFBLK, b"6": stat.S_IFIFO}
+
+
+class LayerError(Exception):
+    """An archive is no layer. The message says why."""
+
+
+class Node:
+    """A file, directory, link or device. A file with hard links is in several directories.
+
+    Attributes:
+        mode: Its type and permissions.
+        device: Major and minor number of a device.
+        position: Where the data of a file begins in the archive.
+        areas: As in `Entry`.
+        children: Of a directory, by name; None: it is none.
+    """
+
+    __slots__ = (
+        "areas", "attributes", "children", "device", "gid", "mode", "modified_ns", "position",
+        "size", "target", "uid",
+    )  # fmt: skip
+
+    def __init__(self, mode: int, entry: Entry, position: int = 0) -> None:
+        self.mode = mode
+        self.uid, self.gid, self.modified_ns = entry.uid, entry.gid, entry.modified_ns
+        self.size, self.areas, self.position = entry.size, entry.areas, position
+        self.target, self.device = entry.target, entry.device
+        self.attributes = entry.attributes or None
+        self.children: dict[bytes, Node] | None = {} if stat.S_ISDIR(mode) else None
+
+    def data(self) -> Iterator[tuple[int, int, int]]:
+        """Yield the parts of a file that are no holes: offset, position in the archive, size."""
+        areas, position = self.areas or (0, self.size), self.position
+        for at in range(0, len(areas), 2):
+            if size := areas[at + 1]:
+                yield areas[at], position, size
+                position += size
+
+
+_NO_ENTRY: Final = Entry(b"", Kind.OTHER)
+
+
+class Tree:
+    """Collects the entries of an archive."""
+
+    def __init__(self) -> None:
+        self.root = Node(stat.S_IFDIR | 0o755, _NO_ENTRY)
+        self._count = 0
+        #: The directory of the last entry. Most entries follow another one of the same directory.
+        self._last = (b"", self.root)
+
+    def add(self, entry: Entry, position: int) -> None:
+        """Add an entry, whose data begins at a position of the archive.
+
+        Raises:
+            LayerError: It cannot be unpacked.
+        """
+        path = _clean(entry.path)
+        if len(path) > _PATH_BYTES_MAX or max(entry.uid, entry.gid) > _ID_MAX:
+            raise _invalid(entry, "its path is too long, or its owner is out of range")
+        if not path:
+            if entry.kind is Kind.DIRECTORY:
+                self._update(self.root, entry)
+            return
+        above, _, name = path.rpartition(b"/")
+        if above != self._last[0]:
+            self._last = (above, self._directory(above, entry))
+        directory = self._last[1]
+        children = _children(directory)
+        if name == _REPLACED:
+            directory.attributes = {**(directory.attributes or {}), OPAQUE: b"y"}
+            return
+        if name.startswith(_REMOVED * 2):
+            return  # of AUFS
+        if name.startswith(_REMOVED):
+            name = name.removeprefix(_REMOVED)
+            node = Node(stat.S_IFCHR, Entry(b"", Kind.OTHER, 0, entry.uid, entry.gid))
+        elif (
+            entry.kind is Kind.DIRECTORY and (old := children.get(name)) and stat.S_ISDIR(old.mode)
+        ):
+            self._update(old, entry)
+            return
+        else:
+            node = self._node(entry, position)
+        if name in children:
+            self._last = (b"", self.root)  # the path may have led through the old one
+        self._insert(children, name, node, entry)
+
+    def _insert(self, children: dict[bytes, Node], name: bytes, node: Node, entry: Entry) -> None:
+        if name in (b"", b".", b"..") or len(name) > _NAME_BYTES_MAX:
+            raise _invalid(entry, "no file can have this name")
+        self._count += 1
+        if self._count > FILES_MAX:
+            raise LayerError(f"it has more than {FILES_MAX:,} files")
+        children[name] = node
+
+    def _node(self, entry: Entry, position: int) -> Node:
+        if entry.kind is Kind.HARD_LINK:
+            above, _, name = _clean(entry.target).rpartition(b"/")
+            found = (self._directory(above, entry).children or {}).get(name)
+            if found is None or found.children is not None:
+                raise _invalid(entry, "it is a hard link to no file of its layer")
+            return found
+        kind = _TYPES.get(entry.kind) or _SPECIAL_TYPES.get(entry.type_flag)
+        if kind is None:
+            raise _invalid(entry, "it has an unknown type")
+        if kind != stat.S_IFLNK:
+            return Node(kind | entry.mode, entry, position)
+        if not 0 < len(entry.target) <= _PATH_BYTES_MAX:
+            raise _invalid(entry, "the target of the link is empty or too long")
+        entry.attributes = {}
+        return Node(kind | 0o777, entry)
+
+    @staticmethod
+    def _update(directory: Node, entry: Entry) -> None:
+        directory.mode, directory.modified_ns = stat.S_IFDIR | entry.mode, entry.modified_ns
+        directory.uid, directory.gid = entry.uid, entry.gid
+        directory.attributes = {**(directory.attributes or {}), **entry.attributes} or None
+
+    def _directory(self, path: bytes, entry: Entry) -> Node:
+        """Return a directory, and create missing ones. Links lead to places in this tree."""
+        way, names, links = [self.root], path.split(b"/")[::-1], 0
+        while names:
+            name, children = names.pop(), _children(way[-1])
+            if name == b"..":
+                way = way[:-1] or way
+            if name in (b"", b".", b".."):
+                continue
+            if name not in children:
+                self._insert(children, name, Node(stat.S_IFDIR | 0o755, _NO_ENTRY), entry)
+            node = children[name]
+            if node.children is not None:
+                way.append(node)
+            elif stat.S_ISLNK(node.mode) and links < _LINKS_MAX:
+                links += 1
+                names += node.target.split(b"/")[::-1]
+                way = way[:1] if node.target.startswith(b"/") else way
+            else:
+                raise _invalid(entry, "a part of its path is no directory")
+        return way[-1]
+
+    def walk(self) -> Iterator[tuple[Node, bytes, Node]]:
+        """Yield each name with its directory and its file. A directory comes before its files."""
+        waiting = [self.root]
+        while waiting:
+            directory = waiting.pop()
+            for name, node in (directory.children or {}).items():
+                yield directory, name, node
+                if node.children is not None:
+                    waiting.append(node)
+
+
+def _children(directory: Node) -> dict[bytes, Node]:
+    return cast("dict[bytes, Node]", directory.children)
+
+
+def _clean(path: bytes) -> bytes:
+    """Return a path below the root without `.` and `..`; empty for the root."""
+    return os.path.normpath(b"/" + path).lstrip(b"/")
+
+
+def _invalid(entry: Entry, reason: str) -> LayerError:
+    return LayerError(f"{shorten(entry.path.decode(errors='replace'))}: {reason}")

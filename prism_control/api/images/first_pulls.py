@@ -1,0 +1,131 @@
+"""Lets one node pull an image from its registry, and all others get it from nodes.
+
+The node that the leader has chosen also says what the data of the image is. Another node counts
+only if it has the same data, so it cannot replace an image by saying that it has one. A new leader
+knows nothing of this, and lets one node pull each image again.
+"""
+
+import random
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from prism.image.v1 import image_pb2 as pb
+
+from prism_common.errors import CopyInProgressError, NotFoundError
+from prism_common.image_names import add_owner, split_owner
+from prism_control.api.context import ApiContext
+from prism_control.api.images.search import Found, digest_of, find_images
+from prism_control.state.machine import Machine
+from prism_control.state.model import NodeRow, NodeState
+
+#: Images that are remembered, the most recently needed ones. Each takes about 1 KiB.
+_IMAGES_MAX: Final = 50_000
+#: Nodes that are remembered for an image, besides the first one.
+_NODES_MAX: Final = 8
+#: Nodes to which a node is sent. If all of them fail, it asks the leader.
+_NEIGHBOURS_MAX: Final = 3
+
+
+@dataclass(slots=True)
+class _Pulled:
+    """An image that a node was told to pull.
+
+    Attributes:
+        reference: The short reference for which it needed the image.
+        content_digest: What it has said about the image; empty: it was not asked in time yet.
+        others: Ids of the nodes that were sent to other nodes for the image, the latest last.
+    """
+
+    node_id: str
+    reference: str
+    content_digest: str = ""
+    others: list[str] = field(default_factory=list)
+
+
+class FirstPulls:
+    """The images that nodes have pulled from registries, for each project.
+
+    Args:
+        api: This control node.
+        needs: Takes the id of a node; returns the short references for which it waits.
+    """
+
+    def __init__(self, api: ApiContext, needs: Callable[[str], Iterable[str]]) -> None:
+        self._api = api
+        self._needs = needs
+        #: By the digest with its owner.
+        self._images: dict[str, _Pulled] = {}
+
+    async def find(
+        self, machine: Machine, reader: NodeRow, reference: str, digest: str
+    ) -> pb.FindImageResponse:
+        """Return an image that a node is about to pull, with the nodes that have it.
+
+        Args:
+            machine: The replicated state.
+            reader: The node.
+            reference: The short reference for which it waits, with the owner.
+            digest: The digest that it has got from the registry.
+
+        Raises:
+            CopyInProgressError: Another node pulls the image now.
+            NotFoundError: This node is to pull it.
+        """
+        key = add_owner(split_owner(reference)[0], digest)
+        while (pulled := self._images.get(key)) is not None:
+            # Before the nodes are asked: the pull may end meanwhile.
+            is_running = self._is_running(machine, pulled) and pulled.node_id != reader.id
+            found = await self._ask(machine, pulled, key, reader)
+            if self._images.get(key) is not pulled:
+                continue
+            if found:
+                self._images[key] = self._images.pop(key)
+                others = (each for each in pulled.others[1 - _NODES_MAX :] if each != reader.id)
+                pulled.others = [*others, reader.id]
+                return with_neighbours(found[0][0], found, reader)
+            if is_running:
+                raise CopyInProgressError("another node pulls it from its registry")
+            del self._images[key]
+        self._images[key] = _Pulled(reader.id, reference)
+        if len(self._images) > _IMAGES_MAX:
+            del self._images[next(iter(self._images))]
+        raise NotFoundError("no other node has the image", reason="IMAGE_NOT_FOUND")
+
+    def _is_running(self, machine: Machine, pulled: _Pulled) -> bool:
+        node = machine.node(pulled.node_id)
+        is_there = node is not None and node.state is NodeState.READY
+        return (
+            is_there
+            and not pulled.content_digest
+            and pulled.reference in self._needs(pulled.node_id)
+        )
+
+    async def _ask(
+        self, machine: Machine, pulled: _Pulled, key: str, reader: NodeRow
+    ) -> list[Found]:
+        """Return the nodes with an image. It is empty unless one of them has all of it."""
+        ids = {pulled.node_id, *pulled.others} - {reader.id}
+        nodes = [row for row in map(machine.node, ids) if row is not None]
+        found = await find_images(self._api, machine, pb.FindImageRequest(image=key), nodes)
+        found = [each for each in found if digest_of(each[0]) == split_owner(key)[1]]
+        for image, node in found:
+            if node.id == pulled.node_id and not pulled.content_digest:
+                pulled.content_digest = image.content_digest
+        found = [each for each in found if each[0].content_digest == pulled.content_digest]
+        return found if any(image.is_complete for image, _ in found) else []
+
+
+def with_neighbours(
+    image: pb.FindImageResponse, found: Iterable[Found], reader: NodeRow
+) -> pb.FindImageResponse:
+    """Return an image with some other nodes that have it, first those that have all of it."""
+    having = [
+        (not each.is_complete, random.random(), node)  # noqa: S311 - spreads the load
+        for each, node in found
+        if each.content_digest == image.content_digest and node.id != reader.id
+    ]
+    image.ClearField("neighbours")
+    for _, _, node in sorted(having, key=lambda each: each[:2])[:_NEIGHBOURS_MAX]:
+        image.neighbours.add(name=node.name, address=node.address, is_certified=node.is_certified)
+    return image
