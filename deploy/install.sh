@@ -23,8 +23,6 @@ need libc6-dev test -e /usr/include/stdlib.h
 need libnghttp2-dev test -e /usr/include/nghttp2/nghttp2.h
 need libseccomp2 sh -c 'ldconfig -p | grep -q libseccomp.so.2 || ls /usr/lib/*/libseccomp.so.2'
 need ca-certificates test -e /etc/ssl/certs/ca-certificates.crt
-# Pulls container images. Without it, an agent has only the image `host`.
-need skopeo command -v skopeo
 # Connect sandboxes to each other and to other machines. Only root can do that.
 if [ "$kind" = dev ] || [ "$(id -u)" -eq 0 ]; then
   need iproute2 command -v ip
@@ -103,7 +101,8 @@ if [ "$kind" = dev ]; then
   # Programs that tests run in sandboxes.
   need curl command -v curl
   need procps command -v pgrep
-  # Test images.
+  # Test images, and the files that Podman would make of them.
+  need skopeo command -v skopeo
   need dpkg-dev command -v dpkg-scanpackages
   need busybox-static test -x /bin/busybox
   need mmdebstrap command -v mmdebstrap

@@ -123,11 +123,17 @@ def _namespace_check() -> Check:
 
 
 def _image_check() -> Check:
-    path = shutil.which("skopeo")
-    if path is None:
-        message = "not found; without the system package skopeo, the only image is `host`"
-        return Check("skopeo", "WARNING", message)
-    return Check("skopeo", "OK", f"{_run([path, '--version']).stdout.strip()} at {path}")
+    loaded = _read("/proc/filesystems").split()
+    modules = _read(f"/lib/modules/{os.uname().release}/modules.dep")
+    missing = [it for it in ("erofs", "fuse") if it not in loaded and f"/{it}.ko" not in modules]
+    if os.geteuid() != 0:
+        return Check("images", "OK", "without root, they are loaded completely and unpacked")
+    if missing:
+        message = (
+            f"the kernel has no {' and no '.join(missing)}: they are loaded completely and unpacked"
+        )
+        return Check("images", "WARNING", message)
+    return Check("images", "OK", "they are loaded on demand")
 
 
 def _network_check() -> Check:

@@ -14,7 +14,7 @@ RUN groupadd --system --gid 8008 prism \
 RUN --mount=type=bind,target=/context \
     apt-get update -q \
  && DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends \
-      iproute2 nftables skopeo tini /context/prism-sandboxes.deb \
+      iproute2 nftables tini /context/prism-sandboxes.deb \
  && site=$(/opt/prism/bin/python3 -c 'import site; print(site.getsitepackages()[0])') \
  && find /opt/prism/lib -mindepth 1 -maxdepth 1 ! -path "${site%/*}" -exec rm -r {} + \
  && rm -rf /etc/prism/secrets.key /var/lib/apt/lists/* /var/log/*.log /var/log/apt

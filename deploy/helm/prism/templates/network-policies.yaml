@@ -44,6 +44,9 @@ spec:
       from:
         - podSelector:
             matchLabels: {{ include "prism.selector" (list $ "control") | nindent 14 }}
+        # Agents read the data of images from each other.
+        - podSelector:
+            matchLabels: {{ include "prism.selector" (list $ "agent") | nindent 14 }}
     - ports: [{port: 7118}]
       from:
         - podSelector:
@@ -57,6 +60,10 @@ spec:
       to:
         - podSelector:
             matchLabels: {{ include "prism.selector" (list $ "control") | nindent 14 }}
+    - ports: [{port: 7117}]
+      to:
+        - podSelector:
+            matchLabels: {{ include "prism.selector" (list $ "agent") | nindent 14 }}
     - ports: [{port: 53, protocol: UDP}, {port: 53}]
       to:
         - namespaceSelector:
