@@ -31,18 +31,18 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to have r
 #: and a file that its children would inherit.
 _AGENT: Final = """
 import os, sys
+from prism_agent.images.archive import read_all
 from prism_agent.images.worker import process
 from prism_agent.linux import user_namespace
 if os.geteuid():
     user_namespace.enter(user_namespace.create())
 os.environ['PRISM_TOKEN'] = 'secret'
 os.set_inheritable(os.open('/etc/passwd', os.O_RDONLY), True)
-with open(sys.argv[1], 'r+b') as file:
-    parts = process.stream('decompress', file)
-    next(parts)
+with open(sys.argv[1], 'r+b') as file, process.piped('decompress', read_all(file)) as output:
+    output.read(1)
     print(flush=True)
     sys.stdin.read()
-    parts.close()
+    output.read()
 """
 #: What the proxy for secrets and the builder of templates do before they read their input.
 _HELPER: Final = """
@@ -78,12 +78,12 @@ def test_the_worker_for_images_has_only_its_input_and_its_output(has_root: bool)
             python = (*with_subordinate_ids(directory), *python_command())
             user = SUBORDINATE_ID + NOBODY - 1
         with waiting(*python, "-c", _AGENT, str(archive)) as agent:
-            (worker,) = agent.children()
+            _, worker = agent.children(recursive=True)
             assert_has_no_rights(worker.pid, user)
             assert set(worker.environ()) == {"PYTHONPATH"}
             top = Path(f"/proc/{worker.pid}")
             assert sorted(os.listdir(top / "fd")) == ["0", "1", "2"]
-            assert [each.mode for each in worker.open_files() if each.path == str(archive)] == ["r"]
+            assert str(archive) not in [each.path for each in worker.open_files()]
             # Its errors go to a file on the node's disk.
             assert re.search(r"Max file size +\d{1,6} +\d{1,6} ", (top / "limits").read_text())
             # Its filter allows `stat`.

@@ -4,11 +4,15 @@
 """
 
 import asyncio
+import atexit
+import errno
 import fcntl
 import json
 import logging
 import os
-import subprocess
+import select
+import signal
+import socket
 import sys
 import tempfile
 import threading
@@ -16,9 +20,10 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
+from functools import partial
 from typing import IO, Any, Final, ParamSpec, TypeVar
 
-from prism_agent.images.worker.protocol import FRAME
+from prism_agent.images.worker.protocol import FRAME, SUCCESS
 from prism_common.errors import InvalidArgumentError
 from prism_common.limits import MIB
 from prism_daemon.cancellation import join_thread
@@ -188,37 +193,92 @@ def _started(task: str, source: IO[bytes]) -> Iterator[IO[bytes]]:
         task: Name of its function.
         source: Its input. It is closed here, so that a pipe ends with the worker.
     """
-    module = f"{__package__}.main"
     reading, writing = _pipe()
     with open(reading, "rb") as output, tempfile.TemporaryFile() as errors:
         try:
-            process = subprocess.Popen(  # noqa: S603
-                # Without the module `site`, it starts in half the time.
-                [sys.executable, "-S", "-m", module, task],
-                stdin=source,
-                stdout=writing,
-                stderr=errors,
-                start_new_session=True,
-                cwd="/",
-                env={"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-            )
+            process = _parent.fork(task, [source.fileno(), writing, errors.fileno()])
         finally:
             os.close(writing)
             source.close()
-        on_stop(process.kill)
-        is_cut = False
-        try:
-            yield output
-        except EOFError:
-            is_cut = True
-        except BaseException:
-            process.kill()
-            process.wait()
-            raise
-        output.close()
-        if process.wait() or is_cut:
-            errors.seek(0)
-            raise _read_error(errors.read()[-_ERROR_BYTES_MAX:])
+        # It is an object, so that a late `kill` fails instead of using another descriptor.
+        with process:
+            on_stop(partial(_kill, process))
+            is_cut = False
+            try:
+                yield output
+            except EOFError:
+                is_cut = True
+            except BaseException:
+                _kill(process)
+                raise
+            finally:
+                output.close()
+                ended = select.poll()
+                ended.register(process, select.POLLIN)
+                ended.poll()
+        errors.seek(0)
+        if (text := errors.read()) != SUCCESS.encode() or is_cut:
+            raise _read_error(text[-_ERROR_BYTES_MAX:])
+
+
+def _kill(process: IO[bytes]) -> None:
+    with suppress(ValueError, OSError):  # it has ended
+        signal.pidfd_send_signal(process.fileno(), signal.SIGKILL)
+
+
+class _Parent:
+    """The process from which workers are forked. It is started when it is needed."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._socket: socket.socket | None = None
+
+    def fork(self, task: str, descriptors: list[int]) -> IO[bytes]:
+        """Start a worker, as `main.py` describes it, and return a descriptor of its process.
+
+        Raises:
+            OSError: It cannot be started.
+        """
+        # The parent can end at any time.
+        for _ in range(2):
+            own, of_worker = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with self._lock, own:
+                parent = self._socket = self._socket or self._start()
+                with of_worker, suppress(ConnectionError):
+                    socket.send_fds(parent, [task.encode()], [*descriptors, of_worker.fileno()])
+                for process in socket.recv_fds(own, 1, 1)[1]:
+                    os.set_inheritable(process, False)
+                    return open(process, "rb", buffering=0)
+                self.close()
+        raise OSError(errno.EIO, "the worker for images does not start")
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+    @staticmethod
+    def _start() -> socket.socket:
+        own, of_parent = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with of_parent:
+            pid = os.posix_spawn(
+                sys.executable,
+                # Without the module `site`, it starts in half the time.
+                [sys.executable, "-SP", "-m", f"{__package__}.main"],
+                {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                file_actions=[
+                    (os.POSIX_SPAWN_DUP2, of_parent.fileno(), 0),
+                    (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
+                    (os.POSIX_SPAWN_DUP2, 1, 2),
+                ],
+                setsid=True,
+            )
+        threading.Thread(target=os.waitpid, args=(pid, 0), name="workers", daemon=True).start()
+        return own
+
+
+_parent: Final = _Parent()
+atexit.register(_parent.close)
 
 
 def _read_error(text: bytes) -> Exception:

@@ -7,6 +7,8 @@ import msgspec
 
 #: The size of the data that follows.
 FRAME: Final = struct.Struct("<I")
+#: What a worker writes instead of an error.
+SUCCESS: Final = "done"
 
 
 class UnreadableError(Exception):

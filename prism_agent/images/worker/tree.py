@@ -180,7 +180,8 @@ def _children(directory: Node) -> dict[bytes, Node]:
 
 def _clean(path: bytes) -> bytes:
     """Return a path below the root without `.` and `..`; empty for the root."""
-    return os.path.normpath(b"/" + path).lstrip(b"/")
+    path = b"/" + path.removeprefix(b"./").rstrip(b"/")
+    return (os.path.normpath(path) if b"/." in path or b"//" in path else path).lstrip(b"/")
 
 
 def _invalid(entry: Entry, reason: str) -> LayerError:

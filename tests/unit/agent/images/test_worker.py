@@ -1,6 +1,7 @@
 """The process that evaluates what users send of images can only compute."""
 
 import asyncio
+import contextlib
 import gzip
 import json
 import signal
@@ -8,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from prism_agent.images.archive import read_all
@@ -69,6 +71,15 @@ def test_time_and_memory_are_limited(work: str, status: int) -> None:
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert done.returncode == status
     assert not done.stderr or "MemoryError" in done.stderr
+
+
+def test_tasks_work_after_the_parent_of_the_workers_has_ended() -> None:
+    for _ in range(2):
+        assert configure(BASE, [], "")["config"] == {"Env": ["A=1"]}
+        for child in psutil.Process().children():
+            with contextlib.suppress(psutil.Error):
+                if "prism_agent.images.worker.main" in child.cmdline():
+                    child.kill()
 
 
 async def test_a_project_with_slow_archives_keeps_no_other_waiting(tmp_path: Path) -> None:
