@@ -10,7 +10,7 @@ import grpc.aio
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.chunks.fetcher import DataUnavailableError, Source, SourceError
-from prism_agent.images.errors import ImageError
+from prism_agent.images.errors import ImageError, ImageUnusableError
 from prism_agent.images.fetches import Fetches
 from prism_agent.images.image import Image, OwnedName
 from prism_agent.images.loading import Offer
@@ -213,10 +213,9 @@ class ClusterImages:
                 raise
             if failure is not None and (note := error.metadata.get("regions")):
                 raise type(failure)(f"{failure.message}; {note}", reason=failure.reason) from None
-            if failure is not None and error.reason == "IMAGE_NODE_LOST":
-                raise type(failure)(
-                    f"{error.message} ({failure.message})", reason=error.reason
-                ) from None
+            # The name belongs to an image of the cluster. In a registry, anybody could own it.
+            if error.reason == "IMAGE_NODE_LOST" and (failure is not None or not wanted.digest):
+                raise ImageUnusableError(error.message, reason=error.reason) from None
             if error.reason != _NOT_FOUND:
                 # Such as: there is no leader now.
                 logger.info(

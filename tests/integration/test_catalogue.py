@@ -196,6 +196,28 @@ async def test_a_shared_pull_is_recorded_and_the_next_one_replaces_it_on_all_nod
         assert not cluster.control.call("GetNode", node="two").only_copies
 
 
+async def test_no_registry_replaces_an_image_whose_nodes_are_away(
+    tmp_path: Path, registry: Registry
+) -> None:
+    image = registry.push(busybox_image(tmp_path / "stranger"), "catalogue/taken:1")
+    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+        cluster.run(f"image import {archive(tmp_path, 'v1')} {image} --node one")
+        await cluster.agents["one"].kill()
+        with pytest.raises(PrismError, match="IMAGE_NODE_LOST"):
+            await cluster.version(image, "two")
+
+
+async def test_a_neighbour_replaces_a_registry_that_has_lost_an_image(
+    tmp_path: Path, registry: Registry
+) -> None:
+    layout = busybox_image(tmp_path / "layout", environment={"VERSION": "v1"})
+    image = registry.push(layout, "catalogue/lost:1")
+    async with start(tmp_path, "one", "two") as cluster:
+        assert await cluster.version(image, "one") == "v1"
+        shutil.rmtree(registry.directory / "docker/registry/v2/repositories/catalogue/lost")
+        assert await cluster.version(image, "two") == "v1"
+
+
 async def test_a_drain_moves_snapshots_and_images(tmp_path: Path) -> None:
     async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE} --node one")

@@ -56,6 +56,8 @@ class FirstPulls:
         self._needs = needs
         #: By the digest with its owner.
         self._images: dict[str, _Pulled] = {}
+        #: By a short reference: the key of the image that a node was last told to pull for it.
+        self._latest: dict[str, str] = {}
 
     async def find(
         self, machine: Machine, reader: NodeRow, reference: str, digest: str
@@ -88,9 +90,21 @@ class FirstPulls:
                 raise CopyInProgressError("another node pulls it from its registry")
             del self._images[key]
         self._images[key] = _Pulled(reader.id, reference)
-        if len(self._images) > _IMAGES_MAX:
-            del self._images[next(iter(self._images))]
+        self._latest.pop(reference, None)
+        self._latest[reference] = key
+        for table in (self._images, self._latest):
+            if len(table) > _IMAGES_MAX:
+                del table[next(iter(table))]
         raise NotFoundError("no other node has the image", reason="IMAGE_NOT_FOUND")
+
+    async def find_latest(self, machine: Machine, reader: NodeRow, reference: str) -> list[Found]:
+        """Return the nodes with the image that was last pulled for a reference."""
+        key = self._latest.get(reference, "")
+        pulled = self._images.get(key)
+        found = [] if pulled is None else await self._ask(machine, pulled, key, reader)
+        for image, _ in found:
+            image.is_local, image.origin, image.lacks_reference = False, "", False
+        return found
 
     def _is_running(self, machine: Machine, pulled: _Pulled) -> bool:
         node = machine.node(pulled.node_id)

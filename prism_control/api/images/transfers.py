@@ -180,6 +180,9 @@ class ImageTransferServicer(
             # For a pull, the node's own image may be the latest, and one of a registry will not do.
             if (image.is_local if request.refresh else node.id != need.reader.id)
         ]
+        if not (found or request.digest or request.local_only or request.refresh):
+            # The registry has failed.
+            found = await self._first_pulls.find_latest(machine, need.reader, need.name)
         near = with_neighbours(latest(found)[0], found, need.reader) if found else None
         if near is not None and not (request.refresh and near.origin):
             return near
