@@ -387,6 +387,9 @@ def _final(error: PrismError, request: image_pb2.FindImageRequest, region: str) 
         return NotLeaderError("the leader has changed", retry_after_s=_RETRY_S)
     if not region or error.reason in (CopyInProgressError.reason, *_REFUSED):
         return error
+    # The image of a snapshot can have lost its name. Its digest keeps any other one out.
+    if request.digest and request.local_only and error.reason == _NOT_FOUND:
+        return error
     return ImageError(
         f"image {without_owner(request.image)}: the copy from the region {region} has failed: "
         f"{error.metadata.get('regions', error.message)}"

@@ -130,7 +130,7 @@ class Loader:
                 self._offered[blob_id] = offer.sources
         await self._cache.make_room(str(transfer.name), CHUNK_BYTES)
         results = await asyncio.gather(
-            *(self.run(self._open, each) for each in blobs), return_exceptions=True
+            *(self.run(self._open, each, offer) for each in blobs), return_exceptions=True
         )
         sizes = {}
         for blob_id, result in zip(blobs, results, strict=True):
@@ -143,13 +143,14 @@ class Loader:
             for digest, blob_id, each in zip(config.layers, offer.blobs, descriptors, strict=True)
         ]
 
-    def _open(self, blob_id: str) -> int:
+    def _open(self, blob_id: str, offer: Offer) -> int:
         """Do the work of `take` for one layer, and return its size."""
         blob = self.fetcher.open(blob_id)
         # So no program, and no thread of the agent, ever waits to list or open a file.
         self.fetcher.fetch(blob, range(blob.index.content_chunks, blob.index.count))
         with contextlib.suppress(RuntimeError):  # the agent stops
-            self._threads.submit(self._fetch_first_reads, blob)
+            if not offer.is_far:
+                self._threads.submit(self._fetch_first_reads, blob)
         return blob.index.content_bytes
 
     def _fetch_first_reads(self, blob: Blob) -> None:

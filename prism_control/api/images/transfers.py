@@ -92,7 +92,7 @@ class ImageTransferServicer(
         need = await self._check(request, context)
         if request.before_pull:
             image = await self._first_pulls.find(
-                need.machine, need.reader, need.name, request.digest
+                need.machine, need.reader, need.reference, request.digest
             )
         else:
             image = await self._find(need)

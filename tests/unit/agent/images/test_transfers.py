@@ -24,9 +24,10 @@ from prism_agent.images.image import Image
 from prism_agent.images.settings import ImageSettings
 from prism_agent.images.source import NodeImages
 from prism_agent.images.store import ImageStore
-from prism_common.errors import PrismError
+from prism_common.errors import CopyInProgressError, NotFoundError, PrismError
 from prism_common.limits import MIB
 from prism_common.names import HOST_IMAGE
+from prism_common.rpc.status import DETAILS_KEY, to_status
 from tests.image_builder import file, layer
 from tests.integration.agent.steps import wait_until
 from tests.registry import Registry
@@ -43,8 +44,14 @@ class OtherNode(ImageTransferService):
     #: What it does with requests for chunks: "", "lie", "fail" or "hold".
     fault = ""
     held = 0
+    #: Its next answers to FindImage.
+    refusals: tuple[PrismError, ...] = ()
 
     async def FindImage(self, request: Any, context: Any) -> image_pb2.FindImageResponse:
+        if self.refusals:
+            status, self.refusals = to_status(self.refusals[0]), self.refusals[1:]
+            details = ((DETAILS_KEY, status.SerializeToString()),)
+            await context.abort(grpc.StatusCode.ABORTED, status.message, details)
         found = await super().FindImage(request, context)
         found.neighbours.add(name="other", address=self.address)
         return found
@@ -125,6 +132,18 @@ async def test_image_of_a_registry_does_not_become_one_of_the_cluster(
     async with run_node(tmp_path, other) as node:
         image = await node.fetch(local_only=local_only)
         assert (node.store.origin(image, LOCAL) is not None) == local_only
+
+
+async def test_image_of_a_snapshot_is_found_without_its_name_after_a_wait_for_another_node(
+    store: ImageStore, other: OtherNode, tmp_path: Path
+) -> None:
+    digest = store.list()[0].image.digest
+    other.refusals = (
+        CopyInProgressError("wait", metadata={"region": "east"}),
+        NotFoundError("no image has the name", reason="IMAGE_NOT_FOUND"),
+    )
+    async with run_node(tmp_path, other) as node:
+        assert (await node.cluster.pull_exact(LOCAL, digest, lambda _: None)).digest == digest
 
 
 async def test_only_what_is_read_comes_and_the_rest_later_if_the_image_is_in_use(

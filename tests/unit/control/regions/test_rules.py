@@ -35,7 +35,7 @@ class East(Leader):
             PutRegions((RegionRow("west", "cl-w", ("w1:8008",), tokens.digest("of-west"), 5),)),
             CreateProject("r", "p", NO_QUOTA, 1, regions, project_id="pj-1"),
         )
-        self.image = image_pb2.FindImageResponse(config=b"{}")
+        self.image = image_pb2.FindImageResponse(config=b"{}", is_complete=True)
         self.snapshot = snapshot_pb2.Snapshot(name="ready")
         #: Whether a name of the project leads to the image.
         self.is_named = True
