@@ -152,6 +152,15 @@ class Fetcher:
                 problems.append(f"{source.name}: {error}")
         raise _unavailable(problems)
 
+    def open_for_mount(self, blob_id: str) -> Blob:
+        """Do the same as `open`, and get the metadata of the blob's file system too.
+
+        Then no program, and no thread of the agent, waits to list or to open a file.
+        """
+        blob = self.open(blob_id)
+        self.fetch(blob, range(blob.index.content_chunks, blob.index.count))
+        return blob
+
     def fetch(self, blob: Blob, numbers: Iterable[int]) -> None:
         """Return when some chunks are on this node.
 
@@ -323,6 +332,9 @@ class Fetcher:
                 problem = error.message
             except OSError as error:
                 problem = f"the node cannot store the data: {error.strerror}"
+            except Exception:  # a source can send anything, and the lane must go on
+                logger.exception("cannot fetch data")
+                problem = "the log of the node's agent says why"
             if self._is_closed:
                 continue  # the next agent process is asked again
             with self._changed:

@@ -7,7 +7,6 @@ process starts a server of its own. Those of earlier ones go on for the sandboxe
 
 import contextlib
 import errno
-import fcntl
 import os
 import select
 import subprocess
@@ -24,10 +23,9 @@ from prism_agent.linux.user_namespace import has_root
 
 #: File systems that stay mounted for later sandboxes, which then share the kernel's cache of them.
 _KEPT_MAX: Final = 512
-#: How far the kernel reads ahead in a blob that lacks chunks, in sectors of 512 bytes. Some kernels
-#: would read 2 MiB around each page of a program, and triple the data that a start needs.
-_AHEAD_SECTORS: Final = 256
-_BLKRASET: Final = 0x1262
+#: How far the kernel reads ahead in a blob that lacks chunks. It reads this much around each page
+#: of a program, so more would multiply the data that a start needs.
+_AHEAD_BYTES: Final = 128 * 1024
 #: How long `close` waits for the end of a server that no sandbox needs.
 _END_S: Final = 2.0
 _READ_ONLY: Final = {"ro": None}
@@ -87,6 +85,17 @@ class BlobMounts:
             # The kernel finds that the device is mounted, and shares the file system.
             return create_mount("erofs", mounted.device, _READ_ONLY)
 
+    def has(self, blob_id: str) -> bool:
+        """Return whether a blob is mounted already."""
+        return blob_id in self._mounted
+
+    def note_complete(self, blob_id: str) -> None:
+        """Let the kernel read further ahead in a blob, because all its chunks are here now."""
+        with self._lock:
+            if (mounted := self._mounted.get(blob_id)) is not None:
+                with open(mounted.device, "rb", buffering=0) as device:
+                    loop_device.set_read_ahead(device.fileno(), loop_device.AHEAD_BYTES)
+
     def forget(self, blob_id: str) -> None:
         """Unmount a blob that no sandbox uses."""
         with self._lock:
@@ -116,7 +125,7 @@ class BlobMounts:
         device = loop_device.attach(Path(f"/proc/self/fd/{self._files}/{blob_id}"), read_only=True)
         try:
             if self._store.open(blob_id).missing():
-                fcntl.ioctl(device, _BLKRASET, _AHEAD_SECTORS)
+                loop_device.set_read_ahead(device, _AHEAD_BYTES)
             path = loop_device.device_path(device)
             return _Mounted(path, create_mount("erofs", path, _READ_ONLY))
         finally:

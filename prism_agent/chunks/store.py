@@ -16,6 +16,7 @@ import os
 import re
 import tempfile
 import threading
+import time
 from array import array
 from collections.abc import Iterable
 from pathlib import Path
@@ -56,25 +57,35 @@ class ChunkStore:
         directory.mkdir(mode=0o700, exist_ok=True)
         for path in (self._pool, self._blobs, self._tmp):
             os.makedirs(path, exist_ok=True)
-        #: Size of all chunks. Before `recover`, it counts only new ones.
-        self.used_bytes = 0
+        self._used_bytes = 0
+        self._began_s = time.time()
         self._lock = threading.Lock()
         self._open = functools.lru_cache(_OPEN_BLOBS_MAX)(Blob)
 
+    @property
+    def used_bytes(self) -> int:
+        """Size of all chunks. Before `measure` has ended, it is too small."""
+        return max(0, self._used_bytes)
+
     def recover(self) -> None:
-        """Remove what an earlier agent process has left unfinished, and measure the rest."""
+        """Remove what an earlier agent process has left unfinished. Call this first."""
         for name in os.listdir(self._tmp):
             self.remove(f"{self._tmp}/{name}")
-        used_bytes = 0
+        self._used_bytes = 0
+
+    def measure(self) -> None:
+        """Count the chunks of earlier agent processes, and remove those that no blob has."""
         for group in os.listdir(self._pool):
-            with os.scandir(f"{self._pool}/{group}") as entries:
+            with contextlib.suppress(OSError), os.scandir(f"{self._pool}/{group}") as entries:
                 for entry in entries:
-                    status = entry.stat()
-                    if status.st_nlink == 1:
-                        os.unlink(entry.path)
-                    else:
-                        used_bytes += status.st_size
-        self.used_bytes = used_bytes
+                    with contextlib.suppress(FileNotFoundError):
+                        status = entry.stat()
+                        if status.st_mtime > self._began_s:
+                            continue
+                        if status.st_nlink == 1:
+                            os.unlink(entry.path)
+                        else:
+                            self._count(status.st_size)
 
     def ids(self) -> set[str]:
         """Return the ids of all blobs, also of those that lack chunks."""
@@ -165,7 +176,7 @@ class ChunkStore:
 
     def _count(self, size_bytes: int) -> None:
         with self._lock:
-            self.used_bytes = max(0, self.used_bytes + size_bytes)
+            self._used_bytes += size_bytes
 
     def new_directory(self) -> str:
         """Return an empty directory for `put`. Pass it to `keep` or `remove`."""
@@ -211,7 +222,7 @@ class ChunkStore:
                     os.unlink(in_pool)
                     is_last = True
             if is_last:
-                self.used_bytes = max(0, self.used_bytes - status.st_size)
+                self._used_bytes -= status.st_size
 
 
 class Draft:

@@ -7,7 +7,7 @@ import hashlib
 import os
 import stat
 import threading
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -118,7 +118,10 @@ class LayerFiles:
             OSError, PrismError: Its data is missing, or cannot be used.
         """
         if not self.problem:
-            return self._mounts.open(self._fetcher.open(blob_id).id)
+            if not self._mounts.has(blob_id):
+                # Before, because other mounts would wait meanwhile.
+                self._fetcher.open_for_mount(blob_id)
+            return self._mounts.open(blob_id)
         path = self._directory / blob_id
         with self._unpacking.setdefault(blob_id, threading.Lock()):
             if not path.exists():
@@ -131,6 +134,11 @@ class LayerFiles:
                 finally:
                     remove_tree(draft, ignore_errors=True)
         return clone_mount(path)
+
+    def note_complete(self, blob_ids: Iterable[str]) -> None:
+        """Do what `BlobMounts.note_complete` does."""
+        for blob_id in blob_ids:
+            self._mounts.note_complete(blob_id)
 
     def release(self, blob_id: str) -> None:
         """Give up a layer that no image has any more."""

@@ -145,9 +145,7 @@ class Loader:
 
     def _open(self, blob_id: str, offer: Offer) -> int:
         """Do the work of `take` for one layer, and return its size."""
-        blob = self.fetcher.open(blob_id)
-        # So no program, and no thread of the agent, ever waits to list or open a file.
-        self.fetcher.fetch(blob, range(blob.index.content_chunks, blob.index.count))
+        blob = self.fetcher.open_for_mount(blob_id)
         with contextlib.suppress(RuntimeError):  # the agent stops
             if not offer.is_far:
                 self._threads.submit(self._fetch_first_reads, blob)

@@ -125,6 +125,8 @@ class ImageStore:
         await self.cache.recover()
         self.fetcher.__enter__()
         await self._group.__aenter__()
+        # A large store takes many seconds, in which sandboxes must not wait.
+        self._start(self.loader.run(self.chunks.measure))
         self._start(self._load_the_rest())
         for record in self._table.records.values():
             if record.boot_id:
@@ -361,6 +363,11 @@ class ImageStore:
             pull.finish(self._image(record, str(pull.name)))
         except PrismError as error:
             pull.finish(error)
+        except Exception:  # no answer of a registry may end the agent
+            logger.exception("a pull has failed")
+            pull.finish(
+                ImageError(f"image {pull.name}: the log of the node's agent says why it failed")
+            )
 
     async def _from_cluster(self, pull: Pull, transfer: Transfer, remote: RemoteImage) -> _Layers:
         """Return the layers of an image if other nodes have them, and this one needs them."""
@@ -538,6 +545,7 @@ class ImageStore:
             return
         with self.keep(image), storing(image.reference):
             await self.loader.load_all(image.reference, record.layers, on_progress)
+            await self.loader.run(self.files.note_complete, record.blobs)
             await asyncio.to_thread(sync_path, self.chunks.directory)
             record.is_complete, record.boot_id = True, ""
             await self._write(record)
@@ -562,7 +570,9 @@ class ImageStore:
                         await self.complete(self._image(record, digest))
                 except PrismError as error:
                     logger.warning("an image stays incomplete", extra={"error": error.message})
-                    due_s[digest] = time.monotonic() + _REST_AGAIN_S
+                except Exception:  # no answer of a source may end the agent
+                    logger.exception("an image stays incomplete")
+                due_s[digest] = time.monotonic() + _REST_AGAIN_S
 
     # ── remove ──
 

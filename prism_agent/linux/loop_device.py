@@ -13,6 +13,9 @@ from typing import Final
 
 #: Numbers of ioctl requests, and flags, from <linux/loop.h>.
 _LOOP_CTL_GET_FREE, _LOOP_CONFIGURE, _LOOP_GET_STATUS64 = 0x4C82, 0x4C0A, 0x4C05
+_BLKRASET: Final = 0x1262
+#: How far the kernel reads ahead in files. A device would keep the value of its last user.
+AHEAD_BYTES: Final = 2560 * 1024
 #: Size of struct loop_info64, which begins with the device and the inode of the file.
 _STATUS_BYTES: Final = 232
 _LO_FLAGS_AUTOCLEAR, _LO_FLAGS_DIRECT_IO = 4, 16
@@ -58,6 +61,7 @@ def attach(path: Path, *, read_only: bool = False) -> int:
                     flags = _LO_FLAGS_AUTOCLEAR | _LO_FLAGS_DIRECT_IO
                     configuration = _CONFIGURATION.pack(file, block_bytes, flags)
                     fcntl.ioctl(device, _LOOP_CONFIGURE, configuration)
+                    set_read_ahead(device, AHEAD_BYTES)
                 except OSError as error:
                     os.close(device)
                     if error.errno != errno.EBUSY:
@@ -72,6 +76,11 @@ def attach(path: Path, *, read_only: bool = False) -> int:
     finally:
         os.close(file)
     raise OSError(errno.EBUSY, "no free loop device")
+
+
+def set_read_ahead(device: int, size_bytes: int) -> None:
+    """Set how far the kernel reads ahead in the files of a device that are opened from now on."""
+    fcntl.ioctl(device, _BLKRASET, size_bytes // _SECTOR_BYTES)
 
 
 @functools.cache

@@ -418,7 +418,7 @@ class RegistryClient:
                         pass
                 except urllib.error.HTTPError as error:
                     error.close()
-                except (OSError, HTTPException) as error:
+                except (OSError, HTTPException, ValueError) as error:
                     if not isinstance(getattr(error, "reason", error), ssl.SSLError):
                         raise self._unreachable(error) from None
                     self._scheme = "http"
@@ -459,7 +459,7 @@ class RegistryClient:
                 raise self._refused(error) from None
         except (OSError, HTTPException) as error:
             raise self._unreachable(error) from None
-        except (ValueError, KeyError, AttributeError, TypeError):
+        except (ValueError, KeyError, AttributeError, TypeError, RecursionError):
             raise self._error("its server for logins returns no token", RegistryError) from None
         self._authorization = f"Bearer {token}"
         return True

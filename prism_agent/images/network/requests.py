@@ -6,6 +6,7 @@ import urllib.request
 from collections.abc import Callable
 from functools import partial
 from http.client import HTTP_PORT, HTTPS_PORT, HTTPConnection, HTTPResponse
+from typing import Any
 
 from prism_agent.images.network.connector import Connector
 
@@ -61,6 +62,15 @@ class _Handler(urllib.request.AbstractHTTPHandler):
     http_request = https_request = urllib.request.AbstractHTTPHandler.do_request_
 
 
+class _Redirects(urllib.request.HTTPRedirectHandler):
+    def http_error_302(self, req: Any, fp: Any, code: int, msg: str, headers: Any) -> Any:
+        # The standard library would read the whole body into memory, however large it is.
+        fp.close()
+        return super().http_error_302(req, fp, code, msg, headers)
+
+    http_error_301 = http_error_303 = http_error_307 = http_error_308 = http_error_302
+
+
 def make_opener(
     connector: Connector, context: ssl.SSLContext, on_open: Callable[[socket.socket], None]
 ) -> urllib.request.OpenerDirector:
@@ -75,7 +85,7 @@ def make_opener(
     opener = urllib.request.OpenerDirector()
     for handler in (
         _Handler(connector, context, on_open),
-        urllib.request.HTTPRedirectHandler(),
+        _Redirects(),
         urllib.request.HTTPErrorProcessor(),
         urllib.request.HTTPDefaultErrorHandler(),
         urllib.request.UnknownHandler(),

@@ -12,6 +12,7 @@ from prism_common.errors import NotFoundError, WrongStateError
 from prism_common.image_names import BUILD_CACHE
 from prism_common.limits import MIB
 from tests.image_builder import Member, file, layer
+from tests.integration.agent.steps import wait_until
 from tests.registry import Registry, open_registries
 from tests.unit.agent.images.conftest import (
     Push,
@@ -46,6 +47,7 @@ async def test_least_recently_used_images_make_room_unless_no_registry_has_them(
         await store.pull(third)
     async with ImageStore(tmp_path / "images", settings) as store:
         assert references(store) == {"localhost/mine:1", first, third}
+        await wait_until(lambda: store.chunks.used_bytes // MIB == 30)
 
 
 async def test_used_images_stay_and_one_that_does_not_fit_is_refused(

@@ -14,7 +14,7 @@ from prism_agent.images.errors import ImageError
 from prism_agent.images.network.client import _CHALLENGE, RegistryClient
 from prism_agent.images.store import ImageStore
 from tests.image_builder import digest
-from tests.registry import open_registries
+from tests.registry import Registry, open_registries
 from tests.unit.agent.images.conftest import import_layout, layer_blob, refused, small_image
 from tests.unit.agent.images.servers import PAGE, Internal, Server, run_server, sends_to
 
@@ -96,6 +96,46 @@ async def test_errors_contain_nothing_that_a_server_has_sent(
             client.write_manifest("a", {})
     assert internal.connections
     assert PAGE not in caught.value.message + failed.value.message
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "headers"),
+    [
+        (200, "[" * 500_000, {}),
+        (200, '{"config": {"digest": "../../x", "size": 1}}', {}),
+        (307, "", {"Location": "http://[/"}),
+        (307, "", {"Location": "http://127.0.0.1:99999999999999999999/"}),
+        (307, "", {"Location": "file:///etc/passwd"}),
+        (401, "", {"WWW_Authenticate": 'Bearer realm="http://["'}),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+async def test_no_answer_of_a_registry_ends_the_agent(
+    tmp_path: Path, status: int, body: str, headers: dict[str, str]
+) -> None:
+    class Odd(Internal):
+        def do_GET(self) -> None:
+            self.answer(status, body, **headers)
+
+    with run_server(Odd) as registry:
+        async with ImageStore(tmp_path, open_registries(registry.address)) as store:
+            with pytest.raises(ImageError):
+                await store.pull(f"{registry.address}/odd:1")
+
+
+async def test_body_of_a_redirect_is_not_read(registry: Registry, tmp_path: Path) -> None:
+    class Endless(Internal):
+        def do_GET(self) -> None:
+            self.send_response(307)
+            self.send_header("Location", f"http://{registry.address}{self.path}")
+            self.send_header("Content-Length", str(1 << 40))
+            self.end_headers()
+
+    registry.push(small_image(tmp_path / "layout"), "endless:1")
+    with run_server(Endless) as front:
+        settings = open_registries(front.address, registry.address)
+        async with ImageStore(tmp_path / "images", settings) as store:
+            await store.pull(f"{front.address}/endless:1")
 
 
 def test_challenge_of_a_registry_cannot_stop_the_agent() -> None:

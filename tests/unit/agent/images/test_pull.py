@@ -6,6 +6,9 @@ import stat
 from dataclasses import asdict
 from pathlib import Path
 
+import pytest
+
+from prism_agent.images import sending
 from prism_agent.images.image import ImageConfig
 from prism_agent.images.store import ImageStore
 from tests.image_builder import ImageLayout, file, layer
@@ -38,6 +41,39 @@ async def test_pulled_image_has_its_configuration_and_layers(
         assert (bottom / "bin/sed").is_file()
     # Users of the node must not reach the devices and setuid programs of images.
     assert (tmp_path / "images").stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize("kind", ["zstd", "zstd:chunked"])
+async def test_layers_can_be_compressed_with_zstd(
+    registry: Registry, store: ImageStore, tmp_path: Path, kind: str
+) -> None:
+    name, content = kind.replace(":", "-"), kind.encode() * 512_000
+    # As builders write it, with only two empty blocks at the end. This format drops further ones.
+    ImageLayout(tmp_path).add_image([layer([file("a", content)]).rstrip(b"\0") + bytes(1024)])
+    reference = f"{registry.address}/{name}:1"
+    options = ("--quiet", "--dest-tls-verify=false", f"--dest-compress-format={kind}")
+    skopeo = await asyncio.create_subprocess_exec(
+        "skopeo", "copy", *options, f"oci:{tmp_path}:latest", f"docker://{reference}"
+    )
+    assert await skopeo.wait() == 0
+    image = await store.pull(reference)
+    (stored,) = store.record(image).layers
+    assert stored.packed is not None
+    assert (stored.packed.media_type[-5:], read(image, "a")) == ("+zstd", content)
+    # A push to the same repository names the layer as it is there.
+    pushed = await store.pull(await sending.push(store, reference, f"{reference}b"))
+    assert store.record(pushed).layers == [stored]
+
+
+async def test_images_with_the_same_layer_download_it_once(
+    registry: Registry, store: ImageStore, tmp_path: Path
+) -> None:
+    base = layer([file("base", os.urandom(1 << 20))])
+    layouts = (small_image(tmp_path / it, base, layer([file(it)])) for it in "abcd")
+    references = [registry.push(each, f"pull/same-base:{each.name}") for each in layouts]
+    await asyncio.gather(*map(store.pull, references[:3]))
+    await store.pull(references[3])
+    assert store.fetcher.received_bytes["registry"] >> 20 == 1
 
 
 async def test_simultaneous_pulls_share_one_transfer_even_if_one_is_cancelled(
