@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol, Self
 
-from prism_agent.chunks.blob import Blob
+from prism_agent.chunks.blob import Blob, name_of
 from prism_agent.chunks.server import MESSAGE, SOCKET
 from prism_agent.chunks.store import ChunkStore
 from prism_common.errors import PrismError, WrongStateError
@@ -197,6 +197,53 @@ class Fetcher:
                     self.received_bytes[kind] += len(data)
                 yield data
 
+    # ── blobs whose chunks do not enter the store ──
+
+    def read_index(self, blob_id: str, sources: Iterable[Source]) -> bytes:
+        """Return the index of a blob, after it was compared with the id.
+
+        Raises:
+            DataUnavailableError: No source has it.
+        """
+        problems = []
+        for source in sources:
+            try:
+                if name_of(data := source.read_index(blob_id)[0]) == blob_id:
+                    return data
+                problems.append(f"{source.name}: it sends wrong data")
+            except SourceError as error:
+                problems.append(f"{source.name}: {error}")
+        raise _unavailable(problems)
+
+    def read_chunks(
+        self,
+        blob: Blob,
+        numbers: Sequence[int],
+        sources: Iterable[Source],
+        take: Callable[[int, bytes], None],
+    ) -> None:
+        """Call `take` with the number and the data of some chunks, after each was checked.
+
+        Raises:
+            DataUnavailableError: No source has one of them.
+        """
+        left, problems = dict.fromkeys(numbers), []
+
+        def keep(blob: Blob, number: int, data: bytes) -> None:
+            if len(data) != blob.index.size(number) or name_of(data) != blob.index.name(number):
+                raise ValueError("the data has another digest")
+            take(number, data)
+            left.pop(number, None)
+
+        for source in sorted(sources, key=lambda each: each.has_failed):
+            if left and not self._is_closed:
+                problem = self._receive(source, blob, [*left], keep)
+                problems.append(f"{source.name}: {problem or 'it does not have the data'}")
+        if left:
+            raise _unavailable(problems)
+
+    # ── sources ──
+
     @contextlib.contextmanager
     def _claiming(self, blob_id: str, numbers: list[int]) -> Iterator[list[int]]:
         """Return the chunks that no other thread fetches. If there are none, wait for a change."""
@@ -238,12 +285,18 @@ class Fetcher:
         self._failures[blob.id] = (time.monotonic(), error.message)
         raise error
 
-    def _receive(self, source: Source, blob: Blob, numbers: Sequence[int]) -> str:
+    def _receive(
+        self,
+        source: Source,
+        blob: Blob,
+        numbers: Sequence[int],
+        keep: Callable[[Blob, int, bytes], None] | None = None,
+    ) -> str:
         """Store what a source sends. Return its problem; empty if it had none."""
         try:
             with contextlib.closing(source.read(blob, numbers)) as chunks:
                 for number, data, received_bytes in chunks:
-                    self._store.add_chunk(blob, number, data)
+                    (keep or self._store.add_chunk)(blob, number, data)
                     with self._changed:
                         self.received_bytes[source.kind] += received_bytes
                         self._changed.notify_all()
