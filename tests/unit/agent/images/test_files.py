@@ -14,7 +14,7 @@ import stat
 import struct
 import subprocess
 import tarfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -64,6 +64,15 @@ def with_holes(path: Path) -> bytes:
     return subprocess.check_output(["tar", "-cS", "--format=pax", "-C", path, "holes"])
 
 
+def at_the_ends_of_blocks() -> Iterator[Member]:
+    """Yield directories whose lists end near the end of a block, with and without attributes."""
+    for size in range(100):
+        attributes = {"user.a": b"v" * (1 + size * 30)} if size % 3 == 0 else {}
+        yield changed(directory(str(size)), attributes)
+        yield from (link(f"{size}/{n:0>252}", "t") for n in range(15))
+        yield file(f"{size}/{'z' * (1 + size + size // 50 * 20)}")
+
+
 _SIZES: Final = (0, 1, 511, 512, 4095, 4096, 4097, 65_535, 65_536, 262_144, 262_145, 1_000_000)
 _LONG: Final = "/".join(["d" * 200] * 4)
 #: Layers, by what is odd about them.
@@ -95,6 +104,7 @@ ODD: Final[dict[str, Callable[[Path], bytes]]] = {
         [directory("d"), file("d/.wh.gone"), directory("o"), file("o/.wh..wh..opq"), file("o/new")]
     ),
     "large directory": lambda _: layer(file(f"d/{n}{'x' * (n % 200)}") for n in range(3000)),
+    "ends of blocks": lambda _: layer(at_the_ends_of_blocks()),
     "odd names": lambda _: layer(
         map(file, (" ", "-", "!", "a\nb", "ü", "\udcff", "n" * 255, "...", "a b", "a", "a.b"))
     ),
