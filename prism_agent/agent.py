@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, cast
 
 from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
@@ -20,6 +20,7 @@ from prism_agent.api.execs import AgentService
 from prism_agent.api.health import Health
 from prism_agent.api.image_transfers import ImageTransferService
 from prism_agent.api.images import ImageService, Refresh
+from prism_agent.api.moves import MoveService
 from prism_agent.api.node import NodeService, VolumeService
 from prism_agent.api.resources import Resources
 from prism_agent.api.services import ControlNodeCheck, add_services
@@ -37,6 +38,7 @@ from prism_agent.linux import cgroup_discovery, user_namespace, zram
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.machine import Machine, prepare_machine
 from prism_agent.metrics import AgentMetrics, DataMetrics
+from prism_agent.moves import Moves
 from prism_agent.network.egress import NetworkManager
 from prism_agent.originals import originals_to_report
 from prism_agent.ports.direct import DirectPorts
@@ -179,24 +181,28 @@ class Agent:
             machine.journal.disk, machine.cgroups,
         )  # fmt: skip
         volumes = Volumes(data.path, SharedVolumes.of(data))
+        moves = await self._open_moves(data, sandboxes, volumes, store)
         if settings.control:
             self.session = Session(
                 settings.control, data, sandboxes, reports, resources.load, metrics,
-                store.credentials, volumes,
+                store.credentials, volumes, moves.update,
             )  # fmt: skip
         health = Health(
             node_id, settings.data_dir, statuses, cgroup_status, machine.cgroups, machine.journal,
             machine.networks.status, machine.networks.private_networks.problem, self.session,
         )  # fmt: skip
         direct = self._listen_for_gateways(server.address, sandboxes)
+        transfers = ImageTransferService(store, settings.name)
+        transfers.find_moving = moves.find_disk
         add_services(
             server,
             AgentService(sandboxes, direct),
             NodeService(resources, health),
             self._image_service(data, store, sandboxes, refresh),
             SnapshotService(snapshots, sandboxes, images, (node_id, settings.name), self._registry),
-            ImageTransferService(store, settings.name),
+            transfers,
             VolumeService(volumes),  # type: ignore[abstract]  # it has no other calls
+            MoveService(moves),
         )
 
         # The sandboxes of an earlier agent process are there before the first call.
@@ -229,6 +235,14 @@ class Agent:
         self._snapshots = SnapshotStore(data.snapshots, self._report_images)
         await asyncio.to_thread(self._snapshots.recover)
         return self._snapshots
+
+    async def _open_moves(
+        self, data: DataDirectory, sandboxes: SandboxManager, volumes: Volumes, store: ImageStore
+    ) -> Moves:
+        cluster = cast("ClusterImages", self._cluster_images)
+        moves = Moves(data.path / "moves", sandboxes, volumes, store, cluster)
+        await asyncio.to_thread(moves.recover)
+        return moves
 
     def _create_sandboxes(
         self,

@@ -24,7 +24,7 @@ _DESIRED: Final = {
 
 def read_assignments(batch: agent_pb2.AssignmentBatch) -> list[Assignment]:
     """Return the assignments in a batch, without those whose sandbox ID is invalid."""
-    return [_to_assignment(each) for each in batch.assignments if _is_valid_id(each.sandbox_id)]
+    return [to_assignment(each) for each in batch.assignments if _is_valid_id(each.sandbox_id)]
 
 
 def _is_valid_id(sandbox_id: str) -> bool:
@@ -41,7 +41,8 @@ def _seconds_of(time_or_span: timestamp_pb2.Timestamp | duration_pb2.Duration) -
     return time_or_span.seconds + time_or_span.nanos / 1e9
 
 
-def _to_assignment(message: agent_pb2.Assignment) -> Assignment:
+def to_assignment(message: agent_pb2.Assignment) -> Assignment:
+    """Convert one assignment, whose sandbox ID the caller checks."""
     grace_s = limits.GRACE_S_DEFAULT
     if message.HasField("grace_period"):
         grace_s = _seconds_of(message.grace_period)

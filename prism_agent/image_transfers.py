@@ -356,14 +356,25 @@ class ClusterImages:
 
     def _leader(self, reference: str, digest: str, kind: str = "leader") -> NodeSource:
         """Return the source that asks whichever node has an image."""
-
-        def channel() -> grpc.Channel:
-            if not (address := self._control()):
-                raise SourceError("this node has no session with it")
-            return self._channels.get(address, PeerRole.CONTROL, "")
-
         request = image_pb2.ReadChunksRequest(image=reference, digest=digest, node_id=self._node_id)
-        return NodeSource("the leader", kind, channel, request)
+        return NodeSource("the leader", kind, self._channel_to_leader, request)
+
+    def sources_of_move(
+        self, move_id: str, source: image_pb2.Neighbour, digest: str = ""
+    ) -> list[Source]:
+        """Return the sources of the disks of a move, or of the image with a digest."""
+        request = image_pb2.ReadChunksRequest(move_id=move_id, digest=digest, node_id=self._node_id)
+        name = source.name if source.is_certified else ""
+        channel = partial(self._channels.get, source.address, PeerRole.AGENT, name)
+        return [
+            NodeSource(f"node {source.name}", "neighbour", channel, request),
+            NodeSource("the leader", "leader", self._channel_to_leader, request),
+        ]
+
+    def _channel_to_leader(self) -> grpc.Channel:
+        if not (address := self._control()):
+            raise SourceError("this node has no session with it")
+        return self._channels.get(address, PeerRole.CONTROL, "")
 
     def _find_sources(self, record: ImageRecord) -> list[Source]:
         return [self._leader(record.asked_as, record.digest)] if record.asked_as else []

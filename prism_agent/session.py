@@ -10,7 +10,7 @@ import logging
 import random
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from typing import Any, Final
 
 import grpc
@@ -68,6 +68,7 @@ class Session:
         metrics: The agent's metrics.
         credentials: Gets the cluster's credentials for image registries.
         volumes: The volumes of this node.
+        on_moves: Takes the ids of the moves from and to this node, and of the cancelled ones.
     """
 
     def __init__(
@@ -80,6 +81,7 @@ class Session:
         metrics: AgentMetrics,
         credentials: Credentials,
         volumes: Volumes,
+        on_moves: Callable[[Collection[str], Collection[str]], None] = lambda *_: None,
     ) -> None:
         self._configured = list(control)
         #: The addresses of all control nodes, as a leader has told them last.
@@ -94,6 +96,7 @@ class Session:
         self._metrics = metrics
         self._credentials = credentials
         self._volumes = volumes
+        self._on_moves = on_moves
         #: Tells the leader that this is a new agent process.
         self._incarnation = secrets.token_hex(8)
         #: Addresses to try next, the most likely leader first.
@@ -235,6 +238,7 @@ class Session:
                 await self._read_responses(call)
         finally:
             call.cancel()
+            self._on_moves((), ())  # the next registration cancels them
 
     def _registration(self) -> agent_pb2.Register:
         images = self._images.current()
@@ -346,7 +350,9 @@ class Session:
                     secret = response.secret
                     self._sandboxes.secrets.put(secret.name, secret.value, secret.header)
                 case "volumes":
-                    self._remove_unlisted(response.volumes)
+                    listed = response.volumes
+                    self._on_moves(listed.move_ids, listed.cancelled_move_ids)
+                    self._remove_unlisted(listed)
 
     def _remove_unlisted(self, listed: agent_pb2.VolumeList) -> None:
         """Remove the volumes that the leader does not list, in threads that nothing waits for.

@@ -111,6 +111,13 @@ class LeaderMetrics:
             buckets=_READY_BUCKETS,
             registry=registry,
         )
+        self.moves = Counter(
+            "prism_moves_total",
+            "Moves of volumes and stopped sandboxes to other nodes, by result: made, failed or "
+            "cancelled.",
+            ("result",),
+            registry=registry,
+        )
         self.copies = Counter(
             "prism_copies_total",
             "Copies of snapshots and saved images that the leader has ordered, by result: made or "

@@ -2,7 +2,8 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+import functools
+from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, TypeAlias
 
@@ -41,6 +42,8 @@ class ImageTransferService(
     def __init__(self, store: ImageStore, node_name: str) -> None:
         self._store = store
         self._node_name = node_name
+        #: Returns a disk that this node offers, by the ids of the move and of the blob.
+        self.find_moving: Callable[[str, str], Blob | None] = lambda *_: None
         self._threads = ThreadPoolExecutor(_THREADS_MAX, "chunk-sender")
 
     async def FindImage(
@@ -70,18 +73,13 @@ class ImageTransferService(
         self, request: image_pb2.ReadChunksRequest, context: _Context
     ) -> AsyncIterator[image_pb2.ReadChunksResponse]:
         """Send the index of a blob, or those of some chunks that are here."""
-        image, loop = self._store.load(request.digest), asyncio.get_running_loop()
-        # The answer must not tell whether this node has an image to one who does not know its data.
-        if image is None or request.blob not in self._store.record(image).blobs:
-            raise self._not_here("the data")
-        with self._store.keep(image):
-            try:
-                blob = await loop.run_in_executor(
-                    self._threads, self._store.chunks.open, request.blob
-                )
-            except FileNotFoundError:
-                raise self._not_here("the data") from None
-            numbers = request.chunks
+        numbers, loop = request.chunks, asyncio.get_running_loop()
+        with contextlib.ExitStack() as kept:
+            blob = await self._open(request, kept)
+            # The answer must not tell whether this node has something to one who does not know
+            # its data.
+            if blob is None or blob.id != request.blob:
+                raise self._not_here("the data")
             if len(numbers) > _CHUNKS_MAX or any(each >= blob.index.count for each in numbers):
                 raise InvalidArgumentError("chunks: the blob has no such chunks", field="chunks")
             for start in range(0, 0 if numbers else len(blob.index.data), CHUNK_BYTES_MAX):
@@ -90,6 +88,19 @@ class ImageTransferService(
                 step = numbers[start : start + _STEP_CHUNKS]
                 for each in await loop.run_in_executor(self._threads, _read_chunks, blob, step):
                     yield each
+
+    async def _open(
+        self, request: image_pb2.ReadChunksRequest, kept: contextlib.ExitStack
+    ) -> Blob | None:
+        run = functools.partial(asyncio.get_running_loop().run_in_executor, self._threads)
+        if request.move_id and not request.digest:
+            return self.find_moving(request.move_id, request.blob)
+        image = self._store.load(request.digest)
+        if image is not None and request.blob in self._store.record(image).blobs:
+            kept.enter_context(self._store.keep(image))
+            with contextlib.suppress(FileNotFoundError):
+                return await run(self._store.chunks.open, request.blob)
+        return None
 
     def _not_here(self, what: str) -> NotFoundError:
         return NotFoundError(f"{what} is not on node {self._node_name}", reason="IMAGE_NOT_FOUND")

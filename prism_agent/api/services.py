@@ -14,6 +14,7 @@ from prism.volume.v1 import volume_pb2_grpc
 from prism_agent.api.execs import AgentService
 from prism_agent.api.image_transfers import ImageTransferService
 from prism_agent.api.images import ImageService
+from prism_agent.api.moves import MoveService
 from prism_agent.api.node import NodeService, VolumeService
 from prism_agent.api.snapshots import SnapshotService
 from prism_common.addresses import Address, parse_address
@@ -40,6 +41,7 @@ def add_services(
     snapshots: SnapshotService,
     image_transfers: ImageTransferService,
     volumes: VolumeService,
+    moves: MoveService,
 ) -> None:
     """Serve the services, only to control nodes. Other agents can read chunks."""
     server.add(image_pb2_grpc.add_ImageServiceServicer_to_server, images, PeerRole.CONTROL)
@@ -56,6 +58,7 @@ def add_services(
     )
     server.add(agent_pb2_grpc.add_AgentServiceServicer_to_server, sandboxes, PeerRole.CONTROL)
     server.add(volume_pb2_grpc.add_VolumeServiceServicer_to_server, volumes, PeerRole.CONTROL)
+    server.add(agent_pb2_grpc.add_MoveServiceServicer_to_server, moves, PeerRole.CONTROL)
     for add in (
         snapshot_pb2_grpc.add_SnapshotServiceServicer_to_server,
         snapshot_pb2_grpc.add_SnapshotTransferServiceServicer_to_server,

@@ -551,6 +551,13 @@ class ImageStore:
             await self._write(record)
         self.on_change()
 
+    async def persist(self, image: Image) -> None:
+        """Do what `complete` does, and make sure that the image survives a crash of the machine."""
+        await self.complete(image)
+        if (record := self.record(image)).boot_id:
+            with storing(image.reference):
+                await self._sync(record)
+
     async def _load_the_rest(self) -> None:
         """Complete the images that are in use, one after the other. Runs until cancelled."""
         due_s: dict[str, float] = {}

@@ -115,6 +115,11 @@ class Reconciler(Transitions):
                 actions += self._remove_unknown(self.sandboxes[sandbox_id])
         return actions
 
+    def give_up(self, sandbox_ids: Iterable[str]) -> list[Action]:
+        """Delete the stopped sandboxes of a move to this node that was cancelled."""
+        known = (self.sandboxes[each] for each in sandbox_ids if each in self.sandboxes)
+        return [action for sandbox in known for action in self._remove_unknown(sandbox)]
+
     def _remove_unknown(self, sandbox: Sandbox) -> list[Action]:
         """Delete a sandbox that the leader does not assign to this node."""
         if sandbox.phase is Phase.DELETED:

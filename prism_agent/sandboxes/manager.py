@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from pathlib import Path
 from typing import Final, assert_never
 
 from prism.agent.v1 import agent_pb2
@@ -452,6 +453,50 @@ class SandboxManager:
             if sandbox_id in self._state.handles
             and sandbox.phase not in (Phase.DELETED, Phase.FAILED, Phase.QUEUED)
         ]
+
+    # ── for moves ──
+
+    @contextlib.asynccontextmanager
+    async def hold_stopped(self, sandbox_id: str) -> AsyncIterator[tuple[Record, Path]]:
+        """Return the record of a stopped sandbox and its disk, which nothing mounts meanwhile.
+
+        The disk is missing if the sandbox has never run.
+
+        Raises:
+            PrismError: The sandbox is not on this node, or not stopped.
+        """
+        stopped = frozenset({Phase.STOPPED})
+        async with self._find(sandbox_id, stopped).freeze_lock:
+            record = self._find(sandbox_id, stopped).record  # it may have changed during the wait
+            yield record, self._state.journal.directory(sandbox_id) / DISK
+
+    def add_stopped(self, record: Record, disk: Path) -> Path:
+        """Take over a stopped sandbox of another node, and return the new path of its disk.
+
+        Raises:
+            OSError: It cannot be stored. Nothing of it is left.
+        """
+        journal = self._state.journal
+        path = journal.directory(record.sandbox_id) / DISK
+        try:
+            journal.save(record)
+            if disk.exists():
+                disk.rename(path)
+        except OSError:
+            journal.remove(record.sandbox_id)
+            raise
+        handle = self._state.add_handle(record)
+        handle.execs.mark_ended()
+        self._continue_adopted(handle)
+        return path
+
+    def sync_journal(self) -> None:
+        """Make the records survive a crash of the machine. Blocks: call it in a thread."""
+        self._state.journal.sync()
+
+    def give_up(self, sandbox_ids: Iterable[str]) -> None:
+        """Delete sandboxes of `add_stopped` that stay on their old node."""
+        self.perform(self.reconciler.give_up(sandbox_ids))
 
     # ── actions ──
 

@@ -175,8 +175,9 @@ def drain(
     """Remove all sandboxes from a node, for example before maintenance.
 
     The node gets no new sandboxes. Sandboxes with `--on-node-loss reschedule` are placed on other
-    nodes. All others keep running until the deadline, and are then removed. Snapshots and saved
-    images are copied to other nodes. Volumes stay; the command names what no other node has.
+    nodes. All others keep running until the deadline, and are then removed: stop those that you
+    want to keep. Stopped sandboxes, volumes, snapshots and saved images move to other nodes. The
+    command names what cannot move, and says why.
     """
     with Client(settings.client_config()) as client:
         names = [] if deadline else sandboxes_to_delete(client, node)
@@ -192,11 +193,15 @@ def drain(
                 client, found.id, Deadline((deadline or 0.0) + client.connection.timeout_s)
             )
     if found.only_copies:
-        moving = f"{being_copied(found.moving)}; the rest" if found.moving else "that"
+        moving = f"{being_copied(found.moving)}; what stays" if found.moving else "that"
         print_message(
-            f"{found.name} has {only_copy_of(found.only_copies)}: {moving} does not move, and is "
-            "lost if the machine or its disk does not come back"
+            f"{found.name} has {only_copy_of(found.only_copies)}: {moving} is lost if the machine "
+            "or its disk does not come back"
         )
+    elif found.moving:
+        print_message(f"{found.name}: {being_copied(found.moving)}")
+    for each in found.staying:
+        print_message(f"stays on {found.name}: {each}")
     write_change(settings.format, found, found.name)
 
 

@@ -19,8 +19,11 @@ _POLL_INTERVAL_S: Final = 0.5
 _NAMES_MAX: Final = 5
 
 
-#: Sandboxes in these states are no longer on the node, or are being deleted.
-_GONE: Final = (pb.SANDBOX_STATE_LOST, pb.SANDBOX_STATE_DELETING)
+#: Sandboxes in these states are no longer on the node, are being deleted, or keep their files.
+_SPARED: Final = (
+    pb.SANDBOX_STATE_LOST, pb.SANDBOX_STATE_DELETING, pb.SANDBOX_STATE_STOPPING,
+    pb.SANDBOX_STATE_STOPPED, pb.SANDBOX_STATE_QUEUED,
+)  # fmt: skip
 #: A sandbox is rescheduled only in these states, because an ended one has nothing left to run.
 _RESCHEDULABLE: Final = (
     pb.SANDBOX_STATE_SCHEDULED, pb.SANDBOX_STATE_STARTING, pb.SANDBOX_STATE_READY,
@@ -29,15 +32,15 @@ _RESCHEDULABLE: Final = (
 
 
 def sandboxes_to_delete(client: Client, node: str) -> list[str]:
-    """Return the names of the sandboxes that a drain deletes instead of rescheduling them."""
+    """Return the names of the sandboxes that a drain deletes instead of moving them."""
     found, _ = run(list_sandboxes(client.connection, pb.ListSandboxesRequest(node=node)))
-    return [one.name for one in found if one.state not in _GONE and not _is_rescheduled(one)]
+    return [one.name for one in found if one.state not in _SPARED and not _is_rescheduled(one)]
 
 
 def _is_rescheduled(sandbox: pb.Sandbox) -> bool:
     if sandbox.spec.on_node_loss != pb.ON_NODE_LOSS_RESCHEDULE:
         return False
-    return sandbox.state in _RESCHEDULABLE or sandbox.reason == "NODE_DRAINED"
+    return sandbox.state in _RESCHEDULABLE
 
 
 def describe(names: Sequence[str]) -> str:
@@ -54,8 +57,7 @@ def only_copy_of(things: Sequence[str]) -> str:
 
 def being_copied(count: int) -> str:
     """Return `moving` of a node as a part of a sentence."""
-    things = "1 snapshot or image is" if count == 1 else f"{count} snapshots and images are"
-    return f"{things} being copied to other nodes"
+    return f"{'1 item is' if count == 1 else f'{count} items are'} moving to other nodes"
 
 
 def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_pb2.Node:

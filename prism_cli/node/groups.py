@@ -249,6 +249,7 @@ def _write(settings: Settings, group: pb.NodeGroup) -> None:
         if each.moving:
             text += f"; {being_copied(each.moving)}"
         lines.append((each.name, text))
+        lines += [("  cannot move", reason) for reason in each.staying]
     decided = [note for note in group.notes if note.decisions]
     for note in decided[-_DECISIONS_SHOWN:]:
         text = "; ".join(note.decisions)

@@ -109,6 +109,7 @@ def facts(node: pb.Node) -> list[tuple[str, str]]:
     if node.HasField("egress"):
         lines.append(("Networks", "ready" if node.egress.ready else f"none: {node.egress.message}"))
     lines += listed("Only copy of", node.only_copies)
+    lines += listed("Cannot move", node.staying)
     lines += listed("Moving", [being_copied(node.moving)] if node.moving else [])
     if node.images:
         lines.append(("Images", ", ".join(("host", *node.images))))

@@ -100,6 +100,8 @@ export interface Node {
   createTime?: string;
   drainTime?: string;
   onlyCopies?: string[];
+  moving?: number;
+  staying?: string[];
   /** What the machine has. The node offers more than that. */
   total?: Amounts;
   /** Why the node takes no new sandboxes now. */

@@ -7,6 +7,7 @@ from typing import Final
 
 from prism_common.image_names import add_owner, split_owner
 from prism_common.limits import MIB
+from prism_control.scheduler.moves import MovePlanner
 from prism_control.state.catalogue import SavedRow
 
 #: Size of the rows that are not replicated, about 30,000. Above it, the oldest are forgotten.
@@ -26,6 +27,8 @@ class LeaderMemory:
         self.copying: set[str] = set()
         #: References of the rows that were committed since the planner's last pass.
         self.new_rows: set[str] = set()
+        #: Chooses the moves of volumes and stopped sandboxes, and knows why some have failed.
+        self.moves = MovePlanner()
 
     def remember(self, row: SavedRow) -> None:
         """Record what a call has made, so that other nodes can get exactly that."""

@@ -61,8 +61,18 @@ class NodeGroupServicer(node_group_pb2_grpc.NodeGroupServiceServicer):
         return await self._api.forwarder.call(request, context, put)
 
     async def GetNodeGroup(self, request: pb.GetNodeGroupRequest, context: Context) -> pb.NodeGroup:
-        """Return one node group."""
-        return _find(await latest_machine(self._api, context), request.name, with_notes=True)
+        """Return one node group. The leader serves this: only it knows why moves have failed."""
+
+        async def get(request: pb.GetNodeGroupRequest, left_s: float) -> pb.NodeGroup:
+            machine = await latest_machine(self._api, context)
+            group = _find(machine, request.name, with_notes=True)
+            found = self._api.memory.moves.progress(machine, [it.node_id for it in group.instances])
+            for each in group.instances:
+                each.moving += found[each.node_id].moving
+                each.staying.extend(found[each.node_id].staying)
+            return group
+
+        return await self._api.forwarder.call(request, context, get)
 
     async def ListNodeGroups(
         self, request: pb.ListNodeGroupsRequest, context: Context

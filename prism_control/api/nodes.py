@@ -209,6 +209,9 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         if caller.identity.get().role >= caller.Role.OPERATOR:
             node.only_copies.extend(machine.only_copies().on(row))
             node.moving = count_moving(machine)[row.id] if node.only_copies else 0
+            progress = self._api.memory.moves.progress(machine, [row.id])[row.id]
+            node.moving += progress.moving
+            node.staying.extend(progress.staying)
         return node
 
     def _proto(self, machine: Machine, row: NodeRow) -> node_pb2.Node:

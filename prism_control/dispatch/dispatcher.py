@@ -44,6 +44,7 @@ from prism_control.scheduler.assignments import AgentDispatch, Assignment, Dispa
 from prism_control.state import commands
 from prism_control.state.events import (
     Event,
+    MoveChanged,
     NodeRemoved,
     RegistryLoginsChanged,
     SecretChanged,
@@ -144,13 +145,23 @@ class Dispatcher:
                 self._sessions[event.row.id].end(WrongStateError("the node was removed"))
             elif isinstance(event, VolumeRemoved) and event.row.directory:
                 for session in self._sessions.values():
-                    session.has_removed_volumes = True
+                    session.needs_volumes = True
                     session.removed_shared.append(event.row.id)
                     session.wake.notify()
             elif isinstance(event, VolumeRemoved) and event.row.node_id in self._sessions:
                 session = self._sessions[event.row.node_id]
-                session.has_removed_volumes = True
+                session.needs_volumes = True
                 session.wake.notify()
+            elif isinstance(event, MoveChanged):
+                self._move_changed(event)
+
+    def _move_changed(self, event: MoveChanged) -> None:
+        for node_id in self._sessions.keys() & {event.row.source_id, event.row.target_id}:
+            session = self._sessions[node_id]
+            session.needs_volumes = True
+            if event.is_cancelled:
+                session.cancelled_moves.append(event.row.id)
+            session.wake.notify()
 
     def short_nodes(self) -> set[str]:
         """Return the ids of the nodes that have reported a shortage, such as of disk space."""
@@ -291,11 +302,13 @@ class Dispatcher:
         """
         await self._admission.admit_assignments(session.agent.reported_count)
         await self._send_logins(context, session, write)
-        await self._send_volumes(context, session, write)
+        await self._send_volumes(context, session, write, with_moves=False)
         *parts, last = session.agent.complete()
         for part in parts:
             await self._send_assignments(context, session, part, write)
         await self._send_assignments(context, session, last, write, complete=True)
+        # Only now, because the agent would delete sandboxes that a move has brought before.
+        session.needs_volumes |= bool(context.machine.moves())
         loop = asyncio.get_running_loop()
         busy = False
         while session.error is None:
@@ -367,15 +380,24 @@ class Dispatcher:
             )
         return credentials
 
-    async def _send_volumes(self, context: LeaderContext, session: Session, write: Write) -> None:
-        """Send the list of the node's volumes if some were removed."""
-        while session.has_removed_volumes:
-            session.has_removed_volumes = False
+    async def _send_volumes(
+        self, context: LeaderContext, session: Session, write: Write, *, with_moves: bool = True
+    ) -> None:
+        """Send the list of the node's volumes and moves if the agent must act on a change."""
+        while session.needs_volumes:
+            session.needs_volumes = False
             node_id = session.agent.node_id
             removed, session.removed_shared = session.removed_shared, []
             volumes = context.machine.volumes()
+            cancelled, session.cancelled_moves = session.cancelled_moves, []
+            moves = [
+                it for it in context.machine.moves() if node_id in (it.source_id, it.target_id)
+            ]
+            moving = {name for move in moves for name in move.volumes}
             found = agent_pb2.VolumeList(
-                volume_ids=(each.id for each in volumes if each.node_id == node_id),
+                volume_ids=(it.id for it in volumes if it.node_id == node_id or it.name in moving),
+                move_ids=(move.id for move in moves if with_moves),
+                cancelled_move_ids=cancelled,
                 shared_ids=(each.id for each in volumes if each.directory),
                 removed_shared_ids=removed,
             )

@@ -93,8 +93,10 @@ class Session:
         #: Names of the secrets that the agent knows, and of those whose value has changed since.
         self.secrets: set[str] = set()
         self.changed_secrets: set[str] = set()
-        #: Whether volumes of the node were removed since the last list of its volumes.
-        self.has_removed_volumes = True
+        #: Whether volumes or moves of the node have changed since the last list of its volumes.
+        self.needs_volumes = True
+        #: Ids of the moves from or to the node that were cancelled since then.
+        self.cancelled_moves: list[str] = []
         #: Ids of shared volumes that were removed since then. A session whose agent reads nothing
         #: ends with the lease, so there are never many.
         self.removed_shared: list[str] = []

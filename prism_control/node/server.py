@@ -38,6 +38,7 @@ from prism_control.node.identity import as_member, load_identity
 from prism_control.node.local_agent import LocalAgent
 from prism_control.node.machine_tokens import MachineTokens
 from prism_control.node.member import ClusterMember, load_core
+from prism_control.node.mover import Mover
 from prism_control.node.restore import open_data
 from prism_control.node.security import Security
 from prism_control.node.services import add_services
@@ -172,7 +173,7 @@ class ControlNode:
             raft_service = RaftServicer(formation.handle_discover, formation.handle_form)
             security.add_services(raft_server, raft_service)
             await raft_server.start()
-            catalogue = await self._start_api(api_server, batcher, dispatcher, authority, security)
+            duties = await self._start_api(api_server, batcher, dispatcher, authority, security)
             metrics_server.start()
             logger.info(
                 "%s: Raft on %s, API on %s, metrics on %s",
@@ -187,7 +188,7 @@ class ControlNode:
             )
             raft_service.start(member.raft_handlers())
             return await self._run_member(
-                member, batcher, dispatcher, api_server, authority, security, catalogue
+                member, batcher, dispatcher, api_server, authority, security, duties
             )
         finally:
             batcher.close()
@@ -245,7 +246,7 @@ class ControlNode:
         api_server: RpcServer,
         authority: Authority,
         security: Security,
-        catalogue: CatalogueKeeper,
+        duties: tuple[CatalogueKeeper, Mover],
     ) -> int:
         """Run the member until SIGTERM or a fatal error; return the exit code."""
         self._machine_tokens = tokens = MachineTokens(
@@ -261,7 +262,7 @@ class ControlNode:
                     tasks.create_task(authority.last_uses.keep_saved()),
                     tasks.create_task(security.run(member.cluster_id)),
                     tasks.create_task(tokens.run()),
-                    tasks.create_task(catalogue.run()),
+                    *(tasks.create_task(each.run()) for each in duties),
                 )
                 keeper = agent and tasks.create_task(agent.run(tokens.are_stored))
                 await self._stopping.wait()
@@ -352,8 +353,8 @@ class ControlNode:
         dispatcher: Dispatcher,
         authority: Authority,
         security: Security,
-    ) -> CatalogueKeeper:
-        """Start to serve the API. Return the leader's duty that belongs to its services."""
+    ) -> tuple[CatalogueKeeper, Mover]:
+        """Start to serve the API. Return the leader's duties that belong to its services."""
         context = ApiContext(
             machine=lambda: self._replica.machine,
             changed=self._replica.changed,
@@ -399,7 +400,8 @@ class ControlNode:
             self._peers,
         )
         await server.start()
-        return CatalogueKeeper(context, copies, dispatcher.short_nodes, self._metrics.leader)
+        short, metrics = dispatcher.short_nodes, self._metrics.leader
+        return CatalogueKeeper(context, copies, short, metrics), Mover(context, short, metrics)
 
     def _cluster_id(self) -> str:
         return self._member.cluster_id if self._member is not None else ""

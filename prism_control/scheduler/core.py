@@ -123,8 +123,7 @@ class Scheduler:
                 self._pending.forget(event.name)
                 self._holds.forget(event.name)
             elif isinstance(event, VolumeChanged):
-                self.cluster.volumes.update(event.row)
-                if event.row.directory and not event.row.node_id:
+                if self.cluster.volumes.update(event.row):
                     self._volume_released(event.row.name)
             elif isinstance(event, VolumeRemoved):
                 self.cluster.volumes.remove(event.row)
@@ -406,6 +405,9 @@ class Scheduler:
             self.cluster.account(previous, -1)
         reservation = self._reserved.get(row.id)
         if is_waiting(row):
+            if previous is not None and is_waiting(previous) and previous.node_id != row.node_id:
+                self._give_up(row.id)  # it waits for another node now
+                self._pending.remove(row.id)
             if reservation is None and row.id not in self._claims:
                 self._pending.add(queue_entry(row), shape_of_waiting(row))
             elif reservation is not None and reservation.entry is None:
@@ -461,7 +463,7 @@ class Scheduler:
                     self.cluster.ask_for_kept_room(shape, now_ms)
 
     def _volume_released(self, name: str) -> None:
-        """Make the shapes ready that wait for a shared volume, which any node can use now."""
+        """Make the shapes ready that wait for a volume that has left its node."""
         for queue in self._pending.shapes():
             if queue.parked and name in queue.shape.volumes:
                 self._pending.unpark(queue, capacity_freed=True)

@@ -7,7 +7,14 @@ from typing import Final
 
 from prism_control.state.commands import MoveSandboxes
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, OnNodeLoss, SandboxRow, SandboxState, is_moving
+from prism_control.state.model import (
+    NodeRow,
+    OnNodeLoss,
+    SandboxRow,
+    SandboxState,
+    is_moving,
+    outlasts_drain,
+)
 from prism_control.state.node_groups import InstanceState
 
 #: Maximum sandboxes in one command, because a log entry is applied without interruption.
@@ -71,6 +78,6 @@ class DrainPlanner:
 def _must_leave(row: SandboxRow, node: NodeRow, now_ms: int) -> bool:
     if row.spec.on_node_loss is OnNodeLoss.RESCHEDULE and row.state in _MOVABLE:
         return True
-    if row.state is SandboxState.DELETING or is_moving(row):
+    if row.state is SandboxState.DELETING or is_moving(row) or outlasts_drain(row):
         return False
     return 0 < node.drain_ms <= now_ms

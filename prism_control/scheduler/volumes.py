@@ -38,14 +38,16 @@ class VolumeNodes:
         #: By the name of the volume.
         self._reserved: dict[str, _Reserved] = {}
 
-    def update(self, row: VolumeRow) -> None:
-        """Apply a new row of a volume."""
+    def update(self, row: VolumeRow) -> bool:
+        """Apply a new row of a volume. Return whether the volume has left a node."""
+        has_left = self._bound.get(row.name, row).node_id != row.node_id
         if row.directory:
             self._directories[row.name] = row.directory
         if row.node_id:
             self._bound[row.name] = row
         else:
             self._bound.pop(row.name, None)
+        return has_left
 
     def remove(self, row: VolumeRow) -> None:
         """Forget a volume that was removed."""

@@ -32,6 +32,7 @@ from prism_control.state.model import (
     RuntimeRow,
     Spec,
 )
+from prism_control.state.moves import BeginMove, CancelMove, FinishMove
 from prism_control.state.node_groups import ChangeInstances, PutNodeGroup, RemoveNodeGroup
 from prism_control.state.projects import CreateProject, DeleteProject, UpdateProject
 from prism_control.state.regions import LeaveRegions, PassOn, PutRegions, RegionAccess, SetRegionUse
@@ -447,6 +448,9 @@ Command: TypeAlias = (
     | DeleteProject
     | CreateVolume
     | RemoveVolume
+    | BeginMove
+    | FinishMove
+    | CancelMove
     | PutSaved
     | RemoveSaved
     | PutNodeGroup
@@ -478,6 +482,9 @@ INTERNAL: Final[frozenset[type]] = frozenset(
         ReviveNode,
         ExpireSandboxes,
         MoveSandboxes,
+        BeginMove,
+        FinishMove,
+        CancelMove,
         RaiseVersion,
         SetNodeImages,
         RecordUsage,

@@ -11,6 +11,7 @@ from msgspec import Struct
 from prism_common.errors import CompactedError
 from prism_common.limits import MIB
 from prism_control.state.model import NodeRow, SandboxRow, SandboxState, Spec
+from prism_control.state.moves import MoveRow
 from prism_control.state.projects import ProjectRow
 from prism_control.state.sizes import spec_bytes
 from prism_control.state.volumes import VolumeRow
@@ -112,7 +113,7 @@ class ProjectRemoved(Struct, frozen=True, gc=False):
 
 
 class VolumeChanged(Struct, frozen=True, gc=False):
-    """A volume was created, or has got a node."""
+    """A volume was created, or has got a node, or another one."""
 
     row: VolumeRow
     revision: int
@@ -127,6 +128,18 @@ class VolumeRemoved(Struct, frozen=True, gc=False):
 
     row: VolumeRow
     revision: int
+
+
+class MoveChanged(Struct, frozen=True, gc=False):
+    """A move has begun or ended.
+
+    Attributes:
+        is_cancelled: Whether it has ended, and the data stays on its source.
+    """
+
+    row: MoveRow
+    revision: int
+    is_cancelled: bool = False
 
 
 class NodeGroupsChanged(Struct, frozen=True, gc=False):
@@ -145,6 +158,7 @@ Event: TypeAlias = (
     | ProjectRemoved
     | VolumeChanged
     | VolumeRemoved
+    | MoveChanged
     | NodeGroupsChanged
 )
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 from prism_control.state import (
     catalogue_handlers,
     commands,
+    move_handlers,
     node_group_handlers,
     node_handlers,
     placement_handlers,
@@ -21,6 +22,7 @@ from prism_control.state import (
 from prism_control.state.catalogue import PutSaved, RemoveSaved
 from prism_control.state.commands import Command
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
+from prism_control.state.moves import BeginMove, CancelMove, FinishMove
 from prism_control.state.node_groups import (
     ChangeInstances,
     PutNodeGroup,
@@ -110,6 +112,9 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     LeaveRegions: region_handlers.leave,
     CreateVolume: volume_handlers.create,
     RemoveVolume: volume_handlers.remove,
+    BeginMove: move_handlers.begin,
+    FinishMove: move_handlers.finish,
+    CancelMove: move_handlers.cancel,
     PutSaved: catalogue_handlers.put,
     RemoveSaved: catalogue_handlers.remove,
     PutSecret: secret_handlers.put,
@@ -135,6 +140,7 @@ LISTS: Final[dict[type, str]] = {
     LeaveRegions: "projects",
     CreateVolume: "volumes",
     RemoveVolume: "volumes",
+    FinishMove: "volumes",
 }
 
 

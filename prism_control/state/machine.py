@@ -32,6 +32,7 @@ from prism_control.state.model import (
     SandboxState,
     Spec,
 )
+from prism_control.state.moves import MoveRow
 from prism_control.state.node_groups import (
     InstanceCounts,
     InstanceRow,
@@ -478,6 +479,14 @@ class Machine:
     def volume(self, name: str) -> VolumeRow | None:
         """Return a volume by its name."""
         return self._tables.volumes.get(name)
+
+    def moves(self) -> list[MoveRow]:
+        """Return the moves that have begun and not ended."""
+        return list(self._tables.moves.values())
+
+    def move(self, move_id: str) -> MoveRow | None:
+        """Return one of `moves` by its id."""
+        return self._tables.moves.get(move_id)
 
     def secrets(self) -> list[SecretRow]:
         """Return all secrets, ordered by name. Only agents may get their values."""

@@ -50,7 +50,7 @@ class SandboxState(enum.IntEnum):
     DELETING = 10
     #: Deleted; the row is kept for a while as a tombstone.
     DELETED = 11
-    #: It has files on its node, and starts there when the node has room.
+    #: It has files on its node, and starts there when the node has room and is not cordoned.
     QUEUED = 12
 
 
@@ -524,6 +524,13 @@ def is_moving(row: SandboxRow) -> bool:
 def will_return(row: SandboxRow) -> bool:
     """Return whether the sandbox is stopping now, but starts again by itself."""
     return is_moving(row) or (row.state is SandboxState.STOPPING and row.displaced_by != "")
+
+
+def outlasts_drain(row: SandboxRow) -> bool:
+    """Return whether a sandbox is stopped or stopping, and a drain must keep its files."""
+    if row.state is SandboxState.STOPPING:
+        return not is_moving(row)
+    return row.state is SandboxState.STOPPED or row.state is SandboxState.QUEUED
 
 
 def group_of(row: SandboxRow) -> str:

@@ -42,6 +42,7 @@ from prism_control.state.model import (
     SandboxState,
     is_moving,
     is_placed,
+    outlasts_drain,
 )
 from prism_control.state.node_groups import InstanceState
 from prism_control.state.only_copies import OnlyCopies, only_copy_of
@@ -92,6 +93,8 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
     if instance is not None and admission and admission != GROUP_ADMISSION:
         tables.instances[instance.name] = replace(instance, admission=admission)
     is_leaving = instance is not None and instance.state is not InstanceState.WANTED
+    # In its new session, the agent drops all that does not belong to its node yet.
+    tables.cancel_moves(command.node_id)
     tables.catalogue.set_report(command.node_id, command.originals)
     node = tables.put_node(
         NodeRow(
@@ -259,7 +262,7 @@ def move(tables: Tables, command: MoveSandboxes) -> Applied:
     """Start to move sandboxes off a node that is to be empty; delete the others after its deadline.
 
     The next generation is placed only when the node reports that this one has ended, so that there
-    are never two running copies.
+    are never two running copies. Stopped sandboxes stay until `FinishMove` has moved them.
     """
     node = tables.nodes.get(command.node_id)
     if node is None or not node.cordoned:
@@ -313,7 +316,7 @@ def _move(tables: Tables, row: SandboxRow, deadline_passed: bool) -> None:
             reason=NODE_DRAINED,
             message=f"{message}; it ends there, to be placed again",
         )
-    elif deadline_passed and row.state is not SandboxState.DELETING:
+    elif deadline_passed and row.state is not SandboxState.DELETING and not outlasts_drain(row):
         remove(tables, row, GRACE_MS_DEFAULT, NODE_DRAINED, message)
 
 

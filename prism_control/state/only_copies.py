@@ -85,7 +85,7 @@ def only_copy_of(things: Sequence[str]) -> str:
 
 def _describe_volume(row: VolumeRow) -> str:
     project, _, name = row.name.rpartition("/")
-    return f"volume {name}{_of(project)}"
+    return f"volume {name}{of_project(project)}"
 
 
 def _describe(original: Original) -> str:
@@ -93,8 +93,9 @@ def _describe(original: Original) -> str:
     kind = "snapshot" if name.startswith(SNAPSHOT) else "image"
     if owner == SHARED:
         return f"shared {kind} {name}"
-    return f"{kind} {name.removeprefix(SNAPSHOT)}{_of(owner.rpartition('.')[0])}"
+    return f"{kind} {name.removeprefix(SNAPSHOT)}{of_project(owner.rpartition('.')[0])}"
 
 
-def _of(project: str) -> str:
+def of_project(project: str) -> str:
+    """Return the words that follow the name of something that a project has."""
     return f" of project {project}" if project else ""

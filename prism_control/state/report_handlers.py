@@ -167,6 +167,10 @@ def _recover_lost(tables: Tables, row: SandboxRow, report: Report) -> None:
     is_node_lost = tables.nodes[row.node_id].state is NodeState.LOST
     if state is None or (is_node_lost and state is not SandboxState.DELETED):
         return
+    # If its volumes have moved meanwhile, it would get a second version of them.
+    own = (tables.volumes[mount.name] for mount in row.spec.volumes if not mount.directory)
+    if state is not SandboxState.DELETED and any(each.node_id != row.node_id for each in own):
+        return
     # Carry out commands from before the loss that the node has not received.
     if row.displaced_by and state is SandboxState.STOPPED:
         state = SandboxState.QUEUED

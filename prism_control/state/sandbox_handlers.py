@@ -146,8 +146,12 @@ def start(tables: Tables, command: StartSandbox) -> Ok | Refused:
         refused = check_start(tables, row)
         if refused is not None:
             return refused
-    if not can_start_again(tables, row):
+    # On a node that is drained, it would be deleted as soon as it runs.
+    is_drained = tables.nodes[row.node_id].drain_ms > 0
+    if is_drained or not can_start_again(tables, row):
         text = f"waits until its node {row.node_name!r} has room"
+        if is_drained:
+            text = f"waits until it has left its node {row.node_name!r}, which is drained"
         queued = tables.update_sandbox(row, state=SandboxState.QUEUED, reason="", message=text)
         return Ok(queued)
     return Ok(

@@ -30,6 +30,7 @@ from prism_control.state.model import (
     SandboxRow,
     Spec,
 )
+from prism_control.state.moves import MoveRow
 from prism_control.state.node_groups import InstanceRow, NodeGroupRow
 from prism_control.state.projects import ProjectRow
 from prism_control.state.regions import RegionAccess, RegionRow
@@ -83,6 +84,7 @@ class SnapshotView(Struct, frozen=True):
     saved: Sequence[SavedRow] = ()
     removals: Sequence[Removal] = ()
     node_reports: Sequence[NodeReport] = ()
+    moves: Sequence[MoveRow] = ()
 
 
 class Header(Struct, frozen=True, array_like=True):
@@ -122,6 +124,7 @@ _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {
     30: ("saved", SavedRow),
     31: ("removals", Removal),
     32: ("node_reports", NodeReport),
+    40: ("moves", MoveRow),
 }
 
 

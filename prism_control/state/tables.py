@@ -18,6 +18,7 @@ from prism_control.state.catalogue import Catalogue
 from prism_control.state.events import (
     Event,
     EventRing,
+    MoveChanged,
     NodeChanged,
     NodeGroupsChanged,
     NodeRemoved,
@@ -34,6 +35,7 @@ from prism_control.state.model import (
     HOLDS_ALL_RESOURCES,
     NO_ORIGINALS,
     NodeRow,
+    NodeState,
     RegistryLogin,
     SandboxRow,
     SandboxState,
@@ -41,6 +43,7 @@ from prism_control.state.model import (
     holds_all_resources,
     is_placed,
 )
+from prism_control.state.moves import MoveRow, is_at_rest
 from prism_control.state.node_groups import InstanceRow, NodeGroupRow
 from prism_control.state.placed import PlacedSandboxes
 from prism_control.state.projects import ProjectAmounts, ProjectIndex, ProjectRow
@@ -103,6 +106,8 @@ class Tables:
         self.secrets: dict[str, SecretRow] = {}
         self.usage = UsageTable()
         self.catalogue = Catalogue()
+        #: By id, in the order of their beginning.
+        self.moves: dict[str, MoveRow] = {}
 
         # Derived from the rows.
         #: By name of the project; always has the default project.
@@ -260,6 +265,10 @@ class Tables:
         self._reindex(row, fresh)
         if row.spec.volumes and is_placed(row) and not is_placed(fresh):
             self._release_volumes(row)
+        if self.moves:
+            for move in [each for each in self.moves.values() if each.concerns(fresh)]:
+                if not is_at_rest(fresh, self.nodes[move.source_id]):
+                    self.drop_move(move, is_done=False)
         return fresh
 
     def _release_volumes(self, row: SandboxRow) -> None:
@@ -281,6 +290,8 @@ class Tables:
         self._emit(NodeChanged(fresh, previous))
         self.nodes[fresh.id] = fresh
         self.node_names[fresh.name] = fresh.id
+        if fresh.state is NodeState.LOST or (previous and previous.cordoned != fresh.cordoned):
+            self.cancel_moves(fresh.id)
         return fresh
 
     def drop_node(self, row: NodeRow) -> None:
@@ -385,6 +396,23 @@ class Tables:
         self._emit(VolumeRemoved(row, self.revision + 1))
         del self.volumes[row.name]
         self._count_volume(row, -1)
+        for move in [each for each in self.moves.values() if row.name in each.volumes]:
+            self.drop_move(move, is_done=False)
+
+    def put_move(self, row: MoveRow) -> None:
+        """Add a move. It is cancelled as soon as anything could change its data."""
+        self._emit(MoveChanged(row, self.revision + 1))
+        self.moves[row.id] = row
+
+    def drop_move(self, row: MoveRow, *, is_done: bool) -> None:
+        """Remove a move."""
+        self._emit(MoveChanged(row, self.revision + 1, is_cancelled=not is_done))
+        del self.moves[row.id]
+
+    def cancel_moves(self, node_id: str) -> None:
+        """Cancel the moves from and to a node."""
+        for move in [it for it in self.moves.values() if node_id in (it.source_id, it.target_id)]:
+            self.drop_move(move, is_done=False)
 
     def _count_volume(self, row: VolumeRow, sign: int) -> None:
         self.project_indexes[row.name.rpartition("/")[0]].count_volume(row.size_bytes, sign)
@@ -439,6 +467,7 @@ class Tables:
             saved=tuple(self.catalogue.rows.values()),
             removals=self.catalogue.removals(),
             node_reports=self.catalogue.node_reports(),
+            moves=tuple(self.moves.values()),
         )
 
     def load(self, view: SnapshotView) -> None:
@@ -469,6 +498,7 @@ class Tables:
         for volume in view.volumes:
             self.volumes[volume.name] = volume
             self._count_volume(volume, 1)
+        self.moves.update((move.id, move) for move in view.moves)
         self.secrets.update((secret.name, secret) for secret in view.secrets)
         self.node_groups.update((group.name, group) for group in view.node_groups)
         self.instances.update((instance.name, instance) for instance in view.instances)

@@ -11,12 +11,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from prism_common.limits import project_limit
+from prism_common.names import HOST_IMAGE
 from prism_control.state.model import (
+    Egress,
     NodeRow,
     OnNodeLoss,
     SandboxRow,
     Spec,
     VolumeMount,
+    needed_resources,
     plain_name,
 )
 from prism_control.state.only_copies import is_build_cache
@@ -240,9 +243,22 @@ def bind(tables: Tables, spec: Spec, node: NodeRow) -> Spec:
         if not row.node_id:
             epoch = row.epoch + 1 if row.directory else 0
             row = replace(row, node_id=node.id, node_name=node.name, epoch=epoch)
+        if not row.directory:
+            row = replace(row, last_use=_needs(spec))
+        if row != tables.volumes[mount.name]:
             tables.put_volume(row)
         mounts.append(replace(mount, epoch=row.epoch))
     return replace(spec, volumes=tuple(mounts)) if spec.volumes[0].directory else spec
+
+
+def _needs(spec: Spec) -> Spec:
+    """Return a spec with only the fields that say which nodes can run a sandbox."""
+    needed = needed_resources(spec)
+    return Spec(
+        HOST_IMAGE, needed.cpu_millicores, needed.memory_bytes, spec.disk_bytes, 0, 0,
+        runtime=spec.runtime, node_selector=spec.node_selector, devices=spec.devices,
+        egress=None if spec.egress is None else Egress(),
+    )  # fmt: skip
 
 
 def _check_count(tables: Tables, index: ProjectIndex, more: int) -> Refused | None:

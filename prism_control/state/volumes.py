@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from prism_control.state.model import Spec
+
 
 class VolumeRow(Struct, frozen=True, array_like=True, gc=False):
     """A named directory that outlives sandboxes.
@@ -20,6 +22,8 @@ class VolumeRow(Struct, frozen=True, array_like=True, gc=False):
         directory: Id of the directory that several nodes have and that has the files; empty: the
             volume is not shared.
         epoch: Number of times that a shared volume got a node.
+        last_use: What its last sandbox needed of a node, so that it moves to one where the next
+            can run too. None if it is shared, or has no node yet.
     """
 
     name: str
@@ -30,6 +34,7 @@ class VolumeRow(Struct, frozen=True, array_like=True, gc=False):
     node_name: str = ""
     directory: str = ""
     epoch: int = 0
+    last_use: Spec | None = None
 
 
 class CreateVolume(Struct, frozen=True, array_like=True, gc=False, tag=23):

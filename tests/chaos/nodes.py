@@ -290,6 +290,12 @@ async def node_group(cluster: ChaosCluster) -> float:
     return await _run_tests(cluster, "../../test_node_groups.py")
 
 
+@scenario("move", "the whole test", 180)
+async def move(cluster: ChaosCluster) -> float:
+    """Interrupt moves of a volume and a stopped sandbox."""
+    return await _run_tests(cluster, "../../test_moves.py", "-k", "not a_drain and not a_group")
+
+
 async def _run_tests(cluster: ChaosCluster, file: str, *options: str) -> float:
     begin = time.monotonic()
     process = await asyncio.create_subprocess_exec(
@@ -315,6 +321,7 @@ SCENARIOS: Final = (
     node_disk_full,
     node_memory_full,
     node_group,
+    move,
     node_disk_slow,
     runtime_missing,
     registry_down,

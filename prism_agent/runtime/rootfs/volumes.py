@@ -99,15 +99,23 @@ class Volumes:
             mount.volume_id, size, mount.epoch, lambda disk: self._mount_disk(disk, size)
         )
 
+    def path(self, volume_id: str) -> Path:
+        """Return the file of a volume that is not shared. It may not exist.
+
+        Raises:
+            OSError: The id is invalid.
+        """
+        if not is_safe_id(volume_id):
+            raise OSError(errno.EINVAL, f"not the id of a volume: {volume_id!r}")
+        return self._directory / volume_id
+
     def mount(self, volume_id: str, size_bytes: int) -> int:
         """Return a descriptor of a new mount of a volume. The volume is created if it is missing.
 
         Raises:
             OSError: The kernel cannot mount it, or the node's disk is full.
         """
-        if not is_safe_id(volume_id):
-            raise OSError(errno.EINVAL, f"not the id of a volume: {volume_id!r}")
-        path = self._directory / volume_id
+        path = self.path(volume_id)
         with self._locks[volume_id]:
             if not path.exists():
                 self._directory.mkdir(mode=0o700, exist_ok=True)

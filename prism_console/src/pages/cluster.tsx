@@ -171,7 +171,7 @@ function Nodes({ nodes }: { nodes: Node[] }) {
         >
           <p>
             The node gets no new sandboxes. Those that may move start again elsewhere, without their files. The
-            others are deleted after this time, with their files.
+            others are deleted after this time, with their files, unless they are stopped.
           </p>
           <OnlyCopies node={draining} />
           <Field label="Minutes">
@@ -192,10 +192,13 @@ function Silence({ node }: { node: Node }) {
 /** Names what would be lost with a node. Only single nodes come with that. */
 function OnlyCopies({ node }: { node: Node }) {
   const { data } = useData((signal) => get<Node>(`/v1/nodes/${node.id}`, {}, signal), node.id);
-  if (!data?.onlyCopies?.length) return null;
+  if (!data?.onlyCopies?.length && !data?.moving && !data?.staying?.length) return null;
   return (
     <p class="note">
-      It has the only copy of {data.onlyCopies.join(", ")}. A drain copies snapshots and images to other nodes if it can. Keep its disk until nothing is named here.
+      {!!data.onlyCopies?.length && `It has the only copy of ${data.onlyCopies.join(", ")}. `}
+      {!!data.moving && `Moving to other nodes: ${plural(data.moving, "item")}. `}
+      {data.staying?.map((each) => `Cannot move ${each}. `)}
+      A drain moves snapshots, images, volumes and stopped sandboxes to other nodes if it can. Keep its disk until nothing is named here.
     </p>
   );
 }
@@ -219,7 +222,7 @@ function Drain({ node, until: end }: { node: Node; until: string }) {
   return (
     <div class="drain">
       <Meter label="Drain" used={most.current - left} total={most.current} text={`${plural(left, "sandbox")} left`} />
-      <p class="note">{isOver ? "The rest is being deleted." : `What cannot move is deleted ${until(end)}.`}</p>
+      <p class="note">{isOver ? "The rest is being deleted." : `What still runs is deleted ${until(end)}.`}</p>
     </div>
   );
 }

@@ -103,6 +103,12 @@ class ImageTransferServicer(
         self, request: pb.ReadChunksRequest, context: Context
     ) -> AsyncIterator[bytes]:
         """Read chunks of a layer from a node or a region that has its image."""
+        if request.move_id:
+            source = await self._source_of_move(request, context)
+            call = open_call(self._api.channel_to(source), READ_CHUNKS, request, context)
+            async for response in pass_on(call, source.name):
+                yield response
+            return
         wanted = pb.FindImageRequest(
             image=request.image, digest=request.digest, node_id=request.node_id
         )
@@ -125,6 +131,15 @@ class ImageTransferServicer(
         call = open_call(self._api.channel_to(node), READ_CHUNKS, request, context)
         async for response in pass_on(call, node.name):
             yield response
+
+    async def _source_of_move(self, request: pb.ReadChunksRequest, context: Context) -> NodeRow:
+        """Return the source of a move, if its target asks. Raises a PermissionDeniedError."""
+        machine = await latest_machine(self._api, context)
+        move = machine.move(request.move_id)
+        if move is None or move.target_id != request.node_id:
+            raise PermissionDeniedError("no such move brings data to this node")
+        authenticate_node(machine.find_node(move.target_id), context)
+        return machine.find_node(move.source_id)
 
     async def _check(
         self, request: pb.FindImageRequest, context: Context, *, is_read: bool = False

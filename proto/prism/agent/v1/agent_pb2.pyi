@@ -12,6 +12,7 @@ from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from prism.image.v1 import image_pb2 as _image_pb2
 from prism.node.v1 import node_pb2 as _node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as _sandbox_pb2
 import builtins as _builtins
@@ -144,6 +145,225 @@ class RenewCertificateResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RenewCertificateResponse: _TypeAlias = RenewCertificateResponse  # noqa: Y015
+
+@_typing.final
+class OfferMoveRequest(_message.Message):
+    """Request for OfferMove."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MOVE_ID_FIELD_NUMBER: _builtins.int
+    SANDBOX_IDS_FIELD_NUMBER: _builtins.int
+    VOLUME_IDS_FIELD_NUMBER: _builtins.int
+    move_id: _builtins.str
+    """Id of the move."""
+    @_builtins.property
+    def sandbox_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of its sandboxes."""
+
+    @_builtins.property
+    def volume_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of its volumes."""
+
+    def __init__(
+        self,
+        *,
+        move_id: _builtins.str = ...,
+        sandbox_ids: _abc.Iterable[_builtins.str] | None = ...,
+        volume_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["move_id", b"move_id", "sandbox_ids", b"sandbox_ids", "volume_ids", b"volume_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OfferMoveRequest: _TypeAlias = OfferMoveRequest  # noqa: Y015
+
+@_typing.final
+class OfferMoveResponse(_message.Message):
+    """Response for OfferMove."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class DisksEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___OfferedDisk: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___OfferedDisk | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    DISKS_FIELD_NUMBER: _builtins.int
+    IMAGES_FIELD_NUMBER: _builtins.int
+    HOST_DIRECTORIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def disks(self) -> _containers.MessageMap[_builtins.str, Global___OfferedDisk]:
+        """The disk of each sandbox and each volume, by their ids."""
+
+    @_builtins.property
+    def images(self) -> _containers.RepeatedCompositeFieldContainer[Global___OfferedImage]:
+        """The container images of the sandboxes."""
+
+    @_builtins.property
+    def host_directories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The system directories of the image "host", if a sandbox has that image."""
+
+    def __init__(
+        self,
+        *,
+        disks: _abc.Mapping[_builtins.str, Global___OfferedDisk] | None = ...,
+        images: _abc.Iterable[Global___OfferedImage] | None = ...,
+        host_directories: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disks", b"disks", "host_directories", b"host_directories", "images", b"images"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OfferMoveResponse: _TypeAlias = OfferMoveResponse  # noqa: Y015
+
+@_typing.final
+class OfferedDisk(_message.Message):
+    """The disk of a sandbox or a volume that moves."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BLOB_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
+    blob: _builtins.str
+    """Id of its blob. Empty if there is no disk, because no sandbox has started with it."""
+    image: _builtins.str
+    """For a sandbox: digest of its image, or "host". Empty if the spec says which one it is."""
+    def __init__(
+        self,
+        *,
+        blob: _builtins.str = ...,
+        image: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "image", b"image"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OfferedDisk: _TypeAlias = OfferedDisk  # noqa: Y015
+
+@_typing.final
+class OfferedImage(_message.Message):
+    """The image of a sandbox that moves."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONFIG_FIELD_NUMBER: _builtins.int
+    LAYER_BLOBS_FIELD_NUMBER: _builtins.int
+    config: _builtins.bytes
+    """Its configuration."""
+    @_builtins.property
+    def layer_blobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of the blobs of its layers, the lowest first."""
+
+    def __init__(
+        self,
+        *,
+        config: _builtins.bytes = ...,
+        layer_blobs: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "layer_blobs", b"layer_blobs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OfferedImage: _TypeAlias = OfferedImage  # noqa: Y015
+
+@_typing.final
+class ReceiveMoveRequest(_message.Message):
+    """Request for ReceiveMove."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MOVE_ID_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    OFFER_FIELD_NUMBER: _builtins.int
+    SANDBOXES_FIELD_NUMBER: _builtins.int
+    VOLUME_IDS_FIELD_NUMBER: _builtins.int
+    move_id: _builtins.str
+    """Id of the move."""
+    @_builtins.property
+    def source(self) -> _image_pb2.Neighbour:
+        """The node that has the data."""
+
+    @_builtins.property
+    def offer(self) -> Global___OfferMoveResponse:
+        """What that node has answered."""
+
+    @_builtins.property
+    def sandboxes(self) -> _containers.RepeatedCompositeFieldContainer[Global___MovedSandbox]:
+        """The sandboxes."""
+
+    @_builtins.property
+    def volume_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of the volumes."""
+
+    def __init__(
+        self,
+        *,
+        move_id: _builtins.str = ...,
+        source: _image_pb2.Neighbour | None = ...,
+        offer: Global___OfferMoveResponse | None = ...,
+        sandboxes: _abc.Iterable[Global___MovedSandbox] | None = ...,
+        volume_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["offer", b"offer", "source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["move_id", b"move_id", "offer", b"offer", "sandboxes", b"sandboxes", "source", b"source", "volume_ids", b"volume_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReceiveMoveRequest: _TypeAlias = ReceiveMoveRequest  # noqa: Y015
+
+@_typing.final
+class MovedSandbox(_message.Message):
+    """A stopped sandbox that moves, as the leader knows it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ASSIGNMENT_FIELD_NUMBER: _builtins.int
+    RUNTIME_FIELD_NUMBER: _builtins.int
+    runtime: _builtins.str
+    """The runtime that it has had."""
+    @_builtins.property
+    def assignment(self) -> Global___Assignment:
+        """Its assignment, with the spec."""
+
+    def __init__(
+        self,
+        *,
+        assignment: Global___Assignment | None = ...,
+        runtime: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "runtime", b"runtime"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MovedSandbox: _TypeAlias = MovedSandbox  # noqa: Y015
 
 @_typing.final
 class Assignment(_message.Message):
@@ -989,17 +1209,19 @@ Global___ProjectCredentials: _TypeAlias = ProjectCredentials  # noqa: Y015
 
 @_typing.final
 class VolumeList(_message.Message):
-    """The volumes whose files are on the node."""
+    """The volumes whose files are on the node, and the moves from and to the node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_IDS_FIELD_NUMBER: _builtins.int
     SHARED_IDS_FIELD_NUMBER: _builtins.int
     REMOVED_SHARED_IDS_FIELD_NUMBER: _builtins.int
+    MOVE_IDS_FIELD_NUMBER: _builtins.int
+    CANCELLED_MOVE_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def volume_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Ids of all of them. The agent removes the files of all other volumes that it has when it receives
-        this message.
+        """Ids of all of them, also of those that are moving to the node. The agent removes the files of all
+        other volumes that it has when it receives this message.
         """
 
     @_builtins.property
@@ -1014,16 +1236,28 @@ class VolumeList(_message.Message):
         files, because the node that has used them may not come back.
         """
 
+    @_builtins.property
+    def move_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of the moves that have begun and not ended. Empty before the first assignments are complete."""
+
+    @_builtins.property
+    def cancelled_move_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of the moves that were cancelled since the last message. The agent deletes the sandboxes that
+        these have brought.
+        """
+
     def __init__(
         self,
         *,
         volume_ids: _abc.Iterable[_builtins.str] | None = ...,
         shared_ids: _abc.Iterable[_builtins.str] | None = ...,
         removed_shared_ids: _abc.Iterable[_builtins.str] | None = ...,
+        move_ids: _abc.Iterable[_builtins.str] | None = ...,
+        cancelled_move_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed_shared_ids", b"removed_shared_ids", "shared_ids", b"shared_ids", "volume_ids", b"volume_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_move_ids", b"cancelled_move_ids", "move_ids", b"move_ids", "removed_shared_ids", b"removed_shared_ids", "shared_ids", b"shared_ids", "volume_ids", b"volume_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1097,7 +1331,9 @@ class SessionResponse(_message.Message):
 
     @_builtins.property
     def volumes(self) -> Global___VolumeList:
-        """Sent before the first assignments, and after a volume of the node was removed."""
+        """Sent before the first assignments, after a volume of the node was removed, and when a move of the
+        node begins or ends.
+        """
 
     @_builtins.property
     def project_credentials(self) -> Global___ProjectCredentials:

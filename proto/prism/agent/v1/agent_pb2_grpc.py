@@ -1050,3 +1050,127 @@ class AgentService(object):
             timeout,
             metadata,
             _registered_method=True)
+
+
+class MoveServiceStub(object):
+    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node. Both calls
+    wait until the agent's session has named the move, and fail when the move or the session ends.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.OfferMove = channel.unary_unary(
+                '/prism.agent.v1.MoveService/OfferMove',
+                request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.OfferMoveRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.OfferMoveResponse.FromString,
+                _registered_method=True)
+        self.ReceiveMove = channel.unary_unary(
+                '/prism.agent.v1.MoveService/ReceiveMove',
+                request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.ReceiveMoveRequest.SerializeToString,
+                response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+                _registered_method=True)
+
+
+class MoveServiceServicer(object):
+    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node. Both calls
+    wait until the agent's session has named the move, and fail when the move or the session ends.
+    """
+
+    def OfferMove(self, request, context):
+        """Lets the target of a move read the data with ChunkService, until the move ends.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReceiveMove(self, request, context):
+        """Gets the data. It is checked and on the disk when the call returns. The agent drops it again unless
+        the leader assigns it to the node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_MoveServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'OfferMove': grpc.unary_unary_rpc_method_handler(
+                    servicer.OfferMove,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.OfferMoveRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.OfferMoveResponse.SerializeToString,
+            ),
+            'ReceiveMove': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReceiveMove,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.ReceiveMoveRequest.FromString,
+                    response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'prism.agent.v1.MoveService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('prism.agent.v1.MoveService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class MoveService(object):
+    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node. Both calls
+    wait until the agent's session has named the move, and fail when the move or the session ends.
+    """
+
+    @staticmethod
+    def OfferMove(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.MoveService/OfferMove',
+            prism_dot_agent_dot_v1_dot_agent__pb2.OfferMoveRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_agent__pb2.OfferMoveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReceiveMove(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.MoveService/ReceiveMove',
+            prism_dot_agent_dot_v1_dot_agent__pb2.ReceiveMoveRequest.SerializeToString,
+            google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

@@ -367,3 +367,58 @@ class AgentServiceServicer(metaclass=_abc_1.ABCMeta):
         """Same as SandboxService.MeasureSandboxes."""
 
 def add_AgentServiceServicer_to_server(servicer: AgentServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class MoveServiceStub:
+    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node. Both calls
+    wait until the agent's session has named the move, and fail when the move or the session ends.
+    """
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> MoveServiceAsyncStub: ...
+    OfferMove: _grpc.UnaryUnaryMultiCallable[_agent_pb2.OfferMoveRequest, _agent_pb2.OfferMoveResponse]
+    """Lets the target of a move read the data with ChunkService, until the move ends."""
+    ReceiveMove: _grpc.UnaryUnaryMultiCallable[_agent_pb2.ReceiveMoveRequest, _empty_pb2.Empty]
+    """Gets the data. It is checked and on the disk when the call returns. The agent drops it again unless
+    the leader assigns it to the node.
+    """
+
+@_typing.type_check_only
+class MoveServiceAsyncStub(MoveServiceStub):
+    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node. Both calls
+    wait until the agent's session has named the move, and fail when the move or the session ends.
+    """
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    OfferMove: _aio.UnaryUnaryMultiCallable[_agent_pb2.OfferMoveRequest, _agent_pb2.OfferMoveResponse]  # type: ignore[assignment]
+    """Lets the target of a move read the data with ChunkService, until the move ends."""
+    ReceiveMove: _aio.UnaryUnaryMultiCallable[_agent_pb2.ReceiveMoveRequest, _empty_pb2.Empty]  # type: ignore[assignment]
+    """Gets the data. It is checked and on the disk when the call returns. The agent drops it again unless
+    the leader assigns it to the node.
+    """
+
+class MoveServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node. Both calls
+    wait until the agent's session has named the move, and fail when the move or the session ends.
+    """
+
+    @_abc_1.abstractmethod
+    def OfferMove(
+        self,
+        request: _agent_pb2.OfferMoveRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_agent_pb2.OfferMoveResponse, _abc.Awaitable[_agent_pb2.OfferMoveResponse]]:
+        """Lets the target of a move read the data with ChunkService, until the move ends."""
+
+    @_abc_1.abstractmethod
+    def ReceiveMove(
+        self,
+        request: _agent_pb2.ReceiveMoveRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
+        """Gets the data. It is checked and on the disk when the call returns. The agent drops it again unless
+        the leader assigns it to the node.
+        """
+
+def add_MoveServiceServicer_to_server(servicer: MoveServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

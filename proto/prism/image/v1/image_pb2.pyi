@@ -957,6 +957,7 @@ class ReadChunksRequest(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
+    MOVE_ID_FIELD_NUMBER: _builtins.int
     CHUNKS_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """For control nodes: reference of the image."""
@@ -970,6 +971,10 @@ class ReadChunksRequest(_message.Message):
     """Between regions: as in FindImageRequest."""
     shared: _builtins.bool
     """Between regions: as in FindImageRequest."""
+    move_id: _builtins.str
+    """Id of a move of volumes and sandboxes. Without `digest`, the blob is one of its disks. Control nodes
+    pass the call on to the source of the move, if its target asks.
+    """
     @_builtins.property
     def chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Numbers of the chunks, up to 4,096. Without any, the index is read."""
@@ -983,11 +988,12 @@ class ReadChunksRequest(_message.Message):
         node_id: _builtins.str = ...,
         snapshot: _builtins.str = ...,
         shared: _builtins.bool = ...,
+        move_id: _builtins.str = ...,
         chunks: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "chunks", b"chunks", "digest", b"digest", "image", b"image", "node_id", b"node_id", "shared", b"shared", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "chunks", b"chunks", "digest", b"digest", "image", b"image", "move_id", b"move_id", "node_id", b"node_id", "shared", b"shared", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -68,6 +68,7 @@ class NodeInstance(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ONLY_COPIES_FIELD_NUMBER: _builtins.int
     MOVING_FIELD_NUMBER: _builtins.int
+    STAYING_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name, which its node has too."""
     state: Global___InstanceState.ValueType
@@ -75,8 +76,8 @@ class NodeInstance(_message.Message):
     node_id: _builtins.str
     """Id of its node. Empty until the agent has registered."""
     moving: _builtins.int
-    """How many of them are snapshots and images that the cluster is copying to other nodes, so that this
-    one can go.
+    """How many snapshots, images, volumes and stopped sandboxes the cluster is moving to other nodes, so
+    that this one can go. Volumes and sandboxes count only in GetNodeGroup.
     """
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
@@ -85,6 +86,10 @@ class NodeInstance(_message.Message):
     @_builtins.property
     def only_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What would be lost with it, as in Node. The cluster does not stop such a machine."""
+
+    @_builtins.property
+    def staying(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What cannot leave it, and why, as in Node. Only in GetNodeGroup."""
 
     def __init__(
         self,
@@ -95,10 +100,11 @@ class NodeInstance(_message.Message):
         node_id: _builtins.str = ...,
         only_copies: _abc.Iterable[_builtins.str] | None = ...,
         moving: _builtins.int = ...,
+        staying: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "moving", b"moving", "name", b"name", "node_id", b"node_id", "only_copies", b"only_copies", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "moving", b"moving", "name", b"name", "node_id", b"node_id", "only_copies", b"only_copies", "state", b"state", "staying", b"staying"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

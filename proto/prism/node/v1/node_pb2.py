@@ -19,7 +19,7 @@ from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18prism/node/v1/node.proto\x12\rprism.node.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"0\n\x11\x44\x65leteNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"\xd0\x01\n\x0fResourceAmounts\x12\x16\n\x0e\x63pu_millicores\x18\x01 \x01(\x03\x12\x14\n\x0cmemory_bytes\x18\x02 \x01(\x03\x12\x12\n\ndisk_bytes\x18\x03 \x01(\x03\x12\r\n\x05slots\x18\x04 \x01(\x03\x12<\n\x07\x64\x65vices\x18\x14 \x03(\x0b\x32+.prism.node.v1.ResourceAmounts.DevicesEntry\x1a.\n\x0c\x44\x65vicesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"N\n\rRuntimeStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05ready\x18\x02 \x01(\x08\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x0f\n\x07version\x18\x04 \x01(\t\".\n\x0c\x45gressStatus\x12\r\n\x05ready\x18\x01 \x01(\x08\x12\x0f\n\x07message\x18\x02 \x01(\t\"\xe8\x05\n\x04Node\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\'\n\x05state\x18\x03 \x01(\x0e\x32\x18.prism.node.v1.NodeState\x12\x10\n\x08\x63ordoned\x18\x04 \x01(\x08\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\t\x12\x30\n\x08\x63\x61pacity\x18\x06 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12\x31\n\tallocated\x18\x07 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12.\n\x08runtimes\x18\x08 \x03(\x0b\x32\x1c.prism.node.v1.RuntimeStatus\x12/\n\x06labels\x18\t \x03(\x0b\x32\x1f.prism.node.v1.Node.LabelsEntry\x12\x11\n\tsandboxes\x18\n \x01(\x03\x12\x0f\n\x07version\x18\x0b \x01(\t\x12\x32\n\x0elast_seen_time\x18\x0c \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x63reate_time\x18\r \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bincarnation\x18\x0e \x01(\t\x12.\n\ndrain_time\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12+\n\x06\x65gress\x18\x10 \x01(\x0b\x32\x1b.prism.node.v1.EgressStatus\x12\x0e\n\x06images\x18\x11 \x03(\t\x12\x14\n\x0cpulls_images\x18\x12 \x01(\x08\x12-\n\x05total\x18\x13 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12\x10\n\x08shortage\x18\x14 \x01(\t\x12\x13\n\x0bonly_copies\x18\x15 \x03(\t\x12\x0e\n\x06moving\x18\x16 \x01(\x05\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"9\n\x10ListNodesRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"P\n\x11ListNodesResponse\x12\"\n\x05nodes\x18\x01 \x03(\x0b\x32\x13.prism.node.v1.Node\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\x1e\n\x0eGetNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"\x13\n\x11WatchNodesRequest\"H\n\x12WatchNodesResponse\x12!\n\x04node\x18\x01 \x01(\x0b\x32\x13.prism.node.v1.Node\x12\x0f\n\x07removed\x18\x02 \x01(\x08\"#\n\x13GetResourcesRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"\x83\x03\n\x14GetResourcesResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x11\n\tnode_name\x18\x02 \x01(\t\x12-\n\x05total\x18\x03 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12,\n\x04used\x18\x04 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12\x30\n\x08\x63\x61pacity\x18\x05 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12\x31\n\tallocated\x18\x06 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12\x14\n\x0cload_average\x18\x07 \x03(\x01\x12.\n\x08runtimes\x18\x08 \x03(\x0b\x32\x1c.prism.node.v1.RuntimeStatus\x12\r\n\x05score\x18\t \x01(\x01\x12\x30\n\x0cmeasure_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\" \n\x10GetHealthRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"Y\n\x0bHealthCheck\x12\x0c\n\x04name\x18\x01 \x01(\t\x12+\n\x06status\x18\x02 \x01(\x0e\x32\x1b.prism.node.v1.HealthStatus\x12\x0f\n\x07message\x18\x03 \x01(\t\"}\n\x11GetHealthResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12+\n\x06status\x18\x02 \x01(\x0e\x32\x1b.prism.node.v1.HealthStatus\x12*\n\x06\x63hecks\x18\x03 \x03(\x0b\x32\x1a.prism.node.v1.HealthCheck\"!\n\x11\x43ordonNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"#\n\x13UncordonNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"M\n\x10\x44rainNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12+\n\x08\x64\x65\x61\x64line\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration*j\n\tNodeState\x12\x1a\n\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x14\n\x10NODE_STATE_READY\x10\x01\x12\x16\n\x12NODE_STATE_SUSPECT\x10\x02\x12\x13\n\x0fNODE_STATE_LOST\x10\x03*z\n\x0cHealthStatus\x12\x1d\n\x19HEALTH_STATUS_UNSPECIFIED\x10\x00\x12\x14\n\x10HEALTH_STATUS_OK\x10\x01\x12\x19\n\x15HEALTH_STATUS_WARNING\x10\x02\x12\x1a\n\x16HEALTH_STATUS_CRITICAL\x10\x03\x32\xc5\x07\n\x0bNodeService\x12\x61\n\tListNodes\x12\x1f.prism.node.v1.ListNodesRequest\x1a .prism.node.v1.ListNodesResponse\"\x11\x82\xd3\xe4\x93\x02\x0b\x12\t/v1/nodes\x12W\n\x07GetNode\x12\x1d.prism.node.v1.GetNodeRequest\x1a\x13.prism.node.v1.Node\"\x18\x82\xd3\xe4\x93\x02\x12\x12\x10/v1/nodes/{node}\x12l\n\nWatchNodes\x12 .prism.node.v1.WatchNodesRequest\x1a!.prism.node.v1.WatchNodesResponse\"\x17\x82\xd3\xe4\x93\x02\x11\x12\x0f/v1/nodes:watch0\x01\x12{\n\x0cGetResources\x12\".prism.node.v1.GetResourcesRequest\x1a#.prism.node.v1.GetResourcesResponse\"\"\x82\xd3\xe4\x93\x02\x1c\x12\x1a/v1/nodes/{node}/resources\x12o\n\tGetHealth\x12\x1f.prism.node.v1.GetHealthRequest\x1a .prism.node.v1.GetHealthResponse\"\x1f\x82\xd3\xe4\x93\x02\x19\x12\x17/v1/nodes/{node}/health\x12g\n\nCordonNode\x12 .prism.node.v1.CordonNodeRequest\x1a\x13.prism.node.v1.Node\"\"\x82\xd3\xe4\x93\x02\x1c\"\x17/v1/nodes/{node}:cordon:\x01*\x12m\n\x0cUncordonNode\x12\".prism.node.v1.UncordonNodeRequest\x1a\x13.prism.node.v1.Node\"$\x82\xd3\xe4\x93\x02\x1e\"\x19/v1/nodes/{node}:uncordon:\x01*\x12\x64\n\tDrainNode\x12\x1f.prism.node.v1.DrainNodeRequest\x1a\x13.prism.node.v1.Node\"!\x82\xd3\xe4\x93\x02\x1b\"\x16/v1/nodes/{node}:drain:\x01*\x12`\n\nDeleteNode\x12 .prism.node.v1.DeleteNodeRequest\x1a\x16.google.protobuf.Empty\"\x18\x82\xd3\xe4\x93\x02\x12*\x10/v1/nodes/{node}b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18prism/node/v1/node.proto\x12\rprism.node.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"0\n\x11\x44\x65leteNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"\xd0\x01\n\x0fResourceAmounts\x12\x16\n\x0e\x63pu_millicores\x18\x01 \x01(\x03\x12\x14\n\x0cmemory_bytes\x18\x02 \x01(\x03\x12\x12\n\ndisk_bytes\x18\x03 \x01(\x03\x12\r\n\x05slots\x18\x04 \x01(\x03\x12<\n\x07\x64\x65vices\x18\x14 \x03(\x0b\x32+.prism.node.v1.ResourceAmounts.DevicesEntry\x1a.\n\x0c\x44\x65vicesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"N\n\rRuntimeStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05ready\x18\x02 \x01(\x08\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x0f\n\x07version\x18\x04 \x01(\t\".\n\x0c\x45gressStatus\x12\r\n\x05ready\x18\x01 \x01(\x08\x12\x0f\n\x07message\x18\x02 \x01(\t\"\xf9\x05\n\x04Node\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\'\n\x05state\x18\x03 \x01(\x0e\x32\x18.prism.node.v1.NodeState\x12\x10\n\x08\x63ordoned\x18\x04 \x01(\x08\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\t\x12\x30\n\x08\x63\x61pacity\x18\x06 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12\x31\n\tallocated\x18\x07 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12.\n\x08runtimes\x18\x08 \x03(\x0b\x32\x1c.prism.node.v1.RuntimeStatus\x12/\n\x06labels\x18\t \x03(\x0b\x32\x1f.prism.node.v1.Node.LabelsEntry\x12\x11\n\tsandboxes\x18\n \x01(\x03\x12\x0f\n\x07version\x18\x0b \x01(\t\x12\x32\n\x0elast_seen_time\x18\x0c \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x63reate_time\x18\r \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bincarnation\x18\x0e \x01(\t\x12.\n\ndrain_time\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12+\n\x06\x65gress\x18\x10 \x01(\x0b\x32\x1b.prism.node.v1.EgressStatus\x12\x0e\n\x06images\x18\x11 \x03(\t\x12\x14\n\x0cpulls_images\x18\x12 \x01(\x08\x12-\n\x05total\x18\x13 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12\x10\n\x08shortage\x18\x14 \x01(\t\x12\x13\n\x0bonly_copies\x18\x15 \x03(\t\x12\x0e\n\x06moving\x18\x16 \x01(\x05\x12\x0f\n\x07staying\x18\x17 \x03(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"9\n\x10ListNodesRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"P\n\x11ListNodesResponse\x12\"\n\x05nodes\x18\x01 \x03(\x0b\x32\x13.prism.node.v1.Node\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\x1e\n\x0eGetNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"\x13\n\x11WatchNodesRequest\"H\n\x12WatchNodesResponse\x12!\n\x04node\x18\x01 \x01(\x0b\x32\x13.prism.node.v1.Node\x12\x0f\n\x07removed\x18\x02 \x01(\x08\"#\n\x13GetResourcesRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"\x83\x03\n\x14GetResourcesResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x11\n\tnode_name\x18\x02 \x01(\t\x12-\n\x05total\x18\x03 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12,\n\x04used\x18\x04 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12\x30\n\x08\x63\x61pacity\x18\x05 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12\x31\n\tallocated\x18\x06 \x01(\x0b\x32\x1e.prism.node.v1.ResourceAmounts\x12\x14\n\x0cload_average\x18\x07 \x03(\x01\x12.\n\x08runtimes\x18\x08 \x03(\x0b\x32\x1c.prism.node.v1.RuntimeStatus\x12\r\n\x05score\x18\t \x01(\x01\x12\x30\n\x0cmeasure_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\" \n\x10GetHealthRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"Y\n\x0bHealthCheck\x12\x0c\n\x04name\x18\x01 \x01(\t\x12+\n\x06status\x18\x02 \x01(\x0e\x32\x1b.prism.node.v1.HealthStatus\x12\x0f\n\x07message\x18\x03 \x01(\t\"}\n\x11GetHealthResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12+\n\x06status\x18\x02 \x01(\x0e\x32\x1b.prism.node.v1.HealthStatus\x12*\n\x06\x63hecks\x18\x03 \x03(\x0b\x32\x1a.prism.node.v1.HealthCheck\"!\n\x11\x43ordonNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"#\n\x13UncordonNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\"M\n\x10\x44rainNodeRequest\x12\x0c\n\x04node\x18\x01 \x01(\t\x12+\n\x08\x64\x65\x61\x64line\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration*j\n\tNodeState\x12\x1a\n\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x14\n\x10NODE_STATE_READY\x10\x01\x12\x16\n\x12NODE_STATE_SUSPECT\x10\x02\x12\x13\n\x0fNODE_STATE_LOST\x10\x03*z\n\x0cHealthStatus\x12\x1d\n\x19HEALTH_STATUS_UNSPECIFIED\x10\x00\x12\x14\n\x10HEALTH_STATUS_OK\x10\x01\x12\x19\n\x15HEALTH_STATUS_WARNING\x10\x02\x12\x1a\n\x16HEALTH_STATUS_CRITICAL\x10\x03\x32\xc5\x07\n\x0bNodeService\x12\x61\n\tListNodes\x12\x1f.prism.node.v1.ListNodesRequest\x1a .prism.node.v1.ListNodesResponse\"\x11\x82\xd3\xe4\x93\x02\x0b\x12\t/v1/nodes\x12W\n\x07GetNode\x12\x1d.prism.node.v1.GetNodeRequest\x1a\x13.prism.node.v1.Node\"\x18\x82\xd3\xe4\x93\x02\x12\x12\x10/v1/nodes/{node}\x12l\n\nWatchNodes\x12 .prism.node.v1.WatchNodesRequest\x1a!.prism.node.v1.WatchNodesResponse\"\x17\x82\xd3\xe4\x93\x02\x11\x12\x0f/v1/nodes:watch0\x01\x12{\n\x0cGetResources\x12\".prism.node.v1.GetResourcesRequest\x1a#.prism.node.v1.GetResourcesResponse\"\"\x82\xd3\xe4\x93\x02\x1c\x12\x1a/v1/nodes/{node}/resources\x12o\n\tGetHealth\x12\x1f.prism.node.v1.GetHealthRequest\x1a .prism.node.v1.GetHealthResponse\"\x1f\x82\xd3\xe4\x93\x02\x19\x12\x17/v1/nodes/{node}/health\x12g\n\nCordonNode\x12 .prism.node.v1.CordonNodeRequest\x1a\x13.prism.node.v1.Node\"\"\x82\xd3\xe4\x93\x02\x1c\"\x17/v1/nodes/{node}:cordon:\x01*\x12m\n\x0cUncordonNode\x12\".prism.node.v1.UncordonNodeRequest\x1a\x13.prism.node.v1.Node\"$\x82\xd3\xe4\x93\x02\x1e\"\x19/v1/nodes/{node}:uncordon:\x01*\x12\x64\n\tDrainNode\x12\x1f.prism.node.v1.DrainNodeRequest\x1a\x13.prism.node.v1.Node\"!\x82\xd3\xe4\x93\x02\x1b\"\x16/v1/nodes/{node}:drain:\x01*\x12`\n\nDeleteNode\x12 .prism.node.v1.DeleteNodeRequest\x1a\x16.google.protobuf.Empty\"\x18\x82\xd3\xe4\x93\x02\x12*\x10/v1/nodes/{node}b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -48,10 +48,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_NODESERVICE'].methods_by_name['DrainNode']._serialized_options = b'\202\323\344\223\002\033\"\026/v1/nodes/{node}:drain:\001*'
   _globals['_NODESERVICE'].methods_by_name['DeleteNode']._loaded_options = None
   _globals['_NODESERVICE'].methods_by_name['DeleteNode']._serialized_options = b'\202\323\344\223\002\022*\020/v1/nodes/{node}'
-  _globals['_NODESTATE']._serialized_start=2401
-  _globals['_NODESTATE']._serialized_end=2507
-  _globals['_HEALTHSTATUS']._serialized_start=2509
-  _globals['_HEALTHSTATUS']._serialized_end=2631
+  _globals['_NODESTATE']._serialized_start=2418
+  _globals['_NODESTATE']._serialized_end=2524
+  _globals['_HEALTHSTATUS']._serialized_start=2526
+  _globals['_HEALTHSTATUS']._serialized_end=2648
   _globals['_DELETENODEREQUEST']._serialized_start=167
   _globals['_DELETENODEREQUEST']._serialized_end=215
   _globals['_RESOURCEAMOUNTS']._serialized_start=218
@@ -63,35 +63,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EGRESSSTATUS']._serialized_start=508
   _globals['_EGRESSSTATUS']._serialized_end=554
   _globals['_NODE']._serialized_start=557
-  _globals['_NODE']._serialized_end=1301
-  _globals['_NODE_LABELSENTRY']._serialized_start=1256
-  _globals['_NODE_LABELSENTRY']._serialized_end=1301
-  _globals['_LISTNODESREQUEST']._serialized_start=1303
-  _globals['_LISTNODESREQUEST']._serialized_end=1360
-  _globals['_LISTNODESRESPONSE']._serialized_start=1362
-  _globals['_LISTNODESRESPONSE']._serialized_end=1442
-  _globals['_GETNODEREQUEST']._serialized_start=1444
-  _globals['_GETNODEREQUEST']._serialized_end=1474
-  _globals['_WATCHNODESREQUEST']._serialized_start=1476
-  _globals['_WATCHNODESREQUEST']._serialized_end=1495
-  _globals['_WATCHNODESRESPONSE']._serialized_start=1497
-  _globals['_WATCHNODESRESPONSE']._serialized_end=1569
-  _globals['_GETRESOURCESREQUEST']._serialized_start=1571
-  _globals['_GETRESOURCESREQUEST']._serialized_end=1606
-  _globals['_GETRESOURCESRESPONSE']._serialized_start=1609
-  _globals['_GETRESOURCESRESPONSE']._serialized_end=1996
-  _globals['_GETHEALTHREQUEST']._serialized_start=1998
-  _globals['_GETHEALTHREQUEST']._serialized_end=2030
-  _globals['_HEALTHCHECK']._serialized_start=2032
-  _globals['_HEALTHCHECK']._serialized_end=2121
-  _globals['_GETHEALTHRESPONSE']._serialized_start=2123
-  _globals['_GETHEALTHRESPONSE']._serialized_end=2248
-  _globals['_CORDONNODEREQUEST']._serialized_start=2250
-  _globals['_CORDONNODEREQUEST']._serialized_end=2283
-  _globals['_UNCORDONNODEREQUEST']._serialized_start=2285
-  _globals['_UNCORDONNODEREQUEST']._serialized_end=2320
-  _globals['_DRAINNODEREQUEST']._serialized_start=2322
-  _globals['_DRAINNODEREQUEST']._serialized_end=2399
-  _globals['_NODESERVICE']._serialized_start=2634
-  _globals['_NODESERVICE']._serialized_end=3599
+  _globals['_NODE']._serialized_end=1318
+  _globals['_NODE_LABELSENTRY']._serialized_start=1273
+  _globals['_NODE_LABELSENTRY']._serialized_end=1318
+  _globals['_LISTNODESREQUEST']._serialized_start=1320
+  _globals['_LISTNODESREQUEST']._serialized_end=1377
+  _globals['_LISTNODESRESPONSE']._serialized_start=1379
+  _globals['_LISTNODESRESPONSE']._serialized_end=1459
+  _globals['_GETNODEREQUEST']._serialized_start=1461
+  _globals['_GETNODEREQUEST']._serialized_end=1491
+  _globals['_WATCHNODESREQUEST']._serialized_start=1493
+  _globals['_WATCHNODESREQUEST']._serialized_end=1512
+  _globals['_WATCHNODESRESPONSE']._serialized_start=1514
+  _globals['_WATCHNODESRESPONSE']._serialized_end=1586
+  _globals['_GETRESOURCESREQUEST']._serialized_start=1588
+  _globals['_GETRESOURCESREQUEST']._serialized_end=1623
+  _globals['_GETRESOURCESRESPONSE']._serialized_start=1626
+  _globals['_GETRESOURCESRESPONSE']._serialized_end=2013
+  _globals['_GETHEALTHREQUEST']._serialized_start=2015
+  _globals['_GETHEALTHREQUEST']._serialized_end=2047
+  _globals['_HEALTHCHECK']._serialized_start=2049
+  _globals['_HEALTHCHECK']._serialized_end=2138
+  _globals['_GETHEALTHRESPONSE']._serialized_start=2140
+  _globals['_GETHEALTHRESPONSE']._serialized_end=2265
+  _globals['_CORDONNODEREQUEST']._serialized_start=2267
+  _globals['_CORDONNODEREQUEST']._serialized_end=2300
+  _globals['_UNCORDONNODEREQUEST']._serialized_start=2302
+  _globals['_UNCORDONNODEREQUEST']._serialized_end=2337
+  _globals['_DRAINNODEREQUEST']._serialized_start=2339
+  _globals['_DRAINNODEREQUEST']._serialized_end=2416
+  _globals['_NODESERVICE']._serialized_start=2651
+  _globals['_NODESERVICE']._serialized_end=3616
 # @@protoc_insertion_point(module_scope)

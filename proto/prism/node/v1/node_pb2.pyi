@@ -275,6 +275,7 @@ class Node(_message.Message):
     SHORTAGE_FIELD_NUMBER: _builtins.int
     ONLY_COPIES_FIELD_NUMBER: _builtins.int
     MOVING_FIELD_NUMBER: _builtins.int
+    STAYING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id. The agent creates it at its first start and stores it in its data directory."""
     name: _builtins.str
@@ -298,8 +299,8 @@ class Node(_message.Message):
     connected to the control node that answers.
     """
     moving: _builtins.int
-    """How many of them are snapshots and images that the cluster is copying to other nodes, so that this
-    one can go.
+    """How many snapshots, images, volumes and stopped sandboxes the cluster is moving to other nodes, so
+    that this one can go.
     """
     @_builtins.property
     def capacity(self) -> Global___ResourceAmounts:
@@ -354,6 +355,12 @@ class Node(_message.Message):
         ten of them, the last item counts the others. Only for operators, and not in lists and watches.
         """
 
+    @_builtins.property
+    def staying(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Volumes and stopped sandboxes that should leave the node, but cannot, each with the reason. After
+        five of them, the last item counts the others. Only where `only_copies` is.
+        """
+
     def __init__(
         self,
         *,
@@ -379,10 +386,11 @@ class Node(_message.Message):
         shortage: _builtins.str = ...,
         only_copies: _abc.Iterable[_builtins.str] | None = ...,
         moving: _builtins.int = ...,
+        staying: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "last_seen_time", b"last_seen_time", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "moving", b"moving", "name", b"name", "only_copies", b"only_copies", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "moving", b"moving", "name", b"name", "only_copies", b"only_copies", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "staying", b"staying", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -743,7 +751,7 @@ class DrainNodeRequest(_message.Message):
 
     Sandboxes with `on_node_loss` RESCHEDULE are created again on other nodes at once, without their
     files, as a new generation. All other sandboxes can run until the deadline, and are then deleted
-    with the reason NODE_DRAINED.
+    with the reason NODE_DRAINED. Those that are stopped by then are kept.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

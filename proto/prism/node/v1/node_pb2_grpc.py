@@ -120,7 +120,8 @@ class NodeServiceServicer(object):
 
     def DrainNode(self, request, context):
         """Cordons a node, and moves or deletes its sandboxes. Returns at once; the drain is complete when
-        the `sandboxes` field of the node is 0.
+        the fields `sandboxes` and `moving` of the node are 0. Volumes and stopped sandboxes move to other
+        nodes with their files; `staying` names those that cannot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

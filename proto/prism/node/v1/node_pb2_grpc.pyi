@@ -56,7 +56,8 @@ class NodeServiceStub:
     """Allows new sandboxes on a node again. If the node is being drained, the drain ends."""
     DrainNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.DrainNodeRequest, _node_pb2.Node]
     """Cordons a node, and moves or deletes its sandboxes. Returns at once; the drain is complete when
-    the `sandboxes` field of the node is 0.
+    the fields `sandboxes` and `moving` of the node are 0. Volumes and stopped sandboxes move to other
+    nodes with their files; `staying` names those that cannot.
     """
     DeleteNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.DeleteNodeRequest, _empty_pb2.Empty]
     """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
@@ -87,7 +88,8 @@ class NodeServiceAsyncStub(NodeServiceStub):
     """Allows new sandboxes on a node again. If the node is being drained, the drain ends."""
     DrainNode: _aio.UnaryUnaryMultiCallable[_node_pb2.DrainNodeRequest, _node_pb2.Node]  # type: ignore[assignment]
     """Cordons a node, and moves or deletes its sandboxes. Returns at once; the drain is complete when
-    the `sandboxes` field of the node is 0.
+    the fields `sandboxes` and `moving` of the node are 0. Volumes and stopped sandboxes move to other
+    nodes with their files; `staying` names those that cannot.
     """
     DeleteNode: _aio.UnaryUnaryMultiCallable[_node_pb2.DeleteNodeRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
@@ -163,7 +165,8 @@ class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.Node, _abc.Awaitable[_node_pb2.Node]]:
         """Cordons a node, and moves or deletes its sandboxes. Returns at once; the drain is complete when
-        the `sandboxes` field of the node is 0.
+        the fields `sandboxes` and `moving` of the node are 0. Volumes and stopped sandboxes move to other
+        nodes with their files; `staying` names those that cannot.
         """
 
     @_abc_1.abstractmethod

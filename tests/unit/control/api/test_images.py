@@ -29,6 +29,7 @@ from prism_control.state.regions import PutRegions, RegionRow
 from prism_daemon import caller, tokens
 from tests.unit.control.api.leader import CALL, Leader
 from tests.unit.control.state.builders import Driver, register
+from tests.unit.control.state.test_moves import moving
 
 IMAGE = pb.FindImageResponse(config=b"{}", is_complete=True)
 DIGEST = digest_of(IMAGE)
@@ -226,3 +227,12 @@ async def test_a_node_cannot_choose_the_name_of_a_snapshot(leader: Leader) -> No
         request = snapshot_pb2.CreateSnapshotRequest(sandbox="s1", name=name)
         with pytest.raises(WrongAnswerError):
             await servicer.CreateSnapshot(request, CALL)
+
+
+@pytest.mark.parametrize(("move_id", "node_id"), [("m1", "n1"), ("m1", "n3"), ("m2", "n2")])
+async def test_only_the_target_of_a_move_may_read_its_data(move_id: str, node_id: str) -> None:
+    leader = Leader()
+    leader.machine = moving().machine
+    request = pb.ReadChunksRequest(move_id=move_id, node_id=node_id)
+    with pytest.raises(PermissionDeniedError):
+        await anext(ImageTransferServicer(leader.api, leader.copies).ReadChunks(request, CALL))

@@ -7,6 +7,7 @@ import pytest
 from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 
+from prism_control.api.leader_memory import LeaderMemory
 from prism_control.api.nodes import NodeServicer
 from prism_control.dispatch.messages import parse_originals
 from prism_control.state import commands as c
@@ -180,6 +181,7 @@ async def test_only_operators_learn_of_the_data_of_all_projects(role):
     api.forwarder.call = lambda request, context, serve: serve(request, 1.0)
     caller.identity.set(dataclasses.replace(caller.identity.get(), role=role))
     request, context = node_pb2.GetNodeRequest(node="a"), Mock(time_remaining=lambda: 10.0)
+    api.memory = LeaderMemory()
     node = await NodeServicer(api, Mock()).GetNode(request, context)
     is_operator = role is caller.Role.OPERATOR
     assert node.only_copies == (["snapshot ready of project evals"] if is_operator else [])

@@ -25,4 +25,4 @@ def test_movable_sandboxes_leave_immediately_and_others_at_the_deadline():
     assert due(driver, drains) == ("s1",)
     driver.run(c.MoveSandboxes("n1", ("s1",)))
     assert due(driver, drains) == ()
-    assert due(driver, drains, after_ms=5000) == ("s2", "s3")
+    assert due(driver, drains, after_ms=5000) == ("s2",), "the stopped one keeps its files"

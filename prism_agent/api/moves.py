@@ -1,0 +1,31 @@
+"""The service with which the leader moves volumes and stopped sandboxes from and to this node."""
+
+from typing import Any
+
+import grpc.aio
+from google.protobuf import empty_pb2
+from prism.agent.v1 import agent_pb2, agent_pb2_grpc
+
+from prism_agent.moves import Moves
+
+_Context = grpc.aio.ServicerContext[Any, Any]
+
+
+class MoveService(agent_pb2_grpc.MoveServiceServicer):
+    """Serves both ends of a move."""
+
+    def __init__(self, moves: Moves) -> None:
+        self._moves = moves
+
+    async def OfferMove(
+        self, request: agent_pb2.OfferMoveRequest, context: _Context
+    ) -> agent_pb2.OfferMoveResponse:
+        """Let the target read the data."""
+        return await self._moves.offer(request)
+
+    async def ReceiveMove(
+        self, request: agent_pb2.ReceiveMoveRequest, context: _Context
+    ) -> empty_pb2.Empty:
+        """Get the data from the source."""
+        await self._moves.receive(request)
+        return empty_pb2.Empty()

@@ -1,0 +1,283 @@
+"""Decides which volumes and stopped sandboxes move, and to which nodes (docs/adr/0140)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from typing import Final, NamedTuple, TypeAlias
+
+from prism_control.scheduler.views import NodeView, Shape, shape_of
+from prism_control.state.machine import Machine
+from prism_control.state.model import (
+    VOLUMES_LABEL,
+    NodeRow,
+    NodeState,
+    outlasts_drain,
+    plain_name,
+)
+from prism_control.state.move_handlers import Bundle, apart_groups, bundles
+from prism_control.state.moves import MoveRow, is_at_rest
+from prism_control.state.node_groups import InstanceState
+from prism_control.state.only_copies import is_build_cache, of_project
+from prism_control.state.volumes import VolumeRow
+
+#: Moves at the same time, and those from or to one node. They share the disks with sandboxes.
+MOVES_MAX, _NODE_MOVES_MAX = 16, 2
+#: Sandboxes that move together. Their specs must fit into one message.
+_SANDBOXES_MAX: Final = 256
+#: A node that has failed to get something is not asked for it again for this time, which doubles.
+_RETRY_MIN_MS, _RETRY_MAX_MS = 1000, 600_000
+#: After so many failures on each node, the data counts as staying, though the attempts go on.
+_ATTEMPTS: Final = 3
+#: For each bundle that cannot move, its node is left alone for this time. Examining one takes a
+#: small part of that, so thousands of them do not keep the leader busy.
+_REST_MS: Final = 1
+#: Failures that are remembered, and the things that are named for one node or in one reason.
+_FAILURES_MAX, _NAMED_MAX = 10_000, 5
+
+#: The `sandbox_ids` and the `volumes` of a move.
+_Names: TypeAlias = tuple[tuple[str, ...], tuple[str, ...]]
+
+
+class Progress(NamedTuple):
+    """What happens to the volumes and the stopped sandboxes of a node that should be emptied.
+
+    Attributes:
+        moving: The number of those that are on their way, or will be.
+        staying: The others, each with the reason.
+    """
+
+    moving: int = 0
+    staying: tuple[str, ...] = ()
+
+
+class _Failure(NamedTuple):
+    attempts: int = 0
+    retry_ms: int = 0
+    message: str = ""
+
+
+class _Cluster:
+    """What one pass must know about the nodes."""
+
+    def __init__(self, machine: Machine, short_of_space: Collection[str]) -> None:
+        self.machine = machine
+        #: The nodes that are to be emptied. Those in `idle` need not go, but could.
+        self.sources: dict[str, NodeRow] = {}
+        #: By node id: the time for which its group keeps a node that is not needed.
+        self.idle: dict[str, int] = {}
+        self._grouped: set[str] = set()
+        self._targets: list[NodeRow] = []
+        self._views: list[NodeView] | None = None
+        self._volumes: dict[str, list[VolumeRow]] | None = None
+        self._suitable: dict[tuple[frozenset[Shape], bool], list[NodeView]] = {}
+        groups = {group.name: group for group in machine.node_groups()}
+        wanted = Counter(it.group for it in machine.instances() if it.state is InstanceState.WANTED)
+        for node in machine.nodes():
+            instance = machine.instance(node.name)
+            if instance is not None:
+                self._grouped.add(node.id)
+            if node.drain_ms or (instance and instance.state is not InstanceState.WANTED):
+                self.sources[node.id] = node
+                continue
+            if node.state is NodeState.READY and not (node.cordoned or node.id in short_of_space):
+                self._targets.append(node)
+            if instance is not None and not machine.allocated(node.id).slots:
+                group = groups[instance.group]
+                if wanted[group.name] > group.nodes_min:
+                    self.sources[node.id], self.idle[node.id] = node, group.idle_ms
+
+    def bundles(self, node: NodeRow) -> Iterator[Bundle]:
+        """Yield the bundles of a node that have something to keep."""
+        if self._volumes is None:
+            self._volumes = {}
+            for row in self.machine.volumes():
+                self._volumes.setdefault(row.node_id, []).append(row)
+        for each in bundles(self.machine.sandboxes_on(node.id), self._volumes.get(node.id, ())):
+            if _describe(each):
+                yield each
+
+    def targets(self, bundle: Bundle, source: NodeRow) -> tuple[list[NodeView], str]:
+        """Return the nodes that can take a bundle, the best first; or why there is none."""
+        if bundle.is_bound:
+            return [], "sandboxes with shared volumes or with a cache of builds do not move"
+        if (VOLUMES_LABEL, "") not in source.labels:
+            return [], "its agent does not run as root"
+        if len(bundle.sandboxes) > _SANDBOXES_MAX:
+            return [], f"at most {_SANDBOXES_MAX} sandboxes can move together"
+        is_idle = source.id in self.idle
+        resting = list(filter(outlasts_drain, bundle.sandboxes))
+        # The image comes from the source, and a sandbox keeps the runtime that it has had.
+        needed = {shape_of(row.spec)._replace(runtime=row.runtime, image="") for row in resting}
+        usual = {shape_of(row.last_use) for row in bundle.volumes if row.last_use is not None}
+        views = self._find(needed | usual, is_idle)
+        if not views and not is_idle:  # better there than lost
+            views = self._find(needed, is_idle)
+        if not views:
+            return [], self._why_none(needed | usual if is_idle else needed, is_idle)
+        apart = apart_groups(resting)
+        views = [
+            view
+            for view in views
+            if max(view.disk_free, 0) >= sum(row.spec.disk_bytes for row in resting)
+            and not (apart and apart & apart_groups(self.machine.sandboxes_on(view.row.id)))
+        ]
+        return views, "" if views else "no suitable node has room for it"
+
+    def _candidates(self, is_idle: bool) -> list[NodeView]:
+        """Return the nodes that take data. Data of idle nodes must leave the groups for good."""
+        if self._views is None:
+            self._views = [NodeView(it, self.machine.allocated(it.id), "") for it in self._targets]
+            self._views.sort(key=lambda view: (view.row.id in self._grouped, -view.disk_free))
+        return [view for view in self._views if not (is_idle and view.row.id in self._grouped)]
+
+    def _find(self, shapes: set[Shape], is_idle: bool) -> list[NodeView]:
+        key = frozenset(shape._replace(volumes=(), group=None) for shape in shapes), is_idle
+        if key not in self._suitable:
+            self._suitable[key] = [
+                view
+                for view in self._candidates(is_idle)
+                if VOLUMES_LABEL in view.labels and all(map(view.could_run, key[0]))
+            ]
+        return self._suitable[key]
+
+    def _why_none(self, shapes: set[Shape], is_idle: bool) -> str:
+        which = "node outside the node groups" if is_idle else "other node"
+        for view in self._candidates(is_idle):
+            reasons = (view.refusal(shape) for shape in shapes if not view.could_run(shape))
+            reason = min(reasons, default="has an agent that does not run as root")
+            return f"no {which} is suitable: {view.row.name} {reason}"
+        return f"no {which} takes sandboxes now"
+
+
+class MovePlanner:
+    """Chooses the moves. It remembers failures, and since when nodes are idle.
+
+    Nodes are emptied if they are drained, leave their node group, or are idle nodes of a group.
+    """
+
+    def __init__(self) -> None:
+        self._idle_since_ms: dict[str, int] = {}
+        #: By the id of a node from which nothing could move: when it is examined again.
+        self._rests_ms: dict[str, int] = {}
+        self._short_of_space: Collection[str] = ()
+        #: By what was to move, and the id of the target. The latest last.
+        self._failures: dict[tuple[_Names, str], _Failure] = {}
+
+    def plan(
+        self,
+        machine: Machine,
+        now_ms: int,
+        short_of_space: Collection[str],
+        running: Collection[MoveRow],
+        new_id: Callable[[], str],
+    ) -> list[MoveRow]:
+        """Return the moves to begin now.
+
+        Args:
+            machine: The replicated state.
+            now_ms: Monotonic time.
+            short_of_space: Ids of the nodes that have reported a shortage.
+            running: The earlier results that have not ended yet.
+            new_id: Returns the id for a move.
+        """
+        cluster, moves = _Cluster(machine, short_of_space), list(running)
+        since_ms = {key: self._idle_since_ms.get(key, now_ms) for key in cluster.idle}
+        self._idle_since_ms, self._short_of_space = since_ms, short_of_space
+        busy = Counter(key for move in moves for key in (move.source_id, move.target_id))
+        under_way = {(move.sandbox_ids, move.volumes) for move in moves}
+        self._rests_ms = {key: end for key, end in self._rests_ms.items() if end > now_ms}
+
+        def is_full(source: NodeRow) -> bool:
+            return len(moves) >= MOVES_MAX or busy[source.id] >= _NODE_MOVES_MAX
+
+        # Idle nodes last: they only cost money.
+        for source in sorted(cluster.sources.values(), key=lambda node: node.id in cluster.idle):
+            is_early = now_ms - since_ms.get(source.id, now_ms) < cluster.idle.get(source.id, 0)
+            if is_early or source.state is not NodeState.READY:
+                continue
+            if source.id in self._rests_ms or is_full(source):
+                continue
+            found = list(cluster.bundles(source))
+            for bundle in found:
+                if is_full(source):
+                    break
+                if bundle.names in under_way or _in_the_way(bundle, source):
+                    continue
+                target_id = self._choose(bundle, cluster.targets(bundle, source)[0], now_ms)
+                # If the best node is busy, the move waits: from a worse one it may move again.
+                if target_id and busy[target_id] < _NODE_MOVES_MAX:
+                    moves.append(MoveRow(new_id(), source.id, target_id, *bundle.names))
+                    busy.update((source.id, target_id))
+            if not busy[source.id]:
+                self._rests_ms[source.id] = now_ms + _REST_MS * len(found)
+        return moves[len(running) :]
+
+    def _choose(self, bundle: Bundle, views: list[NodeView], now_ms: int) -> str:
+        """Return the id of the best node that has failed least often; empty: none is due."""
+        failures = {view.row.id: self._failure(bundle, view) for view in views}
+        due = (key for key, failure in failures.items() if failure.retry_ms <= now_ms)
+        return min(due, key=lambda key: failures[key].attempts, default="")
+
+    def _failure(self, bundle: Bundle, target: NodeView) -> _Failure:
+        return self._failures.get((bundle.names, target.row.id), _Failure())
+
+    def finish(self, move: MoveRow, now_ms: int, problem: str) -> None:
+        """Record that a move has ended. `problem` says why it has failed; empty: it has not."""
+        key = (move.sandbox_ids, move.volumes), move.target_id
+        count = self._failures.pop(key, _Failure()).attempts
+        if problem:
+            pause_ms = min(_RETRY_MIN_MS << min(count, 20), _RETRY_MAX_MS)
+            self._failures[key] = _Failure(count + 1, now_ms + pause_ms, problem)
+        if len(self._failures) > _FAILURES_MAX:
+            del self._failures[next(iter(self._failures))]
+
+    def progress(self, machine: Machine, node_ids: Collection[str]) -> dict[str, Progress]:
+        """Return by node id what happens to the data of some nodes."""
+        cluster = _Cluster(machine, self._short_of_space)
+        found = dict.fromkeys(node_ids, Progress())
+        for node in (cluster.sources[key] for key in node_ids if key in cluster.sources):
+            moving, staying = 0, []
+            for bundle in cluster.bundles(node):
+                things = _describe(bundle)
+                if reason := self._why_not(cluster, bundle, node):
+                    staying.append(f"{', '.join(_shorten(things))}: {reason}")
+                else:
+                    moving += len(things)
+            found[node.id] = Progress(moving, _shorten(staying))
+        return found
+
+    def _why_not(self, cluster: _Cluster, bundle: Bundle, node: NodeRow) -> str:
+        if node.state is NodeState.LOST:
+            return "its node is lost"
+        views, reason = cluster.targets(bundle, node)
+        if reason:
+            return reason
+        # A drain ends all other sandboxes by itself.
+        if not node.drain_ms and (name := _in_the_way(bundle, node)):
+            return f"sandbox {name} must be stopped or deleted first"
+        best = min((self._failure(bundle, view) for view in views), key=lambda each: each.attempts)
+        return f"{best.message}; it is tried again" if best.attempts >= _ATTEMPTS else ""
+
+
+def _in_the_way(bundle: Bundle, node: NodeRow) -> str:
+    """Return the name of a sandbox that keeps a bundle from moving now; empty: there is none."""
+    return next((row.name for row in bundle.sandboxes if not is_at_rest(row, node)), "")
+
+
+def _describe(bundle: Bundle) -> list[str]:
+    """Return what is worth keeping of a bundle, such as "volume data"."""
+    found = [
+        f"sandbox {row.name}{of_project(row.project)}"
+        for row in filter(outlasts_drain, bundle.sandboxes)
+    ]
+    return found + [
+        f"volume {plain_name(row.name)}{of_project(row.name.rpartition('/')[0])}"
+        for row in bundle.volumes
+        if not row.directory and not is_build_cache(row)
+    ]
+
+
+def _shorten(things: list[str]) -> tuple[str, ...]:
+    more = len(things) - _NAMED_MAX
+    return (*things[:_NAMED_MAX], f"{more} more") if more > 0 else tuple(things)

@@ -1,0 +1,144 @@
+"""Applies the commands for moves to the tables, and finds what must move together.
+
+`Tables` cancels a move with each change that can touch its data. Messages written here are part of
+the replicated state; see `machine` before you change one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from prism_control.state.model import NodeState, SandboxRow, SandboxState
+from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow, is_at_rest
+from prism_control.state.only_copies import is_build_cache
+from prism_control.state.results import Applied, RefusalKind, Refused
+from prism_control.state.tables import Tables
+from prism_control.state.volumes import VolumeRow
+
+
+class Bundle(NamedTuple):
+    """Sandboxes and volumes that must be on the same node. Both are sorted as in `MoveRow`."""
+
+    sandboxes: tuple[SandboxRow, ...]
+    volumes: tuple[VolumeRow, ...]
+
+    @property
+    def names(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """The `sandbox_ids` and the `volumes` of its move."""
+        return tuple(row.id for row in self.sandboxes), tuple(row.name for row in self.volumes)
+
+    @property
+    def disk_bytes(self) -> int:
+        """What it holds of the capacity of its node. Volumes do not count there."""
+        return sum(row.spec.disk_bytes for row in self.sandboxes)
+
+    @property
+    def is_bound(self) -> bool:
+        """Whether it has a volume that never moves: a shared one, or a cache of builds."""
+        # A shared volume may have left the node of its sandbox.
+        is_shared = any(it.directory for row in self.sandboxes for it in row.spec.volumes)
+        return is_shared or any(row.directory or is_build_cache(row) for row in self.volumes)
+
+
+def bundles(sandboxes: Iterable[SandboxRow], volumes: Iterable[VolumeRow]) -> list[Bundle]:
+    """Group the sandboxes and the volumes of one node. Volumes and private networks join them."""
+    rows, by_name = {row.id: row for row in sandboxes}, {row.name: row for row in volumes}
+    links: dict[tuple[str, str], list[tuple[str, str]]] = {("volume", it): [] for it in by_name}
+    for row in rows.values():
+        used = [("volume", mount.name) for mount in row.spec.volumes]
+        if row.spec.private is not None:
+            used.append(("network", row.spec.private.name))
+        links["sandbox", row.id] = used
+        for each in used:
+            links.setdefault(each, []).append(("sandbox", row.id))
+    found = []
+    for first in list(links):
+        members, waiting = [], [first]
+        while waiting:
+            if (key := waiting.pop()) in links:
+                members.append(key)
+                waiting += links.pop(key)
+        if members:
+            members.sort()
+            of_sandboxes = (rows[name] for kind, name in members if kind == "sandbox")
+            names = (name for kind, name in members if kind == "volume" and name in by_name)
+            found.append(Bundle(tuple(of_sandboxes), tuple(map(by_name.__getitem__, names))))
+    return found
+
+
+def begin(tables: Tables, command: BeginMove) -> Applied | Refused:
+    """Add a move."""
+    move = command.move
+    for other in tables.moves.values():
+        shared = {*other.sandbox_ids} & {*move.sandbox_ids} or {*other.volumes} & {*move.volumes}
+        if shared or other.id == move.id:
+            return Refused(RefusalKind.WRONG_STATE, "the data is being moved already")
+    if problem := _check(tables, move):
+        return Refused(RefusalKind.WRONG_STATE, problem)
+    tables.put_move(move)
+    return Applied()
+
+
+def finish(tables: Tables, command: FinishMove) -> Applied | Refused:
+    """Give all sandboxes and volumes of a move to its target, in one step."""
+    move = tables.moves.get(command.move_id)
+    if move is None:
+        return Refused(RefusalKind.WRONG_STATE, "the move was cancelled")
+    problem = _check(tables, move)
+    tables.drop_move(move, is_done=not problem)
+    if problem:
+        return Refused(RefusalKind.WRONG_STATE, problem)
+    target = tables.nodes[move.target_id]
+    for name in move.volumes:
+        tables.put_volume(replace(tables.volumes[name], node_id=target.id, node_name=target.name))
+    for key in move.sandbox_ids:
+        row = tables.sandboxes[key]
+        is_queued = row.state is SandboxState.QUEUED
+        # The generation stays. So a new placement always replaces what a cancelled move has left.
+        tables.update_sandbox(
+            row,
+            node_id=target.id,
+            node_name=target.name,
+            message=f"waits until its node {target.name!r} has room" if is_queued else row.message,
+            placement=(),
+            claimed_node_id="",
+        )
+    return Applied()
+
+
+def cancel(tables: Tables, command: CancelMove) -> Applied:
+    """End a move. Its target drops what it has got."""
+    if (move := tables.moves.get(command.move_id)) is not None:
+        tables.drop_move(move, is_done=False)
+    return Applied()
+
+
+def _check(tables: Tables, move: MoveRow) -> str:
+    """Return why a move is not possible now; empty if it is."""
+    source, target = tables.nodes.get(move.source_id), tables.nodes.get(move.target_id)
+    if source is None or target is None or source is target:
+        return "a move needs two nodes"
+    if target.state is not NodeState.READY or target.cordoned or source.state is NodeState.LOST:
+        return "one of the nodes is not available"
+    volumes = (row for row in tables.volumes.values() if row.node_id == source.id)
+    wanted = move.sandbox_ids, move.volumes
+    on_source = bundles(tables.placed_on(source.id), volumes)
+    bundle = next((each for each in on_source if each.names == wanted), None)
+    if bundle is None or bundle.is_bound:
+        return "the sandboxes and volumes cannot move without others"
+    if not all(is_at_rest(row, source) for row in bundle.sandboxes):
+        return "a sandbox is not stopped"
+    free_bytes = target.capacity.disk_bytes - tables.placed.allocated(target.id).disk_bytes
+    if bundle.disk_bytes > max(free_bytes, 0):
+        return "it has no room for the disks"
+    if not apart_groups(bundle.sandboxes).isdisjoint(apart_groups(tables.placed_on(target.id))):
+        return "it has another sandbox of the same group"
+    return ""
+
+
+def apart_groups(rows: Iterable[SandboxRow]) -> set[str]:
+    """Return the ids of the groups of some sandboxes whose members need different nodes."""
+    return {group.id for row in rows if (group := row.spec.group) is not None and group.apart}

@@ -1,0 +1,63 @@
+"""Moves of volumes and stopped sandboxes to another node: the row, and its commands.
+
+The rules are in docs/adr/0140. See `state.commands` before you change a command, and `state.model`
+before you change a row.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from prism_control.state.model import NodeRow, OnNodeLoss, SandboxRow, SandboxState
+
+
+class MoveRow(Struct, frozen=True, array_like=True, gc=False):
+    """A copy that is being made. As long as this row exists, the data has not changed.
+
+    Attributes:
+        id: Chosen by the leader; never used again.
+        source_id: The node that has the data, and to which it still belongs.
+        target_id: The node that gets it.
+        sandbox_ids: Sorted.
+        volumes: Their names, sorted.
+    """
+
+    id: str
+    source_id: str
+    target_id: str
+    sandbox_ids: tuple[str, ...] = ()
+    volumes: tuple[str, ...] = ()
+
+    def concerns(self, row: SandboxRow) -> bool:
+        """Return whether a sandbox can change the data."""
+        return row.node_id == self.source_id and (
+            row.id in self.sandbox_ids or any(it.name in self.volumes for it in row.spec.volumes)
+        )
+
+
+class BeginMove(Struct, frozen=True, array_like=True, gc=False, tag=100):
+    """Adds a move. Result: Applied, or Refused (WRONG_STATE)."""
+
+    move: MoveRow
+
+
+class FinishMove(Struct, frozen=True, array_like=True, gc=False, tag=101):
+    """Gives the data to the target, which has all of it on its disk.
+
+    Result: Applied, or Refused (WRONG_STATE); then the move is cancelled.
+    """
+
+    move_id: str
+
+
+class CancelMove(Struct, frozen=True, array_like=True, gc=False, tag=102):
+    """Ends a move, if it still exists. The data stays on the source. Result: Applied."""
+
+    move_id: str
+
+
+def is_at_rest(row: SandboxRow, node: NodeRow) -> bool:
+    """Return whether a sandbox has files on its node, and no processes now or soon."""
+    if row.state is SandboxState.QUEUED:
+        return node.cordoned and row.spec.on_node_loss is not OnNodeLoss.RESCHEDULE
+    return row.state is SandboxState.STOPPED

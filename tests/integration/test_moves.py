@@ -1,0 +1,195 @@
+"""Volumes and stopped sandboxes move between real agents: drains, node groups, and faults."""
+
+import asyncio
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from prism_client import AsyncSandbox
+from tests.integration.harness import wait_for
+from tests.integration.test_catalogue import BASE, Cluster, archive, pytestmark, start
+
+__all__ = ["pytestmark"]
+#: Enough data that a test can interrupt its move.
+FILL = "head -c 300M /dev/urandom > /data/large && echo own > /own && md5sum /data/large /own"
+CHECK = "md5sum /data/large /own"
+
+
+def disks(directory: Path) -> list[Path]:
+    """Return the files of the sandboxes and volumes of an agent, also those that are arriving."""
+    patterns = ("sandboxes/*/disk", "volumes/*", "moves/*/*")
+    return [path for each in patterns for path in directory.glob(each)]
+
+
+async def stopped_on_one(cluster: Cluster) -> tuple[AsyncSandbox, str]:
+    """Return a stopped sandbox with a large volume on the node `one`, and the output of CHECK."""
+    cluster.run("node cordon two")
+    sandbox = await cluster.prism.create(volumes={"data": "/data"})
+    sums = (await sandbox.run(FILL, user="root", check=True)).stdout
+    await sandbox.stop()
+    cluster.run("node uncordon two")
+    return sandbox, sums
+
+
+def wait_for_arrival(directory: Path) -> None:
+    wait_for("data arrives", lambda: any(directory.glob("moves/*/vol-*")))
+
+
+async def test_a_drain_moves_volumes_and_stopped_sandboxes_with_their_exact_image(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+        prism = cluster.prism
+        cluster.run("node cordon two")
+        cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE} --node one")
+        stopped = await prism.create(BASE, volumes={"data": "/data"})
+        await stopped.run("echo own > /own; echo both > /data/f; chown 12:34 /own", check=True)
+        await stopped.stop()
+        cluster.run(f"image import {archive(tmp_path, 'v2')} {BASE} --node one")
+        running = await prism.create(volumes={"logs": "/logs"})
+        await running.files.write("/logs/f", "of a running one")
+        pinned = await prism.create(name="pinned", node_selector={"n": "one"})
+        await pinned.stop()
+        cluster.run("node uncordon two")
+
+        said = cluster.run("node drain one --wait")
+        assert "only copy" not in said
+        assert "sandbox pinned: no other node is suitable: two lacks the label n=one" in said
+        assert (await pinned.info()).node == "one"
+        wait_for("the source drops the rest", lambda: len(disks(tmp_path / "one")) == 1)
+        await cluster.agents["one"].kill()
+        cluster.run("node rm one --force")
+        await cluster.agents["two"].kill()
+        await cluster.agents["two"].start()
+
+        assert await stopped.files.read("/own") == "own\n"
+        await stopped.restart()
+        found = await stopped.run("echo $VERSION; cat /own /data/f; stat -c %u:%g /own")
+        assert found.stdout.split() == ["v1", "own", "both", "12:34"]
+        async with prism.create(volumes={"logs": "/logs"}) as later:
+            assert await later.files.read("/logs/f") == "of a running one"
+        await stopped.commit("saved:1")
+        await stopped.snapshot("saved")
+        for image in ("saved:1", "snapshot://saved"):
+            async with prism.create(image) as later:
+                assert (await later.run("echo $VERSION; cat /own")).stdout.split() == ["v1", "own"]
+
+
+async def test_a_group_returns_to_zero_and_its_volume_and_stopped_sandbox_are_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("LOCAL_NODES_DIRECTORY", str(tmp_path / "nodes"))
+    group = {"name": "cpu", "provider": "local", "nodes_max": 1, "idle": {"nanos": 1_000_000}}
+    group["options"] = {"runtime": "namespaces"}
+    async with start(tmp_path, "one") as cluster:
+        control, prism = cluster.control, cluster.prism
+        control.call("CordonNode", node="one")
+        control.call("CreateNodeGroup", group=group)
+        try:
+            sandbox = await prism.create(name="kept", volumes={"data": "/data"})
+            assert (await sandbox.info()).node.startswith("cpu-")
+            await sandbox.files.write("/data/f", "in the volume")
+            await sandbox.files.write("/workspace/f", "on the disk")
+            await sandbox.stop()
+            assert "sandbox kept, volume data: no node outside" in cluster.run("group info cpu")
+            control.call("UncordonNode", node="one")
+            wait_for("it stops", lambda: not control.call("GetNodeGroup", name="cpu").instances, 60)
+        finally:
+            control.call("UpdateNodeGroup", group={**group, "nodes_max": 0})
+            for each in control.call("ListNodes").nodes:
+                if each.name != "one":
+                    control.call("DeleteNode", node=each.name, force=True)
+            wait_for("all leave", lambda: not control.call("GetNodeGroup", name="cpu").instances)
+        assert os.listdir(tmp_path / "nodes") == []
+        await sandbox.restart()
+        assert await sandbox.files.read("/data/f") == "in the volume"
+        assert await sandbox.files.read("/workspace/f") == "on the disk"
+
+
+@pytest.mark.parametrize("victim", ["one", "two", "leader"])
+async def test_a_move_is_repeated_if_an_agent_or_the_leader_is_killed_in_the_middle(
+    tmp_path: Path, victim: str
+) -> None:
+    async with start(tmp_path, "one", "two", size=3 if victim == "leader" else 1) as cluster:
+        sandbox, sums = await stopped_on_one(cluster)
+        cluster.control.call("DrainNode", node="one")
+        wait_for_arrival(tmp_path / "two")
+        if victim == "leader":
+            cluster.leader.kill()
+        else:
+            await cluster.agents[victim].kill()
+            assert (await sandbox.info()).node == "one"
+            await cluster.agents[victim].start()
+        await sandbox.restart()  # it waits for the move
+        assert (await sandbox.info()).node == "two"
+        assert (await sandbox.run(CHECK)).stdout == sums
+        wait_for("the source drops its copy", lambda: not disks(tmp_path / "one"))
+        assert len(disks(tmp_path / "two")) == 2
+
+
+async def test_an_uncordon_cancels_a_move_and_a_later_one_has_the_newer_data(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        sandbox, sums = await stopped_on_one(cluster)
+        cluster.control.call("DrainNode", node="one")
+        wait_for_arrival(tmp_path / "two")
+        cluster.control.call("UncordonNode", node="one")
+        await sandbox.restart()
+        assert (await sandbox.info()).node == "one"
+        assert (await sandbox.run(CHECK)).stdout == sums
+        wait_for("the target drops its part", lambda: not disks(tmp_path / "two"))
+        for source, target in (("one", "two"), ("two", "one")):
+            await sandbox.run(f"echo {source} > /data/large", user="root", check=True)
+            await sandbox.stop()
+            cluster.run(f"node drain {source} --wait")
+            cluster.run(f"node uncordon {source}")
+            await sandbox.restart()
+            assert (await sandbox.info()).node == target
+            assert await sandbox.files.read("/data/large") == f"{source}\n"
+
+
+async def test_data_stays_while_the_disk_of_the_target_is_full(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        sandbox, sums = await stopped_on_one(cluster)
+        small = cluster.agents["two"].data_dir / "moves"
+        small.mkdir()
+        mount = await asyncio.create_subprocess_exec("mount", "-ttmpfs", "-osize=8m", "none", small)
+        assert await mount.wait() == 0
+        try:
+            said = cluster.run("node drain one --wait")
+        finally:
+            await (await asyncio.create_subprocess_exec("umount", "--lazy", small)).wait()
+        assert "the move to two has failed: the copy of the disk needs" in said
+        await sandbox.restart()
+        assert (await sandbox.info()).node == "two"
+        assert (await sandbox.run(CHECK)).stdout == sums
+
+
+async def test_the_target_drops_a_whole_copy_if_the_leader_does_not_commit_it(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        control, source = cluster.control, cluster.agents["one"]
+        sandbox, sums = await stopped_on_one(cluster)
+        other = await cluster.prism.create(node_selector={"n": "two"})
+        await other.stop()
+        own, room = disks(tmp_path / "two"), control.call("GetNode", node="two").capacity.disk_bytes
+        control.call("DrainNode", node="one")
+        wait_for_arrival(tmp_path / "two")
+        os.kill(source.pid, signal.SIGSTOP)
+        try:
+            await other.update(disk=room)
+        finally:
+            os.kill(source.pid, signal.SIGCONT)
+        wait_for(
+            "it has arrived", lambda: "removed a volume" in cluster.agents["two"].log.read_text()
+        )
+        wait_for("the target drops it", lambda: disks(tmp_path / "two") == own)
+        assert "no suitable node has room" in cluster.run("node info one")
+        await other.delete()
+        await sandbox.restart()
+        assert (await sandbox.info()).node == "two"
+        assert (await sandbox.run(CHECK)).stdout == sums
