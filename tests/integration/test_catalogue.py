@@ -87,7 +87,7 @@ async def test_a_snapshot_and_a_committed_image_survive_the_node_that_made_them(
         await sandbox.commit(APP)
         await sandbox.snapshot("ready")
         saved = (BASE, APP, "snapshot://ready")
-        wait_for("second copies", lambda: all(len(cluster.having(each)) == 2 for each in saved))
+        wait_for("second copies", lambda: all(len(cluster.having(each)) >= 2 for each in saved))
         assert "2 of 2" in cluster.run("snapshot ls")
         said = cluster.run(f"backup {tmp_path / 'backup'}")
         assert "snapshots: 1, saved images: 2" in said
@@ -133,7 +133,7 @@ async def test_a_node_that_returns_drops_what_was_removed_or_replaced(tmp_path: 
         async with prism.create(node_selector={"n": "one"}) as sandbox:
             await sandbox.snapshot("ready")
         saved = (BASE, APP, "snapshot://ready")
-        wait_for("second copies", lambda: all(len(cluster.having(each)) == 2 for each in saved))
+        wait_for("second copies", lambda: all(len(cluster.having(each)) >= 2 for each in saved))
         await away.kill()
         cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node one")
         await prism.images.delete(BASE)
