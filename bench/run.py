@@ -3,6 +3,7 @@
     make bench
     make bench ONLY=list
     make bench ONLY="first-command leader-killed" ROUNDS=3
+    make bench ONLY=images
 
 Each round starts new clusters on this machine.
 """
@@ -20,6 +21,7 @@ from bench.clusters import real, simulated
 from bench.etcd import ETCD
 from bench.faults import FAULTS, MANY_NODES
 from bench.growth import GROWTH, growing
+from bench.images.run import IMAGES
 from bench.scale.cluster import LIMITS, draw_samples
 from prism_cli.bench.command import Count, JsonFile, Markdown, Names, Rounds, Seconds, measure
 from prism_cli.bench.control_plane import CONTROL_PLANE, FULL_CLUSTER
@@ -36,6 +38,7 @@ PARTS = (
     Part(partial(simulated, 1000), MANY_NODES),
     Part(partial(simulated, 0), ETCD),
     Part(growing, GROWTH),
+    IMAGES,
     *LIMITS,
 )
 
@@ -51,6 +54,8 @@ def main(
 ) -> None:
     """Run the workloads on temporary clusters, print the results, and write them as JSON."""
     settings, size = Settings(), Size(60.0 if seconds is None else seconds, count)
+    if workloads == ["images"]:
+        workloads = [each.name for each in IMAGES.workloads]
     with exit_on_error(settings):
         try:
             measure(settings, PARTS, workloads or [], rounds, size, json_file, markdown)

@@ -16,7 +16,7 @@ import platform
 import shutil
 import subprocess
 import tarfile
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -29,6 +29,7 @@ ARCHITECTURE: Final = {"x86_64": "amd64", "aarch64": "arm64"}.get(
 #: Change the number when `debian_image` changes, because the image is kept between test runs.
 _DEBIAN: Final = "debian-1"
 _DEBIAN_PACKAGES: Final = ("ca-certificates", "iputils-ping", "python3-minimal", "sudo")
+DEBIAN_PATH: Final = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
 _APPLETS: Final = (
     "cat chmod chown cp cut date dd df echo env expr false grep head hostname id kill ln ls "
     "mkdir mkfifo mount mv nc ping printf ps pwd readlink rm sed sh sleep sort stat su sync tail "
@@ -94,9 +95,11 @@ class ImageLayout:
 
     Args:
         path: The directory. It is created if necessary.
+        level: The level of gzip for layers.
     """
 
     path: Path
+    level: int = 1
     _tags: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     def add_image(
@@ -136,7 +139,8 @@ class ImageLayout:
             "mediaType": f"{_MEDIA}.manifest.v1+json",
             "config": self.add_blob(_json(content), f"{_MEDIA}.config.v1+json"),
             "layers": [
-                self.add_blob(_compress(each), f"{_MEDIA}.layer.v1.tar+gzip") for each in layers
+                self.add_blob(_compress(each, self.level), f"{_MEDIA}.layer.v1.tar+gzip")
+                for each in layers
             ],
         }
         descriptor = self.add_blob(_json(manifest), f"{_MEDIA}.manifest.v1+json")
@@ -220,14 +224,20 @@ def debian_image() -> Path:
     The first call on a machine takes about a minute: it installs Debian from the machine's own
     package sources.
     """
-    kept = Path("/var/cache/prism-tests") / _DEBIAN
+    return cached(_DEBIAN, _write_debian)
+
+
+def cached(name: str, write: Callable[[Path], None]) -> Path:
+    """Return a directory that is kept between runs. The first call lets a function fill it."""
+    kept = Path("/var/cache/prism-tests") / name
     kept.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with (kept.parent / f"{_DEBIAN}.lock").open("w") as lock:
+    with (kept.parent / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (kept / "index.json").exists():
+        if not kept.exists():
             unfinished = kept.with_suffix(".new")
             shutil.rmtree(unfinished, ignore_errors=True)
-            _write_debian(unfinished)
+            unfinished.mkdir()
+            write(unfinished)
             unfinished.rename(kept)
     return kept
 
@@ -237,16 +247,15 @@ def digest(content: bytes) -> str:
     return f"sha256:{hashlib.sha256(content).hexdigest()}"
 
 
-def _write_debian(path: Path) -> None:
+def install_debian(root: Path, packages: Sequence[str]) -> None:
+    """Write a tar file with a minimal Debian and some packages, from this machine's sources."""
     release = platform.freedesktop_os_release()["VERSION_CODENAME"]
     sources = Path("/etc/apt/sources.list.d/debian.sources")
     if not sources.exists():
         sources = Path("/etc/apt/sources.list")
-    path.mkdir(parents=True)
-    root = path / "root.tar"
     done = subprocess.run(
         [
-            "mmdebstrap", "--quiet", "--variant=minbase", f"--include={','.join(_DEBIAN_PACKAGES)}",
+            "mmdebstrap", "--quiet", "--variant=minbase", f"--include={','.join(packages)}",
             "--dpkgopt=path-exclude=/usr/share/doc/*", "--dpkgopt=path-exclude=/usr/share/man/*",
             "--dpkgopt=path-exclude=/usr/share/locale/*", release, str(root), str(sources),
         ],
@@ -255,11 +264,12 @@ def _write_debian(path: Path) -> None:
     )  # fmt: skip
     if done.returncode != 0:
         raise AssertionError(f"mmdebstrap failed:\n{done.stderr[-2000:]}")
-    ImageLayout(path).add_image(
-        [root.read_bytes()],
-        environment={"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"},
-        command=["bash"],
-    )
+
+
+def _write_debian(path: Path) -> None:
+    root = path / "root.tar"
+    install_debian(root, _DEBIAN_PACKAGES)
+    ImageLayout(path).add_image([root.read_bytes()], environment=DEBIAN_PATH, command=["bash"])
     root.unlink()
     _compress.cache_clear()
 
@@ -269,5 +279,5 @@ def _json(value: Any) -> bytes:
 
 
 @functools.lru_cache(maxsize=4)  # most images have the same layer with busybox
-def _compress(content: bytes) -> bytes:
-    return gzip.compress(content, 1, mtime=0)
+def _compress(content: bytes, level: int) -> bytes:
+    return gzip.compress(content, level, mtime=0)

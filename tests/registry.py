@@ -73,6 +73,8 @@ def run_registry(
     needs_login: bool = False,
     certificate: tuple[Path, Path] | None = None,
     can_delete: bool = True,
+    host: str = "127.0.0.1",
+    prefix: tuple[str, ...] = (),
 ) -> Iterator[Registry]:
     """Run a registry for a `with` block.
 
@@ -81,6 +83,8 @@ def run_registry(
         needs_login: Whether to serve only `USER` with `PASSWORD`.
         certificate: File of a certificate and of its key, to use TLS instead of plain HTTP.
         can_delete: Whether clients may delete manifests.
+        host: The IP address on which it listens.
+        prefix: A command that starts it, such as `nsenter …`.
     """
     if shutil.which("docker-registry") is None or shutil.which("skopeo") is None:
         pytest.skip("needs docker-registry and skopeo: run make install-dev")
@@ -91,7 +95,7 @@ def run_registry(
         "log: {level: info, accesslog: {disabled: true}}",
         f"storage: {{filesystem: {{rootdirectory: {directory}/data}}, "
         f"delete: {{enabled: {str(can_delete).lower()}}}}}",
-        f"http: {{addr: '127.0.0.1:0', secret: tests, tls: {{{tls}}}}}",
+        f"http: {{addr: '{host}:0', secret: tests, tls: {{{tls}}}}}",
     ]
     if needs_login:
         (directory / "htpasswd").write_text(_HTPASSWD)
@@ -99,7 +103,8 @@ def run_registry(
     config.write_text("\n".join(lines))
     log = directory / "log"
     with log.open("w") as output:
-        process = subprocess.Popen(["docker-registry", "serve", str(config)], stderr=output)
+        command = [*prefix, "docker-registry", "serve", str(config)]
+        process = subprocess.Popen(command, stderr=output)
     try:
         yield Registry(_wait_for_address(process, log), directory / "data", process, needs_login)
     finally:
@@ -111,7 +116,7 @@ def _wait_for_address(process: subprocess.Popen[bytes], log: Path) -> str:
     while True:
         ended = process.poll() is not None
         text = log.read_text()
-        if match := re.search(r"listening on (127\.0\.0\.1:\d+)", text):
+        if match := re.search(r"listening on ([\d.]+:\d+)", text):
             return match[1]
         assert not ended, f"docker-registry did not start: {text}"
         time.sleep(0.01)

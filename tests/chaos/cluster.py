@@ -43,8 +43,7 @@ class Worker(Machine):
             "--insecure",
             "--runtime=namespaces",
             f"--registries={write_settings(directory / 'registries.toml', SILENT_REGISTRY)}",
-            # `ip netns exec` would hide the cgroups.
-            prefix=("nsenter", f"--net=/run/netns/{self.namespace}", "env", *variables),
+            prefix=(*self.prefix, "env", *variables),
         )
 
 

@@ -74,10 +74,13 @@ class Machine:
         self.number = number
         self.namespace = f"prism-{os.getpid()}-{number}"
         self.address = f"{NETWORK}.{10 + number}"
+        #: Starts a program in the namespace. `ip netns exec` would hide the cgroups.
+        self.prefix = ("nsenter", f"--net=/run/netns/{self.namespace}")
+        self._outer = f"prism0v{number}"
 
     def build(self) -> None:
         """Create the namespace with its link to the bridge."""
-        outer = f"prism0v{self.number}"
+        outer = self._outer
         inside = ("ip", "-n", self.namespace)
         run("ip", "netns", "add", self.namespace)
         run("ip", "link", "add", outer, "type", "veth", "peer", "eth0", "netns", self.namespace)
@@ -89,6 +92,17 @@ class Machine:
     def remove(self) -> None:
         """Remove the namespace."""
         subprocess.run(("ip", "netns", "del", self.namespace), check=False, capture_output=True)
+
+    def limit_rate(self, mbit_per_s: int) -> None:
+        """Limit the speed of the link in both directions."""
+        limit = ("root", "tbf", "rate", f"{mbit_per_s}mbit", "burst", "128kb", "latency", "20ms")
+        run("tc", "qdisc", "replace", "dev", self._outer, *limit)
+        run("tc", "-n", self.namespace, "qdisc", "replace", "dev", "eth0", *limit)
+
+    def traffic(self) -> tuple[int, int]:
+        """Return the bytes that the machine has received and sent, with the headers of packets."""
+        outer = json.loads(run("ip", "-j", "-s", "link", "show", self._outer))[0]["stats64"]
+        return outer["tx"]["bytes"], outer["rx"]["bytes"]
 
     def block_packets_from(self, addresses: Iterable[str]) -> None:
         """Drop all packets from these addresses, and accept those from all others."""

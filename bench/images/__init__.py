@@ -1,0 +1,1 @@
+"""Workloads for images and snapshots that a node does not have yet."""

@@ -1,0 +1,207 @@
+"""What is measured: each case with Prism, and if it makes sense with Podman."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import statistics
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from bench.images import content
+from bench.images.content import COMMAND
+from bench.images.lab import TIMEOUT_S, Lab, Node, Podman
+from prism_cli.bench.runner import Size
+from prism_client import AsyncPrism, AsyncSandbox
+
+Figures = dict[str, float]
+
+NODES: Final = 20
+SANDBOXES_PER_IMAGE: Final = 3
+#: Sandboxes of the suite that run at the same time.
+_AT_ONCE: Final = 8
+_STARTS: Final = 30
+#: The snapshot has this many files of 10 MiB.
+_SNAPSHOT_FILES: Final = 200
+_READ_ALL: Final = ("sh", "-c", "tar -c /usr | wc -c")
+
+
+async def _time_s(work: Awaitable[object]) -> float:
+    began_s = time.monotonic()
+    await work
+    return time.monotonic() - began_s
+
+
+async def _median_ms(work: Callable[[], Awaitable[object]], count: int) -> float:
+    return 1000 * statistics.median([await _time_s(work()) for _ in range(count)])
+
+
+async def _first_command(prism: AsyncPrism, node: Node, reference: str) -> AsyncSandbox:
+    sandbox = await prism.create(reference, node_selector=node.selector, start_timeout=TIMEOUT_S)
+    await sandbox.run(COMMAND, check=True)
+    return sandbox
+
+
+# ── one image ──
+
+
+async def start(lab: Lab, _: Size) -> Figures:
+    """Run a command in an image that nobody has seen, and then on a node that has never had it."""
+    image, figures = content.ordinary(), Figures()
+    reference = lab.publish(image)
+    async with lab.cluster(2) as (prism, (first, second)):
+        async with first.watching_memory(figures):
+            figures["new_s"] = await _time_s(_first_command(prism, first, reference))
+        # An image that the cluster has known for some time is on the disk.
+        await asyncio.to_thread(os.sync)
+        before_bytes = second.machine.traffic()[0]
+        figures["indexed_s"] = await _time_s(_first_command(prism, second, reference))
+        received_bytes = second.machine.traffic()[0] - before_bytes
+    figures["indexed_received_mb"] = received_bytes / 1e6
+    figures["indexed_percent_of_image"] = 100 * received_bytes / sum(image.layers.values())
+    return figures
+
+
+async def start_podman(lab: Lab, _: Size) -> Figures:
+    """Run the same command with Podman."""
+    return {"podman_s": await _time_s(Podman(lab).run(lab.publish(content.ordinary()), COMMAND))}
+
+
+async def start_download(lab: Lab, _: Size) -> Figures:
+    """Do the least that a pull of the whole image has to do."""
+    lab.publish(image := content.ordinary())
+    return {"download_s": await lab.download([image])}
+
+
+async def many_nodes(lab: Lab, size: Size) -> Figures:
+    """Run a command in the same new image on many nodes at once."""
+    image = content.ordinary()
+    reference = lab.publish(image)
+    async with lab.cluster(size.limit(NODES)) as (prism, nodes):
+        before_bytes = lab.registry_machine.traffic()[1]
+        took_s = await asyncio.gather(
+            *(_time_s(_first_command(prism, node, reference)) for node in nodes)
+        )
+        sent_bytes = lab.registry_machine.traffic()[1] - before_bytes
+    return {
+        "first_s": min(took_s),
+        "all_s": max(took_s),
+        "copies_from_registry": sent_bytes / sum(image.layers.values()),
+    }
+
+
+# ── a suite ──
+
+
+def _suite(size: Size) -> list[content.Image]:
+    sandboxes = size.limit(content.SUITE_IMAGES * SANDBOXES_PER_IMAGE)
+    return content.suite()[: max(1, sandboxes // SANDBOXES_PER_IMAGE)]
+
+
+def _at_once(images: list[content.Image]) -> int:
+    """Return how many sandboxes may run at once, so that their images fit on the disk."""
+    return max(1, min(_AT_ONCE, len(images) // 5 - 1))
+
+
+async def _run_suite(lab: Lab, size: Size, use: Callable[[str], Awaitable[object]]) -> float:
+    images = _suite(size)
+    left = (each for each in [*map(lab.publish, images)] for _ in range(SANDBOXES_PER_IMAGE))
+
+    async def work() -> None:
+        for reference in left:
+            await use(reference)
+
+    return await _time_s(asyncio.gather(*(work() for _ in range(_at_once(images)))))
+
+
+async def suite(lab: Lab, size: Size) -> Figures:
+    """Run a command in each sandbox of a suite, on a node with room for a fifth of its images."""
+    images = _suite(size)
+    base_bytes, own_bytes = (content.unpacked_bytes(images[0], each) for each in images[0].layers)
+    # Files take more room on a disk than in a layer.
+    room_bytes = int(1.1 * (base_bytes + max(2, len(images) // 5) * own_bytes))
+    async with lab.cluster(1, f"--image-disk={room_bytes}") as (prism, (node,)):
+
+        async def use(reference: str) -> None:
+            await (await _first_command(prism, node, reference)).delete()
+
+        before_bytes = node.machine.traffic()[0]
+        return {
+            "took_s": await _run_suite(lab, size, use),
+            "received_mb": (node.machine.traffic()[0] - before_bytes) / 1e6,
+            "images_left": len(await prism.images.list()),
+        }
+
+
+async def suite_podman(lab: Lab, size: Size) -> Figures:
+    """Do the same with Podman, whose disk has no limit."""
+    return {"podman_s": await _run_suite(lab, size, partial(Podman(lab).run, command=COMMAND))}
+
+
+async def suite_download(lab: Lab, size: Size) -> Figures:
+    """Download each layer of the suite once."""
+    for image in _suite(size):
+        lab.publish(image)
+    return {"download_s": await lab.download(_suite(size))}
+
+
+# ── an image that is there ──
+
+
+async def present(lab: Lab, size: Size) -> Figures:
+    """Start sandboxes and read files on a node that has all of an image."""
+    reference, count = lab.publish(content.ordinary()), size.limit(_STARTS)
+    async with lab.cluster(1) as (prism, (node,)):
+        sandbox = await _first_command(prism, node, reference)
+        await asyncio.to_thread(os.sync)
+
+        async def start_one() -> None:
+            await (await prism.create(reference)).run("true", check=True)
+
+        return {
+            "start_ms": await _median_ms(start_one, count),
+            "command_ms": await _median_ms(partial(sandbox.run, COMMAND, check=True), count),
+            "first_read_s": await _time_s(sandbox.run(_READ_ALL, check=True)),
+            "read_again_ms": await _median_ms(partial(sandbox.run, _READ_ALL, check=True), 3),
+        }
+
+
+async def present_podman(lab: Lab, size: Size) -> Figures:
+    """Do the same with Podman."""
+    podman, reference = Podman(lab), lab.publish(content.ordinary())
+    name = (await podman.run(reference, ["sleep", "infinity"], "--detach")).strip()
+    await asyncio.to_thread(os.sync)
+    run, count = partial(podman, "exec", name), size.limit(_STARTS // 3)
+    try:
+        return {
+            "podman_start_ms": await _median_ms(partial(podman.run, reference, ["true"]), count),
+            "podman_first_read_s": await _time_s(run(*_READ_ALL)),
+            "podman_read_again_ms": await _median_ms(partial(run, *_READ_ALL), 3),
+        }
+    finally:
+        await podman("kill", name)
+
+
+# ── a snapshot ──
+
+
+async def snapshot(lab: Lab, size: Size) -> Figures:
+    """Take a snapshot of 2 GiB, and read one of its files in a sandbox on another node."""
+    reference, files = lab.publish(content.suite()[0]), size.limit(_SNAPSHOT_FILES)
+    fill = f"for n in $(seq {files}); do head -c 10M /dev/urandom >/srv/$n; done"
+    check = "head -c 1M /srv/1 | cksum"
+    async with lab.cluster(2) as (prism, (first, second)):
+        sandbox = await _first_command(prism, first, reference)
+        await (await _first_command(prism, second, reference)).delete()
+        expected = (await sandbox.run(f"{fill}; sync; {check}", check=True)).stdout
+        figures = {"snapshot_s": await _time_s(sandbox.snapshot("large"))}
+        began_s, before_bytes = time.monotonic(), second.machine.traffic()[0]
+        copy = await prism.create(
+            snapshot="large", node_selector=second.selector, start_timeout=TIMEOUT_S
+        )
+        assert (await copy.run(check, check=True)).stdout == expected, "the file has changed"
+        figures["start_s"] = time.monotonic() - began_s
+        figures["received_mb"] = (second.machine.traffic()[0] - before_bytes) / 1e6
+    return figures

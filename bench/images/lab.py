@@ -1,0 +1,217 @@
+"""A registry and nodes in network namespaces, and the programs with which Prism is compared."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import subprocess
+import tempfile
+import time
+from collections.abc import AsyncIterator, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from bench.images.content import Image
+from prism_client import AsyncPrism
+from tests.integration import harness
+from tests.integration.agent.process import AgentProcess
+from tests.nemesis import network
+from tests.registry import Registry, run_registry
+
+#: For one sandbox, also on a slow link.
+TIMEOUT_S: Final = 600.0
+_SAMPLE_S: Final = 0.05
+
+
+class Node:
+    """A machine with an agent."""
+
+    def __init__(self, machine: network.Machine, agent: AgentProcess) -> None:
+        self.machine = machine
+        self.agent = agent
+        self.selector = {"machine": str(machine.number)}
+
+    @contextlib.asynccontextmanager
+    async def watching_memory(self, figures: dict[str, float]) -> AsyncIterator[None]:
+        """Add the memory of the agent before and during the block, and that of its children."""
+        pid = self.agent.pid
+        figures.update(agent_before_mb=_memory_mb(pid), agent_peak_mb=0, children_peak_mb=0)
+
+        async def watch() -> None:
+            while True:
+                children = sum(map(_memory_mb, _descendants(pid)))
+                figures["agent_peak_mb"] = max(figures["agent_peak_mb"], _memory_mb(pid))
+                figures["children_peak_mb"] = max(figures["children_peak_mb"], children)
+                await asyncio.sleep(_SAMPLE_S)
+
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(watch())
+            yield
+            task.cancel()
+
+
+def _memory_mb(pid: int) -> float:
+    with contextlib.suppress(OSError):
+        pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+        return pages * os.sysconf("SC_PAGE_SIZE") / 1e6
+    return 0.0
+
+
+def _descendants(pid: int) -> list[int]:
+    found = []
+    with contextlib.suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            found += map(int, Path(f"/proc/{pid}/task/{thread}/children").read_text().split())
+    return [*found, *(each for child in found for each in _descendants(child))]
+
+
+class Lab:
+    """The machines of one workload.
+
+    Args:
+        directory: For all their files.
+        mbit_per_s: The speed of each link, except that of the registry; 0: no limit.
+        registry: The registry.
+        registry_machine: Its machine.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        mbit_per_s: int,
+        registry: Registry,
+        registry_machine: network.Machine,
+    ) -> None:
+        self.directory = directory
+        self.registry = registry
+        self.registry_machine = registry_machine
+        #: The checkout whose programs `cluster` runs.
+        self.code = harness.ROOT
+        self._mbit_per_s = mbit_per_s
+        self._machines = 0
+
+    def machine(self) -> network.Machine:
+        """Return a new machine."""
+        self._machines += 1
+        machine = network.Machine(self._machines)
+        machine.build()
+        if self._mbit_per_s:
+            machine.limit_rate(self._mbit_per_s)
+        return machine
+
+    def publish(self, image: Image) -> str:
+        """Link an image into the files of the registry, and return its reference."""
+        root = self.registry.directory / "docker/registry/v2"
+        notes = {f"_manifests/tags/{image.tag}/current": image.manifest}
+        for digest in (image.manifest, image.config, *image.layers):
+            name = digest.removeprefix("sha256:")
+            data = root / "blobs/sha256" / name[:2] / name / "data"
+            if not data.exists():
+                data.parent.mkdir(parents=True)
+                data.symlink_to(image.blob(digest))
+            kind = "_manifests/revisions" if digest == image.manifest else "_layers"
+            notes[f"{kind}/sha256/{name}"] = digest
+        for path, digest in notes.items():
+            (root / "repositories/bench" / path).mkdir(parents=True, exist_ok=True)
+            (root / "repositories/bench" / path / "link").write_text(digest)
+        return f"{self.registry.address}/bench:{image.tag}"
+
+    @contextlib.asynccontextmanager
+    async def cluster(
+        self, count: int, *flags: str
+    ) -> AsyncIterator[tuple[AsyncPrism, list[Node]]]:
+        """Run a new control node, and agents with empty disks and some flags."""
+        directory = Path(tempfile.mkdtemp(dir=self.directory))
+        settings = directory / "registries.toml"
+        settings.write_text(f'[registry."{self.registry.address}"]\ninsecure = true\n')
+        async with contextlib.AsyncExitStack() as stack:
+            cluster = stack.enter_context(harness.cluster(directory, 1, start=False))
+            (control,) = cluster.nodes
+            control.code, control.api = self.code, f"{network.CLIENTS}:8008"
+            cluster.start()
+            nodes = []
+            for machine in (self.machine() for _ in range(count)):
+                code = ("env", "-C", str(self.code), f"PYTHONPATH={self.code}:{self.code}/proto")
+                agent = AgentProcess(
+                    directory / f"m{machine.number}", control.api, f"--name=m{machine.number}",
+                    f"--label=machine={machine.number}", f"--listen={machine.address}:7117",
+                    "--insecure", "--runtime=namespaces", f"--registries={settings}", *flags,
+                    prefix=(*machine.prefix, *code),
+                )  # fmt: skip
+                await agent.spawn()
+                stack.push_async_callback(agent.clear)
+                nodes.append(Node(machine, agent))
+                # Two at a time, or none of twenty would start in time.
+                await nodes[max(0, len(nodes) - 2)].agent.serving()
+            await nodes[-1].agent.serving()
+            control.wait_for_nodes(count)
+            prism = await stack.enter_async_context(AsyncPrism(control.api, timeout=TIMEOUT_S))
+            # The first sandbox of an agent loads code.
+            for node in nodes:
+                async with await prism.create(node_selector=node.selector) as sandbox:
+                    await sandbox.run("true", check=True)
+            os.sync()
+            yield prism, nodes
+
+    async def download(self, images: Sequence[Image]) -> float:
+        """Return the time to download, hash and inflate the layers of images, all at once."""
+        machine, turns = self.machine(), asyncio.Semaphore(3)
+        script = (
+            'set -o pipefail; curl -sSf --noproxy "*" "$1" '
+            "| tee >(openssl dgst -sha256 >/dev/null) | igzip -dc >/dev/null"
+        )
+
+        async def one(digest: str) -> None:
+            url = f"http://{self.registry.address}/v2/bench/blobs/{digest}"
+            async with turns:
+                await _run(*machine.prefix, "bash", "-c", script, "bash", url)
+
+        began_s = time.monotonic()
+        await asyncio.gather(*map(one, {digest: 0 for each in images for digest in each.layers}))
+        return time.monotonic() - began_s
+
+
+class Podman:
+    """Podman with empty storage on a new machine."""
+
+    def __init__(self, lab: Lab) -> None:
+        directory = tempfile.mkdtemp(dir=lab.directory)
+        self._command = (
+            *lab.machine().prefix, "podman", f"--root={directory}/root",
+            f"--runroot={directory}/run", f"--tmpdir={directory}/tmp", "--storage-driver=overlay",
+            "--cgroup-manager=cgroupfs", "--events-backend=none",
+        )  # fmt: skip
+        os.sync()
+
+    async def __call__(self, *arguments: str) -> str:
+        """Run a command of Podman, and return its output."""
+        return await _run(*self._command, *arguments)
+
+    async def run(self, reference: str, command: Sequence[str], *flags: str) -> str:
+        """Run a command in a new container. The image is pulled if necessary."""
+        return await self(
+            "run", "--rm", "--quiet", "--tls-verify=false", "--network=none", "--cgroups=disabled",
+            "--ulimit=host", *flags, reference, *command,
+        )  # fmt: skip
+
+
+async def _run(*command: str) -> str:
+    environment = {key: text for key, text in os.environ.items() if not re.search("(?i)proxy", key)}
+    process = await asyncio.create_subprocess_exec(
+        *command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment
+    )
+    output, errors = await asyncio.wait_for(process.communicate(), TIMEOUT_S)
+    assert process.returncode == 0, f"{command[2]}: {errors.decode()[-300:]}"
+    return output.decode()
+
+
+@contextlib.contextmanager
+def open_lab(directory: Path, mbit_per_s: int) -> Iterator[Lab]:
+    """Run a registry for the block. The caller must be in new namespaces."""
+    network.create_bridge()
+    machine = network.Machine(0)
+    machine.build()
+    with run_registry(directory, host=machine.address, prefix=machine.prefix) as registry:
+        yield Lab(directory, mbit_per_s, registry, machine)

@@ -1,0 +1,175 @@
+"""The workloads for images and snapshots. Each runs in a process with namespaces of its own.
+
+    make bench ROUNDS=1 ONLY=images
+    make bench ROUNDS=1 ONLY="image-suite image-present" AGAINST=../an-earlier-checkout
+
+With AGAINST, the programs of that checkout do the same, and their figures begin with "other".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from bench.images import cases, content
+from bench.images.cases import Figures
+from bench.images.lab import Lab, open_lab
+from prism_cli.bench.figures import Bar, Round
+from prism_cli.bench.runner import Part, Size, Workload
+from prism_cli.bench.target import Target
+from tests.integration import harness
+from tests.nemesis.network import enter_namespaces
+
+_Measure = Callable[[Lab, Size], Awaitable[Figures]]
+#: The programs that all workloads need, and those of the two comparisons.
+_NEEDED: Final = ("docker-registry", "ip", "mmdebstrap", "nsenter", "skopeo", "tc", "unshare")
+_PODMAN, _DOWNLOAD = ("podman",), ("curl", "igzip", "openssl")
+
+
+@dataclass(frozen=True, slots=True)
+class _Case:
+    """A workload.
+
+    Attributes:
+        mbit_per_s: The speed of the links; 0: no limit.
+        ratios: Further figures, each with the two that are divided for it.
+    """
+
+    summary: str
+    mbit_per_s: int
+    prism: _Measure
+    podman: _Measure | None = None
+    download: _Measure | None = None
+    ratios: Mapping[str, tuple[str, str]] = field(default_factory=dict)
+    bars: tuple[Bar, ...] = ()
+
+
+_start: Final = partial(
+    _Case, prism=cases.start, podman=cases.start_podman, download=cases.start_download,
+    ratios={"new_by_download": ("new_s", "download_s"), "podman_by_new": ("podman_s", "new_s")},
+)  # fmt: skip
+_START: Final = "first command in a new image of 1 GB, then on a second node"
+_NODES: Final = f"first command in a new image of 1 GB on {cases.NODES} nodes at once"
+_SUITE: Final = "300 sandboxes of 100 images on a node with room for 20"
+_SNAPSHOT: Final = "first command in a snapshot of 2 GiB on another node"
+_FEW_BYTES: Final = Bar("indexed_percent_of_image", "at most", 10)
+_TWO_COPIES: Final = Bar("copies_from_registry", "at most", 2)
+_SUITE_RATIOS: Final = {
+    "other_by_this": ("other_took_s", "took_s"),
+    "podman_by_this": ("podman_s", "took_s"),
+}
+_PRESENT_RATIOS: Final = {
+    f"{name.rpartition('_')[0]}_by_other": (name, f"other_{name}")
+    for name in ("start_ms", "command_ms", "first_read_s", "read_again_ms")
+}
+_CASES: Final = {
+    "image-start": _start(
+        f"{_START}; links without a limit", 0,
+        bars=(Bar("new_by_download", "at most", 2), Bar("podman_by_new", "at least", 3)),
+    ),
+    "image-start-1g": _start(
+        f"{_START}; 1 Gbit/s", 1000, bars=(Bar("indexed_s", "at most", 1), _FEW_BYTES)
+    ),
+    "image-start-100m": _start(f"{_START}; 100 Mbit/s", 100, bars=(_FEW_BYTES,)),
+    "image-nodes": _Case(
+        f"{_NODES}; 1 Gbit/s", 1000, cases.many_nodes, None, cases.start_download,
+        bars=(_TWO_COPIES,),
+    ),
+    "image-nodes-100m": _Case(f"{_NODES}; 100 Mbit/s", 100, cases.many_nodes, bars=(_TWO_COPIES,)),
+    "image-suite": _Case(
+        f"{_SUITE}; 1 Gbit/s", 1000, cases.suite, cases.suite_podman, cases.suite_download,
+        _SUITE_RATIOS, (Bar("other_by_this", "at least", 5),),
+    ),
+    "image-suite-100m": _Case(f"{_SUITE}; 100 Mbit/s", 100, cases.suite, ratios=_SUITE_RATIOS),
+    "image-present": _Case(
+        "starts and reads on a node that has all of an image", 0, cases.present,
+        cases.present_podman, None, _PRESENT_RATIOS,
+        tuple(Bar(each, "at most", 1.05) for each in _PRESENT_RATIOS),
+    ),
+    "snapshot-start": _Case(
+        f"{_SNAPSHOT}; 1 Gbit/s", 1000, cases.snapshot, bars=(Bar("start_s", "at most", 2),)
+    ),
+    "snapshot-start-100m": _Case(f"{_SNAPSHOT}; 100 Mbit/s", 100, cases.snapshot),
+}  # fmt: skip
+
+
+def _missing(programs: tuple[str, ...]) -> str:
+    return ", ".join(each for each in programs if shutil.which(each) is None)
+
+
+async def _measure(case: _Case, lab: Lab, size: Size) -> Figures:
+    figures = await case.prism(lab, size)
+    if other := os.environ.get("AGAINST"):
+        lab.code = harness.ROOT / other
+        figures |= {f"other_{name}": it for name, it in (await case.prism(lab, size)).items()}
+    for measure, programs in ((case.podman, _PODMAN), (case.download, _DOWNLOAD)):
+        if measure is not None and (missing := _missing(programs)):
+            sys.stderr.write(f"\none comparison is skipped: {missing} is not installed\n")
+        elif measure is not None:
+            figures |= await measure(lab, size)
+    for name, (above, below) in case.ratios.items():
+        if above in figures and below in figures:
+            figures[name] = figures[above] / figures[below]
+    return figures
+
+
+def main() -> None:
+    """Run the workload that the arguments name, and print its figures as JSON."""
+    enter_namespaces("bench.images.run")
+    name, directory, count_max = sys.argv[1:]
+    case, size = _CASES[name], Size(count_max=int(count_max) or None)
+    with open_lab(Path(directory), case.mbit_per_s) as lab:
+        sys.stdout.write(json.dumps(asyncio.run(_measure(case, lab, size))))
+
+
+# ── in the process of `make bench` ──
+
+
+class _NoCluster(Target):
+    """Stands for the clusters that the workloads start themselves."""
+
+    def __init__(self) -> None:
+        pass
+
+    def remove_run(self) -> None:
+        """Do nothing."""
+
+
+def _why_not(_: Target) -> str:
+    if os.geteuid():
+        return "it needs root, to create network namespaces"
+    return f"install {missing}" if (missing := _missing(_NEEDED)) else ""
+
+
+def _run(name: str, _: Target, size: Size) -> Round:
+    content.suite()  # builds the images, for which the namespaces have no network
+    with tempfile.TemporaryDirectory(prefix="prism-bench-") as directory:
+        done = subprocess.run(
+            [sys.executable, "-m", "bench.images.run", name, directory, str(size.count_max or 0)],
+            env=harness.environment(), stdout=subprocess.PIPE, check=False,
+        )  # fmt: skip
+    assert done.returncode == 0, "the workload has failed, as printed above"
+    return Round(json.loads(done.stdout))
+
+
+IMAGES: Final = Part(
+    lambda _: contextlib.nullcontext(_NoCluster()),
+    [
+        Workload(name, case.summary, partial(_run, name), case.bars, _why_not)
+        for name, case in _CASES.items()
+    ],
+)
+
+if __name__ == "__main__":
+    main()
