@@ -171,6 +171,7 @@ class Agent:
         images, refresh = self._image_source(node_id, node_images, store, snapshots)
         reports = ReportQueue()
         sandboxes = self._create_sandboxes(data, machine, images, reports, metrics)
+        _pass_on_failed_reads(store, sandboxes)
 
         # What the leader and its clients see of it.
         node = self._describe_node(data, machine, store)
@@ -178,7 +179,7 @@ class Agent:
         statuses = machine.runtimes.statuses
         resources = Resources(
             node_id, settings.name, settings.data_dir, node.capacity, statuses, sandboxes,
-            machine.journal.disk, machine.cgroups,
+            machine.journal.disk, machine.cgroups, store,
         )  # fmt: skip
         volumes = Volumes(data.path, SharedVolumes.of(data))
         moves = await self._open_moves(data, sandboxes, volumes, store)
@@ -212,6 +213,7 @@ class Agent:
         background = [
             *self._background(data, machine, sandboxes, snapshots, store, node, volumes.shared),
             direct.run,
+            sandboxes.watch_reads,
         ]
         await self._serve(server, metrics_server, sandboxes, node, machine.networks, background)
         await machine.close()
@@ -463,6 +465,18 @@ def _advertised(settings: Settings, listening: Address) -> str:
         return str(listening)
     control = (parse_address(each, "--control") for each in settings.control)
     return str(Address(own_host(control), listening.port))
+
+
+def _pass_on_failed_reads(store: ImageStore, sandboxes: SandboxManager) -> None:
+    sandboxes.failed_reads.find = store.failed_read
+    loop = asyncio.get_running_loop()
+
+    def on_failed_read(_blob_id: str, reason: str) -> None:
+        if not sandboxes.read_has_failed.is_set():
+            logger.warning("a read of an image fails", extra={"error": reason})
+            loop.call_soon_threadsafe(sandboxes.read_has_failed.set)
+
+    store.fetcher.on_failure = on_failed_read
 
 
 def _offer_devices(offered: node_pb2.ResourceAmounts, counts: Mapping[str, int]) -> None:

@@ -96,7 +96,9 @@ class DataMetrics(Collector):
             "Data of images on the network, by source: registry, neighbour, leader, region.",
             labels=["source"],
         )
-        for source, size_bytes in sorted(self._fetcher.received_bytes.copy().items()):
+        # A rate needs a value from before the first bytes.
+        known = {"registry": 0, "neighbour": 0} | dict(self._fetcher.received_bytes)
+        for source, size_bytes in sorted(known.items()):
             received.add_metric([source], size_bytes)
         yield received
         yield CounterMetricFamily(

@@ -47,6 +47,7 @@ _IMAGE: Final = CommandGroup(
     {
         "Commands": {
             "pull": Entry("Download images to nodes", "image.commands"),
+            "warm": Entry("Prepare the images of a whole suite", "image.warm"),
             "ls": Entry("List the images", "image.commands"),
             "info": Entry("Show all about an image", "image.commands"),
             "rm": Entry("Remove images from the nodes", "image.commands"),

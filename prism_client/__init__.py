@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from prism_client.aio.files import AsyncFiles as AsyncFiles
     from prism_client.aio.models import CommandError as CommandError
     from prism_client.aio.models import CommandTimeoutError as CommandTimeoutError
+    from prism_client.aio.models import DataUnavailableError as DataUnavailableError
     from prism_client.aio.models import FileEvent as FileEvent
     from prism_client.aio.models import FileInfo as FileInfo
     from prism_client.aio.models import ImageInfo as ImageInfo
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from prism_client.aio.models import SecretInfo as SecretInfo
     from prism_client.aio.models import SnapshotInfo as SnapshotInfo
     from prism_client.aio.models import VolumeInfo as VolumeInfo
+    from prism_client.aio.models import WarmedImage as WarmedImage
     from prism_client.aio.options import SandboxOptions as SandboxOptions
     from prism_client.aio.prism import AsyncPrism as AsyncPrism
     from prism_client.aio.process import AsyncProcess as AsyncProcess
@@ -70,8 +72,9 @@ _MODULES = {
     "prism_client.aio.file_watch": "AsyncFileWatch",
     "prism_client.aio.files": "AsyncFiles",
     "prism_client.aio.models": (
-        "CommandError CommandTimeoutError FileEvent FileInfo ImageInfo Output ProcessInfo "
-        "RegionInfo Result SandboxInfo SecretInfo SnapshotInfo VolumeInfo"
+        "CommandError CommandTimeoutError DataUnavailableError FileEvent FileInfo ImageInfo "
+        "Output ProcessInfo RegionInfo Result SandboxInfo SecretInfo SnapshotInfo VolumeInfo "
+        "WarmedImage"
     ),
     "prism_client.aio.options": "SandboxOptions",
     "prism_client.aio.prism": "AsyncPrism",

@@ -12,11 +12,14 @@ Error = TypeVar("Error", bound=PrismError)
 
 #: Cause if a user has paused, stopped or deleted the sandbox.
 REQUESTED: Final = "REQUESTED"
+#: Reason of a sandbox, a command or a call, if a node has not got data of an image in time.
+DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
 #: Neither the sandbox's programs nor its settings are to blame for these.
 _OF_THE_CLUSTER: Final = frozenset(
     {
         "PREEMPTED", "NODE_DRAINED", "NODE_LOST", "NODE_FORGOT", "NODE_REBOOTED", "LEASE_EXPIRED",
         "NODE_MEMORY_PRESSURE", "NODE_DISK_PRESSURE", "PROCESS_LOST", "FILES_LOST", "NOT_ASSIGNED",
+        DATA_UNAVAILABLE,
     }
 )  # fmt: skip
 #: A STOPPING sandbox with one of these reasons starts again by itself.
@@ -80,3 +83,10 @@ class Condition:
         if self.advice:
             error.message += f" ({self.advice})"
         return error
+
+
+def unread(error: Error) -> Error:
+    """Add cause and advice to an error of a running sandbox that lacks data; return it."""
+    error.metadata = error.metadata | {"cause": DATA_UNAVAILABLE, "retry": RECREATE}
+    error.message += f" ({Condition('', 'FAILED', DATA_UNAVAILABLE).advice})"
+    return error

@@ -73,7 +73,7 @@ def run_registry(
     needs_login: bool = False,
     certificate: tuple[Path, Path] | None = None,
     can_delete: bool = True,
-    host: str = "127.0.0.1",
+    listen: str = "127.0.0.1:0",
     prefix: tuple[str, ...] = (),
 ) -> Iterator[Registry]:
     """Run a registry for a `with` block.
@@ -83,7 +83,7 @@ def run_registry(
         needs_login: Whether to serve only `USER` with `PASSWORD`.
         certificate: File of a certificate and of its key, to use TLS instead of plain HTTP.
         can_delete: Whether clients may delete manifests.
-        host: The IP address on which it listens.
+        listen: Its IP address and port.
         prefix: A command that starts it, such as `nsenter …`.
     """
     if shutil.which("docker-registry") is None or shutil.which("skopeo") is None:
@@ -95,7 +95,7 @@ def run_registry(
         "log: {level: info, accesslog: {disabled: true}}",
         f"storage: {{filesystem: {{rootdirectory: {directory}/data}}, "
         f"delete: {{enabled: {str(can_delete).lower()}}}}}",
-        f"http: {{addr: '{host}:0', secret: tests, tls: {{{tls}}}}}",
+        f"http: {{addr: '{listen}', secret: tests, tls: {{{tls}}}}}",
     ]
     if needs_login:
         (directory / "htpasswd").write_text(_HTPASSWD)

@@ -100,11 +100,6 @@ def _suite(size: Size) -> list[content.Image]:
     return content.suite()[: max(1, sandboxes // SANDBOXES_PER_IMAGE)]
 
 
-def _at_once(images: list[content.Image]) -> int:
-    """Return how many sandboxes may run at once, so that their images fit on the disk."""
-    return max(1, min(_AT_ONCE, len(images) // 5 - 1))
-
-
 async def _run_suite(lab: Lab, size: Size, use: Callable[[str], Awaitable[object]]) -> float:
     images = _suite(size)
     left = (each for each in [*map(lab.publish, images)] for _ in range(SANDBOXES_PER_IMAGE))
@@ -113,15 +108,15 @@ async def _run_suite(lab: Lab, size: Size, use: Callable[[str], Awaitable[object
         for reference in left:
             await use(reference)
 
-    return await _time_s(asyncio.gather(*(work() for _ in range(_at_once(images)))))
+    return await _time_s(asyncio.gather(*(work() for _ in range(_AT_ONCE))))
 
 
 async def suite(lab: Lab, size: Size) -> Figures:
     """Run a command in each sandbox of a suite, on a node with room for a fifth of its images."""
     images = _suite(size)
     base_bytes, own_bytes = (content.unpacked_bytes(images[0], each) for each in images[0].layers)
-    # Files take more room on a disk than in a layer.
-    room_bytes = int(1.1 * (base_bytes + max(2, len(images) // 5) * own_bytes))
+    # Files take more room on a disk than in a layer. Agents want at least 1 GiB.
+    room_bytes = max(1 << 30, int(1.1 * (base_bytes + len(images) // 5 * own_bytes)))
     async with lab.cluster(1, f"--image-disk={room_bytes}") as (prism, (node,)):
 
         async def use(reference: str) -> None:

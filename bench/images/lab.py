@@ -137,11 +137,13 @@ class Lab:
                 agent = AgentProcess(
                     directory / f"m{machine.number}", control.api, f"--name=m{machine.number}",
                     f"--label=machine={machine.number}", f"--listen={machine.address}:7117",
-                    "--insecure", "--runtime=namespaces", f"--registries={settings}", *flags,
+                    "--insecure", "--runtime=namespaces", f"--registries={settings}",
+                    "--on-exit=delete", *flags,
                     prefix=(*machine.prefix, *code),
                 )  # fmt: skip
                 await agent.spawn()
                 stack.push_async_callback(agent.clear)
+                stack.push_async_callback(agent.end)
                 nodes.append(Node(machine, agent))
                 # Two at a time, or none of twenty would start in time.
                 await nodes[max(0, len(nodes) - 2)].agent.serving()
@@ -183,6 +185,9 @@ class Podman:
             f"--runroot={directory}/run", f"--tmpdir={directory}/tmp", "--storage-driver=overlay",
             "--cgroup-manager=cgroupfs", "--events-backend=none",
         )  # fmt: skip
+        # crun refuses cgroups of both versions. Only this mount namespace loses the second one.
+        if os.path.ismount(unified := "/sys/fs/cgroup/unified"):
+            network.run("umount", unified)
         os.sync()
 
     async def __call__(self, *arguments: str) -> str:
@@ -213,5 +218,7 @@ def open_lab(directory: Path, mbit_per_s: int) -> Iterator[Lab]:
     network.create_bridge()
     machine = network.Machine(0)
     machine.build()
-    with run_registry(directory, host=machine.address, prefix=machine.prefix) as registry:
+    with run_registry(
+        directory, listen=f"{machine.address}:5000", prefix=machine.prefix
+    ) as registry:
         yield Lab(directory, mbit_per_s, registry, machine)

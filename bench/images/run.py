@@ -61,7 +61,7 @@ _start: Final = partial(
 )  # fmt: skip
 _START: Final = "first command in a new image of 1 GB, then on a second node"
 _NODES: Final = f"first command in a new image of 1 GB on {cases.NODES} nodes at once"
-_SUITE: Final = "300 sandboxes of 100 images on a node with room for 20"
+_SUITE: Final = "300 sandboxes of 100 images on a node with room for a fifth"
 _SNAPSHOT: Final = "first command in a snapshot of 2 GiB on another node"
 _FEW_BYTES: Final = Bar("indexed_percent_of_image", "at most", 10)
 _TWO_COPIES: Final = Bar("copies_from_registry", "at most", 2)

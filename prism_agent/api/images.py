@@ -98,7 +98,10 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             response.image.references.append(request.image)
             response.image.copies.add(node_id=self._node_id, node_name=self._node_name)
         else:
-            response.image.CopyFrom(self._proto(self._find(request.image)))
+            stored = self._find(request.image)
+            response.image.CopyFrom(self._proto(stored))
+            for layer in self._store.record(stored.image).layers:
+                response.layer_bytes[layer.digest] = layer.size_bytes
         await context.write(response)
 
     def _progress(self, progress: PullProgress) -> image_pb2.PullImageResponse:

@@ -6,6 +6,7 @@ import psutil
 from prism.node.v1 import node_pb2
 
 from prism_agent.capacity import cores, measure_total, shortage
+from prism_agent.images.store import ImageStore
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.manager import SandboxManager
@@ -25,6 +26,7 @@ class Resources:
         sandboxes: The sandboxes of this node.
         disk: How long the disk needs for writes.
         cgroups: The cgroups of the sandboxes; None: they have none.
+        images: The images of this node.
     """
 
     def __init__(
@@ -37,6 +39,7 @@ class Resources:
         sandboxes: SandboxManager,
         disk: DiskSpeed,
         cgroups: Cgroups | None,
+        images: ImageStore,
     ) -> None:
         self.node_id = node_id
         self.name = name
@@ -46,6 +49,7 @@ class Resources:
         self._sandboxes = sandboxes
         self._disk = disk
         self._cgroups = cgroups
+        self._images = images
         # The first result covers the time since the process started, so it is discarded.
         psutil.cpu_percent(interval=None)
 
@@ -96,6 +100,11 @@ class Resources:
             runtimes=self._runtimes,
             score=score(total, used, self._offered, allocated, psutil.getloadavg()[0] / cores()),
         )
+        data, fetcher = response.data, self._images.fetcher
+        data.limit_bytes = self._images.cache.limit_bytes
+        data.stored_bytes, data.failed_reads = self._images.chunks.used_bytes, fetcher.failed_reads
+        data.received_bytes.update(fetcher.received_bytes.copy())
+        data.wait_time.FromMicroseconds(round(fetcher.waited_s * 1e6))
         response.measure_time.GetCurrentTime()
         return response
 

@@ -17,7 +17,7 @@ CHUNK_BYTES: Final = 256 * 1024
 #: Size of an index, at most: that of a layer with two million files and 250 GiB.
 INDEX_BYTES_MAX: Final = 128 * 1024 * 1024
 #: Names of files in the directory of a blob. The others are its chunks.
-INDEX, FIRST_READS = "index", "first-reads"
+INDEX, FIRST_READS, FAILURE = "index", "first-reads", "failure"
 #: Chunks in the file `FIRST_READS`, at most.
 FIRST_READS_MAX: Final = 1024
 
@@ -190,6 +190,24 @@ class Blob:
             data = file.read(numbers.itemsize * FIRST_READS_MAX)
             numbers.frombytes(data[: len(data) - len(data) % numbers.itemsize])
         return [number for number in numbers if number < self.index.count]
+
+
+def note_failure(directory: str, reason: str) -> None:
+    """Write into the directory of a blob why a read fails now. Do this before it fails."""
+    with contextlib.suppress(OSError), open(f"{directory}/{FAILURE}", "wb", buffering=0) as file:
+        with contextlib.suppress(OSError):  # on a full disk, the time is enough
+            file.write(reason.encode())
+        # The kernel's own time of a file can be some milliseconds late.
+        os.utime(file.fileno(), ns=(time.time_ns(),) * 2)
+
+
+def read_failure(directory: str) -> tuple[float, str]:
+    """Return the wall clock time and the reason of the last `note_failure`; 0: there was none."""
+    try:
+        with open(f"{directory}/{FAILURE}", "rb", buffering=0) as file:
+            return os.fstat(file.fileno()).st_mtime, file.read().decode(errors="replace")
+    except OSError:
+        return 0.0, ""
 
 
 def open_chunk(path: str, size: int) -> int | None:

@@ -15,9 +15,10 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol, Self
 
-from prism_agent.chunks.blob import Blob, name_of
+from prism_agent.chunks.blob import Blob, name_of, note_failure, read_failure
 from prism_agent.chunks.server import MESSAGE, SOCKET
 from prism_agent.chunks.store import ChunkStore
+from prism_common.causes import DATA_UNAVAILABLE
 from prism_common.errors import PrismError, WrongStateError
 
 logger = logging.getLogger(__name__)
@@ -35,7 +36,7 @@ _FAILED_S: Final = 2.0
 class DataUnavailableError(WrongStateError):
     """No source has a chunk."""
 
-    reason = "DATA_UNAVAILABLE"
+    reason = DATA_UNAVAILABLE
 
 
 class SourceError(Exception):
@@ -104,7 +105,9 @@ class Fetcher:
         #: Time in which programs have waited for chunks, and the reads that have failed.
         self.waited_s = 0.0
         self.failed_reads = 0
-        #: Called in any thread with the id of a blob and the reason, when a read fails.
+        #: As in `last_failure`, because a full disk does not take the note.
+        self._failed_reads: dict[str, tuple[float, str]] = {}
+        #: Called in any thread with the id of a blob and the reason, before a read fails.
         self.on_failure: Callable[[str, str], None] = lambda _blob, _reason: None
 
     def __enter__(self) -> Self:
@@ -186,6 +189,19 @@ class Fetcher:
             while (data := blob.read(number)) is None:
                 self.fetch(blob, range(number, min(number + _BULK_CHUNKS, count)))
             yield data
+
+    def last_failure(self, blob_id: str) -> tuple[float, str]:
+        """Return when a program has last failed to read a blob, and why; 0: never.
+
+        This includes reads that a chunk server has failed by itself. It does not block.
+        """
+        noted = read_failure(f"{self._store.directory}/blobs/{blob_id}")
+        return max(noted, self._failed_reads.get(blob_id, noted))
+
+    def forget(self, blob_id: str) -> None:
+        """Forget the failures of a blob that was removed."""
+        self._failures.pop(blob_id, None)
+        self._failed_reads.pop(blob_id, None)
 
     def counted(
         self, kind: str, parts: Generator[bytes, None, None]
@@ -394,6 +410,8 @@ class Fetcher:
                 self.waited_s += time.monotonic() - began_s
                 self.failed_reads += bool(problem)
             if problem:
+                note_failure(f"{self._store.directory}/blobs/{blob_id}", problem)
+                self._failed_reads[blob_id] = time.time(), problem
                 self.on_failure(blob_id, problem)
             for number, server in taken:
                 is_here = blob is not None and blob.has(number)

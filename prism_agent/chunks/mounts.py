@@ -12,6 +12,7 @@ import select
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -67,6 +68,19 @@ class BlobMounts:
         self._mounted: dict[str, _Mounted] = {}
         #: The mount of the server's files, and a pipe that ends with the server; -1: there is none.
         self._files = self._alive = -1
+        #: Wall clock time at which the server was started.
+        self._started_s = 0.0
+        #: For each server that was killed: from when to when it was used for mounts.
+        self._lost: list[tuple[float, float]] = []
+
+    def is_lost(self, mounted_s: float) -> bool:
+        """Return whether the server of the mounts of some wall clock time was killed.
+
+        Such mounts never work again. This does not block.
+        """
+        if mounted_s >= self._started_s and self._alive >= 0 and _has_ended(self._alive, 0):
+            return True
+        return any(begin_s <= mounted_s <= end_s for begin_s, end_s in self._lost)
 
     def open(self, blob_id: str) -> int:
         """Return a descriptor of a new mount of a blob. The chunks after its content must be here.
@@ -76,6 +90,9 @@ class BlobMounts:
         """
         with self._lock:
             if self._alive < 0 or _has_ended(self._alive, 0):
+                if self._alive >= 0:
+                    self._lost.append((self._started_s, time.time()))
+                self._started_s = time.time()
                 self._close_all()
                 self._start_server()
             mounted = self._mounted.pop(blob_id, None) or self._mount(blob_id)
@@ -118,8 +135,8 @@ class BlobMounts:
         if self._alive >= 0:
             os.close(self._files)
             _has_ended(self._alive, wait_s)
-            os.close(self._alive)
-        self._files = self._alive = -1
+            alive, self._files, self._alive = self._alive, -1, -1
+            os.close(alive)
 
     def _mount(self, blob_id: str) -> _Mounted:
         device = loop_device.attach(Path(f"/proc/self/fd/{self._files}/{blob_id}"), read_only=True)

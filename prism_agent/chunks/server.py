@@ -25,7 +25,7 @@ import time
 from collections import deque
 from typing import Final
 
-from prism_agent.chunks.blob import FIRST_READS, FIRST_READS_MAX, Blob
+from prism_agent.chunks.blob import FIRST_READS, FIRST_READS_MAX, Blob, note_failure
 
 #: The agent's socket, in the directory of the store.
 SOCKET: Final = "fetcher.socket"
@@ -33,9 +33,15 @@ SOCKET: Final = "fetcher.socket"
 MESSAGE: Final = struct.Struct("<64sI?")
 #: A read fails if a chunk has not come after this time: the agent is gone, or a source is slow.
 WAIT_S: Final = 60.0
+#: After that, reads of the blob that would wait fail at once for this time. The kernel repeats each
+#: read, and would double the wait.
+FAILED_S: Final = 2.0
 #: Size of a read, at most.
 READ_BYTES_MAX: Final = 1024 * 1024
 
+_TOO_LATE: Final = (
+    f"no data has come in {WAIT_S:.0f} s: the agent was away, or its sources are slow"
+)
 _THREADS: Final = 4
 #: The reads of this time, after the first read of a file's data, are noted in `FIRST_READS`.
 _FIRST_READS_S: Final = 10.0
@@ -114,6 +120,8 @@ class _Server:
         self._lock = threading.Lock()
         #: For each missing chunk: when the wait for it ends, and the slots that wait.
         self._waiting: dict[tuple[bytes, int], tuple[float, list[int]]] = {}
+        #: By the id of a blob: when a wait for it has last been too long.
+        self._late_s: dict[bytes, float] = {}
         #: The missing chunks that the agent was not told yet.
         self._to_ask = deque[tuple[bytes, int]]()
         self._wake = os.eventfd(0, os.EFD_NONBLOCK)
@@ -167,6 +175,10 @@ class _Server:
         except NotImplementedError:
             self._answer(slot, errno.ENOSYS)
         except (OSError, ValueError, IndexError):
+            if operation == _READ:
+                note_failure(
+                    f"blobs/{self._ids[file - _ROOT - 1]}", "the node cannot read its disk"
+                )
             self._answer(slot, errno.ENOENT if operation == _LOOKUP else errno.EIO)
 
     def _describe(self, operation: int, file: int, slot: int) -> bytes:
@@ -211,7 +223,7 @@ class _Server:
         return _ATTRIBUTES.pack(file, size, 0, stat.S_IFREG | 0o400, 1, 4096)
 
     def _read(self, slot: int, opened: _OpenBlob, start: int, size: int) -> bytearray | None:
-        """Return a part of a blob's device; None if the request waits now."""
+        """Return a part of a blob's device; None if the request waits now, or has failed."""
         blob, missing = opened.blob, []
         data = bytearray(max(0, min(size, blob.index.device_bytes - start)))
         view = memoryview(data)
@@ -228,6 +240,9 @@ class _Server:
                 os.close(descriptor)
         if not missing:
             return data
+        if time.monotonic() - self._late_s.get(missing[0][0], -FAILED_S) < FAILED_S:
+            self._answer_late(slot, missing[0][0])
+            return None
         with self._lock:
             for key in missing:
                 if key not in self._waiting:
@@ -243,6 +258,10 @@ class _Server:
         with contextlib.suppress(OSError):
             os.writev(self._device, [_ANSWER.pack(_ANSWER.size + len(data), -error, request), data])
         self._release(slot)
+
+    def _answer_late(self, slot: int, blob_id: bytes) -> None:
+        note_failure(f"blobs/{blob_id.decode()}", _TOO_LATE)
+        self._answer(slot, errno.EIO)
 
     def _release(self, slot: int) -> None:
         self._slots[slot : slot + 4] = bytes(4)
@@ -288,7 +307,11 @@ class _Server:
                 key, (end_s, _) = next(iter(self._waiting.items()), (None, (now_s, [])))
             if key is None or end_s > now_s:
                 return
-            self._end_wait(key, is_here=False)
+            self._late_s[key[0]] = now_s
+            with self._lock:
+                _, slots = self._waiting.pop(key)
+            for slot in slots:
+                self._answer_late(slot, key[0])
 
 
 def _watch(pid: int, slots: mmap.mmap) -> int:

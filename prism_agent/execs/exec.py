@@ -23,6 +23,7 @@ from prism_agent.supervisor.protocol import (
     RingHeader,
     State,
 )
+from prism_common.causes import DATA_UNAVAILABLE
 from prism_daemon.files import write_all, write_atomically
 
 logger = logging.getLogger(__name__)
@@ -58,6 +59,8 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     settled: bool = False
     #: The kernel killed the exec for lack of memory. Exit code and signal are in the ring's header.
     out_of_memory: bool = False
+    #: A read of the sandbox's image has failed while the exec ran.
+    data_unavailable: bool = False
     #: Kill the exec when it has had no client for some time.
     kill_on_disconnect: bool = False
     #: The exec was sent a SIGKILL because it had no client.
@@ -242,6 +245,8 @@ class Exec:
             reason = "DISCONNECTED"
         elif self.record.interrupted and not reason:
             reason = SANDBOX_ENDED
+        elif self.record.data_unavailable:
+            reason = DATA_UNAVAILABLE
         return sandbox_pb2.ExecExit(exit_code=header.exit_code, signal=header.signal, reason=reason)
 
     def result(self) -> str:

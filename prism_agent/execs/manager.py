@@ -51,6 +51,7 @@ class ExecManager(ExecControl):
         lease_left_s: Returns the seconds until the sandbox's lease ends; None: it has no lease.
         metrics: The agent's metrics.
         secrets: The secrets of all sandboxes; None: this one uses none.
+        failed_read: Takes a wall clock time; returns why a read of the image has failed since.
         disconnect_grace_s: See `ExecControl`.
     """
 
@@ -62,6 +63,7 @@ class ExecManager(ExecControl):
         lease_left_s: Callable[[], float | None],
         metrics: AgentMetrics,
         secrets: SecretStore | None = None,
+        failed_read: Callable[[float], str] = lambda _: "",
         disconnect_grace_s: float = DISCONNECT_GRACE_S,
     ) -> None:
         super().__init__(disconnect_grace_s)
@@ -70,6 +72,7 @@ class ExecManager(ExecControl):
         #: The sandbox's processes and files; None before the first connection.
         self._running: RunningSandbox | None = None
         self._oom_kills = oom_kills
+        self._failed_read = failed_read
         self._metrics = metrics
         self._secrets = secrets or SecretStore()
         self._lease_left_s = lease_left_s
@@ -319,6 +322,7 @@ class ExecManager(ExecControl):
             oom_kills = self._oom_kills()
             record.out_of_memory = oom_kills > record.oom_kills
             self._oom_kills_seen = max(self._oom_kills_seen, oom_kills)
+        record.data_unavailable = bool(self._failed_read(record.start_time_s))
         # A program that handles the signal of a stop has a result like any other.
         record.interrupted = header.exit_s >= self._stop_s and header.exit_code >= _SIGNALED
         self.activity.record_use(header.exit_s)

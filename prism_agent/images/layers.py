@@ -140,6 +140,21 @@ class LayerFiles:
         for blob_id in blob_ids:
             self._mounts.note_complete(blob_id)
 
+    def failed_read(self, blobs: Iterable[str], mounted_s: float, since_s: float) -> str:
+        """Return why a read of some layers has failed; empty if none has. This does not block.
+
+        Sandboxes share the kernel's cache of a layer, so nobody knows which one has read.
+
+        Args:
+            blobs: The layers.
+            mounted_s: Wall clock time at which a sandbox has got them.
+            since_s: Wall clock time before which failures do not count.
+        """
+        if self._mounts.is_lost(mounted_s):
+            return "the chunk server of the node was killed; stop the sandbox and start it again"
+        failed_s, reason = max(map(self._fetcher.last_failure, blobs), default=(0.0, ""))
+        return (reason or "the node has not got the data") if failed_s > since_s else ""
+
     def release(self, blob_id: str) -> None:
         """Give up a layer that no image has any more."""
         self._mounts.forget(blob_id)

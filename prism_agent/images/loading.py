@@ -74,15 +74,20 @@ class Loader:
     def forget(self, blob_id: str) -> None:
         """Forget the sources of a blob that was removed."""
         self._offered.pop(blob_id, None)
+        self.fetcher.forget(blob_id)
 
     async def run(self, work: Callable[..., _Result], *arguments: object) -> _Result:
         """Run a function that may wait for sources. It goes on if this is cancelled."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
 
     def _sources(self, blob_id: str) -> Iterator[Source]:
-        """Yield the sources of a layer: neighbours, the rest of the cluster, its registry."""
+        """Yield the sources of a layer: neighbours, the rest of the cluster, its registry.
+
+        Those that have failed lately come last. Otherwise each read would wait for them again.
+        """
         offered = self._offered.get(blob_id, [])
-        yield from sorted(offered, key=lambda each: each.has_failed)
+        failed = [each for each in offered if each.has_failed]
+        yield from (each for each in offered if each not in failed)
         having = [
             (record, layer)
             for record in tuple(self._table.records.values())
@@ -98,6 +103,7 @@ class Loader:
         for reference, packed in pulled[-1:]:
             for client in self._remote.clients(OwnedName.parse(reference)):
                 yield RegistrySource(client, packed)
+        yield from failed
 
     async def take(
         self,

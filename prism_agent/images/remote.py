@@ -1,13 +1,19 @@
 """An image in its registry: finds its manifest, and reads its layers."""
 
 import contextlib
+import logging
 from collections.abc import Generator, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from prism_agent.chunks.blob import Blob
 from prism_agent.chunks.fetcher import SourceError
 from prism_agent.images.credentials import Credentials
-from prism_agent.images.errors import ImageError, ImageNotFoundError, ImageUnusableError
+from prism_agent.images.errors import (
+    ImageError,
+    ImageNotFoundError,
+    ImageUnusableError,
+    RegistryError,
+)
 from prism_agent.images.image import OwnedName
 from prism_agent.images.manifests import (
     Configuration,
@@ -23,6 +29,8 @@ from prism_agent.images.registries import Registries, RegistrySettings
 from prism_agent.images.worker import process as worker
 from prism_common.dockerfile.config import CONFIG_BYTES_MAX
 from prism_common.image_names import parse_image
+
+logger = logging.getLogger(__name__)
 
 #: Time without any data after which a registry counts as unreachable.
 _SILENCE_S: Final = 10.0
@@ -123,12 +131,12 @@ class RegistrySource:
         packed: The layer.
     """
 
-    kind = "registry"
+    # Without its address: the layer can be that of another project's image.
+    name, kind = "the registry", "registry"
     is_sequential = True
     has_failed = False
 
     def __init__(self, client: RegistryClient, packed: Descriptor) -> None:
-        self.name = f"registry {client.name}"
         self._client = client
         self._packed = packed
 
@@ -149,6 +157,8 @@ class RegistrySource:
                         raise EOFError
                     yield number, data, round(len(data) * ratio)
         except ImageError as error:
-            raise SourceError(error.message) from None
+            logger.info("a registry does not send a layer", extra={"error": error.message})
+            is_silent = isinstance(error, RegistryError)
+            raise SourceError("it does not answer" if is_silent else "it refuses") from None
         except worker.WorkerError:
             raise SourceError("it sends wrong data") from None

@@ -558,6 +558,19 @@ class ImageStore:
             with storing(image.reference):
                 await self._sync(record)
 
+    def failed_read(self, digest: str, mounted_s: float, since_s: float | None) -> str:
+        """Do what `LayerFiles.failed_read` does for an image.
+
+        Without `since_s`, failures count as long as this node lacks some of the image.
+        """
+        if (record := self._table.records.get(digest)) is None:
+            return ""
+        if since_s is None:
+            return self.files.failed_read(
+                () if record.is_complete else record.blobs, mounted_s, mounted_s
+            )
+        return self.files.failed_read(record.blobs, mounted_s, since_s)
+
     async def _load_the_rest(self) -> None:
         """Complete the images that are in use, one after the other. Runs until cancelled."""
         due_s: dict[str, float] = {}

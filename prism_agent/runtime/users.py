@@ -6,7 +6,7 @@ minutes, if the code keeps its directory locked. So the event loop must not read
 that other sandboxes need.
 """
 
-import contextlib
+import errno
 import os
 import re
 import stat
@@ -15,7 +15,8 @@ from typing import Final
 
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.runtime.base import RunningSandbox
-from prism_common.errors import InvalidArgumentError, SandboxGoneError
+from prism_common.causes import DATA_UNAVAILABLE, unread
+from prism_common.errors import InvalidArgumentError, SandboxGoneError, WrongStateError
 from prism_common.names import shorten
 
 #: While a thread searches the file, the event loop gets little CPU time.
@@ -177,7 +178,7 @@ def _read_entries(root: int, path: str, pattern: re.Pattern[str]) -> list[tuple[
 
 def _read(root: int, path: str) -> str:
     content = b""
-    with contextlib.suppress(OSError):
+    try:
         # The agent's root could also read the kernel's files in /proc, so a link there is refused.
         file = open_inside(root, path, os.O_RDONLY | os.O_NONBLOCK, one_mount=True)
         try:
@@ -185,4 +186,9 @@ def _read(root: int, path: str) -> str:
                 content = os.read(file, _FILE_BYTES_MAX)
         finally:
             os.close(file)
+    except OSError as error:
+        # Otherwise the user would seem not to exist, or would lose its groups.
+        if error.errno == errno.EIO:
+            text = f"the node cannot read {path} of the sandbox"
+            raise unread(WrongStateError(text, reason=DATA_UNAVAILABLE)) from None
     return content.decode("utf-8", "replace")

@@ -88,6 +88,8 @@ class SandboxHandle:
     monitor_task: asyncio.Task[None] | None = None
     #: Why the agent kills all its processes, as a reason code and a message; None: it does not.
     end_reason: tuple[str, str] | None = None
+    #: What the leader is told about reads of its image that have failed; empty: nothing.
+    failed_read: str = ""
     #: Loop time at which a stop in progress kills the remaining processes.
     kill_at_s: float = 0.0
     #: `grace_shortened`, if it was created.

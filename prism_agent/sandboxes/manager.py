@@ -81,6 +81,9 @@ _ENDING: Final = frozenset({Phase.STOPPING, Phase.STOPPED, Phase.FAILED})
 #: Metadata of an error for which the control node must find the cause.
 _ENDED: Final = {"ended": "true"}
 
+#: Time between two looks at the sandboxes whose reads may have failed.
+_READS_LOOK_S = 1.0
+
 
 class _ClosedError(Exception):
     """Ends the task group of `SandboxManager.run` and cancels its tasks."""
@@ -137,6 +140,7 @@ class SandboxManager:
         #: The session puts the secrets of the sandboxes here.
         self.secrets = self._state.secrets
         self.expiry = self._state.expiry
+        self.failed_reads = self._state.failed_reads
         self._monitor = SandboxMonitor(self._state)
         self._start_handler = StartHandler(self._state, self._monitor)
         self._pull_handler = PullHandler(self._state)
@@ -147,6 +151,8 @@ class SandboxManager:
         self._guards = (
             (MemoryGuard(self._state, cgroups), DiskGuard(self._state, cgroups)) if cgroups else ()
         )
+        #: Set it when a read of an image has failed.
+        self.read_has_failed = asyncio.Event()
         self._closing = asyncio.Event()
         #: Set after every batch of actions.
         self._changed = asyncio.Event()
@@ -192,6 +198,7 @@ class SandboxManager:
         self._monitor.watch(handle)
         self.perform(self.reconciler.adopt(sandbox, alive))
         self._state.expiry.update(handle)
+        self.failed_reads.update(handle)
         self._state.report(sandbox.sandbox_id)
 
     def close(self) -> None:
@@ -307,14 +314,16 @@ class SandboxManager:
         )
         in_use = handle.execs.activity.in_use()
         if self.reconciler.sandboxes[sandbox_id].phase is not Phase.STOPPED:
-            async with handle.new_file_call(handle.file_calls, in_use, user) as call:
-                yield call
+            with self.failed_reads.explaining(handle):
+                async with handle.new_file_call(handle.file_calls, in_use, user) as call:
+                    yield call
             return
         async with self._stopped.open(handle) as running:
             self._find(sandbox_id, phases)  # it may have changed during the wait
             call = handle.new_file_call(handle.file_calls, in_use, user, running)
             try:
-                yield call
+                with self.failed_reads.explaining(handle):
+                    yield call
             finally:
                 await call.end()  # its files are on the disk
 
@@ -440,6 +449,20 @@ class SandboxManager:
     def images_in_use(self) -> set[str]:
         """Return the digests of the images that sandboxes use, also while they are stopped."""
         return {handle.record.image for handle in self._state.handles.values()} - {""}
+
+    async def watch_reads(self) -> None:
+        """Keep the reports about failed reads of images up to date. Runs until cancelled."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_READS_LOOK_S):
+                    await self.read_has_failed.wait()
+            is_new = self.read_has_failed.is_set()
+            self.read_has_failed.clear()
+            for handle in self._state.handles.values():
+                if is_new or handle.failed_read:
+                    self.failed_reads.update(handle)
+            # A program can fail thousands of reads in a second.
+            await asyncio.sleep(_READS_LOOK_S if is_new else 0)
 
     def has_processes(self) -> bool:
         """Return whether a sandbox has processes now."""

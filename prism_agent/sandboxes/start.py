@@ -21,6 +21,7 @@ from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.volume_writers import VolumeWriters
 from prism_agent.storage.journal import boot_id
 from prism_agent.storage.record import Record
+from prism_common.causes import DATA_UNAVAILABLE
 from prism_common.errors import PrismError, SandboxGoneError
 from prism_common.image_names import SNAPSHOT, without_owner
 from prism_common.names import HOST_IMAGE
@@ -46,7 +47,7 @@ class StartHandler:
         """Write the journal record of a sandbox, then start the sandbox."""
         handle = self._state.update_record(sandbox_id)
         if handle is not None:
-            handle.record.boot_id = boot_id()
+            handle.record.boot_id, handle.record.mounted_s = boot_id(), 0.0
             self._state.run_after_journal_write(self._start(handle, time.perf_counter()))
 
     async def _start(self, handle: SandboxHandle, began_s: float) -> None:
@@ -135,8 +136,10 @@ class StartHandler:
         await secrets.wait(spec)
         record.devices = self._choose_devices(handle)
         devices = self._state.devices.edits(record.devices)
+        handle.failed_read = ""
         with tracing.span("launch"):
             running = await runtime.start(record, spec, image, secrets.files(spec), devices)
+        record.mounted_s = time.time() if record.image else 0.0
         running.config, running.devices = image.config, devices
         return running
 
@@ -178,7 +181,7 @@ class StartHandler:
         logger.warning("start failed", extra={"sandbox": sandbox_id, "error": str(error)})
         state = self._state
         runtime = state.runtimes.get(handle.record.runtime)
-        message = str(error)
+        message, began_s = str(error), handle.record.phase_time_s
         if runtime is not None:
             await kill(runtime, handle.record)
             if isinstance(error, SandboxGoneError):
@@ -188,9 +191,12 @@ class StartHandler:
             handle.running.close()
             handle.running = None
         handle.record.pid = 0
+        reason = "START_FAILED"
+        if failed_read := state.failed_reads.since(handle, began_s):
+            reason, message = DATA_UNAVAILABLE, failed_read
         if not state.reconciler.sandboxes[sandbox_id].is_restart:
-            await state.record_failure(handle, "START_FAILED", message)
-        actions = state.reconciler.start_failed(sandbox_id, "START_FAILED", message)
+            await state.record_failure(handle, reason, message)
+        actions = state.reconciler.start_failed(sandbox_id, reason, message)
         state.update_record(sandbox_id)
         state.perform(actions)
 

@@ -22,6 +22,7 @@ from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import UP, Phase, Sandbox
 from prism_agent.runtime.base import Runtime
 from prism_agent.sandboxes.expiry import ExpiryTimer
+from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle, build_report, parse_spec
 from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.secrets.store import SecretStore
@@ -29,6 +30,7 @@ from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
 from prism_agent.storage.usage_ledger import FILE as LEDGER
 from prism_agent.storage.usage_ledger import UsageLedger
+from prism_common.causes import DATA_UNAVAILABLE
 from prism_daemon.notifier import KeyedNotifier
 
 logger = logging.getLogger(__name__)
@@ -81,6 +83,7 @@ class AgentState:
         #: What the sandboxes of each project have used, for bills.
         self.ledger = UsageLedger(journal.path.with_name(LEDGER), boot_id())
         self.expiry = ExpiryTimer(self.handles, self._expire)
+        self.failed_reads = FailedReads(self.report)
         #: Notified with a sandbox ID when there is a new report about that sandbox.
         self.changes = KeyedNotifier()
         #: The tasks of `SandboxManager.run`; None while it does not run.
@@ -138,6 +141,7 @@ class AgentState:
                 lambda: self._lease_left_s(record),
                 self.metrics,
                 self.secrets,
+                lambda since_s: self.failed_reads.since(handle, since_s),
             )
 
         handle = self.handles[record.sandbox_id] = SandboxHandle(record, spec, make_execs)
@@ -360,7 +364,10 @@ class AgentState:
         handle = self.handles.get(sandbox.sandbox_id)
         phase_time_s = handle.record.phase_time_s if handle else time.time()
         phase = sandbox.phase if self._can_report_phase(sandbox, handle) else Phase.STARTING
-        return build_report(sandbox, phase_time_s, phase)
+        report = build_report(sandbox, phase_time_s, phase)
+        if handle and handle.failed_read and phase is Phase.READY and not report.reason:
+            report.reason, report.message = DATA_UNAVAILABLE, handle.failed_read
+        return report
 
     def _start_sync(self) -> None:
         if not self._syncing and self.group is not None:

@@ -28,6 +28,8 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     #: Digest of its image; empty: the image `host`. A stopped sandbox needs the same image again,
     #: even if the reference in its spec now stands for another one.
     image: str = ""
+    #: Wall clock time at which it has last got the files of that image.
+    mounted_s: float = 0.0
     #: Full names of its devices, such as nvidia.com/gpu=0.
     devices: tuple[str, ...] = ()
 

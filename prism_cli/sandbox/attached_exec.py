@@ -36,6 +36,8 @@ _ATTACH_HINTS: Final = {
 EXPLANATIONS: Final = {
     "OUT_OF_MEMORY": "killed, because the sandbox's memory was full; create it with a larger "
     "--memory",
+    "DATA_UNAVAILABLE": "files of the image could not be read while it ran; see prismctl sandbox "
+    "explain (DATA_UNAVAILABLE: the cluster has caused this, so try again in a new sandbox)",
     "TIMEOUT": "killed, because the time of --exec-timeout has passed",
     "DISCONNECTED": f"killed, because it had no client for {DISCONNECT_GRACE_S:.0f} s "
     "(--on-disconnect kill)",

@@ -45,9 +45,11 @@ async def list_images(
 
 
 async def pull_image(
-    connection: Connection, request: pb.PullImageRequest
+    connection: Connection, request: pb.PullImageRequest, *, waits_for_node: bool = True
 ) -> AsyncIterator[pb.PullImageResponse]:
     """Pull an image, and yield the progress of each node. A broken connection is resumed.
+
+    Without `waits_for_node`, the pull fails at once if its node does not answer.
 
     Raises:
         RemoteError: The image cannot be pulled.
@@ -63,7 +65,8 @@ async def pull_image(
             return
         except (RemoteError, UnreachableError) as broken:
             error = broken
-        if error.reason in _FINAL_CODES:
+        is_given_up = error.reason == "NODE_UNREACHABLE" and not waits_for_node
+        if error.reason in _FINAL_CODES or is_given_up:
             raise error
         await reconnection.wait(error)
 

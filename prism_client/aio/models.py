@@ -8,6 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.enums import enum_name, state_name
 from prism_client.errors import ClientError
+from prism_common.causes import DATA_UNAVAILABLE, unread
 
 if TYPE_CHECKING:
     from google.protobuf.timestamp_pb2 import Timestamp
@@ -48,7 +49,8 @@ class Result:
         stderr_bytes: Standard error.
         signal: Number of the signal that ended the command; otherwise 0.
         reason: Why the command failed: OUT_OF_MEMORY, TIMEOUT, NOT_FOUND, NOT_EXECUTABLE or
-            DISCONNECTED. Otherwise empty.
+            DISCONNECTED. DATA_UNAVAILABLE, with any exit status: reads of the image have failed
+            while it ran, which is a fault of the cluster. Otherwise empty.
         is_truncated: Whether the beginning of the output is missing, because there was more than
             the limit.
     """
@@ -97,6 +99,21 @@ class CommandTimeoutError(CommandError, TimeoutError):
     """A command took longer than its `timeout`, and was killed."""
 
     reason = "COMMAND_TIMEOUT"
+
+
+class DataUnavailableError(ClientError):
+    """A command failed while files of its image could not be read. The cluster has caused this.
+
+    Attributes:
+        result: How the command ended, with its output.
+    """
+
+    reason = DATA_UNAVAILABLE
+
+    def __init__(self, result: Result) -> None:
+        super().__init__(f"files of the image could not be read, and {describe_failure(result)}")
+        self.result = result
+        unread(self)
 
 
 @dataclass(frozen=True)
@@ -372,6 +389,28 @@ class ImageInfo:
             copies=image.redundancy.reachable,
             copies_wanted=image.redundancy.wanted,
         )
+
+
+@dataclass(frozen=True)
+class WarmedImage:
+    """What `images.warm` has done with an image.
+
+    Attributes:
+        reference: The image, as it was given.
+        node: Name of the node that has all of it; empty if it is not ready.
+        digest: Its id; empty if it is not ready.
+        size_bytes: Size of its files; 0 if that is not known.
+        reason: Why it is not ready: NO_ROOM, or the reason of an error, such as IMAGE_NOT_FOUND.
+            Empty if it is ready.
+        message: The same for people.
+    """
+
+    reference: str
+    node: str = ""
+    digest: str = ""
+    size_bytes: int = 0
+    reason: str = ""
+    message: str = ""
 
 
 @dataclass(frozen=True)

@@ -23,6 +23,7 @@ from prism_client.aio.lifecycle import create_sandbox, delete_sandbox, find_sand
 from prism_client.aio.models import (
     CommandError,
     CommandTimeoutError,
+    DataUnavailableError,
     ProcessInfo,
     Result,
     SandboxInfo,
@@ -174,6 +175,7 @@ class AsyncSandbox:
         Raises:
             CommandTimeoutError: The command took longer than `timeout`. The error has its output.
             CommandError: The exit status is not 0, and `check` is set.
+            DataUnavailableError: It is not 0, and files of the image could not be read meanwhile.
             SandboxGoneError: The sandbox ended during the command.
         """
         timeout_s = None if timeout is None else to_seconds("timeout", timeout)
@@ -194,6 +196,8 @@ class AsyncSandbox:
         except BaseException as error:
             await process.__aexit__(type(error), error, None)
             raise
+        if result.reason == DataUnavailableError.reason and result.exit_code:
+            raise DataUnavailableError(result)
         if result.reason == "TIMEOUT":
             raise CommandTimeoutError(f"the command took longer than {timeout_s:g} s", result)
         if check and result.exit_code:

@@ -1,5 +1,7 @@
 """The snapshots and the images of a cluster."""
 
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
 from prism.image.v1 import image_pb2
 
 from prism_client.aio.connection import Connection
@@ -10,9 +12,11 @@ from prism_client.aio.images import (
     list_snapshots,
     pull_image,
 )
-from prism_client.aio.models import ImageInfo, SnapshotInfo
-from prism_client.aio.options import check_text
+from prism_client.aio.models import ImageInfo, SnapshotInfo, WarmedImage
+from prism_client.aio.options import check_text, check_texts, to_bytes
+from prism_client.aio.warming import JOBS, JOBS_MAX, warm_images
 from prism_client.failures import error_of
+from prism_common.errors import InvalidArgumentError
 from prism_common.image_names import SNAPSHOT
 
 
@@ -85,6 +89,47 @@ class AsyncImages:
             self._connection, image_pb2.PullImageRequest(image=check_text("image", image))
         ):
             pass
+
+    async def warm(
+        self,
+        images: Iterable[str],
+        *,
+        disk: int | str | None = None,
+        jobs: int = JOBS,
+        node_selector: Mapping[str, str] | None = None,
+        on_result: Callable[[WarmedImage], None] | None = None,
+    ) -> Sequence[WarmedImage]:
+        """Prepare the images of a whole suite, so that their sandboxes start within a second.
+
+        Each image is pulled on one node. All other nodes then get from there only what their
+        sandboxes read. An image that fails or does not fit raises no error: see its `reason`.
+
+        Args:
+            images: Their references, the most important first.
+            disk: Disk space that they may take on each node, in bytes or such as "200Gi". Layers
+                that they share count once. Default: 80 % of the node's room for images.
+            jobs: Pulls at the same time.
+            node_selector: Labels that the nodes must have.
+            on_result: Called when an image is done, to show the progress. It must not block.
+
+        Returns:
+            One result for each image, in the same order.
+
+        Raises:
+            PrismError: No node can pull images, or the cluster does not answer.
+        """
+        if isinstance(images, str):
+            raise InvalidArgumentError("images: must be a list of references", field="images")
+        if not 1 <= jobs <= JOBS_MAX:
+            raise InvalidArgumentError(f"jobs: must be 1 to {JOBS_MAX}", field="jobs")
+        return await warm_images(
+            self._connection,
+            [check_text("images", each) for each in images],
+            disk_bytes=to_bytes("disk", disk),
+            jobs=jobs,
+            node_selector=check_texts("node_selector", node_selector) or {},
+            on_result=on_result or (lambda _: None),
+        )
 
     async def delete(self, image: str) -> None:
         """Delete an image, or one of its references, from all nodes.

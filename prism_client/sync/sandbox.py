@@ -127,6 +127,7 @@ class Sandbox:
         Raises:
             CommandTimeoutError: The command took longer than `timeout`. The error has its output.
             CommandError: The exit status is not 0, and `check` is set.
+            DataUnavailableError: It is not 0, and files of the image could not be read meanwhile.
             SandboxGoneError: The sandbox ended during the command.
         """
         return run(

@@ -88,7 +88,11 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         self, request: node_pb2.GetResourcesRequest, context: Context
     ) -> node_pb2.GetResourcesResponse:
         """Return the resources that a node's agent reports."""
-        return await self._ask_agent(request, lambda stub: stub.GetResources, context)
+        answer: node_pb2.GetResourcesResponse
+        answer = await self._ask_agent(request, lambda stub: stub.GetResources, context)
+        if caller.identity.get().role < caller.Role.OPERATOR:
+            answer.data.CopyFrom(node_pb2.NodeData(limit_bytes=answer.data.limit_bytes))
+        return answer
 
     async def GetHealth(
         self, request: node_pb2.GetHealthRequest, context: Context

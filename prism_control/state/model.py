@@ -296,6 +296,8 @@ THE_NODE_GROUP: Final = "the node group"
 PULLING_IMAGE: Final = "PULLING_IMAGE"
 #: Reason of a running sandbox whose new limits the node cannot enforce yet.
 LIMITS_NOT_HELD: Final = "LIMITS_NOT_HELD"
+#: Reason of a running sandbox while reads of its image fail.
+DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
 #: Reasons of a sandbox whose pause or resume failed. Its state did not change.
 PAUSE_FAILURES: Final = frozenset({"PAUSE_FAILED", "RESUME_FAILED"})
 #: Reason of a sandbox that its node has stopped, because the node had no contact with a leader and

@@ -14,6 +14,7 @@ from prism_control.state.commands import (
     ReportSandboxes,
 )
 from prism_control.state.model import (
+    DATA_UNAVAILABLE,
     LEASE_EXPIRED,
     LIMITS_NOT_HELD,
     PAUSE_FAILURES,
@@ -31,6 +32,8 @@ from prism_control.state.results import Applied
 from prism_control.state.tables import Tables
 from prism_control.state.transitions import CAUSE_OF_REPORT, Cause, next_state
 
+#: Reasons that a running sandbox has for some time.
+_PASSING: Final = frozenset({LIMITS_NOT_HELD, DATA_UNAVAILABLE})
 NODE_FORGOT: Final = "NODE_FORGOT"
 #: Maximum length of a message from an agent, so that rows stay small.
 _MESSAGE_LENGTH_MAX: Final = 500
@@ -96,9 +99,10 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
     # Interned, because many thousand rows have the same text.
     runtime = intern(report.runtime) if report.runtime else row.runtime
     if state is row.state and row.acknowledged and runtime == row.runtime:
-        # Nothing new, except for LIMITS_NOT_HELD, which can appear and disappear while the sandbox
-        # runs, for the progress of a start, and for failures to pause or resume.
-        has_news = state is SandboxState.STARTING or LIMITS_NOT_HELD in (report.reason, row.reason)
+        # Nothing new, except for reasons that appear and disappear while the sandbox runs, for the
+        # progress of a start, and for failures to pause or resume.
+        is_passing = report.reason in _PASSING or row.reason in _PASSING
+        has_news = state is SandboxState.STARTING or is_passing
         if has_news and _has_new_reason(report, row):
             message = report.message[:_MESSAGE_LENGTH_MAX]
             tables.update_sandbox(row, reason=report.reason, message=message)

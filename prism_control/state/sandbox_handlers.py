@@ -22,6 +22,7 @@ from prism_control.state.commands import (
     UpdateSandbox,
 )
 from prism_control.state.model import (
+    DATA_UNAVAILABLE,
     HOLDS_ALL_RESOURCES,
     PAUSE_FAILURES,
     DesiredState,
@@ -330,8 +331,9 @@ def _set_desired(
 
 
 def _cleared_pause_failure(row: SandboxRow) -> dict[str, str]:
-    """Return the changes that clear the message of an earlier failed pause or resume, if any."""
-    return {"reason": "", "message": ""} if row.reason in PAUSE_FAILURES else {}
+    """Return the changes that clear the message of an earlier failed pause, resume or read."""
+    is_over = row.reason in PAUSE_FAILURES or row.reason == DATA_UNAVAILABLE
+    return {"reason": "", "message": ""} if is_over else {}
 
 
 def create_all(tables: Tables, creates: Sequence[CreateSandbox]) -> list[Ok | Refused]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,12 +19,15 @@ from tests.nemesis.fault_injector import FaultInjector
 from tests.nemesis.hosts import Host, Hosts
 from tests.nemesis.network import Machine
 from tests.regions.federation import Federation
-from tests.registry import write_settings
+from tests.registry import Registry, run_registry, write_settings
 
 _CONTROL_NODES: Final = 3
 _WORKERS: Final = 2
 #: No machine has this address.
 SILENT_REGISTRY: Final = "10.213.0.250:5000"
+#: The address of a registry that works.
+REGISTRY_HOST: Final = "10.213.0.210"
+_REGISTRY_MACHINE, _REGISTRY_PORT = 200, 5000
 
 
 class Worker(Machine):
@@ -35,6 +38,9 @@ class Worker(Machine):
         self.name = f"w{number}"
         self.injector = FaultInjector(library, directory / f"{self.name}.faults")
         variables = (f"{key}={text}" for key, text in self.injector.environment.items())
+        settings = write_settings(directory / "registries.toml", SILENT_REGISTRY)
+        with settings.open("a") as file:
+            file.write(f'[registry."{REGISTRY_HOST}:{_REGISTRY_PORT}"]\ninsecure = true\n')
         self.agent = AgentProcess(
             directory / self.name,
             ",".join(apis),
@@ -42,7 +48,8 @@ class Worker(Machine):
             f"--listen={self.address}:7117",
             "--insecure",
             "--runtime=namespaces",
-            f"--registries={write_settings(directory / 'registries.toml', SILENT_REGISTRY)}",
+            f"--label=n={self.name}",
+            f"--registries={settings}",
             prefix=(*self.prefix, "env", *variables),
         )
 
@@ -63,6 +70,8 @@ class ChaosCluster:
         self.prism = AsyncPrism(",".join(self.apis))
         self._workers: list[Worker] = []
         self._federation: Federation | None = None
+        self._registry: Registry | None = None
+        self._stack = ExitStack()
         self._pool = ChannelPool()
 
     async def workers(self) -> list[Worker]:
@@ -75,6 +84,20 @@ class ChaosCluster:
             self._workers.append(worker)
             await worker.agent.start()
         return self._workers
+
+    def registry(self) -> Registry:
+        """Return a registry on a machine of its own; the first call starts it."""
+        if self._registry is None:
+            machine, directory = Machine(_REGISTRY_MACHINE), self.directory / "registry"
+            machine.build()
+            directory.mkdir()
+            self._stack.callback(machine.remove)
+            self._registry = self._stack.enter_context(
+                run_registry(
+                    directory, listen=f"{REGISTRY_HOST}:{_REGISTRY_PORT}", prefix=machine.prefix
+                )
+            )
+        return self._registry
 
     async def federation(self) -> Federation:
         """Return three other clusters, which are regions; the first call starts them."""
@@ -133,6 +156,7 @@ class ChaosCluster:
         """Remove the machines for sandboxes, with all that their agents have made."""
         await self.prism.close()
         await self._pool.close()
+        self._stack.close()
         if self._federation is not None:
             await self._federation.close()
         for worker in self._workers:

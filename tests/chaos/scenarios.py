@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.chaos import clocks, control_plane, nodes, regions
+from tests.chaos import clocks, control_plane, data, nodes, regions
 from tests.chaos.scenario import Scenario
 
 SCENARIOS: Final[tuple[Scenario, ...]] = (
     *control_plane.SCENARIOS,
     *clocks.SCENARIOS,
     *nodes.SCENARIOS,
+    *data.SCENARIOS,
     *regions.SCENARIOS,
 )

@@ -60,7 +60,7 @@ ARGUMENTS = {
 #: Their standard output is that of another program, a script or a protocol.
 OTHER_OUTPUT = {"run", "shell", "sandbox attach", "completion", "mcp"}
 #: Their own tests read their JSON.
-TESTED_ELSEWHERE = {"sandbox port", "image build", "doctor"}
+TESTED_ELSEWHERE = {"sandbox port", "image build", "image warm", "doctor"}
 
 
 def walk(group: CommandGroup, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:

@@ -11,7 +11,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from prism_agent.linux.cgroups import CgroupUsage
-from prism_agent.metrics import AgentMetrics, UsageMetrics
+from prism_agent.metrics import AgentMetrics, DataMetrics, UsageMetrics
 from prism_common.addresses import Address
 from prism_common.rpc import tls
 from prism_control.metrics import ControlMetrics
@@ -40,6 +40,7 @@ def series(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     agent = CollectorRegistry()
     AgentMetrics(agent)
     CallMetrics(agent)
+    DataMetrics(agent, MagicMock(), MagicMock(received_bytes={}))
     UsageMetrics(agent, lambda: CgroupUsage(memory_bytes=1, oom_kills=0, cpu_ns=1))
     monkeypatch.setattr(tls, "is_enabled", lambda: True)
     server = MetricsServer(Address("127.0.0.1", 0), "--metrics", agent, lambda: (True, ""))

@@ -6,6 +6,7 @@ import { bytes, shortImage } from "../format";
 import { CreateSandbox } from "../sandbox/create";
 import { useRole } from "../roles";
 import { Danger, Dialog, Empty, Heading, Incomplete, Loading, Menu, Problem, type Redundancy } from "../ui";
+import { ImageData } from "./image_data";
 import { describeFailures, ImportImage, type NodeFailure, PullImage } from "./new_image";
 
 interface Image {
@@ -83,6 +84,7 @@ export function ImagesPage() {
         </table>
       )}
       <Incomplete list={data} command="prismctl image ls" />
+      {isOperator && <ImageData />}
       {open?.kind === "create" && <CreateSandbox image={open.image} onClose={close} />}
       {open?.kind === "pull" && <PullImage onClose={close} onDone={reload} />}
       {open?.kind === "import" && <ImportImage onClose={close} onDone={reload} />}

@@ -127,6 +127,8 @@ class FirstPulls:
             if node.id == pulled.node_id and not pulled.content_digest:
                 pulled.content_digest = image.content_digest
         found = [each for each in found if each[0].content_digest == pulled.content_digest]
+        # The reader gets the first description, and would have to refuse a wrong one.
+        found.sort(key=lambda each: each[1].id != pulled.node_id)
         return found if any(image.is_complete for image, _ in found) else []
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from prism_common.causes import REQUESTED
+from prism_common.causes import DATA_UNAVAILABLE, REQUESTED
 from prism_control.api.waiter import condition_of
 from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of
 from prism_control.state.machine import Machine
@@ -43,6 +43,12 @@ def explain(machine: Machine, row: SandboxRow) -> list[str]:
 
 def _explain_cause(row: SandboxRow) -> Iterator[str]:
     if row.state in _RUNS:
+        if row.reason == DATA_UNAVAILABLE:
+            yield _sentence(row.message)
+            yield (
+                f"The cause is {DATA_UNAVAILABLE}: the cluster has caused this. If a command has "
+                "ended with this reason, try again in a new sandbox."
+            )
         if row.interrupted_by:
             yield f"It has had to leave a node and begin anew. The cause was {row.interrupted_by}."
         if row.preemption:

@@ -557,6 +557,7 @@ class GetResourcesResponse(_message.Message):
     RUNTIMES_FIELD_NUMBER: _builtins.int
     SCORE_FIELD_NUMBER: _builtins.int
     MEASURE_TIME_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node."""
     node_name: _builtins.str
@@ -593,6 +594,10 @@ class GetResourcesResponse(_message.Message):
     def measure_time(self) -> _timestamp_pb2.Timestamp:
         """When the resources were measured."""
 
+    @_builtins.property
+    def data(self) -> Global___NodeData:
+        """The data of images on the node."""
+
     def __init__(
         self,
         *,
@@ -606,14 +611,79 @@ class GetResourcesResponse(_message.Message):
         runtimes: _abc.Iterable[Global___RuntimeStatus] | None = ...,
         score: _builtins.float = ...,
         measure_time: _timestamp_pb2.Timestamp | None = ...,
+        data: Global___NodeData | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "measure_time", b"measure_time", "total", b"total", "used", b"used"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "data", b"data", "measure_time", b"measure_time", "total", b"total", "used", b"used"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "load_average", b"load_average", "measure_time", b"measure_time", "node_id", b"node_id", "node_name", b"node_name", "runtimes", b"runtimes", "score", b"score", "total", b"total", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "data", b"data", "load_average", b"load_average", "measure_time", b"measure_time", "node_id", b"node_id", "node_name", b"node_name", "runtimes", b"runtimes", "score", b"score", "total", b"total", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetResourcesResponse: _TypeAlias = GetResourcesResponse  # noqa: Y015
+
+@_typing.final
+class NodeData(_message.Message):
+    """The data of images on a node. Only operators get more than `limit_bytes`: the other values would tell
+    what other projects use. The counts begin when the agent starts.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ReceivedBytesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    LIMIT_BYTES_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_FIELD_NUMBER: _builtins.int
+    RECEIVED_BYTES_FIELD_NUMBER: _builtins.int
+    WAIT_TIME_FIELD_NUMBER: _builtins.int
+    FAILED_READS_FIELD_NUMBER: _builtins.int
+    limit_bytes: _builtins.int
+    """Disk space that images may take, in bytes."""
+    stored_bytes: _builtins.int
+    """Disk space that they take, in bytes."""
+    failed_reads: _builtins.int
+    """Requests for data that no source has served."""
+    @_builtins.property
+    def received_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """Bytes on the network, by their source, such as "registry" or "neighbour"."""
+
+    @_builtins.property
+    def wait_time(self) -> _duration_pb2.Duration:
+        """Time in which programs have waited for data."""
+
+    def __init__(
+        self,
+        *,
+        limit_bytes: _builtins.int = ...,
+        stored_bytes: _builtins.int = ...,
+        received_bytes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        wait_time: _duration_pb2.Duration | None = ...,
+        failed_reads: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["wait_time", b"wait_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed_reads", b"failed_reads", "limit_bytes", b"limit_bytes", "received_bytes", b"received_bytes", "stored_bytes", b"stored_bytes", "wait_time", b"wait_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeData: _TypeAlias = NodeData  # noqa: Y015
 
 @_typing.final
 class GetHealthRequest(_message.Message):

@@ -2465,7 +2465,9 @@ class ExecExit(_message.Message):
     """Number of the signal that ended the command; otherwise 0."""
     reason: _builtins.str
     """Why the command failed: OUT_OF_MEMORY, TIMEOUT, DISCONNECTED (see OnDisconnect), SANDBOX_ENDED,
-    NOT_FOUND or NOT_EXECUTABLE. Otherwise empty.
+    NOT_FOUND or NOT_EXECUTABLE. DATA_UNAVAILABLE, with any exit status: reads of the image have failed
+    on the node while the command ran. The cluster has caused that, so do the work again in a new
+    sandbox. Otherwise empty.
     """
     def __init__(
         self,

@@ -270,9 +270,16 @@ def test_many_sandboxes_can_be_deleted(page: Page, served: Gateway, sandbox: San
     expect(page.get_by_label("Search by name")).to_have_value("")
 
 
+def test_page_of_images_shows_the_data_of_each_node(page: Page, served: Gateway) -> None:
+    page.goto("/#/images")
+    data = page.get_by_role("region", name="Data on the nodes")
+    expect(data).to_contain_text(re.compile(r"Registries.*Other nodes.*Programs waited"))
+    expect(data.locator("tbody tr").first).to_contain_text(re.compile(r" of [1-9].*\d\.\d s"))
+
+
 def test_pages_are_accessible(page: Page, sandbox: Sandbox) -> None:
     own = f"sandboxes/{sandbox.id}"
-    for path in ("", own, f"{own}/files", "tokens"):
+    for path in ("", own, f"{own}/files", "images", "tokens"):
         page.goto(f"/#/{path}")
         page.locator("h1").first.wait_for()
         page.locator(".loading").wait_for(state="detached")

@@ -139,6 +139,8 @@ class Proxy:
         self.hold: str | None = None
         #: Break the connection that passes this number of bytes; 0: none.
         self.break_after_bytes = 0
+        #: Close new connections at once.
+        self.is_down = False
         self.connections: list[asyncio.Task[None]] = []
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -150,6 +152,8 @@ class Proxy:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer):
+            if self.is_down:
+                return
             up_reader, up_writer = await asyncio.open_connection(*self._target.split(":"))
             with contextlib.closing(up_writer):
                 await asyncio.gather(self._ask(reader, up_writer), self._answer(up_reader, writer))

@@ -1,0 +1,64 @@
+"""Tells sandboxes and their commands that reads of their image have failed.
+
+No sandbox is stopped for that: most of them never need the data that is missing.
+"""
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from typing import TypeAlias
+
+from prism_agent.chunks.fetcher import DataUnavailableError
+from prism_agent.reconciler.model import Phase
+from prism_agent.sandboxes.handle import SandboxHandle
+from prism_common.causes import unread
+from prism_common.errors import PrismError
+
+#: Takes the arguments of `ImageStore.failed_read`, and returns its result.
+FindFailure: TypeAlias = Callable[[str, float, float | None], str]
+
+
+class FailedReads:
+    """Finds the failed reads that concern a sandbox.
+
+    Args:
+        report: Reports the sandbox with an id to the leader.
+    """
+
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
+        self.find: FindFailure = lambda _digest, _mounted_s, _since_s: ""
+
+    def since(self, handle: SandboxHandle, since_s: float) -> str:
+        """Return why a read has failed after a wall clock time; empty if none has."""
+        if not handle.record.image:
+            return ""
+        reason = self.find(handle.record.image, handle.record.mounted_s, since_s)
+        if reason:
+            self.update(handle)
+        return reason and _message(reason)
+
+    @contextlib.contextmanager
+    def explaining(self, handle: SandboxHandle) -> Iterator[None]:
+        """Say why, if a file call in the block fails because data of the image is missing."""
+        began_s = time.time()
+        try:
+            yield
+        except PrismError as error:
+            if error.reason != "FILE_EIO" or not (message := self.since(handle, began_s)):
+                raise
+            raise unread(DataUnavailableError(message)) from None
+
+    def update(self, handle: SandboxHandle) -> None:
+        """Report a sandbox if its reads have begun to fail, or cannot fail any more."""
+        record = handle.record
+        is_running = record.image and record.phase is Phase.READY
+        reason = self.find(record.image, record.mounted_s, None) if is_running else ""
+        # Each report is an entry in the log of the control plane, so the first reason stays.
+        if bool(reason) != bool(handle.failed_read):
+            handle.failed_read = reason and _message(reason)
+            self._report(record.sandbox_id)
+
+
+def _message(reason: str) -> str:
+    return f"files of the image could not be read: {reason}"

@@ -1,0 +1,225 @@
+"""Pulls the images of a whole suite: each on one node, within a disk budget."""
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from prism.image.v1 import image_pb2 as pb
+from prism.node.v1 import node_pb2
+
+from prism_client.aio.connection import Connection
+from prism_client.aio.images import list_images, pull_image
+from prism_client.aio.models import WarmedImage
+from prism_client.compat import TaskGroup
+from prism_client.errors import ClientError
+from prism_common.errors import PrismError
+from prism_common.image_names import parse_image
+
+#: Pulls at the same time: by default, and at most. Registries limit those of one client.
+JOBS, JOBS_MAX = 8, 256
+#: The part of a node's room for images that a suite gets by default. The size of an image is known
+#: only after its pull, and a node that runs out of room removes the images of earlier pulls.
+_ROOM_PART: Final = 0.8
+#: Pulls on one node at the same time. More would not be faster, and all of them may be too large.
+_NODE_PULLS_MAX: Final = 3
+#: Nodes that are asked for their room at the same time.
+_ASKED_MAX: Final = 32
+#: The reason for an image that did not fit.
+NO_ROOM: Final = "NO_ROOM"
+_NODE_IS_FULL: Final = "IMAGE_DISK_FULL"
+_NODE_IS_GONE: Final = "NODE_UNREACHABLE"
+
+
+@dataclass
+class _Node:
+    """A node, and what the suite takes there."""
+
+    name: str
+    budget_bytes: int
+    #: The references and digests of the images that it had before.
+    had: set[str] = field(default_factory=set)
+    #: The sizes of the suite's layers by their digests. Images can share them.
+    layers: dict[str, int] = field(default_factory=dict)
+    pulls: int = 0
+    #: An image of a usual size did not fit, so the node gets no others.
+    is_full: bool = False
+    #: Why it does not answer any more; None: it does.
+    failure: PrismError | None = None
+
+    def fits(self, layers: Mapping[str, int]) -> bool:
+        return sum({**self.layers, **layers}.values()) <= self.budget_bytes
+
+    def load(self) -> tuple[int, float]:
+        return self.pulls, sum(self.layers.values()) / max(1, self.budget_bytes)
+
+
+async def warm_images(
+    connection: Connection,
+    references: Iterable[str],
+    *,
+    disk_bytes: int,
+    jobs: int,
+    node_selector: Mapping[str, str],
+    on_result: Callable[[WarmedImage], None],
+) -> list[WarmedImage]:
+    """Do what `AsyncImages.warm` describes."""
+    waiting = deque(dict.fromkeys(references))
+    results = {each: WarmedImage(each) for each in waiting}
+    warming = _Warming(connection, await _find_nodes(connection, disk_bytes, node_selector))
+
+    async def work() -> None:
+        while waiting:
+            reference = waiting.popleft()
+            results[reference] = await warming.warm(reference)
+            on_result(results[reference])
+
+    await warming.note_images()
+    async with TaskGroup() as workers:
+        for _ in range(jobs):
+            workers.create_task(work())
+    return await warming.check(list(results.values()))
+
+
+async def _find_nodes(
+    connection: Connection, disk_bytes: int, selector: Mapping[str, str]
+) -> list[_Node]:
+    """Return the nodes that take new sandboxes, and answer."""
+    pages = connection.pages(lambda stubs: stubs.nodes.ListNodes, node_pb2.ListNodesRequest())
+    suitable = [
+        node
+        async for page in pages
+        for node in page.nodes
+        if node.state == node_pb2.NODE_STATE_READY and node.pulls_images and not node.cordoned
+        if all(node.labels.get(key) == value for key, value in selector.items())
+    ]
+    turns = asyncio.Semaphore(_ASKED_MAX)
+
+    async def measure(node: node_pb2.Node) -> _Node | None:
+        request = node_pb2.GetResourcesRequest(node=node.id)
+        with contextlib.suppress(PrismError):
+            async with turns:
+                answer = await connection.call(lambda stubs: stubs.nodes.GetResources, request)
+            room_bytes = answer.data.limit_bytes
+            return _Node(node.name, min(disk_bytes, room_bytes) or int(room_bytes * _ROOM_PART))
+        return None
+
+    if nodes := [each for each in await asyncio.gather(*map(measure, suitable)) if each]:
+        return nodes
+    raise ClientError(
+        f"no node{' with these labels' if selector else ''} can pull images now: see the nodes "
+        "with `prismctl node ls`",
+        reason="NO_SUITABLE_NODE",
+    )
+
+
+class _Warming:
+    """Chooses a node for each image, and counts what the images take there."""
+
+    def __init__(self, connection: Connection, nodes: list[_Node]) -> None:
+        self._connection = connection
+        self._nodes = {node.name: node for node in nodes}
+        self._pull_has_ended = asyncio.Condition()
+
+    async def note_images(self) -> None:
+        """Find out what the nodes have already."""
+        for image in (await list_images(self._connection))[0]:
+            for copy in image.copies:
+                if node := self._nodes.get(copy.node_name):
+                    node.had.update((image.digest, *image.references))
+
+    async def warm(self, reference: str) -> WarmedImage:
+        """Pull an image on a node with room for it."""
+        layers: Mapping[str, int] = {}
+        tried: set[str] = set()
+        while node := await self._choose(reference, layers, tried):
+            tried.add(node.name)
+            try:
+                pulled = await self._pull(node, reference)
+                layers = dict(pulled.layer_bytes)
+                if node.fits(layers):
+                    node.layers.update(layers)
+                    image = pulled.image
+                    return WarmedImage(reference, node.name, image.digest, image.size_bytes)
+                node.is_full |= sum(layers.values()) <= node.budget_bytes
+                await self._take_back(node, reference, pulled.image.digest)
+            except PrismError as error:
+                if error.reason == _NODE_IS_GONE:
+                    node.failure = error
+                elif error.reason != _NODE_IS_FULL:
+                    return WarmedImage(reference, reason=error.reason, message=error.message)
+            finally:
+                async with self._pull_has_ended:
+                    node.pulls -= 1
+                    self._pull_has_ended.notify_all()
+        failures = [node.failure for node in self._nodes.values() if node.failure]
+        if len(failures) == len(self._nodes):
+            return WarmedImage(reference, reason=_NODE_IS_GONE, message=failures[0].message)
+        return WarmedImage(
+            reference, size_bytes=sum(layers.values()), reason=NO_ROOM,
+            message="no node has room for it within the budget",
+        )  # fmt: skip
+
+    async def _choose(
+        self, reference: str, layers: Mapping[str, int], tried: set[str]
+    ) -> _Node | None:
+        """Return the node for a pull when it has time for it; None if no node has room.
+
+        A node that has the image comes first. So a second run downloads only what is missing.
+        """
+        name = _full_name(reference)
+        async with self._pull_has_ended:
+            while True:
+                left = [
+                    node
+                    for node in self._nodes.values()
+                    if node.name not in tried and not node.failure and node.fits(layers)
+                ]
+                nodes = [node for node in left if name in node.had]
+                nodes = nodes or [node for node in left if layers or not node.is_full]
+                node = min(nodes, key=_Node.load, default=None)
+                if node is None:
+                    return None
+                if node.pulls < _NODE_PULLS_MAX:
+                    node.pulls += 1
+                    return node
+                await self._pull_has_ended.wait()
+
+    async def _pull(self, node: _Node, reference: str) -> pb.PullImageResponse:
+        last = pb.PullImageResponse()
+        request = pb.PullImageRequest(image=reference, node=node.name)
+        async for response in pull_image(self._connection, request, waits_for_node=False):
+            last = response
+        return last
+
+    async def _take_back(self, node: _Node, reference: str, digest: str) -> None:
+        """Remove an image that is too large, unless the node had it before."""
+        if digest not in node.had:
+            request = pb.RemoveImageRequest(image=reference, node=node.name)
+            # It may be in use now, and a user without the role admin may not remove it.
+            with contextlib.suppress(PrismError):
+                await self._connection.call(lambda stubs: stubs.images.RemoveImage, request)
+
+    async def check(self, results: list[WarmedImage]) -> list[WarmedImage]:
+        """Return the results, corrected for the images that nodes have removed meanwhile."""
+        images, failures = await list_images(self._connection)
+        there = {(image.digest, copy.node_name) for image in images for copy in image.copies}
+        silent = {each.node_name for each in failures}
+        return [
+            each
+            if each.reason or each.node in silent or (each.digest, each.node) in there
+            else WarmedImage(
+                each.reference, size_bytes=each.size_bytes, reason=NO_ROOM,
+                message=f"node {each.node} has removed it again, to make room for other images",
+            )
+            for each in results
+        ]  # fmt: skip
+
+
+def _full_name(reference: str) -> str:
+    """Return a reference as lists have it. The node refuses one that is invalid."""
+    with contextlib.suppress(PrismError):
+        return str(parse_image(reference))
+    return reference

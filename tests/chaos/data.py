@@ -1,0 +1,345 @@
+"""Faults while a sandbox reads a file of an image that its node does not have yet."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import os
+import signal
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from prism_client import AsyncSandbox, DataUnavailableError, Result
+from prism_common.limits import MIB
+from tests.chaos.cluster import REGISTRY_HOST, ChaosCluster, Worker
+from tests.chaos.scenario import Scenario, scenario
+from tests.chaos.waiting import wait_until
+from tests.image_builder import busybox_image, file, layer
+from tests.nemesis.network import CLIENTS, run
+
+#: With these, the file needs five seconds.
+_FILE_BYTES, _MBIT_PER_S = 24 * MIB, 40
+_READ: Final = "busybox sha256sum </large"
+_NO_LIMIT: Final = 100_000
+
+
+@dataclass
+class _Image:
+    """A new image with a large file, and two nodes. `second` has a slow link."""
+
+    cluster: ChaosCluster
+    reference: str
+    digest: str
+    first: Worker
+    second: Worker
+
+    async def create(self, worker: Worker) -> AsyncSandbox:
+        return await self.cluster.prism.create(self.reference, node_selector={"n": worker.name})
+
+    async def read_during(
+        self, sandbox: AsyncSandbox, fault: Callable[[], Awaitable[object]]
+    ) -> tuple[Result, float]:
+        """Cause a fault in the middle of the file; return the result, and the time after that."""
+        process = await sandbox.start(_READ)
+        await _wait_for_traffic(self.second)
+        assert next(each for each in await sandbox.processes() if each.id == process.id).is_running
+        began_s = time.monotonic()
+        await fault()
+        return await process.wait(), time.monotonic() - began_s
+
+    def check(self, result: Result) -> None:
+        assert (result.stdout[:64], result.reason) == (self.digest, ""), result
+
+    async def check_failed(self, sandbox: AsyncSandbox, result: Result, why: str) -> None:
+        """Check that a read has failed, and that the sandbox runs and says why."""
+        assert (result.exit_code, result.stdout, result.reason) == (1, "", "DATA_UNAVAILABLE"), (
+            result
+        )
+
+        async def says_why() -> bool:
+            return why in await sandbox.explain()
+
+        await wait_until(f"the sandbox says {why!r}", says_why)
+        assert (await sandbox.info()).state == "READY"
+
+    async def check_recovery(self, sandbox: AsyncSandbox) -> None:
+        async def works() -> bool:
+            with contextlib.suppress(DataUnavailableError):
+                self.check(await sandbox.run(_READ))
+                return True
+            return False
+
+        await wait_until("the file can be read again", works, pause_s=0.5)
+
+
+async def _wait_for_traffic(worker: Worker) -> None:
+    goal_bytes = worker.traffic()[0] + _FILE_BYTES // 8
+
+    async def has_begun() -> bool:
+        return (await asyncio.to_thread(worker.traffic))[0] > goal_bytes
+
+    try:
+        await wait_until(f"{worker.name} gets the file", has_begun)
+    except AssertionError as error:
+        error.add_note(worker.agent.log.read_text()[-3000:])
+        raise
+
+
+@contextlib.asynccontextmanager
+async def _new_image(cluster: ChaosCluster) -> AsyncIterator[_Image]:
+    first, second = await cluster.workers()
+    await _wait_for_nodes(cluster)
+    content = os.urandom(_FILE_BYTES)
+    digest = hashlib.sha256(content).hexdigest()
+    with tempfile.TemporaryDirectory() as directory:
+        layout = busybox_image(Path(directory), layers=[layer([file("large", content)])])
+        reference = await asyncio.to_thread(cluster.registry().push, layout, f"data:{digest[:12]}")
+    second.limit_rate(_MBIT_PER_S)
+    try:
+        yield _Image(cluster, reference, digest, first, second)
+    finally:
+        second.limit_rate(_NO_LIMIT)
+
+
+async def _wait_for_nodes(cluster: ChaosCluster) -> None:
+    """Wait until both nodes take sandboxes again, after an earlier fault."""
+    for worker in await cluster.workers():
+        await (await cluster.prism.create(node_selector={"n": worker.name})).delete()
+
+
+@contextlib.asynccontextmanager
+async def _on_demand(cluster: ChaosCluster) -> AsyncIterator[tuple[_Image, AsyncSandbox]]:
+    """Yield a sandbox on the second node, whose image only the first one has pulled."""
+    async with _new_image(cluster) as image:
+        await (await image.create(image.first)).delete()
+        async with await image.create(image.second) as sandbox:
+            yield image, sandbox
+
+
+def _cut_off(worker: Worker, cluster: ChaosCluster, *others: Worker) -> Awaitable[None]:
+    addresses = [CLIENTS, *(each.address for each in (*cluster.hosts.all, *others))]
+    return asyncio.to_thread(worker.block_packets_from, addresses)
+
+
+@scenario("data-neighbour", "until the file is read", 40)
+async def neighbour(cluster: ChaosCluster) -> float:
+    """Let the node from which the data comes fall silent."""
+    async with _on_demand(cluster) as (image, sandbox):
+        result, took_s = await image.read_during(
+            sandbox, lambda: _cut_off(image.first, cluster, image.second)
+        )
+        image.check(result)
+        assert image.first.dropped_packets, "no effect"
+        return took_s
+
+
+@scenario("data-wrong", "until the file is read", 20)
+async def wrong(cluster: ChaosCluster) -> float:
+    """Change the chunks on the disk of the node from which the data comes."""
+    async with _on_demand(cluster) as (image, sandbox):
+        blobs = (image.first.agent.data_dir / "images/chunks/blobs").iterdir()
+        latest = max(blobs, key=lambda each: (len(os.listdir(each)) > 50, each.stat().st_mtime))
+
+        def damage() -> None:
+            for chunk in latest.glob("?" * 64):
+                with chunk.open("r+b") as damaged:
+                    damaged.write(b"wrong")
+
+        result, took_s = await image.read_during(sandbox, lambda: asyncio.to_thread(damage))
+        image.check(result)
+        assert "a source sends wrong data" in image.second.agent.log.read_text(), "no effect"
+        return took_s
+
+
+@scenario("data-registry", "until the command has failed", 45)
+async def registry(cluster: ChaosCluster) -> float:
+    """Let the registry fall silent while it is the last source."""
+    async with _on_demand(cluster) as (image, sandbox):
+        await sandbox.run("true")
+        await image.first.agent.end(signal.SIGKILL)
+        result, took_s = await image.read_during(
+            sandbox, lambda: asyncio.to_thread(image.second.block_packets_from, [REGISTRY_HOST])
+        )
+        await image.check_failed(sandbox, result, "the registry: it does not answer")
+        image.second.block_packets_from(())
+        await image.check_recovery(sandbox)
+        return took_s
+
+
+def _chunk_servers(worker: Worker) -> tuple[list[psutil.Process], list[psutil.Process]]:
+    """Return the processes of a node's chunk servers: those that watch, and those that serve."""
+    directory = str(worker.agent.data_dir / "images/chunks")
+    found = [
+        each
+        for each in psutil.process_iter(["cmdline", "ppid"])
+        if directory in (each.info["cmdline"] or ())
+    ]
+    serving = [each for each in found if each.info["ppid"] in {it.pid for it in found}]
+    assert serving, "no effect"
+    return [each for each in found if each not in serving], serving
+
+
+def _server_fault(name: str, number: signal.Signals, bound_s: float) -> Scenario:
+    async def fault(cluster: ChaosCluster) -> float:
+        async with _on_demand(cluster) as (image, sandbox):
+
+            async def send() -> None:
+                for each in _chunk_servers(image.second)[1]:
+                    each.send_signal(number)
+
+            result, took_s = await image.read_during(sandbox, send)
+            image.check(result)
+            return took_s
+
+    return Scenario(name, "until the file is read", bound_s, fault)
+
+
+@scenario("data-server-lost", "until the command has failed", 5)
+async def server_lost(cluster: ChaosCluster) -> float:
+    """Kill both processes of the chunk server."""
+    async with _on_demand(cluster) as (image, sandbox):
+
+        async def kill() -> None:
+            watching, serving = _chunk_servers(image.second)
+            for each in (*watching, *serving):
+                each.kill()
+
+        result, took_s = await image.read_during(sandbox, kill)
+        # The program can also fail to read its own code.
+        assert (result.exit_code > 0, result.reason) == (True, "DATA_UNAVAILABLE"), result
+        await sandbox.restart()
+        image.check(await sandbox.run(_READ))
+        return took_s
+
+
+@scenario("data-agent", "until the file is read", 25)
+async def agent(cluster: ChaosCluster) -> float:
+    """Kill the agent of the node that reads, and start it again."""
+    async with _on_demand(cluster) as (image, sandbox):
+
+        async def restart() -> None:
+            await image.second.agent.end(signal.SIGKILL)
+            await image.second.agent.start()
+
+        result, took_s = await image.read_during(sandbox, restart)
+        image.check(result)
+        return took_s
+
+
+@scenario("data-agent-away", "until the command has failed", 70)
+async def agent_away(cluster: ChaosCluster) -> float:
+    """Kill the agent of the node that reads, and start it only after the read has failed."""
+    async with _on_demand(cluster) as (image, sandbox):
+        process = await sandbox.start(_READ)
+        await _wait_for_traffic(image.second)
+        await image.second.agent.end(signal.SIGKILL)
+
+        def is_reading() -> bool:
+            commands = (each.info["cmdline"] for each in psutil.process_iter(["cmdline"]))
+            return ["busybox", "sha256sum"] in commands
+
+        async def has_ended() -> bool:
+            return not await asyncio.to_thread(is_reading)
+
+        assert is_reading(), "no effect"
+        took_s = await wait_until("the read has failed", has_ended, 140, pause_s=0.5)
+        await image.second.agent.start()
+
+        async def is_back() -> bool:
+            return (await sandbox.info()).state == "READY"
+
+        await wait_until("the sandbox is back", is_back)
+        result = await (await sandbox.attach(process.id)).wait()
+        assert (result.exit_code, result.reason) == (1, "DATA_UNAVAILABLE"), result
+        await image.check_recovery(sandbox)
+        return took_s
+
+
+@scenario("data-disk-full", "until the command has failed", 10)
+async def disk_full(cluster: ChaosCluster) -> float:
+    """Fill the disk on which the node that reads has its images."""
+    process = (await cluster.workers())[1].agent
+    images = process.data_dir / "images"
+    await process.end()
+    run("mount", "-t", "tmpfs", "-o", "size=128m,mode=700", "images", str(images))
+    try:
+        await process.start()
+        async with _on_demand(cluster) as (image, sandbox):
+
+            def fill() -> None:
+                with (images / "ballast").open("wb", 0) as ballast, contextlib.suppress(OSError):
+                    while True:
+                        ballast.write(bytes(MIB))
+
+            result, took_s = await image.read_during(sandbox, lambda: asyncio.to_thread(fill))
+            await image.check_failed(sandbox, result, "No space left on device")
+            (images / "ballast").unlink()
+            await image.check_recovery(sandbox)
+            return took_s
+    finally:
+        await process.end()
+        run("umount", "--lazy", str(images))
+
+
+@scenario("data-first-pull", "until the other node has run a command", 30)
+async def first_pull(cluster: ChaosCluster) -> float:
+    """Lose the node that pulls an image from its registry, while another one waits for that."""
+    async with _new_image(cluster) as image, asyncio.TaskGroup() as group:
+        pulling = group.create_task(image.create(image.second))
+        await _wait_for_traffic(image.second)
+        before_bytes = image.first.traffic()[0]
+        waiting = group.create_task(image.create(image.first))
+        await _wait_for_traffic(image.second)
+        assert image.first.traffic()[0] - before_bytes < MIB, "both nodes pull it"
+        pulling.cancel()
+        await image.second.agent.end(signal.SIGKILL)
+        await _cut_off(image.second, cluster, image.first)
+        began_s = time.monotonic()
+        async with await waiting as sandbox:
+            image.check(await sandbox.run(_READ))
+            return time.monotonic() - began_s
+
+
+@scenario("data-first-copy", "until the other node has run a command", 30)
+async def first_copy(cluster: ChaosCluster) -> float:
+    """Lose the node on which an image was committed. No registry has it."""
+    async with _new_image(cluster) as image:
+        async with await image.create(image.first) as sandbox:
+            await sandbox.run("echo saved >/note", check=True)
+            image.reference = f"saved:{image.digest[:12]}"
+            digest = await sandbox.commit(image.reference)
+
+        async def is_safe() -> bool:
+            found = await cluster.prism.images.list()
+            return any(each.digest == digest and each.copies == 2 for each in found)
+
+        await wait_until("the image has a second copy", is_safe, pause_s=0.2)
+        await image.first.agent.end(signal.SIGKILL)
+        await _cut_off(image.first, cluster, image.second)
+        image.second.block_packets_from([REGISTRY_HOST])
+        began_s = time.monotonic()
+        async with await image.create(image.second) as sandbox:
+            image.check(await sandbox.run(f"{_READ} && grep -q saved /note", check=True))
+            return time.monotonic() - began_s
+
+
+SCENARIOS: Final = (
+    neighbour,
+    wrong,
+    registry,
+    _server_fault("data-server", signal.SIGKILL, 15),
+    _server_fault("data-server-frozen", signal.SIGSTOP, 25),
+    server_lost,
+    agent,
+    agent_away,
+    disk_full,
+    first_pull,
+    first_copy,
+)
