@@ -22,6 +22,7 @@ from prism_agent.api.image_transfers import ImageTransferService
 from prism_agent.api.images import ImageService, Refresh
 from prism_agent.api.moves import MoveService
 from prism_agent.api.node import NodeService, VolumeService
+from prism_agent.api.object_store import ObjectStoreService
 from prism_agent.api.resources import Resources
 from prism_agent.api.services import ControlNodeCheck, add_services
 from prism_agent.api.snapshots import SnapshotService
@@ -30,7 +31,6 @@ from prism_agent.certificate import AgentCertificate
 from prism_agent.image_transfers import ClusterImages
 from prism_agent.images.host import remove_old_copies
 from prism_agent.images.image import Image
-from prism_agent.images.network.client import RegistryClient
 from prism_agent.images.pull import PullProgress
 from prism_agent.images.source import NodeImages, names_to_report
 from prism_agent.images.store import ImageStore
@@ -40,10 +40,10 @@ from prism_agent.machine import Machine, prepare_machine
 from prism_agent.metrics import AgentMetrics, DataMetrics
 from prism_agent.moves import Moves
 from prism_agent.network.egress import NetworkManager
+from prism_agent.object_store.bucket import Bucket
 from prism_agent.originals import originals_to_report
 from prism_agent.ports.direct import DirectPorts
 from prism_agent.reconciler.core import Reconciler
-from prism_agent.registry.images import ImageCopies
 from prism_agent.runtime.rootfs.shared_volumes import SharedVolumes, open_directory
 from prism_agent.runtime.rootfs.volumes import Volumes, keep_releasing, release_last
 from prism_agent.sandboxes.manager import SandboxManager
@@ -51,7 +51,6 @@ from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.session import Session
 from prism_agent.settings import PORT, Settings
 from prism_agent.snapshots.fetch import SnapshotFetcher
-from prism_agent.snapshots.registry import SnapshotRegistry
 from prism_agent.snapshots.source import ImagesAndSnapshots
 from prism_agent.snapshots.store import SnapshotStore
 from prism_agent.storage.directory import DataDirectory, SharedDirectory
@@ -90,7 +89,7 @@ class Agent:
         self.session: Session | None = None
         self._sandboxes: SandboxManager | None = None
         self._snapshots: SnapshotStore | None = None
-        self._registry: SnapshotRegistry | None = None
+        self._bucket: Bucket | None = None
         self._cluster_images: ClusterImages | None = None
 
     def stop(self) -> None:
@@ -106,6 +105,8 @@ class Agent:
         settings = self._settings
         threads = ThreadPoolExecutor(limits.THREADS_MAX, "agent")
         asyncio.get_running_loop().set_default_executor(threads)
+        if settings.object_store is not None:
+            self._bucket = Bucket(settings.object_store)
         shared = settings.shared_volumes
         directory_id = await asyncio.to_thread(open_directory, shared) if shared else ""
         data = DataDirectory(settings.data_dir)
@@ -144,6 +145,8 @@ class Agent:
                     await self._build_and_serve(data, registry, server, metrics_server, store)
             finally:
                 metrics_server.stop()
+                if self._snapshots is not None:
+                    self._snapshots.close()
                 if self._cluster_images is not None:
                     self._cluster_images.close()
                 if self._cgroups is not None and self._cgroups.close() and self._settings.zram:
@@ -193,15 +196,16 @@ class Agent:
             machine.networks.status, machine.networks.private_networks.problem, self.session,
         )  # fmt: skip
         direct = self._listen_for_gateways(server.address, sandboxes)
-        transfers = ImageTransferService(store, settings.name)
+        transfers = ImageTransferService(store, snapshots, self._bucket, settings.name)
         transfers.find_moving = moves.find_disk
         add_services(
             server,
             AgentService(sandboxes, direct),
             NodeService(resources, health),
             self._image_service(data, store, sandboxes, refresh),
-            SnapshotService(snapshots, sandboxes, images, (node_id, settings.name), self._registry),
+            SnapshotService(snapshots, sandboxes, images, (node_id, settings.name)),
             transfers,
+            ObjectStoreService(self._bucket, store, snapshots),
             VolumeService(volumes),  # type: ignore[abstract]  # it has no other calls
             MoveService(moves),
         )
@@ -298,8 +302,6 @@ class Agent:
         if self.session is not None:
             yield partial(self.session.run, node, partial(self._images_to_report, store, snapshots))
             yield partial(AgentCertificate(self._settings, data).keep, self.session)
-        if self._registry is not None:
-            yield self._registry.run
         if shared is not None:
             yield partial(keep_releasing, shared)
 
@@ -307,21 +309,11 @@ class Agent:
         self, node_id: str, node_images: NodeImages, store: ImageStore, snapshots: SnapshotStore
     ) -> tuple[ImagesAndSnapshots, Refresh]:
         """Return what gets images and snapshots for sandboxes, and what gets them for pulls."""
-        image_copies = None
-        if self._settings.registry is not None:
-            host, prefix = self._settings.registry
-
-            def client(repository: str) -> RegistryClient:
-                registries = self._settings.images.registries
-                return RegistryClient(host, prefix + repository, store.credentials, registries)
-
-            image_copies = ImageCopies(store, client("images"))
-            self._registry = SnapshotRegistry(snapshots, client("snapshots"), image_copies)
-        fetcher = SnapshotFetcher(snapshots, node_id, self._leader_address, self._registry)
         store.on_change = self._report_images
         cluster_images = self._cluster_images = ClusterImages(
-            node_images, store, node_id, self._leader_address, image_copies
+            node_images, store, node_id, self._leader_address, self._bucket
         )
+        fetcher = SnapshotFetcher(snapshots, store.fetcher, cluster_images.locate)
         images = ImagesAndSnapshots(
             cluster_images, snapshots, fetcher.fetch, cluster_images.pull_exact
         )
@@ -352,7 +344,7 @@ class Agent:
             fetches_snapshots=user_namespace.has_root(),
             has_private_networks=not networks.private_networks.problem,
             mounts_volumes=user_namespace.has_root() and settings.runtime != "fake",
-            has_registry=self._registry is not None,
+            object_store="" if self._bucket is None else self._bucket.name,
             shared_volumes=data.shared_volumes.id if data.shared_volumes else "",
         )
 
@@ -414,12 +406,10 @@ class Agent:
     ) -> agent_pb2.NodeImages:
         return agent_pb2.NodeImages(
             images=sorted(names_to_report(store, snapshots.references)),
-            originals=originals_to_report(store, snapshots, self._registry),
+            originals=originals_to_report(store, snapshots),
         )
 
     def _report_images(self) -> None:
-        if self._registry is not None:
-            self._registry.notify()
         if self.session is not None:
             self.session.report_images()
 

@@ -20,7 +20,8 @@ from prism_agent.images.records import ImageRecord, content_digest
 from prism_agent.images.source import ImageSource
 from prism_agent.images.store import ImageStore
 from prism_agent.neighbours import Channels, NodeSource
-from prism_agent.registry.images import ImageCopies
+from prism_agent.object_store.bucket import Bucket
+from prism_agent.object_store.folders import FOLDER, StoreSource
 from prism_common.errors import (
     CopyInProgressError,
     NodeUnreachableError,
@@ -62,7 +63,7 @@ class ClusterImages:
         store: Stores the images of other nodes.
         node_id: Id of this node.
         control: Returns the address of the leader; empty: there is no session now.
-        copies: The copies of the images of snapshots in a registry; None: there are none.
+        bucket: The object store; None: this node has none.
     """
 
     def __init__(
@@ -71,9 +72,9 @@ class ClusterImages:
         store: ImageStore,
         node_id: str,
         control: Callable[[], str],
-        copies: ImageCopies | None = None,
+        bucket: Bucket | None = None,
     ) -> None:
-        self._copies = copies
+        self._bucket = bucket
         self._images = images
         self._store = store
         self._node_id = node_id
@@ -104,11 +105,7 @@ class ClusterImages:
         return await self.pull_exact(reference, "", on_progress)
 
     async def pull_exact(
-        self,
-        reference: str,
-        digest: str,
-        on_progress: Callable[[PullProgress], None],
-        copy_tag: str = "",
+        self, reference: str, digest: str, on_progress: Callable[[PullProgress], None]
     ) -> Image:
         """Fetch an image with a certain digest.
 
@@ -116,7 +113,6 @@ class ClusterImages:
             reference: The reference, which can belong to another image meanwhile.
             digest: The digest; empty: any.
             on_progress: Called when the progress changes.
-            copy_tag: The tag of its copy in the registry; empty: there is none.
 
         Returns:
             The image. It has another digest if neither the registry nor a node has the right one.
@@ -131,10 +127,6 @@ class ClusterImages:
         wanted = image_pb2.FindImageRequest(image=name, digest=digest)
         if found := await self._find_elsewhere(wanted, on_progress, local_only=True):
             return found
-        if copy_tag and self._copies is not None:
-            copy = await self._copies.fetch(copy_tag, name, digest, on_progress)
-            if copy is not None:
-                return copy
         try:
             image = await self._images.pull(reference, on_progress)
         except ImageError as error:
@@ -321,6 +313,17 @@ class ClusterImages:
 
         return await self._fetches.run(request.SerializeToString(), ask, on_progress)
 
+    async def locate(self, reference: str) -> tuple[image_pb2.FindImageResponse, list[Source]]:
+        """Return what the leader says about a snapshot, and the sources of its disk.
+
+        Raises:
+            PrismError: The leader does not find it, or does not answer.
+        """
+        request = image_pb2.FindImageRequest(image=reference, node_id=self._node_id)
+        found = await self._ask_leader(request)
+        near = self._near(found, image_pb2.ReadChunksRequest(image=reference))
+        return found, [*near, self._leader(reference, "", "region" if found.sender else "leader")]
+
     async def _ask_leader(self, request: image_pb2.FindImageRequest) -> image_pb2.FindImageResponse:
         if not (address := self._control()):
             raise NodeUnreachableError("this node has no session with the control plane")
@@ -345,14 +348,23 @@ class ClusterImages:
             raise ImageError(
                 f"image {without_owner(reference)}: another node has described it wrongly"
             )
-        request = image_pb2.ReadChunksRequest(digest=digest)
+        sources = self._near(found, image_pb2.ReadChunksRequest(digest=digest))
+        leader = self._leader(reference, digest, "region" if found.sender else "leader")
+        return Offer([*found.layer_blobs], [*sources, leader], reference, not sources), leader
+
+    def _near(
+        self, found: image_pb2.FindImageResponse, request: image_pb2.ReadChunksRequest
+    ) -> list[Source]:
+        """Return the sources that need no leader: the neighbours, and then the object store."""
         sources: list[Source] = []
         for each in found.neighbours:
             node = each.name if each.is_certified else ""
             channel = partial(self._channels.get, each.address, PeerRole.AGENT, node)
             sources.append(NodeSource(f"node {each.name}", "neighbour", channel, request))
-        leader = self._leader(reference, digest, "region" if found.sender else "leader")
-        return Offer([*found.layer_blobs], [*sources, leader], reference, not sources), leader
+        bucket, stored = self._bucket, found.stored
+        if bucket is not None and bucket.name == stored.store and FOLDER.fullmatch(stored.folder):
+            sources.append(StoreSource(bucket, stored.folder))
+        return sources
 
     def _leader(self, reference: str, digest: str, kind: str = "leader") -> NodeSource:
         """Return the source that asks whichever node has an image."""

@@ -18,6 +18,7 @@ from prism_agent.images.registries import Registries, read_registries
 from prism_agent.images.settings import ImageSettings
 from prism_agent.linux import user_namespace
 from prism_agent.machine import selftest
+from prism_agent.object_store.bucket import parse_location
 from prism_agent.purge import purge
 from prism_agent.settings import (
     PORT,
@@ -26,7 +27,6 @@ from prism_agent.settings import (
     parse_cpu,
     parse_dns_servers,
     parse_labels,
-    parse_registry_prefix,
     parse_size,
     split_list,
 )
@@ -71,7 +71,7 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
     if flags["join_token"] and flags["insecure"]:
         raise InvalidArgumentError("--insecure: cannot be used with --join-token")
     token_file = flags["join_token_file"]
-    registry = parse_registry_prefix(flags["registry"], "--registry") if flags["registry"] else None
+    store = flags["object_store"]
     return Settings(
         name=validate_name(flags["name"], "--name") if flags["name"] else "",
         data_dir=Path(flags["data_dir"]).absolute(),
@@ -86,14 +86,14 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
         join_token=settings.check_join_token(flags["join_token"]),
         join_token_file=Path(token_file).absolute() if token_file else None,
         starts_max=check_range(flags["max_starts"], "--max-starts", 1, _STARTS_MAX),
-        images=_to_image_settings(flags, registry),
+        images=_to_image_settings(flags),
         shared_volumes=Path(flags["shared_volumes"]).absolute()
         if flags["shared_volumes"]
         else None,
         cdi_spec_dirs=tuple(
             Path(each).absolute() for each in split_list(flags["cdi_spec_dir"]) or _CDI_SPEC_DIRS
         ),
-        registry=registry,
+        object_store=parse_location(store, "--object-store") if store else None,
         on_exit=flags["on_exit"],
         egress=flags["egress"],
         zram=flags["zram"],
@@ -102,17 +102,13 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
     )
 
 
-def _to_image_settings(flags: dict[str, Any], copies: tuple[str, str] | None) -> ImageSettings:
+def _to_image_settings(flags: dict[str, Any]) -> ImageSettings:
     registries, credentials = flags["registries"], flags["registry_auth"]
     disk = flags["image_disk"]
-    found = read_registries(Path(registries)) if registries else Registries()
     return ImageSettings(
-        found.adding(copies[0]) if copies else found,
+        read_registries(Path(registries)) if registries else Registries(),
         check_credentials(Path(credentials).absolute()) if credentials else None,
         parse_size(disk, "--image-disk", common_limits.GIB) if disk else None,
-        tuple(f"{'/'.join(copies)}{name}".lower() for name in ("images", "snapshots"))
-        if copies
-        else (),
     )
 
 
@@ -292,11 +288,12 @@ def _find_namespace(data_dir: Path) -> int | None:
     help="Credentials for image registries: a config.json as docker login writes it.",
 )
 @click.option(
-    "--registry",
+    "--object-store",
     default="",
-    metavar="HOST[/PREFIX]",
-    help="Registry that gets a copy of each snapshot, so that it survives the loss of this node. "
-    "Use the same one for all nodes.",
+    metavar="URL",
+    help="S3-compatible store that gets a copy of each snapshot and saved image, as "
+    "s3://BUCKET[/PREFIX] or https://HOST/BUCKET[/PREFIX]. Use the same one for all nodes. The "
+    "credentials are those of AWS's tools, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.",
 )
 @click.option(
     "--shared-volumes",

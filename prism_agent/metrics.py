@@ -93,7 +93,8 @@ class DataMetrics(Collector):
         """Return the current values."""
         received = CounterMetricFamily(
             "prism_agent_data_received_bytes",
-            "Data of images on the network, by source: registry, neighbour, leader, region.",
+            "Data of images and snapshots on the network, by source: registry, neighbour, "
+            "object_store, leader, region.",
             labels=["source"],
         )
         # A rate needs a value from before the first bytes.

@@ -94,7 +94,7 @@ class NodeSource:
         data, first_reads = bytearray(), list[int]()
         request = image_pb2.ReadChunksRequest(blob=blob_id)
         for response in self._call(request, _LEADER_SILENCE_S if self.has_failed else 0):
-            data += _decompress(response.data, CHUNK_BYTES_MAX)
+            data += decompress(response.data, CHUNK_BYTES_MAX)
             first_reads = first_reads or [*response.first_reads]
             if len(data) > INDEX_BYTES_MAX:
                 raise SourceError("it sends wrong data")
@@ -111,7 +111,7 @@ class NodeSource:
                 for each in self._call(image_pb2.ReadChunksRequest(blob=blob.id, chunks=left)):
                     if left.pop(each.chunk, False) is not None:
                         raise SourceError("it sends wrong data")
-                    yield each.chunk, _decompress(each.data, CHUNK_BYTES), len(each.data)
+                    yield each.chunk, decompress(each.data, CHUNK_BYTES), len(each.data)
                 return
             except SourceError:
                 # A slow network is no failure, as long as something comes.
@@ -142,7 +142,8 @@ class NodeSource:
             call.cancel()
 
 
-def _decompress(data: bytes, size_max: int) -> bytes:
+def decompress(data: bytes, size_max: int) -> bytes:
+    """Return the content of a frame of zstd. Raises a SourceError if it is wrong or too large."""
     try:
         # `decompress` would take as much memory as the data asks for.
         if 0 < zstandard.frame_content_size(data) <= size_max:

@@ -5,34 +5,27 @@ from collections.abc import Iterator
 from prism.agent.v1 import agent_pb2
 
 from prism_agent.images.store import ImageStore
-from prism_agent.snapshots.registry import SnapshotRegistry
 from prism_agent.snapshots.store import SnapshotStore
 from prism_common.image_names import BUILD_CACHE, SHARED, short_name
 from prism_common.limits import NODE_ORIGINALS_MAX
 
 
-def originals_to_report(
-    images: ImageStore, snapshots: SnapshotStore, registry: SnapshotRegistry | None
-) -> agent_pb2.Originals:
+def originals_to_report(images: ImageStore, snapshots: SnapshotStore) -> agent_pb2.Originals:
     """Return the snapshots and images of this node: first those that could be lost with it."""
-    found = [*_snapshots(images, snapshots, registry), *_images(images)]
-    found.sort(key=lambda it: (it.is_cache, it.in_registry, it.id, it.reference))
+    found = [*_snapshots(images, snapshots), *_images(images)]
+    found.sort(key=lambda it: (it.is_cache, it.id, it.reference))
     return agent_pb2.Originals(
         listed=found[:NODE_ORIGINALS_MAX],
-        unlisted=sum(not (it.is_cache or it.in_registry) for it in found[NODE_ORIGINALS_MAX:]),
+        unlisted=sum(not it.is_cache for it in found[NODE_ORIGINALS_MAX:]),
     )
 
 
-def _snapshots(
-    images: ImageStore, snapshots: SnapshotStore, registry: SnapshotRegistry | None
-) -> Iterator[agent_pb2.Original]:
+def _snapshots(images: ImageStore, snapshots: SnapshotStore) -> Iterator[agent_pb2.Original]:
     whole_images = {"", *(each.digest for each in images.records() if each.is_complete)}
     for snapshot in snapshots.all():
-        upload = None if registry is None else registry.upload(snapshot)
         yield agent_pb2.Original(
             reference=snapshot.reference,
             id=snapshot.id,
-            in_registry=upload is not None and upload.is_complete,
             # A copy is of no use without its image, which arrives later. The original always
             # counts, or its node could be stopped while it still loads the image.
             is_cache=bool(snapshot.origin)

@@ -8,10 +8,10 @@ from typing import Final, Literal
 
 from prism_agent.capacity import CapacityFlags
 from prism_agent.images.settings import ImageSettings
+from prism_agent.object_store.bucket import Location
 from prism_common import limits
 from prism_common.addresses import Address, parse_address
 from prism_common.errors import InvalidArgumentError
-from prism_common.image_names import parse_image
 from prism_common.names import shorten, validate_labels
 from prism_common.rpc.tls import CertificateFiles
 from prism_daemon.audit import AuditLog
@@ -44,8 +44,8 @@ class Settings:
     #: DNS servers that resolve names for sandboxes; empty: those in /etc/resolv.conf.
     dns_servers: list[tuple[str, int]] = field(default_factory=list)
     images: ImageSettings = field(default_factory=ImageSettings)
-    #: Registry for copies of the snapshots, and the beginning of its repositories; None: none.
-    registry: tuple[str, str] | None = None
+    #: Gets copies of snapshots and saved images; None: there is none.
+    object_store: Location | None = None
     #: Directory with the volumes that all nodes can use; None: there is none.
     shared_volumes: Path | None = None
     #: Directories with CDI files, which describe devices such as GPUs.
@@ -113,24 +113,6 @@ def parse_labels(texts: tuple[str, ...], flag: str) -> dict[str, str]:
             raise InvalidArgumentError(f"{flag}: {shorten(pair)} is not KEY=VALUE", field=flag)
         labels[key] = value
     return validate_labels(labels, flag)
-
-
-def parse_registry_prefix(text: str, flag: str) -> tuple[str, str]:
-    """Return the registry and the beginning of the repositories in HOST[:PORT][/PREFIX].
-
-    Raises:
-        InvalidArgumentError: The text has another form.
-    """
-    host, _, prefix = text.strip("/").partition("/")
-    # Docker reads a first part without a dot or a port as a repository of Docker Hub.
-    if host != "localhost" and not set(host) & set(".:"):
-        raise InvalidArgumentError(
-            f"{flag}: {shorten(text)} has no host: use HOST[:PORT][/PREFIX], such as "
-            "registry.example.org/prism",
-            field=flag,
-        )
-    repository = f"{prefix}/" if prefix else ""
-    return parse_image(f"{host}/{repository}snapshots", flag).registry, repository
 
 
 def parse_dns_servers(texts: tuple[str, ...], flag: str) -> list[tuple[str, int]]:

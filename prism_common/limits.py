@@ -118,3 +118,7 @@ def project_limit(total: int, of_others: int) -> int:
     It is three quarters of what the others have left, so there is room for the next project.
     """
     return (total - of_others) * 3 // 4
+
+
+#: Earlier folders of the object store that one copy can need. The replicated state has their names.
+STORED_NEEDS_MAX: Final = 32

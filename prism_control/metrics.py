@@ -130,7 +130,14 @@ class LeaderMetrics:
             "Snapshots and saved images that need another copy; 0 on a follower.",
             registry=registry,
         )
+        self.uploads = Counter(
+            "prism_object_store_uploads_total",
+            "Copies in the object store that the leader has ordered, by result: made or failed.",
+            ("result",),
+            registry=registry,
+        )
         for result in ("made", "failed"):
+            self.uploads.labels(result)
             self.copies.labels(result)
         for result in ("committed", "refused"):
             self.placements.labels(result)

@@ -43,7 +43,7 @@ for each in $versions; do
   "$python" -m pip install -q --disable-pip-version-check --no-compile --no-warn-conflicts \
     --target "$site" --python-version "$each" --only-binary :all: "$@" \
     ${packages:+--no-deps -r "$packages"} -c constraints.txt \
-    "${daemons}[traces${EXTRAS:+,$EXTRAS}]" "$scratch"/wheels/prism_sandboxes_client-*.whl
+    "${daemons}[s3,traces${EXTRAS:+,$EXTRAS}]" "$scratch"/wheels/prism_sandboxes_client-*.whl
   rm -rf "$site/bin"
   if [ -z "$packages" ]; then
     packages=$scratch/packages

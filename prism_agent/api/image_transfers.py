@@ -1,4 +1,4 @@
-"""The services from which other nodes get the images of this node."""
+"""The services from which other nodes get the images and snapshots of this node."""
 
 import asyncio
 import contextlib
@@ -12,11 +12,19 @@ import zstandard
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.chunks.blob import Blob
+from prism_agent.chunks.fetcher import SourceError
+from prism_agent.chunks.store import ID
+from prism_agent.images.manifests import digest_of
+from prism_agent.images.records import content_digest
 from prism_agent.images.store import ImageStore
+from prism_agent.object_store.bucket import Bucket, ObjectStoreError
+from prism_agent.object_store.folders import FOLDER, StoreSource, read_record
 from prism_agent.snapshots.messages import timestamp
+from prism_agent.snapshots.snapshot import key_of
+from prism_agent.snapshots.store import SnapshotStore
 from prism_common.errors import InvalidArgumentError, NotFoundError
 from prism_common.image_names import without_owner
-from prism_common.limits import CHUNK_BYTES_MAX
+from prism_common.limits import AMOUNT_MAX, CHUNK_BYTES_MAX
 from prism_common.names import shorten
 
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
@@ -27,6 +35,8 @@ _LEVEL: Final = 1
 _THREADS_MAX: Final = 4
 #: Chunks in one request, and those that one thread reads at a time.
 _CHUNKS_MAX, _STEP_CHUNKS = 4096, 4
+#: Folders of the object store whose tables stay in memory, and chunks in one request to it.
+_FOLDERS_MAX, _STORED_STEP_CHUNKS = 8, 32
 
 
 class ImageTransferService(
@@ -36,11 +46,18 @@ class ImageTransferService(
 
     Args:
         store: The images.
+        snapshots: The snapshots.
+        bucket: The object store, which this node reads for those that cannot; None: it has none.
         node_name: The node's name.
     """
 
-    def __init__(self, store: ImageStore, node_name: str) -> None:
+    def __init__(
+        self, store: ImageStore, snapshots: SnapshotStore, bucket: Bucket | None, node_name: str
+    ) -> None:
         self._store = store
+        self._snapshots = snapshots
+        self._bucket = bucket
+        self._stored = functools.lru_cache(_FOLDERS_MAX)(StoreSource)
         self._node_name = node_name
         #: Returns a disk that this node offers, by the ids of the move and of the blob.
         self.find_moving: Callable[[str, str], Blob | None] = lambda *_: None
@@ -50,6 +67,8 @@ class ImageTransferService(
         self, request: image_pb2.FindImageRequest, context: _Context
     ) -> image_pb2.FindImageResponse:
         """Return the configuration of an image, and its layers."""
+        if request.stored_folder:
+            return await self._find_stored(request.stored_folder)
         image = (
             self._store.load(request.digest) if request.digest else self._store.find(request.image)
         )
@@ -73,6 +92,12 @@ class ImageTransferService(
         self, request: image_pb2.ReadChunksRequest, context: _Context
     ) -> AsyncIterator[image_pb2.ReadChunksResponse]:
         """Send the index of a blob, or those of some chunks that are here."""
+        if len(request.chunks) > _CHUNKS_MAX:
+            raise InvalidArgumentError("chunks: there are too many", field="chunks")
+        if request.stored_folder:
+            async for each in self._read_stored(request):
+                yield each
+            return
         numbers, loop = request.chunks, asyncio.get_running_loop()
         with contextlib.ExitStack() as kept:
             blob = await self._open(request, kept)
@@ -80,7 +105,7 @@ class ImageTransferService(
             # its data.
             if blob is None or blob.id != request.blob:
                 raise self._not_here("the data")
-            if len(numbers) > _CHUNKS_MAX or any(each >= blob.index.count for each in numbers):
+            if any(each >= blob.index.count for each in numbers):
                 raise InvalidArgumentError("chunks: the blob has no such chunks", field="chunks")
             for start in range(0, 0 if numbers else len(blob.index.data), CHUNK_BYTES_MAX):
                 yield await loop.run_in_executor(self._threads, _read_index, blob, start)
@@ -95,6 +120,8 @@ class ImageTransferService(
         run = functools.partial(asyncio.get_running_loop().run_in_executor, self._threads)
         if request.move_id and not request.digest:
             return self.find_moving(request.move_id, request.blob)
+        if (snapshot := self._snapshots.find(key_of(request.image))) is not None:
+            return await run(self._snapshots.blob, snapshot)
         image = self._store.load(request.digest)
         if image is not None and request.blob in self._store.record(image).blobs:
             kept.enter_context(self._store.keep(image))
@@ -102,13 +129,60 @@ class ImageTransferService(
                 return await run(self._store.chunks.open, request.blob)
         return None
 
+    # ── for nodes and regions without the object store ──
+
+    def _bucket_with(self, folder: str) -> Bucket:
+        if self._bucket is None or not FOLDER.fullmatch(folder):
+            raise self._not_here("the data")
+        return self._bucket
+
+    async def _find_stored(self, folder: str) -> image_pb2.FindImageResponse:
+        record = await self._store.loader.run(read_record, self._bucket_with(folder), folder)
+        if not all(0 <= size <= AMOUNT_MAX for _, size in record.layers):
+            raise ObjectStoreError("it sends wrong data")
+        blobs = [blob for blob, _ in record.layers]
+        return image_pb2.FindImageResponse(
+            config=record.config,
+            content_digest=content_digest(digest_of(record.config), blobs),
+            layer_sizes=[size for _, size in record.layers],
+            layer_blobs=blobs,
+            is_complete=True,
+        )
+
+    async def _read_stored(
+        self, request: image_pb2.ReadChunksRequest
+    ) -> AsyncIterator[image_pb2.ReadChunksResponse]:
+        if not ID.fullmatch(request.blob):
+            raise self._not_here("the data")
+        source = self._stored(self._bucket_with(request.stored_folder), request.stored_folder)
+        run, numbers = self._store.loader.run, request.chunks
+        try:
+            if not numbers:
+                index, first_reads = await run(source.read_index, request.blob)
+                for start in range(0, len(index), CHUNK_BYTES_MAX):
+                    yield await run(_part_of_index, index, () if start else first_reads, start)
+            for start in range(0, len(numbers), _STORED_STEP_CHUNKS):
+                step = numbers[start : start + _STORED_STEP_CHUNKS]
+                frames: list[tuple[int, bytes]]
+                frames = await run(list, source.read_frames(request.blob, step))
+                for number, frame in frames:
+                    yield image_pb2.ReadChunksResponse(chunk=number, data=frame)
+        except SourceError as error:
+            raise ObjectStoreError(f"{source.name}: {error}") from None
+
     def _not_here(self, what: str) -> NotFoundError:
         return NotFoundError(f"{what} is not on node {self._node_name}", reason="IMAGE_NOT_FOUND")
 
 
 def _read_index(blob: Blob, start: int) -> image_pb2.ReadChunksResponse:
-    data = zstandard.compress(blob.index.data[start : start + CHUNK_BYTES_MAX], _LEVEL)
-    return image_pb2.ReadChunksResponse(data=data, first_reads=() if start else blob.first_reads())
+    return _part_of_index(blob.index.data, () if start else blob.first_reads(), start)
+
+
+def _part_of_index(
+    index: bytes, first_reads: Sequence[int], start: int
+) -> image_pb2.ReadChunksResponse:
+    data = zstandard.compress(index[start : start + CHUNK_BYTES_MAX], _LEVEL)
+    return image_pb2.ReadChunksResponse(data=data, first_reads=first_reads)
 
 
 def _read_chunks(blob: Blob, numbers: Sequence[int]) -> list[image_pb2.ReadChunksResponse]:

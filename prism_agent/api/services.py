@@ -16,6 +16,7 @@ from prism_agent.api.image_transfers import ImageTransferService
 from prism_agent.api.images import ImageService
 from prism_agent.api.moves import MoveService
 from prism_agent.api.node import NodeService, VolumeService
+from prism_agent.api.object_store import ObjectStoreService
 from prism_agent.api.snapshots import SnapshotService
 from prism_common.addresses import Address, parse_address
 from prism_common.errors import PermissionDeniedError
@@ -40,6 +41,7 @@ def add_services(
     images: ImageService,
     snapshots: SnapshotService,
     image_transfers: ImageTransferService,
+    object_store: ObjectStoreService,
     volumes: VolumeService,
     moves: MoveService,
 ) -> None:
@@ -59,11 +61,10 @@ def add_services(
     server.add(agent_pb2_grpc.add_AgentServiceServicer_to_server, sandboxes, PeerRole.CONTROL)
     server.add(volume_pb2_grpc.add_VolumeServiceServicer_to_server, volumes, PeerRole.CONTROL)
     server.add(agent_pb2_grpc.add_MoveServiceServicer_to_server, moves, PeerRole.CONTROL)
-    for add in (
-        snapshot_pb2_grpc.add_SnapshotServiceServicer_to_server,
-        snapshot_pb2_grpc.add_SnapshotTransferServiceServicer_to_server,
-    ):
-        server.add(add, snapshots, PeerRole.CONTROL)
+    server.add(snapshot_pb2_grpc.add_SnapshotServiceServicer_to_server, snapshots, PeerRole.CONTROL)
+    server.add(
+        agent_pb2_grpc.add_ObjectStoreServiceServicer_to_server, object_store, PeerRole.CONTROL
+    )
     server.add(node_pb2_grpc.add_NodeServiceServicer_to_server, node, PeerRole.CONTROL)
 
 

@@ -1,37 +1,32 @@
-"""The services for the snapshots of this node."""
+"""The service for the snapshots of this node."""
 
 import asyncio
-import os
 import time
-from collections.abc import AsyncIterator
 from typing import Any, Final
 
 import grpc.aio
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
 from prism_agent.images.source import ImageSource
-from prism_agent.runtime.rootfs.disk_copy import data_ranges
 from prism_agent.sandboxes.handle import parse_spec
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.snapshots.messages import to_proto
-from prism_agent.snapshots.registry import SnapshotRegistry
 from prism_agent.snapshots.snapshot import Snapshot, SnapshotNotFoundError, key_of, plain_name
 from prism_agent.snapshots.store import SnapshotStore
 from prism_agent.storage.journal import boot_id
 from prism_agent.storage.record import Record
-from prism_common.errors import WrongStateError
+from prism_common.errors import CopyInProgressError, WrongStateError
 from prism_common.image_names import add_owner, split_owner
-from prism_common.limits import CHUNK_BYTES_MAX
 from prism_common.names import HOST_IMAGE, generate_id, shorten
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: Snapshots in a list, the latest ones. All together fit into one message.
 _LISTED_MAX: Final = 2000
+#: How long a call waits for the index of a disk. Another region waits only 2 s for an answer.
+_INDEX_WAIT_S: Final = 1.0
 
 
-class SnapshotService(
-    snapshot_pb2_grpc.SnapshotServiceServicer, snapshot_pb2_grpc.SnapshotTransferServiceServicer
-):
+class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
     """Serves the snapshots of this node to control nodes, which check the requests of clients.
 
     Args:
@@ -39,7 +34,6 @@ class SnapshotService(
         sandboxes: The sandboxes of this node.
         images: The images of this node.
         node: The node's id and name.
-        registry: The registry that gets copies of the snapshots; None: there is none.
     """
 
     def __init__(
@@ -48,13 +42,11 @@ class SnapshotService(
         sandboxes: SandboxManager,
         images: ImageSource,
         node: tuple[str, str],
-        registry: SnapshotRegistry | None = None,
     ) -> None:
         self._store = store
         self._sandboxes = sandboxes
         self._images = images
         self._node_id, self._node_name = node
-        self._registry = registry
 
     async def CreateSnapshot(
         self, request: snapshot_pb2.CreateSnapshotRequest, context: _Context
@@ -86,6 +78,11 @@ class SnapshotService(
         parent = key_of(spec.image)
         lifetime_s = request.ttl.ToNanoseconds() / 1e9
         now_s = time.time()
+        earlier = (
+            plain_name(each.name)
+            for each in self._store.all()
+            if each.sandbox_id == record.sandbox_id and not each.expire_time_s
+        )
         return Snapshot(
             id=snapshot_id,
             name=request.name or snapshot_id,
@@ -97,6 +94,7 @@ class SnapshotService(
             sandbox_id=record.sandbox_id,
             sandbox_name=record.wanted.name,
             parent=parent,
+            previous=next(earlier, ""),
             create_time_s=now_s,
             expire_time_s=now_s + lifetime_s if lifetime_s else 0.0,
             spec=record.wanted.spec,
@@ -107,12 +105,8 @@ class SnapshotService(
     async def ListSnapshots(
         self, request: snapshot_pb2.ListSnapshotsRequest, context: _Context
     ) -> snapshot_pb2.ListSnapshotsResponse:
-        """Return all snapshots of this node in one page, or those in the registry."""
-        if request.in_registry:
-            found = await self._need_registry().list()
-            snapshots = [self._proto_in_registry(each) for each in found[:_LISTED_MAX]]
-        else:
-            snapshots = [self._proto(each) for each in self._store.all()[:_LISTED_MAX]]
+        """Return all snapshots of this node in one page."""
+        snapshots = [self._proto(each) for each in self._store.all()[:_LISTED_MAX]]
         for snapshot in snapshots:
             snapshot.ClearField("spec")
         return snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots)
@@ -121,21 +115,29 @@ class SnapshotService(
         self, request: snapshot_pb2.GetSnapshotRequest, context: _Context
     ) -> snapshot_pb2.Snapshot:
         """Return one snapshot."""
-        if request.in_registry:
-            found = await self._need_registry().find(request.name)
-            if found is None:
-                raise _not_found(request.name, "in the registry")
-            return self._proto_in_registry(found)
-        return self._proto(self._find(request.name))
+        snapshot = self._find(request.name)
+        proto = self._proto(snapshot)
+        if request.with_content_digest:
+            proto.content_digest = await self._content_digest(snapshot)
+        return proto
+
+    async def _content_digest(self, snapshot: Snapshot) -> str:
+        if not snapshot.disk_bytes:
+            raise WrongStateError(
+                f"snapshot {plain_name(snapshot.name)}: it can only be used on node "
+                f"{self._node_name}, because the agent there does not run as root; wait until that "
+                "node has room"
+            )
+        try:
+            async with asyncio.timeout(_INDEX_WAIT_S):
+                return (await self._store.index(snapshot)).id
+        except TimeoutError:
+            raise CopyInProgressError(f"node {self._node_name} still reads the disk") from None
 
     async def DeleteSnapshot(
         self, request: snapshot_pb2.DeleteSnapshotRequest, context: _Context
     ) -> snapshot_pb2.DeleteSnapshotResponse:
-        """Remove a snapshot from this node, or from the registry."""
-        if request.in_registry:
-            if not await self._need_registry().remove(request.name):
-                raise _not_found(request.name, "in the registry")
-            return snapshot_pb2.DeleteSnapshotResponse()
+        """Remove a snapshot from this node."""
         snapshot = self._find(request.name)
         if request.only_id not in ("", snapshot.id):
             raise _not_found(request.name, f"on node {self._node_name}")
@@ -145,36 +147,9 @@ class SnapshotService(
                 "try again later",
                 reason="SNAPSHOT_IN_USE",
             )
-        if self._registry is not None:
-            await asyncio.to_thread(self._registry.stop, snapshot)
         await asyncio.to_thread(self._store.remove, snapshot)
         self._store.on_change()
         return snapshot_pb2.DeleteSnapshotResponse(node_names=[self._node_name])
-
-    async def ReadSnapshot(
-        self, request: snapshot_pb2.ReadSnapshotRequest, context: _Context
-    ) -> AsyncIterator[snapshot_pb2.ReadSnapshotResponse]:
-        """Send a snapshot to a control node, for another node."""
-        snapshot = self._find(request.name)
-        if self._store.disk(snapshot).is_dir():
-            raise WrongStateError(
-                f"snapshot {plain_name(request.name)}: it can only be used on node "
-                f"{self._node_name}, because the agent there does not run as root; wait until that "
-                "node has room"
-            )
-        # The open file can be read to its end, also if the snapshot is removed meanwhile.
-        file = os.open(self._store.disk(snapshot), os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            yield snapshot_pb2.ReadSnapshotResponse(
-                snapshot=self._proto(snapshot), host_directories=snapshot.host_directories
-            )
-            for start, end in data_ranges(file):
-                for offset in range(start, end, CHUNK_BYTES_MAX):
-                    size = min(CHUNK_BYTES_MAX, end - offset)
-                    data = await asyncio.to_thread(os.pread, file, size, offset)
-                    yield snapshot_pb2.ReadSnapshotResponse(offset=offset, data=data)
-        finally:
-            os.close(file)
 
     def _find(self, name: str) -> Snapshot:
         snapshot = self._store.find(name)
@@ -182,30 +157,9 @@ class SnapshotService(
             raise _not_found(name, f"on node {self._node_name}")
         return snapshot
 
-    def _need_registry(self) -> SnapshotRegistry:
-        if self._registry is None:
-            raise WrongStateError(
-                f"node {self._node_name} has no registry: start its agent with --registry",
-                reason="NO_REGISTRY",
-            )
-        return self._registry
-
-    def _proto_in_registry(self, snapshot: Snapshot) -> snapshot_pb2.Snapshot:
-        proto = to_proto(snapshot)
-        proto.registry.reference = self._need_registry().reference(snapshot.name)
-        proto.registry.is_complete = True
-        proto.registry.done_bytes = snapshot.data_bytes
-        return proto
-
     def _proto(self, snapshot: Snapshot) -> snapshot_pb2.Snapshot:
         proto = to_proto(snapshot)
         proto.copies.add(node_id=self._node_id, node_name=self._node_name)
-        upload = self._registry.upload(snapshot) if self._registry else None
-        if self._registry is not None and upload is not None:
-            proto.registry.reference = self._registry.reference(snapshot.name)
-            proto.registry.is_complete = upload.is_complete
-            proto.registry.done_bytes = upload.done_bytes
-            proto.registry.problem = upload.problem
         return proto
 
 

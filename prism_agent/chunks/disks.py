@@ -58,6 +58,10 @@ class DiskBlob(Blob):
         """Return True: a disk is complete."""
         return True
 
+    def first_reads(self) -> list[int]:
+        """Return nothing: a disk is fetched as a whole."""
+        return []
+
     def read(self, number: int) -> bytes:
         """Return a chunk. Raises an OSError if the disk was removed."""
         with open(self.path, "rb", buffering=0) as file:

@@ -64,12 +64,6 @@ class Registries(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     networks: tuple[str, ...] = ()
     registry: dict[str, RegistrySettings] = msgspec.field(default_factory=dict)
 
-    def adding(self, registry: str) -> "Registries":
-        """Return the same settings, with an entry for a registry that the operator has chosen."""
-        return msgspec.structs.replace(
-            self, registry={registry: RegistrySettings()} | self.registry
-        )
-
     def named(self) -> dict[str, RegistrySettings]:
         """Return the settings of all registries in the file, also of mirrors, ordered by name."""
         mirrors = (mirror for each in self.registry.values() for mirror in each.mirrors)

@@ -118,28 +118,13 @@ async def push(
     return str(name)
 
 
-async def push_copy(store: ImageStore, digest: str, target: str) -> None:
-    """Send an image to the cluster's own registry, whose credentials are not the project's.
-
-    Args:
-        store: The images of this node.
-        digest: The digest of the image, which may have lost its references.
-        target: Complete reference in the registry.
-
-    Raises:
-        NotFoundError: The image is not on this node.
-        ImageError: The registry does not accept the image.
-    """
-    await _push(store, _need(store.load(digest), digest), parse_image(target), "")
-
-
 async def _push(
     store: ImageStore,
     image: Image,
     name: ImageName,
     owner: str,
     *,
-    project_logins_only: bool = False,
+    project_logins_only: bool,
 ) -> None:
     client = RegistryClient(
         name.registry, name.repository, store.credentials, store.settings.registries,

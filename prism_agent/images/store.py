@@ -312,7 +312,6 @@ class ImageStore:
         reference: str,
         on_progress: OnProgress = lambda _: None,
         *,
-        is_copy: bool = False,
         size_bytes_max: int = 0,
     ) -> Image:
         """Get the image that a registry has under a name, so that a sandbox can start from it.
@@ -324,7 +323,6 @@ class ImageStore:
         Args:
             reference: A reference as Docker reads it, with its owner.
             on_progress: Called when the progress changes.
-            is_copy: Whether the agent itself gets a copy of an image of the cluster.
             size_bytes_max: What the quota of the project leaves for a new image; 0: no limit.
 
         Raises:
@@ -339,8 +337,7 @@ class ImageStore:
                 "it: use NAME@sha256:…",
                 reason="IMAGE_NOT_FOUND",
             )
-        if not is_copy:
-            self.settings.check_allowed(parse_image(name.name))
+        self.settings.registries.check_allowed(parse_image(name.name))
         pull = self._pulls.get(name)
         if pull is None:
             pull = self._pulls[name] = Pull(name)

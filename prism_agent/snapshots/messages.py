@@ -31,10 +31,12 @@ def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
         expire_time=timestamp(snapshot.expire_time_s),
         spec=spec,
         origin=snapshot.origin,
+        host_directories=snapshot.host_directories,
+        previous=snapshot.previous,
     )
 
 
-def from_proto(proto: snapshot_pb2.Snapshot, host_directories: tuple[str, ...]) -> Snapshot:
+def from_proto(proto: snapshot_pb2.Snapshot) -> Snapshot:
     """Return the record of a snapshot that this node gets from another.
 
     Raises:
@@ -52,12 +54,13 @@ def from_proto(proto: snapshot_pb2.Snapshot, host_directories: tuple[str, ...]) 
         name=proto.name,
         image=proto.image,
         image_digest=proto.image_digest,
-        host_directories=host_directories,
+        host_directories=tuple(proto.host_directories),
         disk_bytes=proto.disk_bytes,
         data_bytes=proto.data_bytes,
         sandbox_id=proto.sandbox_id,
         sandbox_name=proto.sandbox_name,
         parent=proto.parent,
+        previous=proto.previous,
         create_time_s=_seconds(proto.create_time),
         expire_time_s=expire_time_s,
         spec=proto.spec.SerializeToString(deterministic=True),

@@ -61,6 +61,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sandbox_name: str
     #: Name of the snapshot from which the sandbox was started; empty: none.
     parent: str = ""
+    #: Name of the latest snapshot of the sandbox before this one, without the owner; empty: none.
+    previous: str = ""
     create_time_s: float
     #: Wall clock time of its removal; 0: it stays.
     expire_time_s: float = 0.0

@@ -7,7 +7,6 @@ from typing import TypeAlias
 from prism_agent.images.image import Image
 from prism_agent.images.pull import PullProgress
 from prism_agent.images.source import ImageSource
-from prism_agent.registry.images import image_tag
 from prism_agent.snapshots.snapshot import (
     Snapshot,
     SnapshotNotFoundError,
@@ -20,9 +19,8 @@ from prism_common.image_names import without_owner
 
 #: Gets a snapshot from another node.
 Fetch: TypeAlias = Callable[[str, Callable[[PullProgress], None]], Awaitable[None]]
-#: Gets an image, by its reference, its digest and the tag of its copy, from a registry or from
-#: another node.
-FetchImage: TypeAlias = Callable[[str, str, Callable[[PullProgress], None], str], Awaitable[Image]]
+#: Gets an image, by its reference and its digest, from a registry or from another node.
+FetchImage: TypeAlias = Callable[[str, str, Callable[[PullProgress], None]], Awaitable[Image]]
 
 
 class ImagesAndSnapshots:
@@ -106,8 +104,7 @@ class ImagesAndSnapshots:
         """Fetch the image on which a snapshot is based, unless it is here."""
         if not snapshot.image_digest or self._images.load(snapshot.image_digest):
             return
-        tag = image_tag(snapshot.name, snapshot.id)
-        image = await self._fetch_image(snapshot.image, snapshot.image_digest, on_progress, tag)
+        image = await self._fetch_image(snapshot.image, snapshot.image_digest, on_progress)
         if image.digest != snapshot.image_digest:
             raise SnapshotUnusableError(
                 f"snapshot {plain_name(snapshot.name)}: it needs the image "

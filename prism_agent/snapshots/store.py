@@ -1,21 +1,27 @@
 """The snapshots on this node: a directory for each, with a disk and a record.
 
+When the first copy is made, it also gets the index of the disk as a blob.
+
 A directory that is not complete has the prefix `new-`. The next agent process removes it.
 """
 
 import asyncio
 import contextlib
 import errno
+import functools
+import itertools
 import logging
 import os
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from prism_agent.chunks.disks import DiskBlob, index_disk
 from prism_agent.runtime.rootfs.disk import wait_until_released
 from prism_agent.runtime.rootfs.disk_copy import copy_disk, disk_data_bytes, run_copy
 from prism_agent.runtime.rootfs.freeze import frozen, share_mounted, thaw
@@ -40,6 +46,11 @@ logger = logging.getLogger(__name__)
 #: File name of a disk, in the directory of its snapshot.
 DISK: Final = "disk"
 _RECORD: Final = "snapshot"
+_INDEX: Final = "index"
+#: Disks that are indexed at the same time, and indexes that stay in memory.
+_INDEXED_MAX, _OPEN_BLOBS_MAX = 2, 8
+#: Other snapshots in which a new copy looks for its chunks.
+_SIMILAR_MAX: Final = 3
 #: File in an incomplete snapshot with the path of the disk that may be frozen.
 _FROZEN: Final = "frozen"
 _NEW: Final = "new-"
@@ -69,6 +80,15 @@ class SnapshotStore:
         self._uses_left: dict[str, int] = {}
         #: Held while a name is taken. Threads add snapshots.
         self._lock = threading.Lock()
+        self._indexers = ThreadPoolExecutor(_INDEXED_MAX, "snapshot-index")
+        #: By snapshot ID: the work on its index, and what stops it.
+        self._indexing: dict[str, tuple[Future[DiskBlob], threading.Event]] = {}
+        self._open_blob = functools.lru_cache(_OPEN_BLOBS_MAX)(self._read_blob)
+
+    def close(self) -> None:
+        """Stop the work on indexes."""
+        for _, stop in tuple(self._indexing.values()):
+            stop.set()
 
     def recover(self) -> None:
         """Load the snapshots, and remove what an earlier agent process has left unfinished.
@@ -103,7 +123,7 @@ class SnapshotStore:
 
     def all(self) -> list[Snapshot]:
         """Return all snapshots, the latest first."""
-        return sorted(self._snapshots.values(), key=lambda each: -each.create_time_s)
+        return sorted(self._snapshots.copy().values(), key=lambda each: -each.create_time_s)
 
     def references(self) -> list[str]:
         """Return the references of all snapshots, the latest first."""
@@ -116,6 +136,63 @@ class SnapshotStore:
     def disk(self, snapshot: Snapshot) -> Path:
         """Return the path of a snapshot's disk. Nothing may change the file."""
         return self._directory / snapshot.id / DISK
+
+    # ── as blobs ──
+
+    def blob(self, snapshot: Snapshot) -> DiskBlob | None:
+        """Return the disk of a snapshot as a blob; None if it has no index yet. Blocking."""
+        try:
+            return self._open_blob(snapshot.id)
+        except (OSError, ValueError):
+            return None
+
+    def _read_blob(self, snapshot_id: str) -> DiskBlob:
+        directory = self._directory / snapshot_id
+        return DiskBlob(directory / DISK, (directory / _INDEX).read_bytes())
+
+    async def index(self, snapshot: Snapshot) -> DiskBlob:
+        """Return the disk of a snapshot as a blob. If this is cancelled, the work goes on.
+
+        The first call reads the whole disk. So a snapshot that stays on its node costs nothing.
+
+        Raises:
+            SnapshotError: The disk cannot be read.
+        """
+
+        def compute() -> DiskBlob:
+            blob = index_disk(self.disk(snapshot), stop)
+            path = self._directory / snapshot.id / _INDEX
+            write_atomically(path, blob.index.data, not snapshot.expire_time_s)
+            return blob
+
+        running = self._indexing.get(snapshot.id)
+        if running is None:
+            if (blob := await asyncio.to_thread(self.blob, snapshot)) is not None:
+                return blob
+            if (running := self._indexing.get(snapshot.id)) is None:
+                stop = threading.Event()
+                running = self._indexing[snapshot.id] = self._indexers.submit(compute), stop
+                running[0].add_done_callback(lambda _: self._indexing.pop(snapshot.id, None))
+        waiting = asyncio.wrap_future(running[0])
+        waiting.add_done_callback(asyncio.Future.exception)  # nobody may be waiting by then
+        try:
+            return await asyncio.shield(waiting)
+        except OSError as error:
+            raise explain(snapshot.name, error) from None
+
+    def similar(self, snapshot: Snapshot) -> list[DiskBlob]:
+        """Return the disks here that probably have many chunks of another snapshot. Blocking."""
+        related = [
+            each
+            for each in self.all()
+            # Only the same project can have these names.
+            if each.sandbox_id == snapshot.sandbox_id
+            or (snapshot.parent and snapshot.parent in (each.name, each.parent))
+        ]
+        related.sort(
+            key=lambda it: (it.sandbox_id != snapshot.sandbox_id, it.name != snapshot.parent)
+        )
+        return [*itertools.islice(filter(None, map(self.blob, related)), _SIMILAR_MAX)]
 
     # ── add ──
 
@@ -198,8 +275,10 @@ class SnapshotStore:
             if draft.exists():
                 remove_tree(draft)
 
-    def complete(self, snapshot: Snapshot, draft: Path) -> None:
+    def complete(self, snapshot: Snapshot, draft: Path, index: bytes = b"") -> None:
         """Make a snapshot usable whose disk is in the directory of `add`. Blocking.
+
+        A copy comes with its index.
 
         Raises:
             OSError: The disk or the record cannot be written.
@@ -209,6 +288,8 @@ class SnapshotStore:
         if is_durable:
             sync_path(draft / DISK)
         (draft / _FROZEN).unlink(missing_ok=True)
+        if index:
+            write_atomically(draft / _INDEX, index, is_durable)
         write_atomically(draft / _RECORD, msgspec.json.encode(snapshot), is_durable)
         draft.rename(self._directory / snapshot.id)
         if is_durable:
@@ -242,6 +323,8 @@ class SnapshotStore:
             OSError: Its files cannot be removed. The next agent process tries again.
         """
         self._uses_left.pop(snapshot.id, None)
+        if (running := self._indexing.get(snapshot.id)) is not None:
+            running[1].set()
         if self._snapshots.get(snapshot.name) is snapshot:
             del self._snapshots[snapshot.name]
         leaving = self._directory / f"{_NEW}{snapshot.id}"

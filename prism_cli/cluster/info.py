@@ -53,7 +53,8 @@ def backup(
         typer.echo(
             f"It lists snapshots: {contents.snapshots}, saved images: {contents.images} (together "
             f"{format_bytes(contents.data_bytes)}, {contents.in_danger} with too few copies), "
-            f"volumes: {contents.volumes}. Their data is only on the nodes, not in this file.",
+            f"volumes: {contents.volumes}. Their data is not in this file. The object store has "
+            f"{contents.in_object_store} of the snapshots and images; the rest is only on nodes.",
             err=True,
         )
     write_for_programs(settings.format, {"file": str(file), "size_bytes": size}, str(file))

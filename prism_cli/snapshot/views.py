@@ -10,8 +10,8 @@ from prism_cli.terminal.quantities import format_bytes
 
 
 def _nodes(snapshot: pb.Snapshot) -> str:
-    registry = ["(registry)"] if snapshot.registry.is_complete else []
-    return ", ".join([*map(node_of, snapshot.copies), *registry]) or "-"
+    stored = ["(object store)"] if snapshot.redundancy.in_object_store else []
+    return ", ".join([*map(node_of, snapshot.copies), *stored]) or "-"
 
 
 COLUMNS: Final = (
@@ -48,24 +48,6 @@ def facts(snapshot: pb.Snapshot) -> list[tuple[str, str]]:
         ("Created in", [f"region {snapshot.origin}"] if snapshot.origin else []),
         ("Copies", [describe_copies(snapshot)] if snapshot.HasField("redundancy") else []),
         ("Nodes", list(map(node_of, snapshot.copies))),
-        ("Registry", _registry_lines(snapshot)),
     ):
         lines += listed(title, texts)
     return lines
-
-
-def _registry_state(copy: pb.RegistryCopy) -> str:
-    """Return a word for the copy in the registry; empty if there is no registry."""
-    if copy.is_complete:
-        return "stored"
-    if copy.problem:
-        return "failed"
-    return "waiting" if copy.reference and not copy.done_bytes else "sending" * bool(copy.reference)
-
-
-def _registry_lines(snapshot: pb.Snapshot) -> list[str]:
-    copy = snapshot.registry
-    state = _registry_state(copy)
-    if state == "sending":
-        state += f" {format_bytes(copy.done_bytes)} of {format_bytes(snapshot.data_bytes)}"
-    return [text for text in (state, copy.reference, copy.problem) if text]

@@ -94,6 +94,7 @@ export async function copyText(text: string): Promise<void> {
 }
 
 export interface Redundancy {
+  inObjectStore?: boolean;
   wanted?: number;
   reachable?: number;
 }

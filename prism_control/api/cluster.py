@@ -16,9 +16,9 @@ from prism_common.addresses import parse_address
 from prism_common.errors import NoLeaderError, NotLeaderError, PrismError
 from prism_common.limits import AMOUNT_MAX
 from prism_control.api import validation
-from prism_control.api.agent_calls import ready_nodes
 from prism_control.api.context import wait_for_writes
 from prism_control.api.forward import Context, Forwarder, accept_missing, time_left_s
+from prism_control.api.records import redundancy
 from prism_control.raft.types import Member, MemberId
 from prism_control.state.machine import Machine
 
@@ -220,16 +220,15 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
 
 def _contents(machine: Machine) -> cluster_pb2.BackupContents:
     rows = [row for row in machine.catalogue.rows.values() if not row.origin]
-    ready = {node.id for node in ready_nodes(machine)}
+    copies = [redundancy(machine, row) for row in rows]
     snapshots = sum(row.is_snapshot for row in rows)
     return cluster_pb2.BackupContents(
         snapshots=snapshots,
         images=len(rows) - snapshots,
         volumes=len(machine.volumes()),
         data_bytes=min(sum({row.id: row.size_bytes for row in rows}.values()), AMOUNT_MAX),
-        in_danger=sum(
-            len(ready.intersection(machine.catalogue.holders(row))) < row.copies for row in rows
-        ),
+        in_danger=sum(each.reachable < each.wanted for each in copies),
+        in_object_store=sum(each.in_object_store for each in copies),
     )
 
 

@@ -2,9 +2,10 @@
 
 import asyncio
 import contextlib
+import random
 import re
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -12,7 +13,7 @@ from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
 from prism_common.errors import PrismError
-from prism_common.image_names import BUILD_CACHE, SNAPSHOT, short_name, without_owner
+from prism_common.image_names import BUILD_CACHE, SNAPSHOT, add_owner, short_name, without_owner
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
@@ -25,7 +26,8 @@ from prism_control.api.agent_calls import (
 from prism_control.api.context import ApiContext, commit
 from prism_control.state.catalogue import PutSaved, RemoveSaved, SavedRow
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, NodeState
+from prism_control.state.model import NodeRow, NodeState, object_store_of, plain_name
+from prism_control.state.stored import StoredCopy
 
 #: Reasons of an agent that does not have an image or a snapshot.
 NOT_THERE: Final = frozenset({"IMAGE_NOT_FOUND", "SNAPSHOT_NOT_FOUND"})
@@ -33,6 +35,11 @@ NOT_THERE: Final = frozenset({"IMAGE_NOT_FOUND", "SNAPSHOT_NOT_FOUND"})
 _REPORT_TIMEOUT_S: Final = 2.0
 #: Timeout for the removal of a snapshot. Its disk may be large.
 _REMOVE_TIMEOUT_S: Final = 60.0
+#: Nodes that are asked to read the object store for one request, one after the other.
+_STORE_READERS_MAX: Final = 3
+#: Nodes to which a node is sent. If all of them fail, it asks the leader.
+_NEIGHBOURS_MAX: Final = 3
+READ_CHUNKS: Final = "/prism.image.v1.ChunkService/ReadChunks"
 #: Digests and ids from agents. They are replicated and shown to users.
 _ID: Final = re.compile(r"[-:a-z0-9]{0,140}")
 
@@ -50,7 +57,7 @@ def image_row(
     Raises:
         WrongAnswerError: Its digests are invalid.
     """
-    _check_ids(node.name, image.digest, image.content_digest)
+    check_ids(node.name, image.digest, image.content_digest)
     return SavedRow(
         short_name(reference), image.digest, image.content_digest, image.size_bytes,
         time.time_ns() // 1_000_000, node.id, api.copies_wanted, is_pulled=is_pulled,
@@ -61,21 +68,25 @@ def snapshot_row(
     api: ApiContext, name: str, snapshot: snapshot_pb2.Snapshot, node: NodeRow, request_id: str = ""
 ) -> SavedRow:
     """Return the row for a snapshot with a name, which has its owner. Errors: as `image_row`."""
-    _check_ids(node.name, snapshot.id)
+    check_ids(node.name, snapshot.id, snapshot.content_digest)
     details = snapshot_pb2.Snapshot()
     details.CopyFrom(snapshot)
     details.name, details.uses = name, 0
-    for field in ("copies", "registry", "redundancy"):
+    for field in ("copies", "content_digest", "redundancy"):
         details.ClearField(field)
-    expire_ms = snapshot.expire_time.ToMilliseconds()
+    expire_ms, owner = snapshot.expire_time.ToMilliseconds(), name.rpartition("/")[0]
+    previous = plain_name(snapshot.previous or snapshot.parent)[:63]
     return SavedRow(
-        f"{SNAPSHOT}{name}", snapshot.id, "", snapshot.data_bytes, time.time_ns() // 1_000_000,
-        node.id, 1 if expire_ms or snapshot.origin else api.copies_wanted, snapshot.origin,
-        expire_ms, details=details.SerializeToString(), request_id=request_id,
+        f"{SNAPSHOT}{name}", snapshot.id, snapshot.content_digest, snapshot.data_bytes,
+        time.time_ns() // 1_000_000, node.id,
+        1 if expire_ms or snapshot.origin else api.copies_wanted, snapshot.origin, expire_ms,
+        details=details.SerializeToString(), request_id=request_id,
+        previous=previous and add_owner(owner, SNAPSHOT + previous),
     )  # fmt: skip
 
 
-def _check_ids(node_name: str, *texts: str) -> None:
+def check_ids(node_name: str, *texts: str) -> None:
+    """Raise a WrongAnswerError if a digest or an id that a node has sent is invalid."""
     if not all(map(_ID.fullmatch, texts)):
         raise WrongAnswerError(f"the agent of node {node_name} has sent an invalid digest or id")
 
@@ -188,7 +199,22 @@ def holders(machine: Machine, row: SavedRow) -> list[NodeRow]:
 def redundancy(machine: Machine, row: SavedRow) -> image_pb2.Redundancy:
     """Return how many copies something should have, and how many can be reached."""
     reachable = sum(node.state is NodeState.READY for node in holders(machine, row))
-    return image_pb2.Redundancy(wanted=row.copies, reachable=reachable)
+    is_stored = bool(machine.catalogue.store_of(row))
+    return image_pb2.Redundancy(
+        wanted=row.copies, reachable=reachable + is_stored, in_object_store=is_stored
+    )
+
+
+def store_readers(machine: Machine, copy: StoredCopy) -> list[NodeRow]:
+    """Return some nodes that can read a copy in the object store, in a random order."""
+    nodes = [node for node in ready_nodes(machine) if object_store_of(node) == copy.folder.store]
+    return random.sample(nodes, min(len(nodes), _STORE_READERS_MAX))
+
+
+def add_stored(machine: Machine, reference: str, found: image_pb2.FindImageResponse) -> None:
+    """Tell a node where the object store has a row of the catalogue, if it has it."""
+    if (copy := machine.catalogue.stored.copies.get(reference)) is not None:
+        found.stored.store, found.stored.folder = copy.folder.store, copy.folder.name
 
 
 async def ask_for_copy(
@@ -216,7 +242,27 @@ async def ask_for_copy(
 def why_unreachable(machine: Machine, row: SavedRow) -> str:
     """Return where the copies are of something that no node has sent, and what helps."""
     nodes = holders(machine, row)
+    if machine.catalogue.store_of(row):
+        return "no node can read its copy in the object store: check --object-store, and the store"
     if not nodes:
         return "no node has a copy of it any more"
     state = "does not answer" if nodes[0].state is NodeState.READY else f"is {nodes[0].state.name}"
     return f"it is on node {nodes[0].name}, which {state}: bring the node back"
+
+
+def with_neighbours(
+    image: image_pb2.FindImageResponse,
+    found: Iterable[tuple[image_pb2.FindImageResponse, NodeRow]],
+    reader: NodeRow,
+) -> image_pb2.FindImageResponse:
+    """Return an image or a snapshot with some nodes that have it, first those with all of it."""
+    having = [
+        (not each.is_complete, random.random(), node)  # noqa: S311 - spreads the load
+        for each, node in found
+        if each.content_digest == image.content_digest and node.id != reader.id
+        if not each.is_from_store
+    ]
+    image.ClearField("neighbours")
+    for _, _, node in sorted(having, key=lambda each: each[:2])[:_NEIGHBOURS_MAX]:
+        image.neighbours.add(name=node.name, address=node.address, is_certified=node.is_certified)
+    return image

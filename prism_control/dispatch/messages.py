@@ -56,9 +56,7 @@ def parse_originals(message: agent_pb2.Originals) -> Originals:
             key = each.id
             if not each.reference.startswith(SNAPSHOT):
                 key = f"sha256:{key.removeprefix('sha256:')}"
-            listed.append(
-                Original(each.reference, key, each.in_registry, each.content_digest, each.is_cache)
-            )
+            listed.append(Original(each.reference, key, each.content_digest, each.is_cache))
         else:
             unlisted += not each.is_cache
     return Originals(tuple(listed), unlisted)

@@ -17,9 +17,9 @@ from prism_control.state.model import (
     EGRESS_READY,
     IMAGE_LABEL,
     NO_SUITABLE_NODE,
+    OBJECT_STORE_LABEL,
     PRIVATE_NETWORKS_LABEL,
     PULLS_IMAGES_LABEL,
-    REGISTRY_LABEL,
     SHARED_VOLUMES_LABEL,
     SNAPSHOTS_LABEL,
     VOLUMES_LABEL,
@@ -50,11 +50,13 @@ _INTERNAL_LABELS: Final = frozenset(
         PRIVATE_NETWORKS_LABEL,
         VOLUMES_LABEL,
         SHARED_VOLUMES_LABEL,
-        REGISTRY_LABEL,
+        OBJECT_STORE_LABEL,
     }
 )
 #: Length limit for the reason why a node supports no egress rules.
 _EGRESS_MESSAGE_LENGTH_MAX: Final = 200
+#: The same for the name of an object store.
+_STORE_LENGTH_MAX: Final = 400
 #: The same for the message and the version of a runtime.
 _RUNTIME_TEXT_LENGTH_MAX: Final = 2000
 #: Characters with which a text could control the terminal that shows it.
@@ -272,7 +274,7 @@ def node_labels(register: agent_pb2.Register) -> Pairs:
     The internal labels hold the images of the node, and whether it can pull others, use snapshots
     and volumes, and support egress rules and private networks.
     """
-    egress = register.egress
+    egress, store = register.egress, agent_text(register.object_store, _STORE_LENGTH_MAX)
     status = agent_text(egress.message, _EGRESS_MESSAGE_LENGTH_MAX)
     return pairs(
         dict(register.labels)
@@ -282,7 +284,7 @@ def node_labels(register: agent_pb2.Register) -> Pairs:
         | ({SNAPSHOTS_LABEL: ""} if register.fetches_snapshots else {})
         | ({PRIVATE_NETWORKS_LABEL: ""} if register.has_private_networks else {})
         | ({VOLUMES_LABEL: ""} if register.mounts_volumes else {})
-        | ({REGISTRY_LABEL: ""} if register.has_registry else {})
+        | ({OBJECT_STORE_LABEL: store} if store else {})
         | ({SHARED_VOLUMES_LABEL: register.shared_volumes} if register.shared_volumes else {})
     )
 

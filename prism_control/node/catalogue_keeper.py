@@ -20,6 +20,7 @@ from prism_control.api.context import ApiContext
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.records import drop_copy
 from prism_control.metrics import LeaderMetrics
+from prism_control.node.store_keeper import StoreKeeper
 from prism_control.scheduler.copies import CopyPlanner, Task
 from prism_control.state.catalogue import RemoveSaved, SavedRow, Standing
 from prism_control.state.model import NodeRow, NodeState
@@ -73,12 +74,12 @@ class CatalogueKeeper:
             await asyncio.sleep(_INTERVAL_S)
 
     async def _lead(self) -> None:
-        api, planner = self._api, CopyPlanner()
+        api, planner, store = self._api, CopyPlanner(), StoreKeeper(self._api, self._metrics)
         copying: dict[Task, asyncio.Task[bool]] = {}
         #: By node id.
         dropping: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            sweeper = group.create_task(self._sweep())
+            duties = group.create_task(self._sweep()), group.create_task(store.run())
             while api.forwarder.leads:
                 machine = api.machine()
                 for task, running in list(copying.items()):
@@ -90,6 +91,7 @@ class CatalogueKeeper:
                     elif not self._is_wanted(task):
                         running.cancel()
                 planner.notice(api.memory.new_rows)
+                store.planner.notice(api.memory.new_rows)
                 api.memory.new_rows.clear()
                 for task in planner.plan(machine, _monotonic_ms(), self._short_nodes()):
                     copying[task] = group.create_task(self._copy(task))
@@ -103,7 +105,7 @@ class CatalogueKeeper:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_INTERVAL_S):
                         await self._wake.wait()
-            for each in (sweeper, *copying.values(), *dropping.values()):
+            for each in (*duties, *copying.values(), *dropping.values()):
                 each.cancel()
         api.memory.copying.clear()
         self._metrics.copies_missing.set(0)

@@ -35,7 +35,6 @@ from prism_control.api.regions.transfers import RegionTransferServicer
 from prism_control.api.sandboxes.service import SandboxServicer
 from prism_control.api.secrets import SecretServicer
 from prism_control.api.snapshots.service import SnapshotServicer
-from prism_control.api.snapshots.transfers import SnapshotTransferServicer
 from prism_control.api.volumes import VolumeServicer
 from prism_rpc.call_limiter import CallLimiter
 from prism_rpc.server import RpcServer
@@ -120,11 +119,6 @@ def _add_services_for_daemons(
         transfer_pb2_grpc.add_RegionTransferServiceServicer_to_server,
         RegionTransferServicer(context),
         PeerRole.REGION,
-    )
-    server.add(
-        snapshot_pb2_grpc.add_SnapshotTransferServiceServicer_to_server,
-        SnapshotTransferServicer(context, copies),
-        PeerRole.AGENT,
     )
     transfers = ImageTransferServicer(context, copies)
     server.add(image_pb2_grpc.add_ImageTransferServiceServicer_to_server, transfers, PeerRole.AGENT)

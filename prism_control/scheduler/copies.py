@@ -10,7 +10,13 @@ from prism_common.image_names import SHARED
 from prism_common.limits import NODE_ORIGINALS_MAX
 from prism_control.state.catalogue import SavedRow
 from prism_control.state.machine import Machine
-from prism_control.state.model import PULLS_IMAGES_LABEL, SNAPSHOTS_LABEL, NodeRow, NodeState
+from prism_control.state.model import (
+    PULLS_IMAGES_LABEL,
+    SNAPSHOTS_LABEL,
+    NodeRow,
+    NodeState,
+    object_store_of,
+)
 from prism_control.state.node_groups import InstanceState
 
 #: Copies at the same time. They pass through the leader, and share the disks with sandboxes.
@@ -47,7 +53,14 @@ class _Nodes:
         #: By whether it is for snapshots: ids of the nodes that can send, and the nodes that take.
         self.sources: dict[bool, set[str]] = {False: set(), True: set()}
         self.targets: dict[bool, list[NodeRow]] = {False: [], True: []}
+        #: The object stores that nodes have, and those that a node can read now.
+        self.stores: set[str] = set()
+        self.readable_stores: set[str] = set()
         for node in machine.nodes():
+            if store := object_store_of(node):
+                self.stores.add(store)
+                if node.state is NodeState.READY:
+                    self.readable_stores.add(store)
             instance = machine.instance(node.name)
             is_wanted = instance is None or instance.state is InstanceState.WANTED
             if node.state is not NodeState.LOST and is_wanted and not node.drain_ms:
@@ -73,8 +86,9 @@ class _Nodes:
 class CopyPlanner:
     """Chooses the copies to make. Each new leader creates a new one.
 
-    A row needs a copy if fewer nodes that stay have it than it should. It also needs one if only
-    idle nodes of node groups have it: they can stop when a node outside the groups has it.
+    A row needs a copy if fewer nodes that stay have it than it should; the object store counts as
+    one. It also needs one if only idle nodes of node groups have it: they can stop when a node
+    outside the groups has it.
     """
 
     def __init__(self) -> None:
@@ -167,7 +181,7 @@ class CopyPlanner:
         if row.reference in self._unreported:
             made, until_ms = self._unreported[row.reference]
             is_reported = made.node_id in machine.catalogue.holders(row)
-            if made.row == row and not is_reported and now_ms < until_ms:
+            if made.row.matches(row) and not is_reported and now_ms < until_ms:
                 return False
             del self._unreported[row.reference]
         of_owner = sum(task.row.owner == row.owner for task in self._running.values())
@@ -178,7 +192,8 @@ class CopyPlanner:
     ) -> NodeRow | None:
         """Return the node that gets the next copy; None: there is none now."""
         holders = set(machine.catalogue.holders(row))
-        if holders.isdisjoint(nodes.sources[row.is_snapshot]):
+        is_stored = machine.catalogue.store_of(row) in nodes.readable_stores
+        if not is_stored and holders.isdisjoint(nodes.sources[row.is_snapshot]):
             return None
         only_leaves_group = len(holders & nodes.staying) >= row.copies
         pauses = self._pauses.get(row.reference, {})
@@ -195,12 +210,16 @@ class CopyPlanner:
             and pauses.get(node.id, (0, 0))[1] <= now_ms
             and not (only_leaves_group and node.id in nodes.grouped)
         ]
+        previous = machine.catalogue.rows.get(row.previous)
+        # They need only what has changed.
+        have_previous = () if previous is None else machine.catalogue.holders(previous)
 
         def rank(node: NodeRow) -> tuple[int, ...]:
             return (
                 pauses.get(node.id, (0, 0))[0],
                 free_bytes[node.id] < row.size_bytes,
                 node.id in nodes.grouped,
+                node.id not in have_previous,
                 busy[node.id],
                 len(machine.catalogue.reported(node.id)),
                 -free_bytes[node.id],
@@ -222,6 +241,7 @@ def count_moving(machine: Machine) -> Counter[str]:
                 continue
             holders = set(catalogue.holders(row))
             is_only = node_id in holders and not (holders & nodes.staying) - {node_id}
+            is_only = is_only and catalogue.store_of(row) not in nodes.stores
             if is_only and _wants_copy(machine, nodes, row):
                 # A copy on another node of a group does not let an idle node go for good.
                 excluded = holders | nodes.grouped if node_id in nodes.staying else holders
@@ -235,5 +255,7 @@ def _wants_copy(machine: Machine, nodes: _Nodes, row: SavedRow) -> bool:
     if row.origin or (row.owner != SHARED and machine.image_owner(project) != row.owner):
         return False
     staying = nodes.staying.intersection(machine.catalogue.holders(row))
+    if machine.catalogue.store_of(row) in nodes.stores:
+        return len(staying) + 1 < row.copies
     has_fixed_node = not nodes.staying <= nodes.grouped
     return len(staying) < row.copies or (has_fixed_node and staying <= nodes.idle)

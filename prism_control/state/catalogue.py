@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from prism_common.image_names import SHARED, SNAPSHOT, add_owner, split_owner
 from prism_common.limits import MIB
 from prism_control.state.model import Original, Originals
+from prism_control.state.stored import StoredCopies
 
 #: Size of all rows, which each control node has in memory, and of those of one owner.
 CATALOGUE_BYTES_MAX: Final = 256 * MIB
@@ -34,7 +35,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         reference: The short reference, or snapshot://NAME, with its owner.
         id: Digest of the image, or id of the snapshot.
-        content_digest: As in prism.image.v1.Image; empty for a snapshot.
+        content_digest: As in prism.image.v1.Image or prism.snapshot.v1.Snapshot.
         node_id: The node that had the first copy.
         copies: How many nodes should have it.
         origin: The region in which it was made, if that is another one. Then it is a cache here.
@@ -42,6 +43,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
         is_pulled: Whether it is a shared image that an operator has pulled from a registry.
         details: For a snapshot: its prism.snapshot.v1.Snapshot, encoded, without the copies.
         request_id: Of the call that has created a snapshot.
+        previous: The reference of a snapshot that probably has most chunks of this one.
     """
 
     reference: str
@@ -56,6 +58,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     is_pulled: bool = False
     details: bytes = b""
     request_id: str = ""
+    previous: str = ""
 
     @property
     def owner(self) -> str:
@@ -74,7 +77,10 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
 
     def matches(self, other: Original | SavedRow) -> bool:
         """Return whether something has the content that the row describes."""
-        return (self.id, self.content_digest) == (other.id, other.content_digest)
+        # A snapshot gets its digest later, and its id is never used again.
+        return self.id == other.id and (
+            self.is_snapshot or self.content_digest == other.content_digest
+        )
 
 
 class PutSaved(Struct, frozen=True, array_like=True, gc=False, tag=90):
@@ -96,6 +102,14 @@ class RemoveSaved(Struct, frozen=True, array_like=True, gc=False, tag=91):
     reference: str
     id: str
     discards: bool = True
+
+
+class SetContentDigest(Struct, frozen=True, array_like=True, gc=False, tag=110):
+    """Gives a snapshot its digest, if it still has this id and no digest. Result: Applied."""
+
+    reference: str
+    id: str
+    content_digest: str
 
 
 class Removal(Struct, frozen=True, array_like=True, gc=False):
@@ -140,6 +154,7 @@ class Catalogue:
         self._reports: dict[str, dict[str, Original]] = {}
         #: By node id: the number of things for which its report had no room.
         self._unlisted: dict[str, int] = {}
+        self.stored = StoredCopies()
 
         # Derived.
         self._by_owner: dict[str, dict[str, SavedRow]] = {}
@@ -187,6 +202,11 @@ class Catalogue:
             if _is_copy(row, self._reports[node_id][row.reference])
         ]
 
+    def store_of(self, row: SavedRow) -> str:
+        """Return the object store that has a copy; empty: none has."""
+        copy = self.stored.copies.get(row.reference)
+        return "" if copy is None else copy.folder.store
+
     def standing(self, item: Original) -> Standing:
         """Compare something that a node has reported with the rows."""
         row = self.rows.get(item.reference)
@@ -229,7 +249,9 @@ class Catalogue:
     def put(self, row: SavedRow) -> list[str]:
         """Add or replace a row. Return the ids of the nodes for which `outdated` may change."""
         if (known := self.rows.get(row.reference)) is not None:
-            self.remove(known, discards=True)
+            if known.matches(row):
+                row = replace(row, content_digest=known.content_digest or row.content_digest)
+            self.remove(known, discards=True, keeps_stored=known.matches(row))
         self._add(row)
         self._removals.pop(Removal(row.reference, row.id), None)
         found = list(self._named(row.reference))
@@ -238,8 +260,15 @@ class Catalogue:
                 self._reports[node_id][item.reference] = replace(item, is_removed=False)
         return sorted({node_id for node_id, _ in found})
 
-    def remove(self, row: SavedRow, *, discards: bool) -> list[str]:
+    def set_content_digest(self, row: SavedRow, content_digest: str) -> None:
+        """Give a snapshot its digest."""
+        row = replace(row, content_digest=content_digest)
+        self.rows[row.reference] = self._by_owner[row.owner][row.reference] = row
+
+    def remove(self, row: SavedRow, *, discards: bool, keeps_stored: bool = False) -> list[str]:
         """Remove a row. The result is that of `put`."""
+        if not keeps_stored:
+            self.stored.remove(row.reference)
         del self.rows[row.reference], self._by_owner[row.owner][row.reference]
         self._bytes[row.owner] -= row.row_bytes
         self._all_bytes -= row.row_bytes

@@ -10,8 +10,9 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from prism_common.image_names import SNAPSHOT, without_owner
-from prism_control.state.catalogue import PutSaved, RemoveSaved
+from prism_control.state.catalogue import PutSaved, RemoveSaved, SetContentDigest
 from prism_control.state.results import Applied, RefusalKind, Refused
+from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
 from prism_control.state.tables import Tables
 
 
@@ -36,6 +37,37 @@ def remove(tables: Tables, command: RemoveSaved) -> Applied:
     row = tables.catalogue.rows.get(command.reference)
     if row is not None and row.id == command.id:
         _update_nodes(tables, tables.catalogue.remove(row, discards=command.discards))
+    return Applied()
+
+
+def set_content_digest(tables: Tables, command: SetContentDigest) -> Applied:
+    """Give a snapshot its digest. It never changes afterwards."""
+    row = tables.catalogue.rows.get(command.reference)
+    if row is not None and row.id == command.id and not row.content_digest:
+        tables.catalogue.set_content_digest(row, command.content_digest)
+    return Applied()
+
+
+def begin_upload(tables: Tables, command: BeginUpload) -> Applied | Refused:
+    """Reserve a folder of the object store for a row."""
+    row = tables.catalogue.rows.get(command.folder.reference)
+    if row is None or row.id != command.id:
+        return Refused(RefusalKind.NOT_FOUND, "it was removed or replaced")
+    if not tables.catalogue.stored.begin(command.folder):
+        return Refused(RefusalKind.WRONG_STATE, "too many folders wait for their removal")
+    return Applied()
+
+
+def finish_upload(tables: Tables, command: FinishUpload) -> Applied | Refused:
+    """Record that the object store has a copy."""
+    if not tables.catalogue.stored.finish(command.copy):
+        return Refused(RefusalKind.WRONG_STATE, "it, or something that it needs, was removed")
+    return Applied()
+
+
+def forget_folders(tables: Tables, command: ForgetFolders) -> Applied:
+    """Forget garbage that the object store no longer has."""
+    tables.catalogue.stored.forget(command.names)
     return Applied()
 
 

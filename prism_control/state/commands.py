@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from prism_common.errors import PrismError
-from prism_control.state.catalogue import PutSaved, RemoveSaved
+from prism_control.state.catalogue import PutSaved, RemoveSaved, SetContentDigest
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.model import (
     NO_ORIGINALS,
@@ -37,6 +37,7 @@ from prism_control.state.node_groups import ChangeInstances, PutNodeGroup, Remov
 from prism_control.state.projects import CreateProject, DeleteProject, UpdateProject
 from prism_control.state.regions import LeaveRegions, PassOn, PutRegions, RegionAccess, SetRegionUse
 from prism_control.state.secrets import PutSecret, ReencryptSecret, RemoveSecret
+from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
 from prism_control.state.tokens import PutToken, RemoveToken
 from prism_control.state.usage import RecordUsage
 from prism_control.state.volumes import CreateVolume, RemoveVolume
@@ -453,6 +454,10 @@ Command: TypeAlias = (
     | CancelMove
     | PutSaved
     | RemoveSaved
+    | SetContentDigest
+    | BeginUpload
+    | FinishUpload
+    | ForgetFolders
     | PutNodeGroup
     | RemoveNodeGroup
     | ChangeInstances

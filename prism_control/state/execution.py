@@ -19,7 +19,7 @@ from prism_control.state import (
     secret_handlers,
     volume_handlers,
 )
-from prism_control.state.catalogue import PutSaved, RemoveSaved
+from prism_control.state.catalogue import PutSaved, RemoveSaved, SetContentDigest
 from prism_control.state.commands import Command
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove
@@ -54,6 +54,7 @@ from prism_control.state.secrets import (
     ReencryptSecret,
     RemoveSecret,
 )
+from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
 from prism_control.state.tables import Tables
 from prism_control.state.tokens import PutToken, RemoveToken
 from prism_control.state.usage import RecordUsage
@@ -117,6 +118,10 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     CancelMove: move_handlers.cancel,
     PutSaved: catalogue_handlers.put,
     RemoveSaved: catalogue_handlers.remove,
+    SetContentDigest: catalogue_handlers.set_content_digest,
+    BeginUpload: catalogue_handlers.begin_upload,
+    FinishUpload: catalogue_handlers.finish_upload,
+    ForgetFolders: catalogue_handlers.forget_folders,
     PutSecret: secret_handlers.put,
     RemoveSecret: secret_handlers.remove,
     ReencryptSecret: secret_handlers.reencrypt,
@@ -130,6 +135,7 @@ LISTS: Final[dict[type, str]] = {
     commands.SetNodeImages: "images",
     PutSaved: "images",
     RemoveSaved: "images",
+    FinishUpload: "images",
     PutToken: "tokens",
     RemoveToken: "tokens",
     CreateProject: "projects",

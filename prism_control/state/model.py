@@ -146,8 +146,8 @@ IMAGE_LABEL: Final = "prism/image/"
 PULLS_IMAGES_LABEL: Final = "prism/pulls-images"
 #: Node label: the agent can get snapshots from other nodes.
 SNAPSHOTS_LABEL: Final = "prism/snapshots"
-#: Node label: the agent copies snapshots to a registry, and can read them there.
-REGISTRY_LABEL: Final = "prism/registry"
+#: Node label: the object store that the agent has, as BUCKET[/PREFIX].
+OBJECT_STORE_LABEL: Final = "prism/object-store"
 #: Label with which a sandbox can ask for one node. Its value is the id of the node. The scheduler
 #: adds it to the labels of each node.
 NODE_LABEL: Final = "prism/node"
@@ -426,7 +426,6 @@ class Original(Struct, frozen=True, array_like=True, gc=False):
 
     reference: str
     id: str
-    in_registry: bool = False
     content_digest: str = ""
     is_cache: bool = False
     is_removed: bool = False
@@ -589,3 +588,8 @@ def pairs(values: dict[str, str]) -> Pairs:
 def counts(values: Mapping[str, int]) -> Counts:
     """Return the items of a dict with numbers, sorted by key, without those that are 0."""
     return tuple(sorted((kind, count) for kind, count in values.items() if count))
+
+
+def object_store_of(node: NodeRow) -> str:
+    """Return the object store that a node has; empty: none."""
+    return next((value for key, value in node.labels if key == OBJECT_STORE_LABEL), "")

@@ -10,7 +10,7 @@ from typing import Final
 
 from prism_common.image_names import BUILD_CACHE_VOLUME, SHARED, SNAPSHOT, split_owner
 from prism_control.state.catalogue import Standing
-from prism_control.state.model import REGISTRY_LABEL, NodeRow, NodeState, Original, plain_name
+from prism_control.state.model import NodeRow, NodeState, Original, object_store_of, plain_name
 from prism_control.state.node_groups import InstanceState
 from prism_control.state.tables import Tables
 from prism_control.state.volumes import VolumeRow
@@ -36,15 +36,13 @@ class OnlyCopies:
                 self._volumes.setdefault(row.node_id, []).append(row)
         #: Ids of the nodes whose copies count.
         self._staying: set[str] = set()
-        #: Those of them that can read snapshots in the registry.
-        self._readers: set[str] = set()
+        #: The object stores whose copies count. The last node with one can go: the data stays.
+        self._stores = {object_store_of(node) for node in tables.nodes.values()} - {""}
         for node in tables.nodes.values():
             instance = tables.instances.get(node.name)
             is_going = node.drain_ms or (instance is not None and instance.state in _GOING)
             if node.state is NodeState.READY and not is_going:
                 self._staying.add(node.id)
-                if (REGISTRY_LABEL, "") in node.labels:
-                    self._readers.add(node.id)
 
     def on(self, node: NodeRow) -> list[str]:
         """Return what would be lost with a node, such as "volume data"; empty: nothing."""
@@ -56,8 +54,6 @@ class OnlyCopies:
 
     def _loss(self, node_id: str, item: Original) -> str:
         """Return the name of something that a node reports, if it would be lost with the node."""
-        if item.in_registry and len(self._readers) > (node_id in self._readers):
-            return ""
         standing = self._catalogue.standing(item)
         if standing in (Standing.CACHE, Standing.STALE):
             return ""
@@ -65,12 +61,12 @@ class OnlyCopies:
             return f"{_describe(item)} (not in the catalogue)"
         row = self._catalogue.rows[item.reference]
         others = self._staying.intersection(self._catalogue.holders(row)) - {node_id}
-        return "" if others or row.origin else _describe(item)
+        is_stored = self._catalogue.store_of(row) in self._stores
+        return "" if others or is_stored or row.origin else _describe(item)
 
     def let_go(self, node: NodeRow) -> None:
         """Do not count the copies of a node any more, because it was chosen to leave."""
         self._staying.discard(node.id)
-        self._readers.discard(node.id)
 
 
 def is_build_cache(volume: VolumeRow) -> bool:

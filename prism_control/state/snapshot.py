@@ -36,6 +36,7 @@ from prism_control.state.projects import ProjectRow
 from prism_control.state.regions import RegionAccess, RegionRow
 from prism_control.state.results import Created, RequestRow
 from prism_control.state.secrets import SecretRow
+from prism_control.state.stored import Folder, StoredCopy
 from prism_control.state.tokens import AccessState
 from prism_control.state.usage import NodeTotals, UsageRow
 from prism_control.state.volumes import VolumeRow
@@ -85,6 +86,9 @@ class SnapshotView(Struct, frozen=True):
     removals: Sequence[Removal] = ()
     node_reports: Sequence[NodeReport] = ()
     moves: Sequence[MoveRow] = ()
+    stored: Sequence[StoredCopy] = ()
+    uploads: Sequence[Folder] = ()
+    garbage: Sequence[Folder] = ()
 
 
 class Header(Struct, frozen=True, array_like=True):
@@ -124,6 +128,9 @@ _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {
     30: ("saved", SavedRow),
     31: ("removals", Removal),
     32: ("node_reports", NodeReport),
+    33: ("stored", StoredCopy),
+    34: ("uploads", Folder),
+    35: ("garbage", Folder),
     40: ("moves", MoveRow),
 }
 

@@ -468,6 +468,9 @@ class Tables:
             removals=self.catalogue.removals(),
             node_reports=self.catalogue.node_reports(),
             moves=tuple(self.moves.values()),
+            stored=tuple(self.catalogue.stored.copies.values()),
+            uploads=tuple(self.catalogue.stored.uploads.values()),
+            garbage=tuple(self.catalogue.stored.garbage.values()),
         )
 
     def load(self, view: SnapshotView) -> None:
@@ -478,6 +481,7 @@ class Tables:
         self.joining.admissions.update((each.name, each) for each in view.admissions)
         self.usage.load(view.usage, view.node_totals)
         self.catalogue.load(view.saved, view.removals, view.node_reports)
+        self.catalogue.stored.load(view.stored, view.uploads, view.garbage)
         for project in view.projects:
             self._load_project(project)
         for row in view.sandboxes:

@@ -296,6 +296,24 @@ async def move(cluster: ChaosCluster) -> float:
     return await _run_tests(cluster, "../../test_moves.py", "-k", "not a_drain and not a_group")
 
 
+@scenario("all-copies-lost", "the whole test", 60)
+async def all_copies_lost(cluster: ChaosCluster) -> float:
+    """Lose the only node with a snapshot and an image that the object store has."""
+    return await _run_tests(cluster, "../../test_object_store.py", "-k", "loss_of_all_its_nodes")
+
+
+@scenario("object-store-fails", "the whole test", 90)
+async def object_store_fails(cluster: ChaosCluster) -> float:
+    """Let the object store fail in the middle of a read, and send wrong bytes."""
+    return await _run_tests(cluster, "../../test_object_store.py", "-k", "never_see_wrong_data")
+
+
+@scenario("snapshot-forged", "the whole test", 90)
+async def snapshot_forged(cluster: ChaosCluster) -> float:
+    """Change the disk of a snapshot on the only node that can send it."""
+    return await _run_tests(cluster, "../../test_catalogue.py", "-k", "replace_the_disk")
+
+
 async def _run_tests(cluster: ChaosCluster, file: str, *options: str) -> float:
     begin = time.monotonic()
     process = await asyncio.create_subprocess_exec(
@@ -321,6 +339,9 @@ SCENARIOS: Final = (
     node_disk_full,
     node_memory_full,
     node_group,
+    all_copies_lost,
+    object_store_fails,
+    snapshot_forged,
     move,
     node_disk_slow,
     runtime_missing,

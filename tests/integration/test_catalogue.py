@@ -2,16 +2,21 @@
 
 import asyncio
 import os
+import re
 import shutil
+import threading
+import urllib.request
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
 from prism.image.v1 import image_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
+from prism_agent.chunks.disks import index_disk
 from prism_client import AsyncPrism, PrismError
 from tests.image_builder import busybox_image
 from tests.integration import harness
@@ -33,6 +38,14 @@ def archive(directory: Path, version: str) -> Path:
     """Return an archive of an image whose programs get the variable VERSION."""
     layout = busybox_image(directory / version, environment={"VERSION": version})
     return Path(shutil.make_archive(str(layout), "tar", layout))
+
+
+def received_bytes(agent: AgentProcess, source: str) -> float:
+    """Return what an agent has fetched from one kind of source."""
+    address = re.findall(r"metrics\W+([\d.:]+)", agent.log.read_text())[-1]
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as answer:
+        name = f'prism_agent_data_received_bytes_total{{source="{source}"}}'
+        return float(re.findall(rf"{re.escape(name)} (\S+)", answer.read().decode())[0])
 
 
 @dataclass
@@ -260,3 +273,44 @@ async def test_a_group_returns_to_zero_though_its_node_has_made_a_snapshot_and_a
         for image in (APP, "snapshot://ready"):
             async with prism.create(image) as later:
                 assert await later.files.read("/kept") == "data"
+
+
+async def test_a_second_snapshot_sends_only_what_has_changed(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        sandbox = await cluster.prism.create(node_selector={"n": "one"})
+        await sandbox.run("head -c 30000000 /dev/urandom > /opt/data", check=True)
+        await sandbox.snapshot("first")
+        wait_for("its copy", lambda: len(cluster.having("snapshot://first")) == 2)
+        await sandbox.run("echo new > /opt/more", check=True)
+        await sandbox.snapshot("second")
+        wait_for("its copy", lambda: len(cluster.having("snapshot://second")) == 2)
+        assert 30e6 < received_bytes(cluster.agents["two"], "neighbour") < 32e6
+        async with cluster.prism.create(snapshot="second", node_selector={"n": "two"}) as copy:
+            show = "cat /opt/more; sha1sum /opt/data"
+            assert (await copy.run(show)).stdout == (await sandbox.run(show)).stdout
+
+
+async def test_no_other_node_can_replace_the_disk_of_a_snapshot(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two", "three", flags=("--copies=1",)) as cluster:
+        sandbox = await cluster.prism.create(node_selector={"n": "one"})
+        await sandbox.run("echo right-content > /opt/file", check=True)
+        await sandbox.snapshot("ready")
+        await cluster.prism.create(snapshot="ready", node_selector={"n": "two"})
+        await cluster.agents["one"].kill()
+        await cluster.agents["two"].kill()
+        (disk,) = cluster.agents["two"].data_dir.glob("snapshots/*/disk")
+        blob = index_disk(disk, threading.Event())
+        with disk.open("r+b") as file:
+            for number, offset in enumerate(blob.offsets):
+                if b"right-content" in (data := blob.read(number)):
+                    os.pwrite(file.fileno(), data.replace(b"right-", b"wrong-"), offset)
+        two = partial(cluster.control.call, "GetNode", node="two")
+        for index in (blob.index, index_disk(disk, threading.Event()).index):
+            disk.with_name("index").write_bytes(index.data)
+            await cluster.agents["two"].start()
+            wait_for("it is back", lambda: two().address == cluster.agents["two"].address)
+            with pytest.raises(
+                PrismError, match=r"node two: (it sends wrong data|the data is not)"
+            ):
+                await cluster.prism.create(snapshot="ready", node_selector={"n": "three"})
+            await cluster.agents["two"].kill()

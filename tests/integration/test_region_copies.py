@@ -153,8 +153,10 @@ async def test_a_snapshot_comes_with_its_image_and_its_settings(regions: Regions
             await web.snapshot("second")
         # Only the snapshots know this image now.
         await regions.build("red", APP, "later")
+        before = regions.sent("ReadChunks")
         assert await versions(west, snapshot="first") == {"saved"}
-        assert regions.sent("ReadSnapshot") == 1
+        # The image and the disk need about 8 requests. Only one of the nodes makes them.
+        assert 0 < regions.sent("ReadChunks") - before < 12
         async with west.create(snapshot="first") as copy:
             assert (await copy.run("echo $A")).stdout == "1\n"
         assert await versions(west, APP) == {"later"}
@@ -187,7 +189,7 @@ async def test_the_sending_region_checks_the_policy(regions: Regions) -> None:
         regions.east.call(
             "UpdateProject", bearer(regions.token), name="default", regions="east,eu-*"
         )
-        before = regions.sent("ReadChunks"), regions.sent("ReadSnapshot")
+        before = regions.sent("ReadChunks")
         for attempt in (
             lambda: west.create(APP),
             lambda: west.images.pull(APP),
@@ -196,7 +198,7 @@ async def test_the_sending_region_checks_the_policy(regions: Regions) -> None:
         ):
             with pytest.raises(PrismError, match=r"must stay in .*eu-\*, so .* not copied to west"):
                 await attempt()
-        assert (regions.sent("ReadChunks"), regions.sent("ReadSnapshot")) == before
+        assert regions.sent("ReadChunks") == before
 
 
 async def test_without_the_other_region_registries_work(regions: Regions) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import grpc
 import pytest
+from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
-from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
 from prism_client import AsyncPrism, AsyncSandbox
 from prism_common.errors import AlreadyExistsError, NotFoundError, PrismError
@@ -72,12 +72,13 @@ async def test_another_node_fetches_the_snapshot_and_pulls_its_image(
             found = control.call("GetSnapshot", name="ready")
             assert sorted(each.node_name for each in found.copies) == ["one", "two"]
             # A node reads only what one of its sandboxes needs.
-            read = snapshot_pb2.ReadSnapshotRequest(name="ready", node_id=found.copies[0].node_id)
+            asked = {"image": "snapshot://ready", "node_id": found.copies[0].node_id}
+            read = image_pb2.ReadChunksRequest(blob=found.content_digest, **asked)
             with pytest.raises(grpc.RpcError, match="no sandbox of node"):
-                next(
-                    snapshot_pb2_grpc.SnapshotTransferServiceStub(control.channel).ReadSnapshot(
-                        read
-                    )
+                next(image_pb2_grpc.ChunkServiceStub(control.channel).ReadChunks(read))
+            with pytest.raises(grpc.RpcError, match="no sandbox of node"):
+                image_pb2_grpc.ImageTransferServiceStub(control.channel).FindImage(
+                    image_pb2.FindImageRequest(**asked)
                 )
             # The sandbox has its own disk, and starts again without the snapshot.
             await prism.snapshots.delete("ready")

@@ -47,6 +47,9 @@ agent:
   # need an entry: docs/operations.md#private-registries. New settings apply to new pods.
   registries: ""
   #  [registry."registry.example.com:5000"]
+  # Name of a secret whose keys become environment variables of the agents, such as the credentials for the flag
+  # `object-store`: docs/operations.md#an-object-store. If the store has a private address, see `blocked` below.
+  environmentSecret: ""
   flags: {} # more flags of prism-agent, such as egress: true
 
 # Agents that the cluster starts as pods when sandboxes wait, and stops afterwards. Each entry is a kind of them,

@@ -41,7 +41,6 @@ _TIMEOUT_S: Final = 60.0
 #: Registries accept manifests of up to 4 MiB.
 MANIFEST_BYTES_MAX: Final = 4 * MIB
 _ANSWER_BYTES_MAX: Final = 1 * MIB
-_TAGS_PER_PAGE: Final = 1000
 _MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 _DOCKER: Final = "application/vnd.docker.distribution.manifest"
 _MANIFESTS: Final = f"{_MANIFEST}, {MEDIA}.index.v1+json, {_DOCKER}.v2+json, {_DOCKER}.list.v2+json"
@@ -53,10 +52,6 @@ _TRUST_S: Final = 60.0
 _PART_BYTES: Final = 1 * MIB
 #: Without the boundary, a long word would be tried from each of its characters.
 _CHALLENGE: Final = re.compile(r'\b(\w+)="([^"]*)"')
-#: Content and media type of the configuration of an empty manifest, as the OCI image specification
-#: defines it. A tag with it stands for nothing.
-_EMPTY: Final = b"{}"
-_EMPTY_TYPE: Final = "application/vnd.oci.empty.v1+json"
 _Body: TypeAlias = bytes | Iterator[bytes] | None
 
 
@@ -224,35 +219,6 @@ class RegistryClient:
             raise self._error(f"it sent damaged data for {digest}", ImageUnusableError)
         return data
 
-    def has_tag(self, tag: str) -> bool:
-        """Return whether the repository has a manifest of any kind with a tag.
-
-        Raises:
-            ImageError: The registry cannot be used.
-        """
-        return self._call("HEAD", f"manifests/{tag}") is not None
-
-    def read_manifest(self, tag: str) -> dict[str, Any] | None:
-        """Return the manifest of a tag; None if there is no such tag, or it was removed.
-
-        Raises:
-            ImageError: The registry cannot be used.
-        """
-        found = self._read_manifest(tag)
-        return found[0] if found else None
-
-    def _read_manifest(self, tag: str) -> tuple[dict[str, Any], str] | None:
-        """Return a manifest and its digest."""
-        answer = self._call("GET", f"manifests/{tag}", size_max=MANIFEST_BYTES_MAX)
-        if answer is None:
-            return None
-        try:
-            manifest = dict(json.loads(answer[0]))
-            is_empty = manifest.get("config", {}).get("mediaType") == _EMPTY_TYPE
-        except (ValueError, TypeError, AttributeError):
-            raise self._error(f"the manifest of {tag} is damaged", ImageError) from None
-        return None if is_empty else (manifest, digest_of(answer[0]))
-
     def write_manifest(self, tag: str, manifest: dict[str, Any]) -> str:
         """Store a manifest under a tag, and return its digest. The repository must have its blobs.
 
@@ -264,64 +230,6 @@ class RegistryClient:
             raise self._error(f"the manifest of {tag} is too large", ImageError)
         self._need("PUT", f"manifests/{tag}", data, _MANIFEST)
         return digest_of(data)
-
-    def remove(self, tag: str, *, tag_only: bool = False) -> bool:
-        """Remove a tag with its manifest; return whether there was one.
-
-        The registry frees the space of the blobs when it next collects its garbage. If it does not
-        allow to delete, the tag stays, but stands for nothing.
-
-        Args:
-            tag: The tag.
-            tag_only: Keep the manifest, because other tags may have it too.
-
-        Raises:
-            ImageError: The registry cannot be used.
-        """
-        found = self._read_manifest(tag)
-        if found is None:
-            return False
-        if tag_only or not self._delete(tag, found[1]):
-            # Most registries can only delete manifests, not tags. So the tag gets one of its own.
-            empty = {"mediaType": _EMPTY_TYPE, "digest": self.add_blob(_EMPTY), "size": len(_EMPTY)}
-            written = self.write_manifest(tag, {"config": empty, "layers": [empty]})
-            if tag_only:
-                self._delete(tag, written)
-        return True
-
-    def _delete(self, tag: str, digest: str) -> bool:
-        """Delete a manifest; return False if the registry does not allow it."""
-        try:
-            self._call("DELETE", f"manifests/{digest}")
-        except ImageDeniedError as error:
-            logger.warning(
-                "the registry keeps the data of a removed snapshot",
-                extra={"tag": tag, "error": error.message},
-            )
-            return False
-        return True
-
-    def tags(self) -> list[str]:
-        """Return all tags.
-
-        Raises:
-            ImageError: The registry cannot be used.
-        """
-        tags: list[str] = []
-        while True:
-            last = f"&last={urllib.parse.quote(tags[-1])}" if tags else ""
-            answer = self._call("GET", f"tags/list?n={_TAGS_PER_PAGE}{last}")
-            if answer is None:
-                return tags
-            try:
-                page = [str(tag) for tag in json.loads(answer[0]).get("tags") or ()]
-            except (ValueError, AttributeError, TypeError):
-                raise self._error("it sent a damaged list of tags", ImageError) from None
-            # Some registries ignore `last`.
-            new = [tag for tag in page if not tags or tag not in tags]
-            tags += new
-            if len(page) < _TAGS_PER_PAGE or not new:
-                return tags
 
     # ── HTTP ──
 

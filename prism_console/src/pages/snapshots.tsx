@@ -18,7 +18,6 @@ interface Snapshot {
   expireTime?: string;
   copies?: { nodeName: string }[];
   redundancy?: Redundancy;
-  registry?: { reference?: string; isComplete?: boolean; problem?: string };
 }
 
 export function SnapshotsPage() {
@@ -53,11 +52,7 @@ export function SnapshotsPage() {
                 <td class="wide">
                   {each.copies?.map((copy) => copy.nodeName).join(", ")}
                   <Danger of={each.redundancy} />
-                  {each.registry && (
-                    <span class="label" title={each.registry.problem || each.registry.reference}>
-                      {each.registry.isComplete ? "in the registry" : each.registry.problem ? "not in the registry" : "being sent to the registry"}
-                    </span>
-                  )}
+                  {each.redundancy?.inObjectStore && <span class="label">in the object store</span>}
                 </td>
                 <td title={dateTime(each.createTime)}>{ago(each.createTime)}</td>
                 <td class="end">

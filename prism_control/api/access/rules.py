@@ -119,7 +119,6 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "FindImage": _OPERATOR,
         "ReadChunks": _OPERATOR,
         "GetSnapshot": _OPERATOR,
-        "ReadSnapshot": _OPERATOR,
     },
     "prism.node.v1.NodeGroupService": {
         "ListNodeGroups": _OPERATOR,
@@ -168,7 +167,6 @@ AGENTS: Final = frozenset(
         "/prism.agent.v1.AgentGateway/RenewCertificate",
         "/prism.image.v1.ImageTransferService/FindImage",
         "/prism.image.v1.ChunkService/ReadChunks",
-        "/prism.snapshot.v1.SnapshotTransferService/ReadSnapshot",
     }
 )
 #: Calls that everybody may make. They tell nothing about the cluster, except whether it works, and

@@ -10,7 +10,12 @@ import grpc.aio
 from google.protobuf.message import Message
 from prism.region.v1 import transfer_pb2_grpc
 
-from prism_common.errors import PrismError, RegionUnreachableError, WrongStateError
+from prism_common.errors import (
+    CopyInProgressError,
+    PrismError,
+    RegionUnreachableError,
+    WrongStateError,
+)
 from prism_common.image_names import SHARED
 from prism_common.rpc.channels import ChannelPool
 from prism_common.rpc.status import RemoteError, from_rpc_error
@@ -166,7 +171,7 @@ class OtherRegions:
         self._silent_until_s[region] = time.monotonic() + _SILENT_S
 
     async def read(self, sender: Sender, method: str, request: Message) -> AsyncIterator[bytes]:
-        """Yield the encoded responses of ReadChunks or ReadSnapshot.
+        """Yield the encoded responses of ReadChunks.
 
         There is no deadline, because sizes have no limit. Keepalives notice a broken link.
 
@@ -226,13 +231,13 @@ def _explain(answers: dict[str, Any]) -> str:
     """Return the `note` of a search that has found nothing.
 
     Raises:
-        PrismError: A region has refused to send it.
+        PrismError: A region has refused to send it, or cannot send it yet.
     """
     notes = []
     for name, answer in answers.items():
         if answer is None:
             notes.append(f"the region {name} does not answer, and may have it")
-        elif answer.reason == NOT_ALLOWED:
+        elif answer.reason in (NOT_ALLOWED, CopyInProgressError.reason):
             raise answer
         elif not (
             isinstance(answer, RemoteError) and answer.status_code is grpc.StatusCode.NOT_FOUND

@@ -5,7 +5,6 @@ only if it has the same data, so it cannot replace an image by saying that it ha
 knows nothing of this, and lets one node pull each image again.
 """
 
-import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
@@ -16,6 +15,7 @@ from prism_common.errors import CopyInProgressError, NotFoundError
 from prism_common.image_names import add_owner, split_owner
 from prism_control.api.context import ApiContext
 from prism_control.api.images.search import Found, digest_of, find_images
+from prism_control.api.records import with_neighbours
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState
 
@@ -23,8 +23,6 @@ from prism_control.state.model import NodeRow, NodeState
 _IMAGES_MAX: Final = 50_000
 #: Nodes that are remembered for an image, besides the first one.
 _NODES_MAX: Final = 8
-#: Nodes to which a node is sent. If all of them fail, it asks the leader.
-_NEIGHBOURS_MAX: Final = 3
 
 
 @dataclass(slots=True)
@@ -130,18 +128,3 @@ class FirstPulls:
         # The reader gets the first description, and would have to refuse a wrong one.
         found.sort(key=lambda each: each[1].id != pulled.node_id)
         return found if any(image.is_complete for image, _ in found) else []
-
-
-def with_neighbours(
-    image: pb.FindImageResponse, found: Iterable[Found], reader: NodeRow
-) -> pb.FindImageResponse:
-    """Return an image with some other nodes that have it, first those that have all of it."""
-    having = [
-        (not each.is_complete, random.random(), node)  # noqa: S311 - spreads the load
-        for each, node in found
-        if each.content_digest == image.content_digest and node.id != reader.id
-    ]
-    image.ClearField("neighbours")
-    for _, _, node in sorted(having, key=lambda each: each[:2])[:_NEIGHBOURS_MAX]:
-        image.neighbours.add(name=node.name, address=node.address, is_certified=node.is_certified)
-    return image

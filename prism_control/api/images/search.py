@@ -1,7 +1,8 @@
 """Finds images on the nodes of this cluster, for other nodes and for other regions."""
 
+import contextlib
 import hashlib
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from typing import Final, TypeAlias
 
 from prism.image.v1 import image_pb2 as pb
@@ -21,19 +22,22 @@ from prism_control.api.agent_calls import (
     ask_some,
     call_agent,
     call_options,
+    open_call,
+    pass_on,
     ready_nodes,
 )
 from prism_control.api.context import ApiContext
+from prism_control.api.forward import Context
 from prism_control.state.catalogue import SavedRow, shared_name
 from prism_control.state.machine import Machine
 from prism_control.state.model import IMAGE_LABEL, NodeRow, NodeState
+from prism_control.state.stored import StoredCopy
 
 #: An image, and a node that has it.
 Found: TypeAlias = tuple[pb.FindImageResponse, NodeRow]
 
 #: Images that readers have found lately.
 _FOUND_MAX: Final = 10_000
-READ_CHUNKS: Final = "/prism.image.v1.ChunkService/ReadChunks"
 
 
 class FoundImages:
@@ -59,9 +63,17 @@ class FoundImages:
         return (reader, reference, digest) in self._found
 
     async def holder(
-        self, api: ApiContext, machine: Machine, image: pb.FindImageRequest, blob: str, reader: str
-    ) -> NodeRow:
+        self,
+        api: ApiContext,
+        machine: Machine,
+        image: pb.FindImageRequest,
+        blob: str,
+        reader: str,
+        snapshot: str = "",
+    ) -> Found:
         """Return a node with all of an image that has a blob, other than the reader.
+
+        If there is none, return any node that can read the image in the object store.
 
         An image is read with many calls, so the last node is asked before all others.
 
@@ -70,13 +82,29 @@ class FoundImages:
         """
         last = machine.node(self._holders.pop(blob, ""))
         for nodes in ([last], None) if last is not None else (None,):
-            for each, node in await find_images(api, machine, image, nodes):
+            for each, node in await find_images(api, machine, image, nodes, snapshot=snapshot):
+                if each.is_from_store and blob in each.layer_blobs:
+                    return each, node
                 if each.is_complete and blob in each.layer_blobs and node.id != reader:
                     self._holders[blob] = node.id
                     if len(self._holders) > _FOUND_MAX:
                         del self._holders[next(iter(self._holders))]
-                    return node
+                    return each, node
         raise not_found(machine, image.image)
+
+
+def read_layer(
+    api: ApiContext, found: Found, request: pb.ReadChunksRequest, context: Context
+) -> AsyncIterator[bytes]:
+    """Return the encoded responses of the node of an image to a request for chunks."""
+    image, node = found
+    wanted = pb.ReadChunksRequest(
+        digest=digest_of(image),
+        blob=request.blob,
+        chunks=request.chunks,
+        stored_folder=image.stored.folder if image.is_from_store else "",
+    )
+    return pass_on(open_call(api.channel_to(node), records.READ_CHUNKS, wanted, context), node.name)
 
 
 def digest_of(image: pb.FindImageResponse) -> str:
@@ -89,6 +117,8 @@ async def find_images(
     machine: Machine,
     request: pb.FindImageRequest,
     nodes: Iterable[NodeRow] | None = None,
+    *,
+    snapshot: str = "",
 ) -> list[Found]:
     """Return the answers of the nodes that have an image.
 
@@ -98,7 +128,9 @@ async def find_images(
         api: The control node.
         machine: The replicated state.
         request: The request for the agents.
-        nodes: The nodes to ask; None: all that can have the image.
+        nodes: The nodes to ask; None: all that can have the image. If none of these has all of it,
+            one reads it in the object store.
+        snapshot: The reference of a snapshot that needs the image, and may be stored with it.
     """
     row = _row_of(api, machine, request)
     plain = without_owner(request.image)
@@ -107,27 +139,46 @@ async def find_images(
         return []
     known = row or _with_digest(machine, split_owner(request.image)[0], digest)
     wanted = request if row is None else pb.FindImageRequest(image=row.reference, digest=digest)
+    content_digest = known.content_digest if known else ""
+    references = (known.reference if known else "", snapshot)
+    copies = (machine.catalogue.stored.copies.get(each) for each in references)
+    stored = next((each for each in copies if each and each.image_digest == digest), None)
 
-    async def ask(node: NodeRow) -> Found:
+    async def ask(node: NodeRow, copy: StoredCopy | None = None) -> Found:
         agent: image_pb2_grpc.ImageTransferServiceAsyncStub
         agent = image_pb2_grpc.ImageTransferServiceStub(api.channel_to(node))
-        call = agent.FindImage(wanted, **call_options(AGENT_TIMEOUT_S))
+        asked = wanted if copy is None else pb.FindImageRequest(stored_folder=copy.folder.name)
+        call = agent.FindImage(asked, **call_options(AGENT_TIMEOUT_S))
         image: pb.FindImageResponse = await call_agent(call, node.name)
-        if digest_of(image) != digest or (known and image.content_digest != known.content_digest):
+        expected = content_digest or (copy.image_content_digest if copy else image.content_digest)
+        if digest_of(image) != digest or image.content_digest != expected:
             raise WrongAnswerError(f"node {node.name} has another image")
+        image.ClearField("stored")
+        image.is_from_store = copy is not None
+        image.lacks_reference |= copy is not None
+        if stored is not None and stored.image_content_digest == image.content_digest:
+            records.add_stored(machine, stored.folder.reference, image)
         if row is not None:
             image.is_local, image.origin = _is_saved(machine, row), row.origin
             image.lacks_reference = False
             image.create_time.FromMilliseconds(row.create_ms)
         return image, node
 
-    if nodes is None and row is not None:
-        return await records.ask_for_copy(machine, row, ask)
-    if nodes is None:
+    if nodes is not None:
+        return (await ask_some(nodes, ask))[0]
+    if row is not None:
+        found = await records.ask_for_copy(machine, row, ask)
+    else:
         # Each pull asks with `local_only`, so only the nodes are asked that have reported the name.
         asked = _reporting(machine, request.image) if request.local_only else ready_nodes(machine)
-        nodes = (node for node in asked if node.state is NodeState.READY)
-    return (await ask_some(nodes, ask))[0]
+        found, _ = await ask_some((node for node in asked if node.state is NodeState.READY), ask)
+    # The reader must not keep the image of a snapshot as if it were saved under this name.
+    may_read = row is not None or not request.local_only
+    if stored is not None and may_read and not any(image.is_complete for image, _ in found):
+        for node in records.store_readers(machine, stored):
+            with contextlib.suppress(PrismError):
+                return [await ask(node, stored), *found]
+    return found
 
 
 def _row_of(api: ApiContext, machine: Machine, request: pb.FindImageRequest) -> SavedRow | None:

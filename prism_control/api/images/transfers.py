@@ -25,18 +25,18 @@ from prism_control.api.context import ApiContext, latest_machine
 from prism_control.api.copies.regions import Sender
 from prism_control.api.copies.table import Copy, CopyTable
 from prism_control.api.forward import Context
-from prism_control.api.images.first_pulls import FirstPulls, with_neighbours
+from prism_control.api.images.first_pulls import FirstPulls
 from prism_control.api.images.search import (
-    READ_CHUNKS,
     FoundImages,
     digest_of,
     find_images,
     is_made_here,
     latest,
     not_found,
+    read_layer,
 )
-from prism_control.api.snapshots.search import find_in_cluster_or_registry
-from prism_control.api.snapshots.transfers import authenticate_node
+from prism_control.api.snapshots.search import describe_snapshot
+from prism_control.api.snapshots.transfers import SnapshotTransfers, authenticate_node
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow
 
@@ -65,6 +65,11 @@ class _Need(NamedTuple):
         """The short reference of the image, with the owner."""
         return add_owner(self.owner, short_name(without_owner(self.request.image)))
 
+    @property
+    def snapshot(self) -> str:
+        """The reference of the snapshot that needs the image; empty: none does."""
+        return self.reference if self.reference.startswith(SNAPSHOT) else ""
+
     def for_regions(self) -> dict[str, Any]:
         """Return the fields that name the image in a request to another region."""
         return {
@@ -83,12 +88,15 @@ class ImageTransferServicer(
         self._api = api
         self._copies = copies
         self._found = FoundImages()
+        self._snapshots = SnapshotTransfers(api, copies)
         self._first_pulls = FirstPulls(api, lambda node: copies.needs(api.machine(), node))
 
     async def FindImage(
         self, request: pb.FindImageRequest, context: Context
     ) -> pb.FindImageResponse:
-        """Find an image for a node that needs it."""
+        """Find an image or a snapshot for a node that needs it."""
+        if request.image.startswith(SNAPSHOT):
+            return await self._snapshots.find(request, context)
         need = await self._check(request, context)
         if request.before_pull:
             image = await self._first_pulls.find(
@@ -102,11 +110,16 @@ class ImageTransferServicer(
     async def ReadChunks(  # type: ignore[override]  # encoded already
         self, request: pb.ReadChunksRequest, context: Context
     ) -> AsyncIterator[bytes]:
-        """Read chunks of a layer from a node or a region that has its image."""
+        """Read chunks of a layer or of a disk from a node or a region that has them."""
+        request.stored_folder = ""  # the leader chooses what a node reads
         if request.move_id:
             source = await self._source_of_move(request, context)
-            call = open_call(self._api.channel_to(source), READ_CHUNKS, request, context)
+            call = open_call(self._api.channel_to(source), records.READ_CHUNKS, request, context)
             async for response in pass_on(call, source.name):
+                yield response
+            return
+        if request.image.startswith(SNAPSHOT):
+            async for response in self._snapshots.read(request, context):
                 yield response
             return
         wanted = pb.FindImageRequest(
@@ -125,11 +138,10 @@ class ImageTransferServicer(
                 copy.done_bytes += len(response)
                 yield response
             return
-        node = await self._found.holder(
-            self._api, need.machine, need.request, request.blob, need.reader.id
+        found = await self._found.holder(
+            self._api, need.machine, need.request, request.blob, need.reader.id, need.snapshot
         )
-        call = open_call(self._api.channel_to(node), READ_CHUNKS, request, context)
-        async for response in pass_on(call, node.name):
+        async for response in read_layer(self._api, found, request, context):
             yield response
 
     async def _source_of_move(self, request: pb.ReadChunksRequest, context: Context) -> NodeRow:
@@ -152,6 +164,7 @@ class ImageTransferServicer(
             PermissionDeniedError: No sandbox that the node is to start needs the image.
         """
         parse_image(without_owner(request.image))
+        request.stored_folder = ""  # the leader chooses what a node reads
         machine = await latest_machine(self._api, context)
         reader = machine.find_node(validation.check_reference(request.node_id, "node_id"))
         authenticate_node(reader, context)
@@ -166,7 +179,7 @@ class ImageTransferServicer(
             name = snapshot.removeprefix(SNAPSHOT)
             # Another sandbox may wait for a snapshot that is lost.
             with contextlib.suppress(PrismError):
-                found = await find_in_cluster_or_registry(self._api, machine, name, AGENT_TIMEOUT_S)
+                found = await describe_snapshot(self._api, machine, name, AGENT_TIMEOUT_S)
                 # Snapshots of several projects can have the same image.
                 is_same_owner = split_owner(snapshot)[0] == split_owner(wanted)[0]
                 if found.image_digest == request.digest and is_same_owner:
@@ -191,14 +204,20 @@ class ImageTransferServicer(
         machine, request = need.machine, need.request
         found = [
             (image, node)
-            for image, node in await find_images(self._api, machine, request)
+            for image, node in await find_images(
+                self._api, machine, request, snapshot=need.snapshot
+            )
             # For a pull, the node's own image may be the latest, and one of a registry will not do.
-            if (image.is_local if request.refresh else node.id != need.reader.id)
+            if (
+                image.is_local
+                if request.refresh
+                else image.is_from_store or node.id != need.reader.id
+            )
         ]
         if not (found or request.digest or request.local_only or request.refresh):
             # The registry has failed.
             found = await self._first_pulls.find_latest(machine, need.reader, need.name)
-        near = with_neighbours(latest(found)[0], found, need.reader) if found else None
+        near = records.with_neighbours(latest(found)[0], found, need.reader) if found else None
         if near is not None and not (request.refresh and near.origin):
             return near
         if not request.digest and is_made_here(machine, request.image):
@@ -234,7 +253,8 @@ class ImageTransferServicer(
     ) -> pb.FindImageResponse:
         """Return the image of another region. Its layers come from there unless a node has them."""
         digest, size_bytes = digest_of(image), sum(image.layer_sizes)
-        image.ClearField("neighbours")  # another region must not choose where a node connects
+        for field in ("neighbours", "stored"):  # another region must not choose where a node reads
+            image.ClearField(field)
         copy = Copy(need.reader.id, need.name, digest, sender, size_bytes, need.needed_by)
         copy.replaces = need.request.refresh
         await self._check_complete(need, self._copies.find(copy.key))

@@ -13,9 +13,16 @@ from prism.region.v1 import (
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_common.errors import NotFoundError, PermissionDeniedError
-from prism_common.image_names import SHARED, add_owner, parse_image, short_name
+from prism_common.image_names import (
+    SHARED,
+    SNAPSHOT,
+    add_owner,
+    parse_image,
+    short_name,
+    snapshot_name,
+)
 from prism_common.names import validate_name
-from prism_control.api.agent_calls import AGENT_TIMEOUT_S, open_call, pass_on
+from prism_control.api.agent_calls import AGENT_TIMEOUT_S
 from prism_control.api.context import (
     ApiContext,
     check_project,
@@ -25,8 +32,9 @@ from prism_control.api.context import (
 )
 from prism_control.api.copies.regions import PROJECT_ID, check_policy
 from prism_control.api.forward import Context
-from prism_control.api.images.search import READ_CHUNKS, FoundImages, find_images, latest, not_found
+from prism_control.api.images.search import FoundImages, find_images, latest, not_found, read_layer
 from prism_control.api.snapshots import search
+from prism_control.api.snapshots.transfers import read_disk
 from prism_control.state.machine import Machine
 from prism_control.state.model import NODE_LABEL, NodeRow
 from prism_daemon import caller, tokens
@@ -44,6 +52,8 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
     ) -> image_pb2.FindImageResponse:
         """Find an image of a project for another region."""
         image, _ = await self._find_image(request, context)
+        image.ClearField("stored")
+        image.is_from_store = False
         if image.is_local and not image.origin:
             image.origin = self._api.region()
         return image
@@ -51,16 +61,21 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
     async def ReadChunks(  # type: ignore[override]  # encoded already
         self, request: image_pb2.ReadChunksRequest, context: Context
     ) -> AsyncIterator[bytes]:
-        """Read chunks of a layer from a node that has its image."""
+        """Read chunks of a layer or of a disk from a node that has them."""
+        if name := snapshot_name(request.image):
+            machine, snapshot = await self._find_snapshot(name, context)
+            request.node_id = ""
+            async for response in read_disk(self._api, machine, snapshot.name, request, context):
+                yield response
+            return
         wanted = image_pb2.FindImageRequest(
             image=request.image,
             digest=request.digest,
             snapshot=request.snapshot,
             shared=request.shared,
         )
-        _, node = await self._find_image(wanted, context)
-        call = open_call(self._api.channel_to(node), READ_CHUNKS, request, context)
-        async for response in pass_on(call, node.name):
+        found = await self._find_image(wanted, context)
+        async for response in read_layer(self._api, found, request, context):
             yield response
 
     async def _find_image(
@@ -73,7 +88,9 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         wanted = image_pb2.FindImageRequest(
             image=name, digest=request.digest, local_only=request.local_only
         )
-        found = [it for it in await find_images(self._api, machine, wanted) if it[0].is_complete]
+        snapshot = add_owner(owner, SNAPSHOT + request.snapshot) if request.snapshot else ""
+        found = await find_images(self._api, machine, wanted, snapshot=snapshot)
+        found = [each for each in found if each[0].is_complete]
         if not request.digest:
             # A copy can be older than its original, or the original was removed on purpose.
             found = [each for each in found if not each[0].origin]
@@ -104,43 +121,27 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         self, request: snapshot_pb2.GetSnapshotRequest, context: Context
     ) -> snapshot_pb2.Snapshot:
         """Find a snapshot of a project for another region."""
-        snapshot, _ = await self._find_snapshot(request.name, context)
+        machine, snapshot = await self._find_snapshot(request.name, context)
+        if request.with_content_digest:
+            snapshot, _ = await search.find_disk(self._api, machine, snapshot.name)
         return self._for_others(snapshot)
-
-    async def ReadSnapshot(  # type: ignore[override]  # encoded already
-        self, request: snapshot_pb2.ReadSnapshotRequest, context: Context
-    ) -> AsyncIterator[bytes | snapshot_pb2.ReadSnapshotResponse]:
-        """Read a snapshot from a node that has it."""
-        snapshot, node = await self._find_snapshot(request.name, context)
-        path = "/prism.snapshot.v1.SnapshotTransferService/ReadSnapshot"
-        wanted = snapshot_pb2.ReadSnapshotRequest(name=snapshot.name)
-        call = open_call(self._api.channel_to(node), path, wanted, context)
-        first = None
-        async for response in pass_on(call, node.name):
-            if first is None:
-                first = snapshot_pb2.ReadSnapshotResponse.FromString(response)
-                self._for_others(first.snapshot)
-                yield first
-            else:
-                yield response
 
     async def _find_snapshot(
         self, name: str, context: Context
-    ) -> tuple[snapshot_pb2.Snapshot, NodeRow]:
+    ) -> tuple[Machine, snapshot_pb2.Snapshot]:
         validate_name(name, "name")
         machine, reader = await self._admit(context)
         name = search.with_owner(image_owner(machine), name)
-        snapshot, node = await search.find_snapshot(self._api, machine, name, AGENT_TIMEOUT_S)
+        snapshot, _ = await search.find_snapshot(self._api, machine, name, AGENT_TIMEOUT_S)
         if snapshot.origin:
             raise NotFoundError("this region has only a copy", reason=search.NOT_FOUND)
         check_policy(machine, current_project(), reader)
-        return snapshot, node
+        return machine, snapshot
 
     def _for_others(self, snapshot: snapshot_pb2.Snapshot) -> snapshot_pb2.Snapshot:
         """Remove from a snapshot what has a meaning only in this region, and return it."""
         snapshot.origin = self._api.region()
         snapshot.ClearField("copies")
-        snapshot.ClearField("registry")
         snapshot.ClearField("redundancy")
         snapshot.spec.node_selector.pop(NODE_LABEL, None)
         return search.without_owners(snapshot)

@@ -1,9 +1,9 @@
-"""Finds snapshots in the catalogue, in the registry that has their copies, and in other regions."""
+"""Finds snapshots in the catalogue, on the nodes, and in other regions."""
 
-from collections.abc import Awaitable, Callable
+import re
 from typing import Final
 
-from prism.image.v1 import image_pb2
+from msgspec.structs import replace
 from prism.snapshot.v1 import snapshot_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2_grpc
 
@@ -12,24 +12,19 @@ from prism_common.image_names import SNAPSHOT, without_owner
 from prism_control.api import records
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import (
-    Answer,
+    AGENT_TIMEOUT_S,
     call_agent,
     call_options,
-    or_failure,
-    ready_nodes,
 )
-from prism_control.api.context import ApiContext
+from prism_control.api.context import ApiContext, commit
 from prism_control.api.copies.regions import OtherRegions, Sender
-from prism_control.state.catalogue import SavedRow, Standing
+from prism_control.state.catalogue import SavedRow, SetContentDigest, Standing
 from prism_control.state.machine import Machine
-from prism_control.state.model import REGISTRY_LABEL, NodeRow, NodeState, plain_name
+from prism_control.state.model import NodeRow, NodeState, plain_name
 
 #: Reason of an agent that does not have a snapshot.
 NOT_FOUND: Final = "SNAPSHOT_NOT_FOUND"
-#: Nodes that are asked for the content of the registry, one after another.
-_REGISTRY_NODES_MAX: Final = 3
-#: Reasons of an agent that does not answer.
-_UNREACHABLE: Final = frozenset({"NODE_UNREACHABLE", "DEADLINE_EXCEEDED"})
+_BLOB_ID: Final = re.compile("[0-9a-f]{64}")
 
 
 def snapshots_of(api: ApiContext, node: NodeRow) -> "snapshot_pb2_grpc.SnapshotServiceAsyncStub":
@@ -38,30 +33,17 @@ def snapshots_of(api: ApiContext, node: NodeRow) -> "snapshot_pb2_grpc.SnapshotS
 
 
 async def get_snapshot(
-    api: ApiContext, node: NodeRow, name: str, timeout_s: float, *, in_registry: bool = False
+    api: ApiContext,
+    node: NodeRow,
+    name: str,
+    timeout_s: float,
+    *,
+    with_content_digest: bool = False,
 ) -> pb.Snapshot:
-    """Return a snapshot of one node, or of its registry."""
-    request = pb.GetSnapshotRequest(name=name, in_registry=in_registry)
+    """Return a snapshot of one node."""
+    request = pb.GetSnapshotRequest(name=name, with_content_digest=with_content_digest)
     call = snapshots_of(api, node).GetSnapshot(request, **call_options(timeout_s))
     return await call_agent(call, node.name)
-
-
-async def ask_registry(
-    machine: Machine, ask: Callable[[NodeRow], Awaitable[Answer]]
-) -> Answer | image_pb2.NodeFailure | None:
-    """Let a node ask the registry for snapshots; another one if its agent does not answer.
-
-    Returns:
-        The answer, or why there is none. None if no node has a registry.
-    """
-    answer: Answer | image_pb2.NodeFailure | None = None
-    label = (REGISTRY_LABEL, "")
-    nodes = [row for row in ready_nodes(machine) if label in row.labels]
-    for node in nodes[:_REGISTRY_NODES_MAX]:
-        answer = await or_failure(node, ask(node))
-        if not isinstance(answer, image_pb2.NodeFailure) or answer.reason not in _UNREACHABLE:
-            break
-    return answer
 
 
 def row_of(api: ApiContext, machine: Machine, name: str) -> SavedRow | None:
@@ -73,20 +55,21 @@ def row_of(api: ApiContext, machine: Machine, name: str) -> SavedRow | None:
 def from_row(machine: Machine, row: SavedRow) -> pb.Snapshot:
     """Return a snapshot as the catalogue describes it, with owners."""
     snapshot = pb.Snapshot.FromString(row.details)
+    snapshot.content_digest = row.content_digest
     if row.reference in machine.catalogue.rows:
         snapshot.redundancy.CopyFrom(records.redundancy(machine, row))
     for node in records.holders(machine, row):
         is_away = node.state is not NodeState.READY
         snapshot.copies.add(node_id=node.id, node_name=node.name, is_away=is_away)
-        if machine.catalogue.reported(node.id)[row.reference].in_registry:
-            snapshot.registry.is_complete = True
     return snapshot
 
 
 async def find_snapshot(
     api: ApiContext, machine: Machine, name: str, timeout_s: float
-) -> tuple[pb.Snapshot, NodeRow]:
-    """Return a snapshot of the catalogue, and a node that can send it.
+) -> tuple[pb.Snapshot, list[NodeRow]]:
+    """Return a snapshot of the catalogue, and the nodes that can send it.
+
+    There are none if only the object store has it.
 
     Args:
         api: The control node.
@@ -96,7 +79,7 @@ async def find_snapshot(
 
     Raises:
         NotFoundError: There is none, or it was only a copy from another region.
-        WrongStateError: No node that answers has it.
+        WrongStateError: No node that answers has it, or can read it in the object store.
     """
     row = row_of(api, machine, name)
     if row is None:
@@ -107,8 +90,10 @@ async def find_snapshot(
             raise WrongAnswerError(f"node {node.name} has another snapshot")
         return node
 
-    if nodes := await records.ask_for_copy(machine, row, ask):
-        return from_row(machine, row), nodes[0]
+    nodes = await records.ask_for_copy(machine, row, ask)
+    copy = machine.catalogue.stored.copies.get(row.reference)
+    if nodes or (copy is not None and records.store_readers(machine, copy)):
+        return from_row(machine, row), nodes
     if row.origin or row.reference not in machine.catalogue.rows:
         raise not_found(machine, name)
     raise WrongStateError(
@@ -118,35 +103,62 @@ async def find_snapshot(
     )
 
 
-async def find_in_cluster_or_registry(
+async def find_disk(
+    api: ApiContext, machine: Machine, name: str
+) -> tuple[pb.Snapshot, list[NodeRow]]:
+    """Return the same as `find_snapshot`, and the snapshot has its `content_digest`.
+
+    Only the node that has made the snapshot is asked for it. So no other node can send other data.
+
+    Raises:
+        CopyInProgressError: That node is still computing it.
+        PrismError: As for `find_snapshot`, or that node has failed.
+    """
+    snapshot, nodes = await find_snapshot(api, machine, name, AGENT_TIMEOUT_S)
+    row = row_of(api, machine, name)
+    if row is None or row.id != snapshot.id:
+        raise not_found(machine, name)
+    if not row.content_digest:
+        maker = next((node for node in nodes if node.id == row.node_id), None)
+        if maker is None:
+            raise WrongStateError(
+                f"snapshot {plain_name(name)}: the node that has made it does not answer, and no "
+                "other node can prove that it has the same data: bring the node back",
+                reason="SNAPSHOT_UNKNOWN",
+            )
+        made = await get_snapshot(api, maker, name, AGENT_TIMEOUT_S, with_content_digest=True)
+        if made.id != row.id or not _BLOB_ID.fullmatch(made.content_digest):
+            raise WrongAnswerError(f"node {maker.name} has another snapshot")
+        row = replace(row, content_digest=made.content_digest)
+        if api.memory.find(row.reference) is not None:
+            api.memory.remember(row)
+        elif api.forwarder.leads:  # others only answer regions, which record it themselves
+            await commit(api, SetContentDigest(row.reference, row.id, row.content_digest), 256)
+    snapshot.content_digest = row.content_digest
+    return snapshot, nodes
+
+
+async def describe_snapshot(
     api: ApiContext, machine: Machine, name: str, timeout_s: float
 ) -> pb.Snapshot:
-    """Return a snapshot of the catalogue; if that has none, the one in the registry.
+    """Return a snapshot of the catalogue, also if its nodes are away, or that of a fork.
 
     Raises:
         NotFoundError: There is none.
     """
     if (row := machine.catalogue.rows.get(f"{SNAPSHOT}{name}")) is not None:
         return from_row(machine, row)
-    if row_of(api, machine, name) is not None:  # only its nodes know whether a fork has used it up
-        return (await find_snapshot(api, machine, name, timeout_s))[0]
-    if (found := await find_in_registry(api, machine, name, timeout_s)) is not None:
-        return found
-    raise not_found(machine, name)
-
-
-async def find_in_registry(
-    api: ApiContext, machine: Machine, name: str, timeout_s: float
-) -> pb.Snapshot | None:
-    """Return a snapshot in the registry of the nodes; None if it has none, or does not answer."""
-    answer = await ask_registry(
-        machine, lambda node: get_snapshot(api, node, name, timeout_s, in_registry=True)
-    )
-    return answer if isinstance(answer, pb.Snapshot) else None
+    # Only its nodes know whether a fork has used it up.
+    return (await find_snapshot(api, machine, name, timeout_s))[0]
 
 
 async def find_in_regions(
-    regions: OtherRegions, machine: Machine, name: str, failure: PrismError
+    regions: OtherRegions,
+    machine: Machine,
+    name: str,
+    failure: PrismError,
+    *,
+    with_content_digest: bool = False,
 ) -> tuple[pb.Snapshot, Sender]:
     """Return the latest snapshot with a name that other regions have, without owners.
 
@@ -155,6 +167,7 @@ async def find_in_regions(
         machine: The replicated state.
         name: Name with the owner.
         failure: Why it was not found in this region.
+        with_content_digest: As in the request for GetSnapshot.
 
     Raises:
         PrismError: No region has it, or it may not be copied.
@@ -163,7 +176,7 @@ async def find_in_regions(
     # This region's own snapshot wins, also while its nodes do not answer.
     if failure.reason != NOT_FOUND or not regions.to_ask(machine, owner):
         raise failure
-    request = pb.GetSnapshotRequest(name=plain)
+    request = pb.GetSnapshotRequest(name=plain, with_content_digest=with_content_digest)
     search = await regions.search(machine, owner, "GetSnapshot", request, is_patient=True)
     if search.found is not None:
         return search.found

@@ -4,7 +4,6 @@ import contextlib
 from collections.abc import Sequence
 from typing import Final
 
-from prism.image.v1 import image_pb2
 from prism.snapshot.v1 import snapshot_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2_grpc
 
@@ -40,12 +39,9 @@ from prism_control.api.projects.expected_images import WAITING
 from prism_control.api.projects.quota import Room, StoredQuota
 from prism_control.api.snapshots.search import (
     NOT_FOUND,
-    ask_registry,
-    find_in_cluster_or_registry,
+    describe_snapshot,
     find_in_regions,
-    find_in_registry,
     from_row,
-    get_snapshot,
     not_found,
     position,
     row_of,
@@ -58,9 +54,7 @@ from prism_control.state.catalogue import Standing
 from prism_control.state.catalogue_handlers import snapshot_exists
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
-    REGISTRY_LABEL,
     NodeRow,
-    SandboxRow,
     SandboxState,
     plain_name,
 )
@@ -153,8 +147,6 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             text = f"sandbox {sandbox.name} is {sandbox.state.name}"
             error = WrongStateError(f"{text}; a snapshot needs READY, PAUSED or STOPPED")
             raise condition_of(sandbox).explain(error)
-        if request.name:
-            await self._check_registry(machine, request.name, sandbox)
         request.sandbox, request.data_bytes_max = sandbox.id, room.bytes_max
         call = snapshots_of(self._api, node).CreateSnapshot(
             request, **call_options(context.time_remaining())
@@ -177,34 +169,16 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             self._api.expect_image(node.id, row.reference)
         return snapshot
 
-    async def _check_registry(self, machine: Machine, name: str, sandbox: SandboxRow) -> None:
-        """Check that the registry has no snapshot with a name, of a node that was lost.
-
-        If the registry does not answer, the snapshot is created anyway: its node never replaces
-        another one in the registry, and says so.
-
-        Raises:
-            AlreadyExistsError: It has one.
-        """
-        found = await find_in_registry(self._api, machine, name, AGENT_TIMEOUT_S)
-        # A repeated request gets the snapshot that it has created.
-        if found is not None and found.sandbox_id != sandbox.id:
-            raise AlreadyExistsError(
-                f"name: there is a snapshot {plain_name(name)!r} already, in the registry: choose "
-                f"another name, or remove it with `prismctl snapshot rm {plain_name(name)}`",
-                field="name",
-            )
-
     async def ListSnapshots(
         self, request: pb.ListSnapshotsRequest, context: Context
     ) -> pb.ListSnapshotsResponse:
-        """List the snapshots of the catalogue, and those that only nodes or the registry have."""
+        """List the snapshots of the catalogue, and those that only nodes have."""
         size = validation.parse_page_size(request.page_size)
         after = validation.parse_page_token(request.page_token)
         timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
 
-        async def ask(node: NodeRow, in_registry: bool = False) -> Sequence[pb.Snapshot]:
-            request = pb.ListSnapshotsRequest(in_registry=in_registry)
+        async def ask(node: NodeRow) -> Sequence[pb.Snapshot]:
+            request = pb.ListSnapshotsRequest()
             call = snapshots_of(self._api, node).ListSnapshots(request, **call_options(timeout_s))
             snapshots = (await call_agent(call, node.name)).snapshots
             return [
@@ -220,16 +194,9 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             if row.is_snapshot and (each := without_owners(from_row(machine, row)))
         }
         answers, failures = await ask_some(_with_unrecorded(machine, owner), ask)
-        stored = await ask_registry(machine, lambda node: ask(node, in_registry=True))
-        if isinstance(stored, image_pb2.NodeFailure):
-            failures.append(stored)
-        elif stored is not None:
-            answers.append(stored)
         for each in (snapshot for answer in answers for snapshot in answer):
             each.ClearField("redundancy")
-            known = found.setdefault(each.name, each)
-            if known is not each and known.id == each.id and each.registry.is_complete:
-                known.registry.CopyFrom(each.registry)
+            found.setdefault(each.name, each)
         for each in found.values():
             each.ClearField("spec")
         snapshots = sorted(
@@ -252,36 +219,17 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         name = with_owner(owner, request.name)
         timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
         try:
-            found = await find_in_cluster_or_registry(self._api, machine, name, timeout_s)
+            found = await describe_snapshot(self._api, machine, name, timeout_s)
         except PrismError as error:
             if request.here_only:
                 raise
             found, _ = await find_in_regions(self._regions, machine, name, error)
-        if found.HasField("redundancy"):
-            await self._add_upload(machine, name, found, timeout_s)
         return without_owners(found)
-
-    async def _add_upload(
-        self, machine: Machine, name: str, snapshot: pb.Snapshot, timeout_s: float
-    ) -> None:
-        """Add how far the nodes of a snapshot have sent it to their registry, if they have one."""
-        having = {copy.node_id for copy in snapshot.copies}
-        nodes = (
-            node
-            for node in ready_nodes(machine)
-            if node.id in having and (REGISTRY_LABEL, "") in node.labels
-        )
-        found, _ = await ask_some(nodes, lambda it: get_snapshot(self._api, it, name, timeout_s))
-        if not found and (stored := await find_in_registry(self._api, machine, name, timeout_s)):
-            found = [stored]
-        uploads = [each.registry for each in found if each.id == snapshot.id]
-        if uploads:
-            snapshot.registry.CopyFrom(max(uploads, key=lambda it: (it.is_complete, it.done_bytes)))
 
     async def DeleteSnapshot(
         self, request: pb.DeleteSnapshotRequest, context: Context
     ) -> pb.DeleteSnapshotResponse:
-        """Remove a snapshot from the catalogue, from all nodes and from their registry."""
+        """Remove a snapshot from the catalogue, and so from all nodes and the object store."""
         validate_name(request.name, "name")
         return await self._api.forwarder.call(
             request, context, lambda request, _left_s: self._delete(request, context)
@@ -311,10 +259,8 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         saved = row_of(self._api, machine, name)
         is_recorded = reference in machine.catalogue.rows
 
-        async def remove(node: NodeRow, in_registry: bool = False) -> str:
-            request = pb.DeleteSnapshotRequest(
-                name=name, in_registry=in_registry, only_id=saved.id if saved else ""
-            )
+        async def remove(node: NodeRow) -> str:
+            request = pb.DeleteSnapshotRequest(name=name, only_id=saved.id if saved else "")
             call = snapshots_of(self._api, node).DeleteSnapshot(request, **call_options(timeout_s))
             await call_agent(call, node.name)
             return node.name
@@ -328,13 +274,8 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         removed, failures = await ask_some(nodes, remove)
         if is_recorded:  # nodes that fail now drop it later
             failures = []
-        # Last, because the nodes may still have been sending their copies.
-        in_registry = await ask_registry(machine, lambda node: remove(node, in_registry=True))
-        if isinstance(in_registry, image_pb2.NodeFailure):
-            failures.append(in_registry)
-            in_registry = None
         others = [each for each in failures if each.reason != NOT_FOUND]
-        if not (is_recorded or removed or in_registry is not None):
+        if not (is_recorded or removed):
             if not others:
                 raise not_found(machine, name)
             raise WrongStateError(

@@ -1,25 +1,27 @@
-"""SnapshotTransferService: gives a node the snapshots that only other nodes or regions have."""
+"""Tells a node where the disk of a snapshot is, and passes on the chunks that it cannot reach."""
 
 import contextlib
+import random
 from collections.abc import AsyncIterator
 
+from prism.image.v1 import image_pb2
 from prism.snapshot.v1 import snapshot_pb2 as pb
-from prism.snapshot.v1 import snapshot_pb2_grpc
 
 from prism_common.errors import CopyInProgressError, PermissionDeniedError, PrismError
 from prism_common.image_names import SNAPSHOT, add_owner, without_owner
 from prism_common.names import shorten
 from prism_common.rpc import tls
 from prism_control.api import records, validation
-from prism_control.api.agent_calls import AGENT_TIMEOUT_S, open_call, pass_on
+from prism_control.api.agent_calls import AGENT_TIMEOUT_S, open_call, pass_on, ready_nodes
 from prism_control.api.context import ApiContext, latest_machine
 from prism_control.api.copies.table import Copy, CopyTable
 from prism_control.api.forward import Context
 from prism_control.api.snapshots.search import (
+    find_disk,
     find_in_regions,
-    find_in_registry,
-    find_snapshot,
     get_snapshot,
+    not_found,
+    row_of,
     with_owner,
 )
 from prism_control.state.machine import Machine
@@ -27,94 +29,147 @@ from prism_control.state.model import NodeRow, plain_name
 from prism_daemon import caller
 
 
-class SnapshotTransferServicer(snapshot_pb2_grpc.SnapshotTransferServiceServicer):
-    """Implements SnapshotTransferService on a control node, for agents."""
+class SnapshotTransfers:
+    """Serves FindImage and ReadChunks for snapshot://NAME on a control node, for agents."""
 
     def __init__(self, api: ApiContext, copies: CopyTable) -> None:
         self._api = api
         self._copies = copies
 
-    async def ReadSnapshot(  # type: ignore[override]  # encoded already
-        self, request: pb.ReadSnapshotRequest, context: Context
-    ) -> AsyncIterator[bytes | pb.ReadSnapshotResponse]:
-        """Read a snapshot from a node or a region that has it."""
-        machine = await latest_machine(self._api, context)
-        reader = machine.find_node(validation.check_reference(request.node_id, "node_id"))
-        authenticate_node(reader, context)
-        name, reference = request.name, f"{SNAPSHOT}{request.name}"
-        needed_by = self._copies.needs(machine, reader.id).get(reference)
-        if not needed_by:
-            raise PermissionDeniedError(
-                f"snapshot {shorten(plain_name(name))}: no sandbox of node {reader.name} "
-                "is to start from it"
-            )
-        source = await self._find_source(machine, reader, name, needed_by)
-        responses: AsyncIterator[bytes | pb.ReadSnapshotResponse]
-        if isinstance(source, Copy):
-            responses = self._read_from_region(source)
-        else:
-            path = "/prism.snapshot.v1.SnapshotTransferService/ReadSnapshot"
-            wanted = pb.ReadSnapshotRequest(name=name)
-            call = open_call(self._api.channel_to(source), path, wanted, context)
-            responses = pass_on(call, source.name)
-        async for response in responses:
-            yield response
-
-    async def _find_source(
-        self, machine: Machine, reader: NodeRow, name: str, needed_by: list[str]
-    ) -> NodeRow | Copy:
-        """Return a node that has a snapshot. If there is none, begin a copy from another region.
+    async def find(
+        self, request: image_pb2.FindImageRequest, context: Context
+    ) -> image_pb2.FindImageResponse:
+        """Return a snapshot with its sources. If this region has none, begin a copy from another.
 
         Raises:
-            CopyInProgressError: Another node gets it from another region.
+            CopyInProgressError: Another node gets it from another region, or its index is not
+                ready.
             PrismError: No node and no region has it, or it may not be copied.
         """
+        machine, reader, needed_by = await self._check(request.image, request.node_id, context)
+        name = request.image.removeprefix(SNAPSHOT)
         try:
-            return await self._find_node(machine, reader, name)
+            return await self._find_here(machine, reader, name)
         except CopyInProgressError:
             raise
         except PrismError as error:
             failure = error
-        # After this error, the node looks into its registry.
-        if await find_in_registry(self._api, machine, name, AGENT_TIMEOUT_S) is not None:
-            raise failure
-        found, sender = await find_in_regions(self._copies.regions, machine, name, failure)
+        found, sender = await find_in_regions(
+            self._copies.regions, machine, name, failure, with_content_digest=True
+        )
         # Another node may have made a whole copy during the search.
         with contextlib.suppress(PrismError):
-            return await self._find_node(machine, reader, name)
-        copy = Copy(reader.id, f"{SNAPSHOT}{name}", "", sender, found.data_bytes, needed_by)
-        await self._copies.begin(copy)
-        known = machine.catalogue.rows.get(copy.reference)
+            return await self._find_here(machine, reader, name)
+        await self._copies.begin(
+            Copy(reader.id, request.image, "", sender, found.data_bytes, needed_by)
+        )
+        _add_owners(found, name)
+        known = machine.catalogue.rows.get(request.image)
         if known is None or known.id != found.id:
-            _add_owners(found, name)
             await records.record(self._api, records.snapshot_row(self._api, name, found, reader))
-        return copy
+        response = _describe(found)
+        response.sender = sender.region
+        return response
 
-    async def _find_node(self, machine: Machine, reader: NodeRow, name: str) -> NodeRow:
-        """Return a node that has a snapshot. Errors are those of `_find_source`."""
-        copy = self._copies.find((name.rpartition("/")[0], name))
-        node = None if copy is None else machine.node(copy.node_id)
-        if copy is None or node is None or node.id == reader.id:
-            return (await find_snapshot(self._api, machine, name, AGENT_TIMEOUT_S))[1]
-        try:
-            await get_snapshot(self._api, node, name, AGENT_TIMEOUT_S)
-        except PrismError:
-            raise copy.in_progress() from None
-        return node
-
-    async def _read_from_region(self, copy: Copy) -> AsyncIterator[bytes | pb.ReadSnapshotResponse]:
-        """Yield the responses of another region, with the owner that the project has here."""
-        name = copy.key[1]
-        request, first = pb.ReadSnapshotRequest(name=plain_name(name)), None
-        async for response in self._copies.regions.read(copy.sender, "ReadSnapshot", request):
-            if first is None:
-                first = pb.ReadSnapshotResponse.FromString(response)
-                first.sender = copy.sender.region
-                _add_owners(first.snapshot, name)
-                yield first
-            else:
-                copy.done_bytes += len(response)
+    async def read(
+        self, request: image_pb2.ReadChunksRequest, context: Context
+    ) -> AsyncIterator[bytes]:
+        """Yield the encoded responses of a node or a region that has a snapshot."""
+        machine, reader, _ = await self._check(request.image, request.node_id, context)
+        name = request.image.removeprefix(SNAPSHOT)
+        copy = self._find_copy(name)
+        if copy is None or copy.node_id != reader.id:
+            async for response in read_disk(self._api, machine, name, request, context):
                 yield response
+            return
+        far = image_pb2.ReadChunksRequest(
+            image=SNAPSHOT + plain_name(name), blob=request.blob, chunks=request.chunks
+        )
+        async for response in self._copies.regions.read(copy.sender, "ReadChunks", far):
+            copy.done_bytes += len(response)
+            yield response
+
+    async def _check(
+        self, reference: str, node_id: str, context: Context
+    ) -> tuple[Machine, NodeRow, list[str]]:
+        """Return the state, the node that asks, and the sandboxes and pulls that need a snapshot.
+
+        Raises:
+            PermissionDeniedError: Nothing on the node needs it.
+        """
+        machine = await latest_machine(self._api, context)
+        reader = machine.find_node(validation.check_reference(node_id, "node_id"))
+        authenticate_node(reader, context)
+        if not (needed_by := self._copies.needs(machine, reader.id).get(reference)):
+            raise PermissionDeniedError(
+                f"snapshot {shorten(plain_name(reference))}: no sandbox of node {reader.name} "
+                "is to start from it"
+            )
+        return machine, reader, needed_by
+
+    def _find_copy(self, name: str) -> Copy | None:
+        return self._copies.find((name.rpartition("/")[0], name))
+
+    async def _find_here(
+        self, machine: Machine, reader: NodeRow, name: str
+    ) -> image_pb2.FindImageResponse:
+        """Return a snapshot that this region has. Errors are those of `find`."""
+        copy = self._find_copy(name)
+        node = None if copy is None else machine.node(copy.node_id)
+        if copy is not None and node is not None and node.id != reader.id:
+            try:
+                await get_snapshot(self._api, node, name, AGENT_TIMEOUT_S)
+            except PrismError:
+                raise copy.in_progress() from None
+        snapshot, nodes = await find_disk(self._api, machine, name)
+        response = _describe(snapshot)
+        records.add_stored(machine, SNAPSHOT + name, response)
+        return records.with_neighbours(response, ((response, each) for each in nodes), reader)
+
+
+async def read_disk(
+    api: ApiContext,
+    machine: Machine,
+    name: str,
+    request: image_pb2.ReadChunksRequest,
+    context: Context,
+) -> AsyncIterator[bytes]:
+    """Yield the encoded responses of a node that has a snapshot, or reads it in the object store.
+
+    Raises:
+        PrismError: There is none, or it has failed.
+    """
+    if (row := row_of(api, machine, name)) is None:
+        raise not_found(machine, name)
+    wanted = image_pb2.ReadChunksRequest(
+        image=row.reference, blob=request.blob, chunks=request.chunks
+    )
+    having = {row.node_id, *machine.catalogue.reporters(row.reference)} - {request.node_id}
+    nodes = [(node, "") for node in ready_nodes(machine) if node.id in having]
+    if (copy := machine.catalogue.stored.copies.get(row.reference)) is not None:
+        nodes += ((node, copy.folder.name) for node in records.store_readers(machine, copy))
+    # The reader checks the data. If it is wrong, its next request may reach another node.
+    random.shuffle(nodes)
+    failure, has_sent = not_found(machine, name), False
+    for node, wanted.stored_folder in nodes:
+        try:
+            call = open_call(api.channel_to(node), records.READ_CHUNKS, wanted, context)
+            async for response in pass_on(call, node.name):
+                has_sent = True
+                yield response
+        except PrismError as error:
+            if has_sent:
+                raise
+            failure = error
+        if has_sent:
+            return
+    raise failure
+
+
+def _describe(snapshot: pb.Snapshot) -> image_pb2.FindImageResponse:
+    return image_pb2.FindImageResponse(
+        config=snapshot.SerializeToString(), content_digest=snapshot.content_digest
+    )
 
 
 def _add_owners(snapshot: pb.Snapshot, name: str) -> None:

@@ -5,8 +5,10 @@ import io
 import itertools
 import json
 import tempfile
+from pathlib import Path
 
 from prism_agent.chunks.blob import Index
+from prism_agent.chunks.disks import DiskBlob
 from prism_agent.images import manifests
 from prism_agent.images.worker import layers, tasks
 from prism_agent.images.worker.protocol import UnreadableError
@@ -32,6 +34,9 @@ def run(data: bytes) -> None:
         index = Index(data)
         index.check()
         assert all(0 <= at <= 4096 - size for at, _, _, size in index.on_device(0, 4096))
+    with contextlib.suppress(ValueError):
+        disk = DiskBlob(Path("disk"), data)
+        assert all(offset < disk.index.device_bytes for offset in disk.offsets)
     with contextlib.suppress(PrismError):
         config = manifests.parse_config("image", data).settings
         assert config.working_directory[:1] in ("", "/")

@@ -22,6 +22,10 @@ containers:
       - name: NODE
         valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
       {{- end }}
+    {{- with $root.Values.agent.environmentSecret }}
+    envFrom:
+      - secretRef: {name: {{ . }}}
+    {{- end }}
     command:
       - /usr/bin/tini
       - --

@@ -525,7 +525,7 @@ class Register(_message.Message):
     FETCHES_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     HAS_PRIVATE_NETWORKS_FIELD_NUMBER: _builtins.int
     MOUNTS_VOLUMES_FIELD_NUMBER: _builtins.int
-    HAS_REGISTRY_FIELD_NUMBER: _builtins.int
+    OBJECT_STORE_FIELD_NUMBER: _builtins.int
     SHARED_VOLUMES_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
@@ -550,8 +550,8 @@ class Register(_message.Message):
     """Whether sandboxes of the node can share private networks."""
     mounts_volumes: _builtins.bool
     """Whether the node can mount volumes in sandboxes."""
-    has_registry: _builtins.bool
-    """Whether the node copies snapshots to a registry, and can read those of lost nodes there."""
+    object_store: _builtins.str
+    """The object store of the node, as BUCKET[/PREFIX]. Empty if it has none."""
     shared_volumes: _builtins.str
     """Id of the directory with shared volumes that the node has. Empty if it has none."""
     cluster_id: _builtins.str
@@ -607,7 +607,7 @@ class Register(_message.Message):
         fetches_snapshots: _builtins.bool = ...,
         has_private_networks: _builtins.bool = ...,
         mounts_volumes: _builtins.bool = ...,
-        has_registry: _builtins.bool = ...,
+        object_store: _builtins.str = ...,
         shared_volumes: _builtins.str = ...,
         total: _node_pb2.ResourceAmounts | None = ...,
         cluster_id: _builtins.str = ...,
@@ -615,7 +615,7 @@ class Register(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "egress", b"egress", "originals", b"originals", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "has_registry", b"has_registry", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "mounts_volumes", b"mounts_volumes", "name", b"name", "node_id", b"node_id", "originals", b"originals", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shared_volumes", b"shared_volumes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "mounts_volumes", b"mounts_volumes", "name", b"name", "node_id", b"node_id", "object_store", b"object_store", "originals", b"originals", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shared_volumes", b"shared_volumes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -662,7 +662,7 @@ class Originals(_message.Message):
     LISTED_FIELD_NUMBER: _builtins.int
     UNLISTED_FIELD_NUMBER: _builtins.int
     unlisted: _builtins.int
-    """The number of the others, without caches and those that are in the registry."""
+    """The number of the others, without caches."""
     @_builtins.property
     def listed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Original]:
         """Up to 2,000 of them: first those that are no cache."""
@@ -689,15 +689,12 @@ class Original(_message.Message):
 
     REFERENCE_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
-    IN_REGISTRY_FIELD_NUMBER: _builtins.int
     CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
     IS_CACHE_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """Its reference, as in NodeImages."""
     id: _builtins.str
     """Id of the snapshot or of the image. All copies have the same one."""
-    in_registry: _builtins.bool
-    """Whether the registry of the node has a complete copy of the snapshot."""
     content_digest: _builtins.str
     """For an image: as in prism.image.v1.Image."""
     is_cache: _builtins.bool
@@ -709,13 +706,12 @@ class Original(_message.Message):
         *,
         reference: _builtins.str = ...,
         id: _builtins.str = ...,
-        in_registry: _builtins.bool = ...,
         content_digest: _builtins.str = ...,
         is_cache: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "id", b"id", "in_registry", b"in_registry", "is_cache", b"is_cache", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "id", b"id", "is_cache", b"is_cache", "reference", b"reference"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1364,3 +1360,118 @@ class SessionResponse(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 
 Global___SessionResponse: _TypeAlias = SessionResponse  # noqa: Y015
+
+@_typing.final
+class WriteFolderRequest(_message.Message):
+    """Request for WriteFolder."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STORE_FIELD_NUMBER: _builtins.int
+    FOLDER_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
+    IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
+    BASES_FIELD_NUMBER: _builtins.int
+    store: _builtins.str
+    """The object store, as in Register."""
+    folder: _builtins.str
+    """Name of the folder. No name is used twice."""
+    reference: _builtins.str
+    """The image, or snapshot://NAME, with its owner."""
+    content_digest: _builtins.str
+    """For a snapshot: id of the blob with its disk."""
+    image_digest: _builtins.str
+    """Digest of the image, or of the image of the snapshot. Empty for "host"."""
+    @_builtins.property
+    def bases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Folders that probably have some of the chunks already."""
+
+    def __init__(
+        self,
+        *,
+        store: _builtins.str = ...,
+        folder: _builtins.str = ...,
+        reference: _builtins.str = ...,
+        content_digest: _builtins.str = ...,
+        image_digest: _builtins.str = ...,
+        bases: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bases", b"bases", "content_digest", b"content_digest", "folder", b"folder", "image_digest", b"image_digest", "reference", b"reference", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WriteFolderRequest: _TypeAlias = WriteFolderRequest  # noqa: Y015
+
+@_typing.final
+class WriteFolderResponse(_message.Message):
+    """Response for WriteFolder."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NEEDS_FIELD_NUMBER: _builtins.int
+    IMAGE_CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
+    image_content_digest: _builtins.str
+    """The `content_digest` of the image, as in prism.image.v1.Image."""
+    @_builtins.property
+    def needs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The other folders that have some of the chunks. They must stay as long as this copy."""
+
+    def __init__(
+        self,
+        *,
+        needs: _abc.Iterable[_builtins.str] | None = ...,
+        image_content_digest: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_content_digest", b"image_content_digest", "needs", b"needs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WriteFolderResponse: _TypeAlias = WriteFolderResponse  # noqa: Y015
+
+@_typing.final
+class RemoveFolderRequest(_message.Message):
+    """Request for RemoveFolder."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STORE_FIELD_NUMBER: _builtins.int
+    FOLDER_FIELD_NUMBER: _builtins.int
+    store: _builtins.str
+    """The object store, as in Register."""
+    folder: _builtins.str
+    """Name of the folder."""
+    def __init__(
+        self,
+        *,
+        store: _builtins.str = ...,
+        folder: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveFolderRequest: _TypeAlias = RemoveFolderRequest  # noqa: Y015
+
+@_typing.final
+class RemoveFolderResponse(_message.Message):
+    """Response for RemoveFolder."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveFolderResponse: _TypeAlias = RemoveFolderResponse  # noqa: Y015

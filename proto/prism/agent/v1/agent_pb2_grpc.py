@@ -1174,3 +1174,123 @@ class MoveService(object):
             timeout,
             metadata,
             _registered_method=True)
+
+
+class ObjectStoreServiceStub(object):
+    """Served by each agent, for the leader, which decides what the object store has.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.WriteFolder = channel.unary_unary(
+                '/prism.agent.v1.ObjectStoreService/WriteFolder',
+                request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.WriteFolderRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.WriteFolderResponse.FromString,
+                _registered_method=True)
+        self.RemoveFolder = channel.unary_unary(
+                '/prism.agent.v1.ObjectStoreService/RemoveFolder',
+                request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.RemoveFolderRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.RemoveFolderResponse.FromString,
+                _registered_method=True)
+
+
+class ObjectStoreServiceServicer(object):
+    """Served by each agent, for the leader, which decides what the object store has.
+    """
+
+    def WriteFolder(self, request, context):
+        """Writes an image of the node, or a snapshot with its image, to a new folder.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveFolder(self, request, context):
+        """Removes all objects of a folder, if it has any.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_ObjectStoreServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'WriteFolder': grpc.unary_unary_rpc_method_handler(
+                    servicer.WriteFolder,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.WriteFolderRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.WriteFolderResponse.SerializeToString,
+            ),
+            'RemoveFolder': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveFolder,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.RemoveFolderRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.RemoveFolderResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'prism.agent.v1.ObjectStoreService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('prism.agent.v1.ObjectStoreService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class ObjectStoreService(object):
+    """Served by each agent, for the leader, which decides what the object store has.
+    """
+
+    @staticmethod
+    def WriteFolder(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.ObjectStoreService/WriteFolder',
+            prism_dot_agent_dot_v1_dot_agent__pb2.WriteFolderRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_agent__pb2.WriteFolderResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveFolder(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.ObjectStoreService/RemoveFolder',
+            prism_dot_agent_dot_v1_dot_agent__pb2.RemoveFolderRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_agent__pb2.RemoveFolderResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

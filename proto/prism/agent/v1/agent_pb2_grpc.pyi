@@ -422,3 +422,46 @@ class MoveServiceServicer(metaclass=_abc_1.ABCMeta):
         """
 
 def add_MoveServiceServicer_to_server(servicer: MoveServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class ObjectStoreServiceStub:
+    """Served by each agent, for the leader, which decides what the object store has."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ObjectStoreServiceAsyncStub: ...
+    WriteFolder: _grpc.UnaryUnaryMultiCallable[_agent_pb2.WriteFolderRequest, _agent_pb2.WriteFolderResponse]
+    """Writes an image of the node, or a snapshot with its image, to a new folder."""
+    RemoveFolder: _grpc.UnaryUnaryMultiCallable[_agent_pb2.RemoveFolderRequest, _agent_pb2.RemoveFolderResponse]
+    """Removes all objects of a folder, if it has any."""
+
+@_typing.type_check_only
+class ObjectStoreServiceAsyncStub(ObjectStoreServiceStub):
+    """Served by each agent, for the leader, which decides what the object store has."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    WriteFolder: _aio.UnaryUnaryMultiCallable[_agent_pb2.WriteFolderRequest, _agent_pb2.WriteFolderResponse]  # type: ignore[assignment]
+    """Writes an image of the node, or a snapshot with its image, to a new folder."""
+    RemoveFolder: _aio.UnaryUnaryMultiCallable[_agent_pb2.RemoveFolderRequest, _agent_pb2.RemoveFolderResponse]  # type: ignore[assignment]
+    """Removes all objects of a folder, if it has any."""
+
+class ObjectStoreServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Served by each agent, for the leader, which decides what the object store has."""
+
+    @_abc_1.abstractmethod
+    def WriteFolder(
+        self,
+        request: _agent_pb2.WriteFolderRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_agent_pb2.WriteFolderResponse, _abc.Awaitable[_agent_pb2.WriteFolderResponse]]:
+        """Writes an image of the node, or a snapshot with its image, to a new folder."""
+
+    @_abc_1.abstractmethod
+    def RemoveFolder(
+        self,
+        request: _agent_pb2.RemoveFolderRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_agent_pb2.RemoveFolderResponse, _abc.Awaitable[_agent_pb2.RemoveFolderResponse]]:
+        """Removes all objects of a folder, if it has any."""
+
+def add_ObjectStoreServiceServicer_to_server(servicer: ObjectStoreServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -521,6 +521,7 @@ class BackupContents(_message.Message):
     VOLUMES_FIELD_NUMBER: _builtins.int
     DATA_BYTES_FIELD_NUMBER: _builtins.int
     IN_DANGER_FIELD_NUMBER: _builtins.int
+    IN_OBJECT_STORE_FIELD_NUMBER: _builtins.int
     snapshots: _builtins.int
     """Number of snapshots."""
     images: _builtins.int
@@ -531,6 +532,8 @@ class BackupContents(_message.Message):
     """Size of the data of the snapshots and the images, in bytes."""
     in_danger: _builtins.int
     """How many of the snapshots and images have fewer copies that can be reached than they should."""
+    in_object_store: _builtins.int
+    """How many of them the object store has. The backup says where."""
     def __init__(
         self,
         *,
@@ -539,10 +542,11 @@ class BackupContents(_message.Message):
         volumes: _builtins.int = ...,
         data_bytes: _builtins.int = ...,
         in_danger: _builtins.int = ...,
+        in_object_store: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_bytes", b"data_bytes", "images", b"images", "in_danger", b"in_danger", "snapshots", b"snapshots", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_bytes", b"data_bytes", "images", b"images", "in_danger", b"in_danger", "in_object_store", b"in_object_store", "snapshots", b"snapshots", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -162,19 +162,23 @@ class Redundancy(_message.Message):
 
     WANTED_FIELD_NUMBER: _builtins.int
     REACHABLE_FIELD_NUMBER: _builtins.int
+    IN_OBJECT_STORE_FIELD_NUMBER: _builtins.int
     wanted: _builtins.int
-    """How many nodes should have it."""
+    """How many copies it should have."""
     reachable: _builtins.int
-    """How many nodes that are READY have it."""
+    """How many nodes that are READY have it, and one more if the object store has it."""
+    in_object_store: _builtins.bool
+    """Whether the object store (`prism-agent --object-store`) has all of it."""
     def __init__(
         self,
         *,
         wanted: _builtins.int = ...,
         reachable: _builtins.int = ...,
+        in_object_store: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reachable", b"reachable", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_object_store", b"in_object_store", "reachable", b"reachable", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -832,8 +836,9 @@ class FindImageRequest(_message.Message):
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
     BEFORE_PULL_FIELD_NUMBER: _builtins.int
+    STORED_FOLDER_FIELD_NUMBER: _builtins.int
     image: _builtins.str
-    """Reference of the image."""
+    """Reference of the image. The leader also finds snapshot://NAME."""
     digest: _builtins.str
     """Digest of the image, if it must be this one. The image can have other references then."""
     local_only: _builtins.bool
@@ -851,6 +856,8 @@ class FindImageRequest(_message.Message):
     have them. COPY_IN_PROGRESS means that another node pulls them now, and IMAGE_NOT_FOUND that this one
     is to do it.
     """
+    stored_folder: _builtins.str
+    """Control nodes set this for agents: describe the image in this folder of the object store."""
     def __init__(
         self,
         *,
@@ -862,10 +869,11 @@ class FindImageRequest(_message.Message):
         snapshot: _builtins.str = ...,
         shared: _builtins.bool = ...,
         before_pull: _builtins.bool = ...,
+        stored_folder: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_pull", b"before_pull", "digest", b"digest", "image", b"image", "local_only", b"local_only", "node_id", b"node_id", "refresh", b"refresh", "shared", b"shared", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_pull", b"before_pull", "digest", b"digest", "image", b"image", "local_only", b"local_only", "node_id", b"node_id", "refresh", b"refresh", "shared", b"shared", "snapshot", b"snapshot", "stored_folder", b"stored_folder"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -888,8 +896,12 @@ class FindImageResponse(_message.Message):
     LAYER_BLOBS_FIELD_NUMBER: _builtins.int
     IS_COMPLETE_FIELD_NUMBER: _builtins.int
     NEIGHBOURS_FIELD_NUMBER: _builtins.int
+    STORED_FIELD_NUMBER: _builtins.int
+    IS_FROM_STORE_FIELD_NUMBER: _builtins.int
     config: _builtins.bytes
-    """The configuration of the image. Its SHA-256 digest is the digest of the image."""
+    """The configuration of the image. Its SHA-256 digest is the digest of the image. For a snapshot: its
+    prism.snapshot.v1.Snapshot, encoded.
+    """
     is_local: _builtins.bool
     """Whether the image got the reference by an import, a commit or a build, and not from a registry."""
     origin: _builtins.str
@@ -902,6 +914,8 @@ class FindImageResponse(_message.Message):
     """As in Image."""
     is_complete: _builtins.bool
     """Whether the node has all chunks of the image."""
+    is_from_store: _builtins.bool
+    """Whether the node has only read the answer in the object store."""
     @_builtins.property
     def layer_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Sizes of the layers as tar files, in bytes, the lowest layer first. The configuration has their
@@ -920,6 +934,10 @@ class FindImageResponse(_message.Message):
     def neighbours(self) -> _containers.RepeatedCompositeFieldContainer[Global___Neighbour]:
         """The leader sets this: nodes that have the image, the best first."""
 
+    @_builtins.property
+    def stored(self) -> Global___StoredFolder:
+        """The leader sets this if the object store has the image."""
+
     def __init__(
         self,
         *,
@@ -934,14 +952,42 @@ class FindImageResponse(_message.Message):
         layer_blobs: _abc.Iterable[_builtins.str] | None = ...,
         is_complete: _builtins.bool = ...,
         neighbours: _abc.Iterable[Global___Neighbour] | None = ...,
+        stored: Global___StoredFolder | None = ...,
+        is_from_store: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "stored", b"stored"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content_digest", b"content_digest", "create_time", b"create_time", "is_complete", b"is_complete", "is_local", b"is_local", "lacks_reference", b"lacks_reference", "layer_blobs", b"layer_blobs", "layer_sizes", b"layer_sizes", "neighbours", b"neighbours", "origin", b"origin", "sender", b"sender"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content_digest", b"content_digest", "create_time", b"create_time", "is_complete", b"is_complete", "is_from_store", b"is_from_store", "is_local", b"is_local", "lacks_reference", b"lacks_reference", "layer_blobs", b"layer_blobs", "layer_sizes", b"layer_sizes", "neighbours", b"neighbours", "origin", b"origin", "sender", b"sender", "stored", b"stored"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FindImageResponse: _TypeAlias = FindImageResponse  # noqa: Y015
+
+@_typing.final
+class StoredFolder(_message.Message):
+    """Where an object store has an image or a snapshot."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STORE_FIELD_NUMBER: _builtins.int
+    FOLDER_FIELD_NUMBER: _builtins.int
+    store: _builtins.str
+    """The store, as BUCKET[/PREFIX]."""
+    folder: _builtins.str
+    """Name of the folder."""
+    def __init__(
+        self,
+        *,
+        store: _builtins.str = ...,
+        folder: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoredFolder: _TypeAlias = StoredFolder  # noqa: Y015
 
 @_typing.final
 class Neighbour(_message.Message):
@@ -987,12 +1033,13 @@ class ReadChunksRequest(_message.Message):
     SHARED_FIELD_NUMBER: _builtins.int
     MOVE_ID_FIELD_NUMBER: _builtins.int
     CHUNKS_FIELD_NUMBER: _builtins.int
+    STORED_FOLDER_FIELD_NUMBER: _builtins.int
     image: _builtins.str
-    """For control nodes: reference of the image."""
+    """For control nodes: reference of the image. For all: snapshot://NAME, to read the disk of a snapshot."""
     digest: _builtins.str
     """Digest of the image."""
     blob: _builtins.str
-    """Id of the blob of one of its layers."""
+    """Id of the blob of one of its layers, or of the disk."""
     node_id: _builtins.str
     """For control nodes: id of the node that asks."""
     snapshot: _builtins.str
@@ -1003,6 +1050,8 @@ class ReadChunksRequest(_message.Message):
     """Id of a move of volumes and sandboxes. Without `digest`, the blob is one of its disks. Control nodes
     pass the call on to the source of the move, if its target asks.
     """
+    stored_folder: _builtins.str
+    """Control nodes set this for agents: read the blob in this folder of the object store."""
     @_builtins.property
     def chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Numbers of the chunks, up to 4,096. Without any, the index is read."""
@@ -1018,10 +1067,11 @@ class ReadChunksRequest(_message.Message):
         shared: _builtins.bool = ...,
         move_id: _builtins.str = ...,
         chunks: _abc.Iterable[_builtins.int] | None = ...,
+        stored_folder: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "chunks", b"chunks", "digest", b"digest", "image", b"image", "move_id", b"move_id", "node_id", b"node_id", "shared", b"shared", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "chunks", b"chunks", "digest", b"digest", "image", b"image", "move_id", b"move_id", "node_id", b"node_id", "shared", b"shared", "snapshot", b"snapshot", "stored_folder", b"stored_folder"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,7 +17,7 @@ from prism.image.v1 import image_pb2 as prism_dot_image_dot_v1_dot_image__pb2
 from prism.snapshot.v1 import snapshot_pb2 as prism_dot_snapshot_dot_v1_dot_snapshot__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eprism/region/v1/transfer.proto\x12\x0fprism.region.v1\x1a\x1aprism/image/v1/image.proto\x1a prism/snapshot/v1/snapshot.proto2\xf6\x02\n\x15RegionTransferService\x12P\n\tFindImage\x12 .prism.image.v1.FindImageRequest\x1a!.prism.image.v1.FindImageResponse\x12U\n\nReadChunks\x12!.prism.image.v1.ReadChunksRequest\x1a\".prism.image.v1.ReadChunksResponse0\x01\x12Q\n\x0bGetSnapshot\x12%.prism.snapshot.v1.GetSnapshotRequest\x1a\x1b.prism.snapshot.v1.Snapshot\x12\x61\n\x0cReadSnapshot\x12&.prism.snapshot.v1.ReadSnapshotRequest\x1a\'.prism.snapshot.v1.ReadSnapshotResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eprism/region/v1/transfer.proto\x12\x0fprism.region.v1\x1a\x1aprism/image/v1/image.proto\x1a prism/snapshot/v1/snapshot.proto2\x93\x02\n\x15RegionTransferService\x12P\n\tFindImage\x12 .prism.image.v1.FindImageRequest\x1a!.prism.image.v1.FindImageResponse\x12U\n\nReadChunks\x12!.prism.image.v1.ReadChunksRequest\x1a\".prism.image.v1.ReadChunksResponse0\x01\x12Q\n\x0bGetSnapshot\x12%.prism.snapshot.v1.GetSnapshotRequest\x1a\x1b.prism.snapshot.v1.Snapshotb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,5 +25,5 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.region.v1.transfer_pb
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_REGIONTRANSFERSERVICE']._serialized_start=114
-  _globals['_REGIONTRANSFERSERVICE']._serialized_end=488
+  _globals['_REGIONTRANSFERSERVICE']._serialized_end=389
 # @@protoc_insertion_point(module_scope)

@@ -37,11 +37,6 @@ class RegionTransferServiceStub(object):
                 request_serializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.GetSnapshotRequest.SerializeToString,
                 response_deserializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.Snapshot.FromString,
                 _registered_method=True)
-        self.ReadSnapshot = channel.unary_stream(
-                '/prism.region.v1.RegionTransferService/ReadSnapshot',
-                request_serializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.ReadSnapshotRequest.SerializeToString,
-                response_deserializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.ReadSnapshotResponse.FromString,
-                _registered_method=True)
 
 
 class RegionTransferServiceServicer(object):
@@ -61,7 +56,7 @@ class RegionTransferServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReadChunks(self, request, context):
-        """Reads the index of a layer of an image, or some of its chunks.
+        """Reads the index of a layer of an image or of the disk of a snapshot, or some of its chunks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -69,13 +64,6 @@ class RegionTransferServiceServicer(object):
 
     def GetSnapshot(self, request, context):
         """Finds a snapshot that was created in this region.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ReadSnapshot(self, request, context):
-        """Reads the disk of a snapshot, without its empty parts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -98,11 +86,6 @@ def add_RegionTransferServiceServicer_to_server(servicer, server):
                     servicer.GetSnapshot,
                     request_deserializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.GetSnapshotRequest.FromString,
                     response_serializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.Snapshot.SerializeToString,
-            ),
-            'ReadSnapshot': grpc.unary_stream_rpc_method_handler(
-                    servicer.ReadSnapshot,
-                    request_deserializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.ReadSnapshotRequest.FromString,
-                    response_serializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.ReadSnapshotResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -192,33 +175,6 @@ class RegionTransferService(object):
             '/prism.region.v1.RegionTransferService/GetSnapshot',
             prism_dot_snapshot_dot_v1_dot_snapshot__pb2.GetSnapshotRequest.SerializeToString,
             prism_dot_snapshot_dot_v1_dot_snapshot__pb2.Snapshot.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ReadSnapshot(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/prism.region.v1.RegionTransferService/ReadSnapshot',
-            prism_dot_snapshot_dot_v1_dot_snapshot__pb2.ReadSnapshotRequest.SerializeToString,
-            prism_dot_snapshot_dot_v1_dot_snapshot__pb2.ReadSnapshotResponse.FromString,
             options,
             channel_credentials,
             insecure,

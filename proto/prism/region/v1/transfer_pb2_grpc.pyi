@@ -43,11 +43,9 @@ class RegionTransferServiceStub:
     FindImage: _grpc.UnaryUnaryMultiCallable[_image_pb2.FindImageRequest, _image_pb2.FindImageResponse]
     """Finds an image on the nodes of this region. Copies from other regions are only found by their digest."""
     ReadChunks: _grpc.UnaryStreamMultiCallable[_image_pb2.ReadChunksRequest, _image_pb2.ReadChunksResponse]
-    """Reads the index of a layer of an image, or some of its chunks."""
+    """Reads the index of a layer of an image or of the disk of a snapshot, or some of its chunks."""
     GetSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]
     """Finds a snapshot that was created in this region."""
-    ReadSnapshot: _grpc.UnaryStreamMultiCallable[_snapshot_pb2.ReadSnapshotRequest, _snapshot_pb2.ReadSnapshotResponse]
-    """Reads the disk of a snapshot, without its empty parts."""
 
 @_typing.type_check_only
 class RegionTransferServiceAsyncStub(RegionTransferServiceStub):
@@ -63,11 +61,9 @@ class RegionTransferServiceAsyncStub(RegionTransferServiceStub):
     FindImage: _aio.UnaryUnaryMultiCallable[_image_pb2.FindImageRequest, _image_pb2.FindImageResponse]  # type: ignore[assignment]
     """Finds an image on the nodes of this region. Copies from other regions are only found by their digest."""
     ReadChunks: _aio.UnaryStreamMultiCallable[_image_pb2.ReadChunksRequest, _image_pb2.ReadChunksResponse]  # type: ignore[assignment]
-    """Reads the index of a layer of an image, or some of its chunks."""
+    """Reads the index of a layer of an image or of the disk of a snapshot, or some of its chunks."""
     GetSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
     """Finds a snapshot that was created in this region."""
-    ReadSnapshot: _aio.UnaryStreamMultiCallable[_snapshot_pb2.ReadSnapshotRequest, _snapshot_pb2.ReadSnapshotResponse]  # type: ignore[assignment]
-    """Reads the disk of a snapshot, without its empty parts."""
 
 class RegionTransferServiceServicer(metaclass=_abc_1.ABCMeta):
     """Sends images and snapshots to other regions. Control nodes serve it to the control nodes of other
@@ -92,7 +88,7 @@ class RegionTransferServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _image_pb2.ReadChunksRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_image_pb2.ReadChunksResponse], _abc.AsyncIterator[_image_pb2.ReadChunksResponse]]:
-        """Reads the index of a layer of an image, or some of its chunks."""
+        """Reads the index of a layer of an image or of the disk of a snapshot, or some of its chunks."""
 
     @_abc_1.abstractmethod
     def GetSnapshot(
@@ -101,13 +97,5 @@ class RegionTransferServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.Snapshot, _abc.Awaitable[_snapshot_pb2.Snapshot]]:
         """Finds a snapshot that was created in this region."""
-
-    @_abc_1.abstractmethod
-    def ReadSnapshot(
-        self,
-        request: _snapshot_pb2.ReadSnapshotRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_snapshot_pb2.ReadSnapshotResponse], _abc.AsyncIterator[_snapshot_pb2.ReadSnapshotResponse]]:
-        """Reads the disk of a snapshot, without its empty parts."""
 
 def add_RegionTransferServiceServicer_to_server(servicer: RegionTransferServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

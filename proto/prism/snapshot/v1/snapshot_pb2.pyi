@@ -58,40 +58,6 @@ class SnapshotCopy(_message.Message):
 Global___SnapshotCopy: _TypeAlias = SnapshotCopy  # noqa: Y015
 
 @_typing.final
-class RegistryCopy(_message.Message):
-    """The copy of a snapshot in the registry of the nodes (`prism-agent --registry`)."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    REFERENCE_FIELD_NUMBER: _builtins.int
-    IS_COMPLETE_FIELD_NUMBER: _builtins.int
-    DONE_BYTES_FIELD_NUMBER: _builtins.int
-    PROBLEM_FIELD_NUMBER: _builtins.int
-    reference: _builtins.str
-    """Complete reference of the copy, such as "registry.example.org/prism/snapshots:ready"."""
-    is_complete: _builtins.bool
-    """Whether the registry has the whole snapshot. Only then the snapshot survives the loss of its nodes."""
-    done_bytes: _builtins.int
-    """Data of the disk that the registry has, in bytes."""
-    problem: _builtins.str
-    """Why the last attempt to send it failed. Empty if it did not. The node tries again."""
-    def __init__(
-        self,
-        *,
-        reference: _builtins.str = ...,
-        is_complete: _builtins.bool = ...,
-        done_bytes: _builtins.int = ...,
-        problem: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "is_complete", b"is_complete", "problem", b"problem", "reference", b"reference"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RegistryCopy: _TypeAlias = RegistryCopy  # noqa: Y015
-
-@_typing.final
 class Snapshot(_message.Message):
     """The saved disk of a sandbox."""
 
@@ -111,9 +77,11 @@ class Snapshot(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     USES_FIELD_NUMBER: _builtins.int
-    REGISTRY_FIELD_NUMBER: _builtins.int
+    CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
     REDUNDANCY_FIELD_NUMBER: _builtins.int
+    HOST_DIRECTORIES_FIELD_NUMBER: _builtins.int
+    PREVIOUS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "snap-0f3a…"."""
     name: _builtins.str
@@ -140,8 +108,12 @@ class Snapshot(_message.Message):
     """If above 0, the snapshot is removed when this number of sandboxes have started from it on its
     node. Only set by CreateSnapshot.
     """
+    content_digest: _builtins.str
+    """Id of the blob with the disk, with which nodes check each chunk. Empty until the first copy is made."""
     origin: _builtins.str
     """The region in which the snapshot was created, if it is another one."""
+    previous: _builtins.str
+    """Name of the latest snapshot of the same sandbox before this one. Empty if there was none."""
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """When the snapshot was created."""
@@ -158,17 +130,17 @@ class Snapshot(_message.Message):
 
     @_builtins.property
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotCopy]:
-        """The nodes that have the snapshot, in order of their names. Empty if only the registry or another
-        region has it.
+        """The nodes that have the snapshot, in order of their names. Empty if only the object store or
+        another region has it.
         """
-
-    @_builtins.property
-    def registry(self) -> Global___RegistryCopy:
-        """The copy in the registry. Not set if the nodes have no registry, or the snapshot expires."""
 
     @_builtins.property
     def redundancy(self) -> _image_pb2.Redundancy:
         """Set if the catalogue has the snapshot. It has all but those of forks."""
+
+    @_builtins.property
+    def host_directories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the directories of the image "host" on the node that created the snapshot."""
 
     def __init__(
         self,
@@ -187,13 +159,15 @@ class Snapshot(_message.Message):
         spec: _sandbox_pb2.SandboxSpec | None = ...,
         copies: _abc.Iterable[Global___SnapshotCopy] | None = ...,
         uses: _builtins.int = ...,
-        registry: Global___RegistryCopy | None = ...,
+        content_digest: _builtins.str = ...,
         origin: _builtins.str = ...,
         redundancy: _image_pb2.Redundancy | None = ...,
+        host_directories: _abc.Iterable[_builtins.str] | None = ...,
+        previous: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "redundancy", b"redundancy", "registry", b"registry", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "redundancy", b"redundancy", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "id", b"id", "image", b"image", "image_digest", b"image_digest", "name", b"name", "origin", b"origin", "parent", b"parent", "redundancy", b"redundancy", "registry", b"registry", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "uses", b"uses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_digest", b"image_digest", "name", b"name", "origin", b"origin", "parent", b"parent", "previous", b"previous", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "uses", b"uses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -257,23 +231,19 @@ class ListSnapshotsRequest(_message.Message):
 
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    IN_REGISTRY_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """Maximum number of snapshots to return. Default: 50. Maximum: 1,000."""
     page_token: _builtins.str
     """The `next_page_token` of the previous page."""
-    in_registry: _builtins.bool
-    """Control nodes set this, to ask an agent for the snapshots in its registry instead of its own."""
     def __init__(
         self,
         *,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
-        in_registry: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_registry", b"in_registry", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -296,7 +266,7 @@ class ListSnapshotsResponse(_message.Message):
 
     @_builtins.property
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[_image_pb2.NodeFailure]:
-        """The nodes that were asked for the registry, or for snapshots outside the catalogue, and failed."""
+        """The nodes that were asked for snapshots outside the catalogue, and failed."""
 
     def __init__(
         self,
@@ -320,24 +290,26 @@ class GetSnapshotRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
-    IN_REGISTRY_FIELD_NUMBER: _builtins.int
+    WITH_CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
     HERE_ONLY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the snapshot."""
-    in_registry: _builtins.bool
-    """Control nodes set this, to let an agent use the copy in its registry instead of its own."""
+    with_content_digest: _builtins.bool
+    """Between daemons: the answer must have `content_digest`. The call fails with the reason
+    COPY_IN_PROGRESS while the node computes it: ask again.
+    """
     here_only: _builtins.bool
     """Do not ask other regions."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
-        in_registry: _builtins.bool = ...,
+        with_content_digest: _builtins.bool = ...,
         here_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["here_only", b"here_only", "in_registry", b"in_registry", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["here_only", b"here_only", "name", b"name", "with_content_digest", b"with_content_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -350,24 +322,20 @@ class DeleteSnapshotRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
-    IN_REGISTRY_FIELD_NUMBER: _builtins.int
     ONLY_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the snapshot."""
-    in_registry: _builtins.bool
-    """Control nodes set this, to let an agent use the copy in its registry instead of its own."""
     only_id: _builtins.str
     """Control nodes set this for agents: remove the snapshot only if it has this id."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
-        in_registry: _builtins.bool = ...,
         only_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_registry", b"in_registry", "name", b"name", "only_id", b"only_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "only_id", b"only_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -402,71 +370,3 @@ class DeleteSnapshotResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteSnapshotResponse: _TypeAlias = DeleteSnapshotResponse  # noqa: Y015
-
-@_typing.final
-class ReadSnapshotRequest(_message.Message):
-    """Request for ReadSnapshot."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    NODE_ID_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    """Name of the snapshot."""
-    node_id: _builtins.str
-    """Id of the node that asks."""
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        node_id: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "node_id", b"node_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ReadSnapshotRequest: _TypeAlias = ReadSnapshotRequest  # noqa: Y015
-
-@_typing.final
-class ReadSnapshotResponse(_message.Message):
-    """Response for ReadSnapshot. The first message has only `snapshot`."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SNAPSHOT_FIELD_NUMBER: _builtins.int
-    HOST_DIRECTORIES_FIELD_NUMBER: _builtins.int
-    OFFSET_FIELD_NUMBER: _builtins.int
-    DATA_FIELD_NUMBER: _builtins.int
-    SENDER_FIELD_NUMBER: _builtins.int
-    offset: _builtins.int
-    """Position of `data` on the disk, in bytes."""
-    data: _builtins.bytes
-    """A part of the disk, up to 1 MiB. What no message has is empty."""
-    sender: _builtins.str
-    """The region from which the disk comes. Empty: this one."""
-    @_builtins.property
-    def snapshot(self) -> Global___Snapshot:
-        """The snapshot."""
-
-    @_builtins.property
-    def host_directories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Names of the directories of the image "host" on the node that created the snapshot."""
-
-    def __init__(
-        self,
-        *,
-        snapshot: Global___Snapshot | None = ...,
-        host_directories: _abc.Iterable[_builtins.str] | None = ...,
-        offset: _builtins.int = ...,
-        data: _builtins.bytes = ...,
-        sender: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "host_directories", b"host_directories", "offset", b"offset", "sender", b"sender", "snapshot", b"snapshot"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ReadSnapshotResponse: _TypeAlias = ReadSnapshotResponse  # noqa: Y015

@@ -69,7 +69,7 @@ class SnapshotServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteSnapshot(self, request, context):
-        """Removes a snapshot from all nodes and from their registry. Fails with FAILED_PRECONDITION and the
+        """Removes a snapshot from all nodes and from the object store. Fails with FAILED_PRECONDITION and the
         reason SNAPSHOT_IN_USE if a sandbox that has not started yet needs it. Sandboxes that have started
         do not need it.
         """
@@ -210,84 +210,6 @@ class SnapshotService(object):
             '/prism.snapshot.v1.SnapshotService/DeleteSnapshot',
             prism_dot_snapshot_dot_v1_dot_snapshot__pb2.DeleteSnapshotRequest.SerializeToString,
             prism_dot_snapshot_dot_v1_dot_snapshot__pb2.DeleteSnapshotResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-
-class SnapshotTransferServiceStub(object):
-    """Transfers snapshots between nodes. Control nodes serve it to agents.
-    """
-
-    def __init__(self, channel):
-        """Constructor.
-
-        Args:
-            channel: A grpc.Channel.
-        """
-        self.ReadSnapshot = channel.unary_stream(
-                '/prism.snapshot.v1.SnapshotTransferService/ReadSnapshot',
-                request_serializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.ReadSnapshotRequest.SerializeToString,
-                response_deserializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.ReadSnapshotResponse.FromString,
-                _registered_method=True)
-
-
-class SnapshotTransferServiceServicer(object):
-    """Transfers snapshots between nodes. Control nodes serve it to agents.
-    """
-
-    def ReadSnapshot(self, request, context):
-        """Reads the disk of a snapshot, without its empty parts. A node can only read snapshots from which
-        one of its sandboxes is to start, or that it was asked to pull. Fails with the reason
-        COPY_IN_PROGRESS while another node gets the snapshot from another region: ask again.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-
-def add_SnapshotTransferServiceServicer_to_server(servicer, server):
-    rpc_method_handlers = {
-            'ReadSnapshot': grpc.unary_stream_rpc_method_handler(
-                    servicer.ReadSnapshot,
-                    request_deserializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.ReadSnapshotRequest.FromString,
-                    response_serializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.ReadSnapshotResponse.SerializeToString,
-            ),
-    }
-    generic_handler = grpc.method_handlers_generic_handler(
-            'prism.snapshot.v1.SnapshotTransferService', rpc_method_handlers)
-    server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('prism.snapshot.v1.SnapshotTransferService', rpc_method_handlers)
-
-
- # This class is part of an EXPERIMENTAL API.
-class SnapshotTransferService(object):
-    """Transfers snapshots between nodes. Control nodes serve it to agents.
-    """
-
-    @staticmethod
-    def ReadSnapshot(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/prism.snapshot.v1.SnapshotTransferService/ReadSnapshot',
-            prism_dot_snapshot_dot_v1_dot_snapshot__pb2.ReadSnapshotRequest.SerializeToString,
-            prism_dot_snapshot_dot_v1_dot_snapshot__pb2.ReadSnapshotResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -51,7 +51,7 @@ class SnapshotServiceStub:
     GetSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]
     """Gets a snapshot by its name. If this region has none, the other regions are asked."""
     DeleteSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]
-    """Removes a snapshot from all nodes and from their registry. Fails with FAILED_PRECONDITION and the
+    """Removes a snapshot from all nodes and from the object store. Fails with FAILED_PRECONDITION and the
     reason SNAPSHOT_IN_USE if a sandbox that has not started yet needs it. Sandboxes that have started
     do not need it.
     """
@@ -74,7 +74,7 @@ class SnapshotServiceAsyncStub(SnapshotServiceStub):
     GetSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
     """Gets a snapshot by its name. If this region has none, the other regions are asked."""
     DeleteSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]  # type: ignore[assignment]
-    """Removes a snapshot from all nodes and from their registry. Fails with FAILED_PRECONDITION and the
+    """Removes a snapshot from all nodes and from the object store. Fails with FAILED_PRECONDITION and the
     reason SNAPSHOT_IN_USE if a sandbox that has not started yet needs it. Sandboxes that have started
     do not need it.
     """
@@ -118,49 +118,9 @@ class SnapshotServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_pb2.DeleteSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.DeleteSnapshotResponse, _abc.Awaitable[_snapshot_pb2.DeleteSnapshotResponse]]:
-        """Removes a snapshot from all nodes and from their registry. Fails with FAILED_PRECONDITION and the
+        """Removes a snapshot from all nodes and from the object store. Fails with FAILED_PRECONDITION and the
         reason SNAPSHOT_IN_USE if a sandbox that has not started yet needs it. Sandboxes that have started
         do not need it.
         """
 
 def add_SnapshotServiceServicer_to_server(servicer: SnapshotServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
-
-class SnapshotTransferServiceStub:
-    """Transfers snapshots between nodes. Control nodes serve it to agents."""
-
-    @_typing.overload
-    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
-    @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> SnapshotTransferServiceAsyncStub: ...
-    ReadSnapshot: _grpc.UnaryStreamMultiCallable[_snapshot_pb2.ReadSnapshotRequest, _snapshot_pb2.ReadSnapshotResponse]
-    """Reads the disk of a snapshot, without its empty parts. A node can only read snapshots from which
-    one of its sandboxes is to start, or that it was asked to pull. Fails with the reason
-    COPY_IN_PROGRESS while another node gets the snapshot from another region: ask again.
-    """
-
-@_typing.type_check_only
-class SnapshotTransferServiceAsyncStub(SnapshotTransferServiceStub):
-    """Transfers snapshots between nodes. Control nodes serve it to agents."""
-
-    def __init__(self, channel: _aio.Channel) -> None: ...
-    ReadSnapshot: _aio.UnaryStreamMultiCallable[_snapshot_pb2.ReadSnapshotRequest, _snapshot_pb2.ReadSnapshotResponse]  # type: ignore[assignment]
-    """Reads the disk of a snapshot, without its empty parts. A node can only read snapshots from which
-    one of its sandboxes is to start, or that it was asked to pull. Fails with the reason
-    COPY_IN_PROGRESS while another node gets the snapshot from another region: ask again.
-    """
-
-class SnapshotTransferServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Transfers snapshots between nodes. Control nodes serve it to agents."""
-
-    @_abc_1.abstractmethod
-    def ReadSnapshot(
-        self,
-        request: _snapshot_pb2.ReadSnapshotRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_snapshot_pb2.ReadSnapshotResponse], _abc.AsyncIterator[_snapshot_pb2.ReadSnapshotResponse]]:
-        """Reads the disk of a snapshot, without its empty parts. A node can only read snapshots from which
-        one of its sandboxes is to start, or that it was asked to pull. Fails with the reason
-        COPY_IN_PROGRESS while another node gets the snapshot from another region: ask again.
-        """
-
-def add_SnapshotTransferServiceServicer_to_server(servicer: SnapshotTransferServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -48,13 +48,8 @@ async def test_no_login_redirect_or_upload_reaches_an_internal_server(
             await import_layout(store, small_image(tmp_path / "layout"), "localhost/mine:1")
             with refused("REGISTRY_CLOSED", advice):
                 await sending.push(store, "localhost/mine:1", f"{redirect.address}/app:1")
-        # The agent itself sends and reads the copies of snapshots.
-        for registry in (login, redirect):
-            client = RegistryClient(registry.address, "a", Credentials(None), settings.registries)
             with refused("REGISTRY_CLOSED", advice):
-                client.tags()
-            with refused("REGISTRY_CLOSED", advice):
-                client.add_blob(b"data")
+                await sending.push(store, "localhost/mine:1", f"{login.address}/app:1")
     assert internal.connections == 0
 
 

@@ -34,12 +34,13 @@ from tests.unit.agent.images.servers import Proxy, run_proxy
 _AGENT: Final = """
 import asyncio, sys
 from pathlib import Path
-from prism_agent.images.registries import Registries
+from prism_agent.images.registries import Registries, RegistrySettings
 from prism_agent.images.settings import ImageSettings
 from prism_agent.images.store import ImageStore
 
 async def main():
-    settings = ImageSettings(Registries().adding(sys.argv[2].partition("/")[0]))
+    host = sys.argv[2].partition("/")[0]
+    settings = ImageSettings(Registries(registry={host: RegistrySettings()}))
     async with ImageStore(Path(sys.argv[1]), settings) as store:
         await store.pull(sys.argv[2])
 

@@ -24,6 +24,7 @@ from prism_agent.images.image import Image
 from prism_agent.images.settings import ImageSettings
 from prism_agent.images.source import NodeImages
 from prism_agent.images.store import ImageStore
+from prism_agent.snapshots.store import SnapshotStore
 from prism_common.errors import CopyInProgressError, NotFoundError, PrismError
 from prism_common.limits import MIB
 from prism_common.names import HOST_IMAGE
@@ -75,7 +76,10 @@ async def other(store: ImageStore, tmp_path: Path) -> AsyncIterator[OtherNode]:
     """Return a node that has the image `LOCAL`."""
     layout = small_image(tmp_path / "layout", layer(file(*each) for each in FILES.items()))
     await import_layout(store, layout, LOCAL)
-    server, service = grpc.aio.server(), OtherNode(store, "other")
+    server, service = (
+        grpc.aio.server(),
+        OtherNode(store, SnapshotStore(Path("none")), None, "other"),
+    )
     image_pb2_grpc.add_ImageTransferServiceServicer_to_server(service, server)
     image_pb2_grpc.add_ChunkServiceServicer_to_server(service, server)
     service.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"

@@ -28,7 +28,7 @@ def open_store(directory: Path) -> SnapshotStore:
 
 @pytest.fixture
 def disk(tmp_path: Path) -> SourceDisk:
-    """The disk of a stopped sandbox, with holes, and with data on the border of two parts."""
+    """The disk of a stopped sandbox, with holes."""
     with (tmp_path / "disk").open("wb") as file:
         file.write(b"begin")
         file.seek(16 * MIB - 100_000)

@@ -236,3 +236,28 @@ async def test_only_the_target_of_a_move_may_read_its_data(move_id: str, node_id
     request = pb.ReadChunksRequest(move_id=move_id, node_id=node_id)
     with pytest.raises(PermissionDeniedError):
         await anext(ImageTransferServicer(leader.api, leader.copies).ReadChunks(request, CALL))
+
+
+async def test_only_the_node_that_made_a_snapshot_says_what_its_data_is(leader: Leader) -> None:
+    leader.run(register("n3", address="n3"))
+    details = snapshot_pb2.Snapshot(id="snap-2", image="true").SerializeToString()
+    leader.run(PutSaved(SavedRow("snapshot://new", "snap-2", node_id="n3", details=details)))
+    leader.create_in_state(SandboxState.SCHEDULED, image="snapshot://new")
+    digests = {"n2": "b" * 64}
+
+    def get_snapshot(node: str, _: snapshot_pb2.GetSnapshotRequest) -> snapshot_pb2.Snapshot:
+        if node not in digests:
+            raise NotFoundError("no such snapshot")
+        return snapshot_pb2.Snapshot(id="snap-2", image="false", content_digest=digests[node])
+
+    leader.agents["GetSnapshot"] = get_snapshot
+    servicer = ImageTransferServicer(leader.api, leader.copies)
+    request = pb.FindImageRequest(image="snapshot://new", node_id="n1")
+    with pytest.raises(WrongStateError, match="no other node can prove"):
+        await servicer.FindImage(request, CALL)
+    digests["n3"] = "a" * 64
+    assert (await servicer.FindImage(request, CALL)).content_digest == "a" * 64
+    del digests["n3"]
+    answer = await servicer.FindImage(request, CALL)
+    assert (answer.content_digest, answer.neighbours[0].address) == ("a" * 64, "n2")
+    assert snapshot_pb2.Snapshot.FromString(answer.config).image == "true"

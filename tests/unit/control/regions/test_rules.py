@@ -44,7 +44,7 @@ class East(Leader):
         self.service = transfers.RegionTransferServicer(replace(self.api, region=lambda: "east"))
         call_as("of-west", "pj-1")
 
-    async def _find_images(self, _api: Any, _machine: Any, request: Any) -> Any:
+    async def _find_images(self, _api: Any, _machine: Any, request: Any, **_: str) -> Any:
         return [(self.image, Mock(id="n1"))] if self.is_named or request.digest else []
 
     async def read(self, kind: str) -> object:

@@ -13,7 +13,7 @@ from prism_control.dispatch.messages import parse_originals
 from prism_control.state import commands as c
 from prism_control.state.catalogue import PutSaved, SavedRow
 from prism_control.state.model import (
-    REGISTRY_LABEL,
+    OBJECT_STORE_LABEL,
     VOLUMES_LABEL,
     Original,
     Originals,
@@ -21,6 +21,7 @@ from prism_control.state.model import (
 )
 from prism_control.state.node_groups import ChangeInstances, InstanceChange, PutNodeGroup
 from prism_control.state.results import Refused
+from prism_control.state.stored import BeginUpload, FinishUpload, Folder, StoredCopy
 from prism_control.state.volumes import CreateVolume, RemoveVolume
 from prism_daemon import caller
 from tests.unit.control.scaling.test_policy import (
@@ -36,7 +37,7 @@ from tests.unit.control.scaling.test_policy import (
 from tests.unit.control.state.builders import create, register
 
 READY = Original("snapshot://evals.17/ready", "snap-1")
-LABELS = ((REGISTRY_LABEL, ""), (VOLUMES_LABEL, ""))
+LABELS = ((OBJECT_STORE_LABEL, "s"), (VOLUMES_LABEL, ""))
 
 
 def fleet_with(**nodes: tuple[Original, ...]) -> Fleet:
@@ -119,9 +120,12 @@ def test_a_copy_on_a_node_that_is_lost_drained_or_taken_away_does_not_count():
         assert "a" in idle(fleet)
 
 
-def test_a_copy_in_the_registry_counts_while_another_node_can_read_it():
-    first, second = (Original(f"snapshot://{name}", name, in_registry=True) for name in "xy")
-    assert len(idle(fleet_with(a=(first,), b=(second,)))) == 1
+def test_a_group_returns_to_zero_when_the_object_store_has_a_copy():
+    fleet, folder = fleet_with(a=(READY,)), Folder("f", "s", READY.reference)
+    fleet.run(BeginUpload(folder, READY.id))
+    assert idle(fleet) == ["a"]
+    fleet.run(FinishUpload(StoredCopy(folder)))
+    assert idle(fleet) == []
 
 
 def test_a_node_with_more_than_it_can_report_stays():

@@ -144,3 +144,10 @@ def test_a_copy_from_another_region_gets_no_second_one():
     cluster = Cluster("a", "b")
     cluster.save(replace(READY, origin="west"), "a")
     assert cluster.settle() == []
+
+
+def test_the_next_snapshot_of_a_sandbox_goes_where_the_previous_one_is():
+    cluster = Cluster("a", "b", "c")
+    cluster.save(READY, "a", "c")
+    cluster.save(replace(READY, reference="snapshot://next", previous=READY.reference), "a")
+    assert cluster.settle() == ["c"]

@@ -1,0 +1,132 @@
+"""The service with which the leader has this node write to the object store."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import threading
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final, TypeAlias
+
+import grpc.aio
+import msgspec
+from prism.agent.v1 import agent_pb2, agent_pb2_grpc
+
+from prism_agent.chunks.blob import Blob
+from prism_agent.images.store import ImageStore
+from prism_agent.object_store.bucket import Bucket, ObjectStoreError
+from prism_agent.object_store.folders import FOLDER, Record
+from prism_agent.object_store.upload import remove_folder, write_folder
+from prism_agent.snapshots.snapshot import key_of
+from prism_agent.snapshots.store import SnapshotStore
+from prism_common.errors import InvalidArgumentError, NotFoundError
+from prism_daemon.cancellation import join_thread
+
+logger = logging.getLogger(__name__)
+
+_Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+#: Folders that are written or removed at the same time.
+_THREADS_MAX: Final = 4
+#: Priority of the threads that compress chunks: sandboxes come first.
+_NICENESS: Final = 10
+
+
+class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
+    """Writes and removes folders. This node decides nothing, and remembers nothing of them.
+
+    Args:
+        bucket: The object store; None: this node has none.
+        images: The images of this node.
+        snapshots: Its snapshots.
+    """
+
+    def __init__(self, bucket: Bucket | None, images: ImageStore, snapshots: SnapshotStore) -> None:
+        self._bucket = bucket
+        self._images = images
+        self._snapshots = snapshots
+        self._threads = ThreadPoolExecutor(_THREADS_MAX, "object-store", _lower_priority)
+
+    async def WriteFolder(
+        self, request: agent_pb2.WriteFolderRequest, context: _Context
+    ) -> agent_pb2.WriteFolderResponse:
+        """Write an image, or a snapshot with its image."""
+        bucket = self._check(request.store, (request.folder, *request.bases))
+        record, blobs = Record(reference=request.reference), list[Blob]()
+        if name := key_of(request.reference):
+            snapshot = self._snapshots.find(name)
+            disk = None if snapshot is None else await self._snapshots.index(snapshot)
+            if snapshot is None or disk is None or disk.id != request.content_digest:
+                raise NotFoundError("the node does not have it", reason="SNAPSHOT_NOT_FOUND")
+            fields = msgspec.to_builtins(msgspec.structs.replace(snapshot, request_id=""))
+            record = msgspec.structs.replace(record, disk=disk.id, snapshot=fields)
+            blobs.append(disk)
+        if not request.image_digest:
+            needs = await self._write(bucket, request, record, blobs)
+            return agent_pb2.WriteFolderResponse(needs=needs)
+        if (image := self._images.load(request.image_digest)) is None:
+            raise NotFoundError("the node does not have the image", reason="IMAGE_NOT_FOUND")
+        with self._images.keep(image):
+            await self._images.complete(image)
+            stored = self._images.record(image)
+            content_digest = stored.content_digest
+            layers = [(each.blob, each.size_bytes) for each in stored.layers]
+            config = self._images.read_config(image)
+            record = msgspec.structs.replace(record, config=config, layers=layers)
+            for blob_id in dict(layers):
+                blobs.append(await self._images.loader.run(self._images.fetcher.open, blob_id))
+            needs = await self._write(bucket, request, record, blobs)
+        return agent_pb2.WriteFolderResponse(needs=needs, image_content_digest=content_digest)
+
+    async def _write(
+        self,
+        bucket: Bucket,
+        request: agent_pb2.WriteFolderRequest,
+        record: Record,
+        blobs: list[Blob],
+    ) -> list[str]:
+        stop, folder = threading.Event(), request.folder
+
+        def write() -> list[str]:
+            try:
+                return write_folder(bucket, folder, record, blobs, request.bases, stop)
+            except OSError as error:
+                raise ObjectStoreError(f"the node cannot read the data: {error.strerror}") from None
+            except ObjectStoreError as error:
+                _log(error)
+                raise
+            finally:
+                # The leader has given up this folder, and may have removed it too early.
+                with contextlib.suppress(ObjectStoreError):
+                    if stop.is_set():
+                        remove_folder(bucket, folder)
+
+        writing = asyncio.get_running_loop().run_in_executor(self._threads, write)
+        return await join_thread(writing, stop.set)
+
+    async def RemoveFolder(
+        self, request: agent_pb2.RemoveFolderRequest, context: _Context
+    ) -> agent_pb2.RemoveFolderResponse:
+        """Remove a folder that nothing needs."""
+        bucket, loop = self._check(request.store, (request.folder,)), asyncio.get_running_loop()
+        try:
+            await loop.run_in_executor(self._threads, remove_folder, bucket, request.folder)
+        except ObjectStoreError as error:
+            _log(error)
+            raise
+        return agent_pb2.RemoveFolderResponse()
+
+    def _check(self, store: str, folders: Iterable[str]) -> Bucket:
+        if self._bucket is None or self._bucket.name != store:
+            raise ObjectStoreError("the node does not have this object store")
+        if not all(map(FOLDER.fullmatch, folders)):
+            raise InvalidArgumentError("folder: the name is invalid", field="folder")
+        return self._bucket
+
+
+def _log(error: ObjectStoreError) -> None:
+    logger.warning("cannot use the object store", extra={"error": str(error.__cause__ or error)})
+
+
+def _lower_priority() -> None:
+    os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), _NICENESS)

@@ -1,0 +1,155 @@
+"""The calls to an S3-compatible object store."""
+
+import base64
+import contextlib
+import hashlib
+import re
+import time
+import urllib.parse
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from prism_common.errors import InvalidArgumentError, StartupError, WrongStateError
+from prism_common.limits import KIB
+
+#: A store that is silent for this time has failed. Programs wait for reads, so they end earlier.
+_READ_SILENCE_S, _WRITE_SILENCE_S = 5.0, 30.0
+_READ_ATTEMPTS, _WRITE_ATTEMPTS = 2, 4
+#: A read that is slower than this, after the time above, has failed too.
+_BYTES_PER_S_MIN: Final = 64 * KIB
+_CONNECTIONS_MAX: Final = 32
+#: A bucket, and the beginning of the keys in it.
+_NAME: Final = re.compile(r"[a-z0-9][-.\w]{1,62}(/[-\w][-.\w]{0,62}){0,3}", re.ASCII)
+
+
+class ObjectStoreError(WrongStateError):
+    """The object store has failed, or does not have what it should have."""
+
+    reason = "OBJECT_STORE_FAILED"
+
+
+class Location(NamedTuple):
+    """Where an object store is.
+
+    Attributes:
+        name: BUCKET[/PREFIX]. Nodes with the same name have the same store.
+        endpoint: The URL of the server; empty: that of AWS, or of the variable AWS_ENDPOINT_URL.
+    """
+
+    name: str
+    endpoint: str = ""
+
+
+def parse_location(text: str, flag: str) -> Location:
+    """Return the location in s3://BUCKET[/PREFIX] or http[s]://HOST[:PORT]/BUCKET[/PREFIX].
+
+    Raises:
+        InvalidArgumentError: The text has another form.
+    """
+    with contextlib.suppress(ValueError):
+        url = urllib.parse.urlsplit(text.rstrip("/"))
+        found = Location(url.netloc + url.path)
+        if url.scheme in ("http", "https") and url.hostname and url.username is None:
+            found = Location(url.path[1:], f"{url.scheme}://{url.netloc}")
+        if (url.scheme == "s3" or found.endpoint) and _NAME.fullmatch(found.name) and not url.query:
+            return found
+    # Without the text, which may have a password.
+    raise InvalidArgumentError(
+        f"{flag}: use s3://BUCKET[/PREFIX] or https://HOST[:PORT]/BUCKET[/PREFIX], and put the "
+        "credentials into AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+        field=flag,
+    )
+
+
+class Bucket:
+    """An object store. Methods block, can run in any thread, and raise ObjectStoreErrors.
+
+    It finds its credentials as all tools of AWS do.
+
+    Raises:
+        StartupError: boto3 is not installed, or its settings are invalid.
+    """
+
+    def __init__(self, location: Location) -> None:
+        try:
+            # Only here: it is an extra, and needs 30 MiB of memory.
+            import boto3
+            from botocore import config, exceptions
+            from urllib3.exceptions import HTTPError
+        except ImportError:
+            raise StartupError(
+                "--object-store needs boto3: pip install 'prism-sandboxes[s3]'"
+            ) from None
+        self.name = location.name
+        self._bucket, _, prefix = location.name.partition("/")
+        self._prefix = f"{prefix}/" if prefix else ""
+        self._errors = (exceptions.BotoCoreError, exceptions.ClientError, HTTPError, OSError)
+
+        def client(silence_s: float, attempts: int) -> Any:
+            settings = config.Config(
+                connect_timeout=_READ_SILENCE_S,
+                read_timeout=silence_s,
+                retries={"mode": "standard", "total_max_attempts": attempts},
+                max_pool_connections=_CONNECTIONS_MAX,
+                # Many other servers do not know the newer checksums of AWS.
+                request_checksum_calculation="when_required",
+                response_checksum_validation="when_required",
+            )
+            return session.client("s3", endpoint_url=location.endpoint or None, config=settings)
+
+        try:
+            session = boto3.Session()
+            self._reader = client(_READ_SILENCE_S, _READ_ATTEMPTS)
+            self._writer = client(_WRITE_SILENCE_S, _WRITE_ATTEMPTS)
+        except (exceptions.BotoCoreError, ValueError) as error:
+            raise StartupError(f"--object-store: {error}") from None
+
+    def read(self, key: str, size_max: int, start: int | None = None) -> bytes:
+        """Return an object of at most a size; with `start`, its part of this size from there."""
+        part = {} if start is None else {"Range": f"bytes={start}-{start + size_max - 1}"}
+        with self._calling():
+            body = self._reader.get_object(Bucket=self._bucket, Key=self._prefix + key, **part)
+            data, began_s = bytearray(), time.monotonic()
+            with contextlib.closing(body["Body"]) as stream:
+                while piece := stream.read(_BYTES_PER_S_MIN):
+                    data += piece
+                    if len(data) > size_max:
+                        raise ObjectStoreError("it sends wrong data")
+                    if time.monotonic() - began_s > _READ_SILENCE_S + len(data) / _BYTES_PER_S_MIN:
+                        raise ObjectStoreError("it is too slow")
+        return bytes(data)
+
+    def write(self, key: str, data: bytes) -> None:
+        """Store an object. The store refuses it if it is damaged on its way."""
+        digest = base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
+        with self._calling():
+            self._writer.put_object(
+                Bucket=self._bucket, Key=self._prefix + key, Body=data, ContentMD5=digest
+            )
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        """Return the sizes of the objects in a folder, by their names."""
+        start = f"{self._prefix}{folder}/"
+        with self._calling():
+            pages = self._writer.get_paginator("list_objects_v2")
+            return {
+                each["Key"].removeprefix(start): each["Size"]
+                for page in pages.paginate(Bucket=self._bucket, Prefix=start)
+                for each in page.get("Contents", ())
+            }
+
+    def remove(self, key: str) -> None:
+        """Remove an object, if there is one."""
+        with self._calling():
+            self._writer.delete_object(Bucket=self._bucket, Key=self._prefix + key)
+
+    @contextlib.contextmanager
+    def _calling(self) -> Iterator[None]:
+        try:
+            yield
+        except self._errors as error:
+            # Tenants see the message, so it has neither an address nor the id of a key.
+            answer = getattr(error, "response", None)
+            code = answer.get("Error", {}).get("Code") if isinstance(answer, dict) else None
+            text = f"it answers {code}" if code else f"it cannot be used ({type(error).__name__})"
+            raise ObjectStoreError(text[:200]) from error

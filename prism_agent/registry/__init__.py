@@ -1,1 +1,0 @@
-"""Stores data in a container registry."""

@@ -1,0 +1,125 @@
+"""Decides which node writes what to the object store (docs/adr/0139)."""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from prism_control.state.catalogue import Catalogue, SavedRow
+from prism_control.state.machine import Machine
+from prism_control.state.model import SNAPSHOTS_LABEL, NodeState, object_store_of
+
+#: Uploads at the same time: in all, for one owner, and on one node.
+UPLOADS_MAX, _OWNER_UPLOADS_MAX, _NODE_UPLOADS_MAX = 16, 8, 2
+#: Rows that one pass examines.
+_ROWS_AT_ONCE: Final = 500
+#: After a failure, a row waits for this time, which doubles.
+_RETRY_MIN_MS, _RETRY_MAX_MS = 2000, 600_000
+#: Earlier copies in which an upload looks for its chunks. The node reads the indexes of each.
+_BASES_MAX: Final = 3
+
+
+class Upload(NamedTuple):
+    """A node is to write its copy of a row to its object store."""
+
+    row: SavedRow
+    node_id: str
+    store: str
+
+
+class UploadPlanner:
+    """Chooses the uploads. Each new leader creates a new one.
+
+    A row needs one if it is meant to last, and no object store that a node has, has it.
+    """
+
+    def __init__(self) -> None:
+        #: References that this round over the catalogue has not examined yet, the next one last.
+        self._unexamined: list[str] = []
+        #: By reference.
+        self._running: dict[str, Upload] = {}
+        #: By reference: the number of failures, and when the pause after the last one ends.
+        self._failures: dict[str, tuple[int, int]] = {}
+
+    def notice(self, references: Iterable[str]) -> None:
+        """Examine new rows in the next pass, and not only when their turn comes."""
+        self._unexamined += references
+
+    def plan(self, machine: Machine, now_ms: int) -> list[Upload]:
+        """Return the uploads to begin now. Call `finish` for each of them."""
+        rows = machine.catalogue.rows
+        stores = {object_store_of(node) for node in machine.nodes()} - {""} if rows else set()
+        if not stores:
+            self._unexamined.clear()
+            return []
+        if not self._unexamined:
+            self._unexamined = list(reversed(rows))
+            self._failures = {key: each for key, each in self._failures.items() if key in rows}
+        uploads: list[Upload] = []
+        for _ in range(min(_ROWS_AT_ONCE, len(self._unexamined))):
+            if len(self._running) >= UPLOADS_MAX:
+                break
+            row = rows.get(self._unexamined.pop())
+            if row is None or row.origin or row.expire_ms or row.reference in self._running:
+                continue
+            is_stored = machine.catalogue.store_of(row) in stores
+            if not is_stored and (upload := self._choose(machine, row, now_ms)) is not None:
+                self._running[row.reference] = upload
+                uploads.append(upload)
+        return uploads
+
+    def finish(self, upload: Upload, now_ms: int, *, succeeded: bool) -> None:
+        """Record that an upload has ended."""
+        reference = upload.row.reference
+        del self._running[reference]
+        count, _ = self._failures.pop(reference, (0, 0))
+        if not succeeded:
+            pause_ms = min(_RETRY_MIN_MS << min(count, 20), _RETRY_MAX_MS)
+            self._failures[reference] = count + 1, now_ms + pause_ms
+
+    def _choose(self, machine: Machine, row: SavedRow, now_ms: int) -> Upload | None:
+        failures, until_ms = self._failures.get(row.reference, (0, 0))
+        running = self._running.values()
+        of_owner = sum(each.row.owner == row.owner for each in running)
+        if now_ms < until_ms or of_owner >= _OWNER_UPLOADS_MAX:
+            return None
+        nodes = [
+            node
+            for node in map(machine.node, machine.catalogue.holders(row))
+            if node is not None and node.state is NodeState.READY and object_store_of(node)
+            if not row.is_snapshot or (SNAPSHOTS_LABEL, "") in node.labels
+        ]
+        if not nodes:
+            return None
+        # First the node that has made it, which has all of it. After each failure the next one.
+        node = sorted(nodes, key=lambda each: each.id != row.node_id)[failures % len(nodes)]
+        if Counter(each.node_id for each in running)[node.id] >= _NODE_UPLOADS_MAX:
+            return None
+        return Upload(row, node.id, object_store_of(node))
+
+
+def marks_of(texts: Iterable[str]) -> tuple[int, ...]:
+    """Return `StoredCopy.marks` for texts that related copies share, such as the ids of layers."""
+    return tuple(sorted({zlib.crc32(each.encode()) for each in texts if each}))
+
+
+def choose_bases(catalogue: Catalogue, upload: Upload, marks: Iterable[int]) -> list[str]:
+    """Return the folders that probably have the most chunks of an upload.
+
+    They are of the same owner. So no project can notice, or depend on, the data of another.
+    """
+    left, bases = set(marks), list[str]()
+    related = [
+        (row.create_ms, copy)
+        for row in catalogue.of_owner(upload.row.owner)
+        if (copy := catalogue.stored.copies.get(row.reference)) is not None
+        if copy.folder.store == upload.store and not left.isdisjoint(copy.marks)
+    ]
+    while related and len(bases) < _BASES_MAX:
+        _, best = max(related, key=lambda it: (len(left.intersection(it[1].marks)), it[0]))
+        bases.append(best.folder.name)
+        left.difference_update(best.marks)
+        related = [each for each in related if not left.isdisjoint(each[1].marks)]
+    return bases

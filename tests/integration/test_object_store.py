@@ -1,0 +1,179 @@
+"""Snapshots and saved images in an object store, with real agents and a real S3 server."""
+
+import contextlib
+import os
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+
+from prism_client import AsyncPrism, AsyncSandbox, PrismError
+from prism_common.limits import MIB
+from tests.integration import harness
+from tests.integration.agent.conftest import running, why_no_sandboxes
+from tests.integration.agent.process import AgentProcess
+from tests.integration.harness import wait_for
+from tests.integration.test_catalogue import APP, BASE, Cluster, archive
+from tests.object_store import SECRET, ObjectStore, run_object_store
+
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0 or bool(why_no_sandboxes()), reason="needs sandboxes with disks"
+)
+#: It is in the middle of the random data, which zstd leaves as it is.
+MARK = "the-middle"
+RANDOM = "busybox head -c 10000000 /dev/urandom"
+FILL = f"({RANDOM}; echo {MARK}; {RANDOM}) > /data"
+SUM = "busybox sha1sum /data"
+
+
+@pytest.fixture
+def store() -> Iterator[ObjectStore]:
+    with run_object_store() as running_store:
+        yield running_store
+
+
+@contextlib.asynccontextmanager
+async def start(directory: Path, store: ObjectStore, *names: str) -> AsyncIterator[Cluster]:
+    """Run nodes that get no copies from each other. The node `plain` has no object store."""
+    with harness.cluster(directory / "control", 1, "--copies=1") as made:
+        async with contextlib.AsyncExitStack() as stack:
+            control, agents = made.nodes[0], {}
+            for name in names:
+                flags = [f"--name={name}", f"--label=n={name}", "--runtime=namespaces"]
+                flags += [f"--object-store={store.url}"] * (name != "plain")
+                agent = AgentProcess(directory / name, control.api, *flags)
+                agents[name] = await stack.enter_async_context(running(agent))
+            control.wait_for_nodes(len(names))
+            prism = await stack.enter_async_context(AsyncPrism(control.api, timeout=90))
+            cluster = Cluster(control, control, agents, prism)
+            cluster.run(f"image import {archive(directory, 'v1')} {BASE} --node one")
+            yield cluster
+
+
+async def filled(cluster: Cluster) -> tuple[AsyncSandbox, str]:
+    """Return a sandbox on node `one` with random data, and the digest of that."""
+    sandbox = await cluster.prism.create(BASE, node_selector={"n": "one"}, env={"A": "1"})
+    return sandbox, (await sandbox.run(f"{FILL}; {SUM}", check=True)).stdout
+
+
+def wait_until_stored(cluster: Cluster, *names: str) -> None:
+    def is_stored(name: str) -> bool:
+        call = cluster.control.call
+        found = call("GetImage", image=name) if ":" in name else call("GetSnapshot", name=name)
+        return bool(found.redundancy.in_object_store)
+
+    wait_for(f"the store has {names}", lambda: all(map(is_stored, names)))
+
+
+async def lose(cluster: Cluster, node: str) -> None:
+    await cluster.agents[node].kill()
+    cluster.control.call("DeleteNode", node=node, force=True)
+
+
+async def test_what_was_saved_survives_the_loss_of_all_its_nodes(
+    tmp_path: Path, store: ObjectStore
+) -> None:
+    async with start(tmp_path, store, "one", "two") as cluster:
+        sandbox, expected = await filled(cluster)
+        await sandbox.commit(APP)
+        await sandbox.snapshot("ready")
+        wait_until_stored(cluster, BASE, APP, "ready")
+        assert "one, (object store)" in cluster.run("snapshot ls")
+        assert "object store has 3 of" in cluster.run(f"backup {tmp_path / 'backup'}")
+        # Only the snapshot has its image now.
+        cluster.run(f"image import {archive(tmp_path, 'v2')} {BASE} --node one")
+        await lose(cluster, "one")
+
+        async with cluster.prism.create(APP, node_selector={"n": "two"}) as lazy:
+            assert (await lazy.run(SUM)).stdout == expected
+        async with cluster.prism.create(snapshot="ready", node_selector={"n": "two"}) as copy:
+            assert (await copy.run(f"echo $A $VERSION; {SUM}")).stdout == f"1 v1\n{expected}"
+            everything = "env; cat /proc/[0-9]*/environ /proc/[0-9]*/cmdline"
+            assert SECRET not in (await copy.run(everything)).stdout
+
+
+async def test_a_node_without_the_store_reads_it_through_another_one(
+    tmp_path: Path, store: ObjectStore
+) -> None:
+    async with start(tmp_path, store, "one", "two", "plain") as cluster:
+        sandbox, expected = await filled(cluster)
+        await sandbox.commit(APP)
+        await sandbox.snapshot("ready")
+        wait_until_stored(cluster, APP, "ready")
+        await lose(cluster, "one")
+        for image in (APP, "snapshot://ready"):
+            async with cluster.prism.create(image, node_selector={"n": "plain"}) as copy:
+                assert (await copy.run(SUM)).stdout == expected
+
+
+async def test_the_store_keeps_only_what_is_needed(tmp_path: Path, store: ObjectStore) -> None:
+    async with start(tmp_path, store, "one", "two") as cluster:
+        prism = cluster.prism
+        wait_until_stored(cluster, BASE)
+        of_image = store.folders()
+        sandbox, expected = await filled(cluster)
+        store.fault = "refuses"
+        await sandbox.snapshot("first")
+        failed = 'prism_object_store_uploads_total{result="failed"}'
+        wait_for("it has failed", lambda: cluster.leader.metric(failed))
+        assert "object store" not in cluster.run("snapshot ls")
+        store.fault = ""
+        wait_until_stored(cluster, "first")
+        before = store.written_bytes
+        await sandbox.run("echo second > /more", check=True)
+        await sandbox.snapshot("second")
+        wait_until_stored(cluster, "second")
+        assert store.written_bytes - before < 2 * MIB
+        of_both = store.folders()
+
+        await sandbox.commit(APP)
+        wait_until_stored(cluster, APP)
+        await prism.snapshots.delete("first")
+        cluster.run(f"image rm {APP}")
+        wait_for("only the image is removed", lambda: store.folders() == of_both)
+        await lose(cluster, "one")
+        async with prism.create(snapshot="second", node_selector={"n": "two"}) as copy:
+            assert (await copy.run(f"cat /more; {SUM}")).stdout == f"second\n{expected}"
+        await prism.snapshots.delete("second")
+        wait_for("the snapshots are removed", lambda: store.folders() == of_image)
+
+
+async def test_a_replaced_image_stays_for_the_sandboxes_that_still_load_it(
+    tmp_path: Path, store: ObjectStore
+) -> None:
+    async with start(tmp_path, store, "one") as cluster:
+        wait_until_stored(cluster, BASE)
+        old = store.folders()
+        async with cluster.prism.create(BASE) as sandbox:
+            store.fault = "refuses"  # so the new image does not use the folder of the old one
+            cluster.run(f"image import {archive(tmp_path, 'v2')} {BASE}")
+            cluster.run(f"image rm {BASE}")
+            store.fault = ""
+            await sandbox.snapshot("removed-later")
+            wait_until_stored(cluster, "removed-later")
+            of_snapshot = store.folders() - old
+            await cluster.prism.snapshots.delete("removed-later")
+            wait_for("later garbage is removed", lambda: of_snapshot.isdisjoint(store.folders()))
+            assert store.folders() == old
+        wait_for("the image is removed", lambda: not store.folders())
+
+
+@pytest.mark.parametrize(("fault", "problem"), [("lies", "wrong data"), ("breaks", "be used")])
+async def test_programs_never_see_wrong_data_from_the_store(
+    tmp_path: Path, store: ObjectStore, fault: str, problem: str
+) -> None:
+    async with start(tmp_path, store, "one", "two") as cluster:
+        sandbox, expected = await filled(cluster)
+        await sandbox.commit(APP)
+        await sandbox.snapshot("ready")
+        wait_until_stored(cluster, APP, "ready")
+        await lose(cluster, "one")
+        store.fault, store.fault_at = fault, MARK.encode()
+        # It starts, because it loads its image on demand.
+        async with cluster.prism.create(APP) as lazy:
+            result = await lazy.run(SUM)
+            assert (result.stdout, "Input/output error" in result.stderr) == ("", True)
+            with pytest.raises(PrismError, match=f"the object store: [^;]*{problem}"):
+                await cluster.prism.create(snapshot="ready", node_selector={"n": "two"})
+            store.fault = ""
+            await harness.until_result(lambda: lazy.run(SUM), lambda it: it.stdout == expected)

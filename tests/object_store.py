@@ -1,0 +1,93 @@
+"""An S3 server for tests (moto), which can fail in the middle of an answer or send wrong bytes."""
+
+import contextlib
+import logging
+import os
+import threading
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+from unittest import mock
+
+from prism_agent.object_store.bucket import Bucket, parse_location
+
+SECRET = "secret-of-the-object-store"
+CREDENTIALS = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": SECRET}
+
+
+class ObjectStore:
+    """A bucket.
+
+    Attributes:
+        url: For --object-store.
+        fault: What happens to the reads of packs: "", "breaks", "hangs" or "lies". With "refuses",
+            writes and removals fail instead.
+        fault_at: If set, only reads with these bytes fail, and exactly there.
+        written_bytes: Size of all objects that were written.
+    """
+
+    def __init__(self) -> None:
+        from moto.moto_server.werkzeug_app import create_backend_app
+
+        self._app = create_backend_app("s3")
+        self._name = f"test-{uuid.uuid4().hex}"
+        self._app.test_client().put(f"/{self._name}")
+        self.url = self.fault = ""
+        self.fault_at = b""
+        self.written_bytes = 0
+        self.closed = threading.Event()
+
+    def bucket(self) -> Bucket:
+        return Bucket(parse_location(self.url, "url"))
+
+    def objects(self) -> dict[str, int]:
+        """Return the sizes of all objects, by FOLDER/NAME."""
+        return Bucket(parse_location(self.url.removesuffix("/prism"), "url")).sizes("prism")
+
+    def folders(self) -> set[str]:
+        return {key.partition("/")[0] for key in self.objects()}
+
+    def listen(self, address: str) -> None:
+        self.url = f"http://{address}/{self._name}/prism"
+
+    def __call__(self, request: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+        method, fault = request["REQUEST_METHOD"], self.fault
+        if fault == "refuses" and method != "GET":
+            request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
+            start("403 Forbidden", [])
+            yield b"<Error><Code>AccessDenied</Code></Error>"
+            return
+        self.written_bytes += int(request.get("CONTENT_LENGTH") or 0)
+        with contextlib.closing(self._app(request, start)) as parts:
+            data = b"".join(parts)
+        if method != "GET" or "HTTP_RANGE" not in request or self.fault_at not in data:
+            yield data
+            return
+        half = data.index(self.fault_at) if self.fault_at else len(data) // 2
+        yield data[:half]
+        if fault == "hangs":
+            self.closed.wait()
+        elif fault == "lies":
+            yield bytes([data[half] ^ 1]) + data[half + 1 :]
+        elif fault != "breaks":
+            yield data[half:]
+
+
+@contextlib.contextmanager
+def run_object_store() -> Iterator[ObjectStore]:
+    """Serve a new bucket on the loopback interface. Agents that start meanwhile may use it."""
+    from werkzeug.serving import make_server
+
+    logging.getLogger("werkzeug").setLevel(logging.ERROR)
+    store = ObjectStore()
+    server = make_server("127.0.0.1", 0, store, threaded=True)
+    store.listen(f"127.0.0.1:{server.port}")
+    thread = threading.Thread(target=server.serve_forever, args=(0.02,))
+    thread.start()
+    try:
+        with mock.patch.dict(os.environ, CREDENTIALS):
+            yield store
+    finally:
+        store.closed.set()
+        server.shutdown()
+        thread.join()

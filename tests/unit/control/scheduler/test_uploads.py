@@ -1,0 +1,78 @@
+"""What is written to the object store, and how its copies count."""
+
+from msgspec.structs import replace
+
+from prism_control.scheduler.uploads import Upload, UploadPlanner, choose_bases
+from prism_control.state import commands as c
+from prism_control.state.catalogue import SavedRow
+from prism_control.state.model import OBJECT_STORE_LABEL
+from prism_control.state.stored import BeginUpload, FinishUpload, Folder, StoredCopy
+from tests.unit.control.scheduler.test_copies import LABELS, READY, Cluster
+from tests.unit.control.state.builders import register
+
+
+def cluster_with(**stores: str) -> Cluster:
+    cluster = Cluster()
+    for name, store in stores.items():
+        labels = (*[(OBJECT_STORE_LABEL, store)] * bool(store), *LABELS)
+        cluster.run(register(name, name=name, labels=labels))
+    return cluster
+
+
+def store(cluster: Cluster, row: SavedRow, *marks: int, where: str = "s") -> None:
+    folder = Folder(row.reference, where, row.reference)
+    cluster.run(BeginUpload(folder, row.id))
+    cluster.run(FinishUpload(StoredCopy(folder, (), marks)))
+
+
+def test_what_is_meant_to_last_is_written_once_by_a_node_that_has_it():
+    cluster, planner = cluster_with(a="", b="s", c="s"), UploadPlanner()
+    cluster.save(READY, "a", "b")
+    cluster.save(replace(READY, reference="snapshot://expires", expire_ms=1), "b")
+    cluster.save(replace(READY, reference="snapshot://far", origin="west"), "b")
+    upload = Upload(READY, "b", "s")
+    assert planner.plan(cluster.machine, 0) == [upload]
+    assert planner.plan(cluster.machine, 0) == []
+    store(cluster, READY)
+    planner.finish(upload, 0, succeeded=True)
+    assert planner.plan(cluster.machine, 0) == []
+
+
+def test_after_a_failure_the_next_node_tries_it_later():
+    cluster, planner = cluster_with(a="s", b="s"), UploadPlanner()
+    cluster.save(replace(READY, node_id="b"), "a", "b")
+    for now_ms, node in ((0, "b"), (2000, "a"), (6000, "b")):
+        assert now_ms == 0 or planner.plan(cluster.machine, now_ms - 1) == []
+        (upload,) = planner.plan(cluster.machine, now_ms)
+        assert upload.node_id == node
+        planner.finish(upload, now_ms, succeeded=False)
+
+
+def test_a_copy_in_a_store_that_no_node_has_does_not_count():
+    cluster = cluster_with(a="new", b="new")
+    cluster.save(READY, "a")
+    store(cluster, READY, where="old")
+    assert UploadPlanner().plan(cluster.machine, 0) == [Upload(READY, "a", "new")]
+    assert cluster.machine.only_copies().on(cluster.machine.node("a")) == ["snapshot ready"]
+    assert cluster.settle() == ["b"]
+
+
+def test_the_store_counts_as_one_copy_and_is_a_source():
+    cluster = cluster_with(a="s", b="s")
+    cluster.save(READY, "a")
+    store(cluster, READY)
+    assert cluster.machine.only_copies().on(cluster.machine.node("a")) == []
+    assert cluster.settle() == []
+    cluster.run(c.LoseNode("a", "i1", 0))
+    assert cluster.settle() == ["b"]
+
+
+def test_bases_are_the_latest_related_copies_of_the_same_owner():
+    cluster = cluster_with(a="s")
+    for time_ms, (name, marks) in enumerate(
+        {"old": (1, 2), "new": (1, 2), "image": (3,), "other": (4,), "p.1//all": (1, 2, 3)}.items()
+    ):
+        cluster.save(row := SavedRow(name, "id", create_ms=time_ms))
+        store(cluster, row, *marks)
+    bases = choose_bases(cluster.machine.catalogue, Upload(READY, "a", "s"), (1, 2, 3))
+    assert bases == ["new", "image"]

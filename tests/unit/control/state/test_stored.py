@@ -1,0 +1,120 @@
+"""The folders of the object store: one that a copy needs is never garbage."""
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from prism_control.state import stored
+from prism_control.state.catalogue import PutSaved, RemoveSaved, SavedRow, SetContentDigest
+from prism_control.state.machine import Machine
+from prism_control.state.results import Refused
+from prism_control.state.snapshot import encode_snapshot
+from prism_control.state.stored import BeginUpload, FinishUpload, Folder, ForgetFolders, StoredCopy
+from tests.unit.control.state.builders import Driver
+
+ONE, TWO = SavedRow("snapshot://one", "snap-1"), SavedRow("snapshot://two", "snap-2")
+
+
+class State(Driver):
+    def __init__(self, *rows: SavedRow) -> None:
+        super().__init__()
+        self.run(*map(PutSaved, rows))
+
+    def begin(self, row: SavedRow, name: str) -> bool:
+        command = BeginUpload(Folder(name, "bucket", row.reference), row.id)
+        return not isinstance(self.run_one(command), Refused)
+
+    def finish(self, row: SavedRow, name: str, *needs: str) -> bool:
+        command = FinishUpload(StoredCopy(Folder(name, "bucket", row.reference), needs))
+        return not isinstance(self.run_one(command), Refused)
+
+    def store(self, row: SavedRow, name: str, *needs: str) -> None:
+        assert self.begin(row, name)
+        assert self.finish(row, name, *needs)
+
+    def remove(self, row: SavedRow) -> None:
+        self.run(RemoveSaved(row.reference, row.id))
+
+    def garbage(self) -> set[str]:
+        return set(self.machine.catalogue.stored.garbage)
+
+
+def test_a_folder_stays_until_the_last_copy_that_needs_it_is_removed():
+    state = State(ONE, TWO)
+    state.store(ONE, "a")
+    state.store(TWO, "b", "a")
+    state.machine = Machine.from_snapshot(encode_snapshot(state.machine.snapshot_view()))
+    state.remove(ONE)
+    assert state.garbage() == set()
+    state.remove(TWO)
+    assert state.garbage() == {"a", "b"}
+    state.run(ForgetFolders(("a", "unknown")))
+    assert state.garbage() == {"b"}
+
+
+def test_an_upload_does_not_count_if_its_base_was_removed_meanwhile():
+    state = State(ONE, TWO)
+    state.store(ONE, "a")
+    state.begin(TWO, "b")
+    state.remove(ONE)
+    assert not state.finish(TWO, "b", "a")
+    assert not state.machine.catalogue.store_of(TWO)
+
+
+def test_only_the_latest_upload_of_the_current_row_counts():
+    state = State(ONE, image := SavedRow("app:1", "sha256:old", "old"))
+    state.begin(ONE, "of-the-old-leader")
+    state.begin(ONE, "of-the-new-leader")
+    assert not state.finish(ONE, "of-the-old-leader")
+    state.begin(image, "of-the-old-image")
+    state.run(PutSaved(replace(image, id="sha256:new")))
+    assert not state.finish(image, "of-the-old-image")
+    assert not state.begin(image, "late")
+    assert state.garbage() == {"of-the-old-leader", "of-the-old-image"}
+    # So they wait for no sandbox of this image.
+    assert {each.reference for each in state.machine.catalogue.stored.garbage.values()} == {""}
+
+
+def test_saving_the_same_again_keeps_the_copy_and_the_digest():
+    state = State(ONE)
+    state.store(ONE, "a")
+    for digest in ("first", "second"):
+        state.run(SetContentDigest(ONE.reference, ONE.id, digest), PutSaved(ONE))
+    assert state.machine.catalogue.rows[ONE.reference].content_digest == "first"
+    assert (state.machine.catalogue.store_of(ONE), state.garbage()) == ("bucket", set())
+
+
+def test_no_upload_begins_while_too_much_garbage_waits(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(stored, "GARBAGE_MAX", 2)
+    state = State(ONE)
+    assert [state.begin(ONE, name) for name in "abcd"] == [True, True, True, False]
+    state.run(ForgetFolders(("a",)))
+    assert state.begin(ONE, "e")
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_with_any_order_of_writers_garbage_is_never_needed_and_nothing_is_left(seed: int):
+    chance, state = random.Random(seed), State()
+    rows = [SavedRow(f"app:{number}", "id") for number in range(4)]
+    begun: list[tuple[SavedRow, str]] = []
+    ever_garbage = set[str]()
+    for step in range(300):
+        row, action = chance.choice(rows), chance.randrange(7)
+        if action < 2:
+            state.run(PutSaved(row))
+            if state.begin(row, str(step)):
+                begun.append((row, str(step)))
+        elif action < 5 and begun:
+            needs = [name for _, name in chance.sample(begun[-6:], min(len(begun), step % 3))]
+            state.finish(*chance.choice(begun[-3:]), *needs)
+        elif action == 5:
+            state.remove(row)
+        else:
+            state.run(ForgetFolders(tuple(state.garbage())))
+        ever_garbage |= state.garbage()
+        for copy in state.machine.catalogue.stored.copies.values():
+            assert ever_garbage.isdisjoint(copy.names)
+    for row in rows:
+        state.remove(row)
+    assert ever_garbage | state.garbage() == {name for _, name in begun}
