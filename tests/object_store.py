@@ -21,7 +21,7 @@ class ObjectStore:
     Attributes:
         url: For --object-store.
         fault: What happens to the reads of packs: "", "breaks", "hangs" or "lies". With "refuses",
-            writes and removals fail instead.
+            writes and removals fail instead. With "holds", the record of a folder waits for `go`.
         fault_at: If set, only reads with these bytes fail, and exactly there.
         written_bytes: Size of all objects that were written.
     """
@@ -35,7 +35,7 @@ class ObjectStore:
         self.url = self.fault = ""
         self.fault_at = b""
         self.written_bytes = 0
-        self.closed = threading.Event()
+        self.go = threading.Event()
 
     def bucket(self) -> Bucket:
         return Bucket(parse_location(self.url, "url"))
@@ -57,6 +57,8 @@ class ObjectStore:
             start("403 Forbidden", [])
             yield b"<Error><Code>AccessDenied</Code></Error>"
             return
+        if fault == "holds" and method == "PUT" and request["PATH_INFO"].endswith(".json"):
+            self.go.wait()
         self.written_bytes += int(request.get("CONTENT_LENGTH") or 0)
         with contextlib.closing(self._app(request, start)) as parts:
             data = b"".join(parts)
@@ -66,7 +68,7 @@ class ObjectStore:
         half = data.index(self.fault_at) if self.fault_at else len(data) // 2
         yield data[:half]
         if fault == "hangs":
-            self.closed.wait()
+            self.go.wait()
         elif fault == "lies":
             yield bytes([data[half] ^ 1]) + data[half + 1 :]
         elif fault != "breaks":
@@ -88,6 +90,6 @@ def run_object_store() -> Iterator[ObjectStore]:
         with mock.patch.dict(os.environ, CREDENTIALS):
             yield store
     finally:
-        store.closed.set()
+        store.go.set()
         server.shutdown()
         thread.join()

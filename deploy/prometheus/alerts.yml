@@ -107,3 +107,10 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot write its audit log."
+
+      - alert: PrismObjectStoreFails
+        expr: sum(increase(prism_object_store_uploads_total{result="failed"}[15m])) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Snapshots or images do not reach the object store. The log of the leader says why."

@@ -150,3 +150,16 @@ tests:
               summary: The cluster has no leader. Nobody can create, change or delete sandboxes.
       - <<: *fires
         eval_time: 30m
+
+  - name: An upload fails once, and later all do
+    interval: 1m
+    input_series:
+      - {series: 'prism_object_store_uploads_total{result="failed"}', values: '0 1x60 2+1x60'}
+    alert_rule_test:
+      - {eval_time: 40m, alertname: PrismObjectStoreFails}
+      - eval_time: 100m
+        alertname: PrismObjectStoreFails
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: Snapshots or images do not reach the object store. The log of the leader says why.

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import os
 import threading
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -28,8 +27,6 @@ logger = logging.getLogger(__name__)
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 #: Folders that are written or removed at the same time.
 _THREADS_MAX: Final = 4
-#: Priority of the threads that compress chunks: sandboxes come first.
-_NICENESS: Final = 10
 
 
 class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
@@ -45,7 +42,7 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
         self._bucket = bucket
         self._images = images
         self._snapshots = snapshots
-        self._threads = ThreadPoolExecutor(_THREADS_MAX, "object-store", _lower_priority)
+        self._threads = ThreadPoolExecutor(_THREADS_MAX, "object-store")
 
     async def WriteFolder(
         self, request: agent_pb2.WriteFolderRequest, context: _Context
@@ -126,7 +123,3 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
 
 def _log(error: ObjectStoreError) -> None:
     logger.warning("cannot use the object store", extra={"error": str(error.__cause__ or error)})
-
-
-def _lower_priority() -> None:
-    os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), _NICENESS)

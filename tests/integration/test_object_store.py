@@ -12,8 +12,10 @@ from prism_common.limits import MIB
 from tests.integration import harness
 from tests.integration.agent.conftest import running, why_no_sandboxes
 from tests.integration.agent.process import AgentProcess
+from tests.integration.conftest import prismctl
 from tests.integration.harness import wait_for
 from tests.integration.test_catalogue import APP, BASE, Cluster, archive
+from tests.integration.two_nodes import run_agents
 from tests.object_store import SECRET, ObjectStore, run_object_store
 
 pytestmark = pytest.mark.skipif(
@@ -177,3 +179,61 @@ async def test_programs_never_see_wrong_data_from_the_store(
                 await cluster.prism.create(snapshot="ready", node_selector={"n": "two"})
             store.fault = ""
             await harness.until_result(lambda: lazy.run(SUM), lambda it: it.stdout == expected)
+
+
+async def test_a_restored_cluster_with_new_nodes_has_what_the_store_has(
+    tmp_path: Path, store: ObjectStore
+) -> None:
+    backup = tmp_path / "backup"
+    async with start(tmp_path, store, "one") as cluster:
+        sandbox, expected = await filled(cluster)
+        await sandbox.snapshot("ready")
+        wait_until_stored(cluster, BASE, "ready")
+        await sandbox.delete()
+        cluster.run(f"backup {backup}")
+        known = store.folders()
+        await (await cluster.prism.create()).snapshot("later")
+        wait_until_stored(cluster, "later")
+        forgotten = store.folders() - known
+    control = harness.ControlNode(tmp_path / "restored", "fresh")
+    restored = harness.run_prismd("restore", f"--from={backup}", *control.address_flags[:4])
+    assert restored.returncode == 0, restored.stderr
+    with contextlib.closing(control), harness.logs_on_failure(control):
+        control.start().wait_ready()
+        control.call("DeleteNode", node="one", force=True)
+        async with (
+            run_agents(
+                control, tmp_path, f"--object-store={store.url}", names=["new"], is_labeled=True
+            ) as agents,
+            AsyncPrism(control.api, timeout=90) as prism,
+        ):
+            cluster, file = Cluster(control, control, agents, prism), tmp_path / "image.tar"
+            refused = prismctl(control.api, "image", "export", BASE, str(file))
+            assert "only the object store has it" in refused.stderr
+            cluster.run(f"image pull {BASE}")
+            cluster.run(f"image export {BASE} {file}")
+            async with prism.create(snapshot="ready", node_selector={"n": "new"}) as copy:
+                assert (await copy.run(SUM)).stdout == expected
+            await prism.snapshots.delete("ready")
+            cluster.run(f"image rm {BASE}")
+            wait_for("what the state has forgotten stays", lambda: store.folders() == forgotten)
+
+
+async def test_the_next_leader_repeats_an_upload_and_removes_the_first_one(
+    tmp_path: Path, store: ObjectStore
+) -> None:
+    with harness.cluster(tmp_path / "control", 3) as made:
+        leader, control = made.leader(), made.followers()[0]
+        async with (
+            run_agents(control, tmp_path, f"--object-store={store.url}", names=["one"]) as agents,
+            AsyncPrism(control.api, timeout=90) as prism,
+        ):
+            store.fault = "holds"
+            await (await prism.create()).snapshot("ready")
+            first = wait_for("the upload has begun", store.folders)
+            leader.kill()
+            wait_for("the next one has begun", lambda: store.folders() - first)
+            store.go.set()
+            wait_until_stored(Cluster(control, control, agents, prism), "ready")
+            wait_for("the first one is removed", lambda: first.isdisjoint(store.folders()))
+            assert len(store.folders()) == 1

@@ -360,6 +360,11 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         found = await self.GetImage(image_pb2.GetImageRequest(image=image, node=node), context)
         machine = self._api.machine()
         if not found.config_json:  # only the catalogue has answered
+            if found.redundancy.in_object_store:
+                raise WrongStateError(
+                    f"image {image}: only the object store has it now: first let a node get it, "
+                    f"with `prismctl image pull {image}`"
+                )
             raise not_found(machine, add_owner(image_owner(machine), image))
         # A node that has answered says when it has last used the image.
         copy = max(
