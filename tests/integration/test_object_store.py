@@ -3,6 +3,7 @@
 import contextlib
 import os
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -173,12 +174,13 @@ async def test_programs_never_see_wrong_data_from_the_store(
         store.fault, store.fault_at = fault, MARK.encode()
         # It starts, because it loads its image on demand.
         async with cluster.prism.create(APP) as lazy:
-            result = await lazy.run(SUM)
-            assert (result.stdout, "Input/output error" in result.stderr) == ("", True)
+            with pytest.raises(PrismError, match=r"Input/output error \(DATA_UNAVAILABLE"):
+                await lazy.run(SUM)
             with pytest.raises(PrismError, match=f"the object store: [^;]*{problem}"):
                 await cluster.prism.create(snapshot="ready", node_selector={"n": "two"})
             store.fault = ""
-            await harness.until_result(lambda: lazy.run(SUM), lambda it: it.stdout == expected)
+            again = partial(lazy.run, f"{SUM} || true")
+            await harness.until_result(again, lambda it: it.stdout == expected)
 
 
 async def test_a_restored_cluster_with_new_nodes_has_what_the_store_has(
