@@ -169,6 +169,12 @@ class Blob:
                 missing.append(number)
         return missing
 
+    def remove_damaged(self) -> None:
+        """Remove the chunks that a power failure has damaged, so that they count as missing."""
+        for number in range(self.index.count):
+            if (descriptor := self.open(number)) is not None:
+                os.close(descriptor)
+
     def open(self, number: int) -> int | None:
         """Return a descriptor of a chunk; None if it is not here."""
         return open_chunk(f"{self.path}/{self.index.name(number)}", self.index.size(number))

@@ -191,6 +191,8 @@ class ChunkStore:
             if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
                 raise
             # This node has the blob, but perhaps not all of it.
+            with contextlib.suppress(FileNotFoundError):
+                self.open(blob_id).remove_damaged()
             for name in {INDEX, *os.listdir(directory)} - (set(os.listdir(target)) - {INDEX}):
                 os.rename(f"{directory}/{name}", f"{target}/{name}")
             self.remove(directory)

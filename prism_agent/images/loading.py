@@ -24,6 +24,8 @@ _THREADS_MAX: Final = 32
 _STEP_CHUNKS: Final = 32
 #: The same for the chunks that programs are about to read.
 _FIRST_STEP_CHUNKS: Final = 8
+#: Images with a layer for which the leader is asked. Thousands can have it.
+_ASKED_IMAGES_MAX: Final = 4
 _Result = TypeVar("_Result")
 
 
@@ -61,8 +63,8 @@ class Loader:
         self._remote = remote
         self._threads = ThreadPoolExecutor(_THREADS_MAX, "image-loader")
         self.fetcher = Fetcher(chunks, self._sources)
-        #: By the id of a blob: the sources of its last offer.
-        self._offered: dict[str, list[Source]] = {}
+        #: By the id of a blob: the digest of the image in its last offer, and the sources.
+        self._offered: dict[str, tuple[str, list[Source]]] = {}
         #: Returns the sources in the cluster that have an image, when those of its offer are gone.
         self.find_sources: Callable[[ImageRecord], Iterable[Source]] = lambda _: ()
 
@@ -85,7 +87,7 @@ class Loader:
 
         Those that have failed lately come last. Otherwise each read would wait for them again.
         """
-        offered = self._offered.get(blob_id, [])
+        offered_for, offered = self._offered.get(blob_id, ("", []))
         failed = [each for each in offered if each.has_failed]
         yield from (each for each in offered if each not in failed)
         having = [
@@ -94,9 +96,14 @@ class Loader:
             for layer in record.layers
             if layer.blob == blob_id
         ]
-        having.sort(key=lambda each: not each[0].asked_as)
-        for record, _ in having[:1] if not offered else ():
-            yield from self.find_sources(record)
+        # Images share layers, and the one of the last offer may be gone on the other nodes.
+        others = {
+            record.digest: record
+            for record, _ in having
+            if record.asked_as and not (offered and record.digest == offered_for)
+        }
+        for digest in sorted(others, key=self._table.last_use_s, reverse=True)[:_ASKED_IMAGES_MAX]:
+            yield from self.find_sources(others[digest])
         pulled = [
             (it.pulled_as, each.packed) for it, each in having if it.pulled_as and each.packed
         ]
@@ -133,7 +140,7 @@ class Loader:
         async with self._cache.removing:
             for blob_id in blobs:
                 transfer.hold(blob_id)
-                self._offered[blob_id] = offer.sources
+                self._offered[blob_id] = config.digest, offer.sources
         await self._cache.make_room(str(transfer.name), CHUNK_BYTES)
         results = await asyncio.gather(
             *(self.run(self._open, each, offer) for each in blobs), return_exceptions=True
@@ -175,6 +182,7 @@ class Loader:
         done_bytes, total_bytes = 0, sum(sizes.values())
         for blob_id, size_bytes in sizes.items():
             blob = await self.run(self.fetcher.open, blob_id)
+            await self.run(blob.remove_damaged)
             missing, done_bytes = await self.run(blob.missing), done_bytes + size_bytes
             left_bytes = sum(map(blob.index.size, missing))
             for start in range(0, len(missing), _STEP_CHUNKS):

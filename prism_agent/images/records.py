@@ -187,8 +187,8 @@ class ImageTable:
         return self._path(digest, "config").read_bytes()
 
     def last_use_s(self, digest: str) -> float:
-        """Return the wall clock time of the last use of an image."""
-        return self._used_s[digest][0]
+        """Return the wall clock time of the last use of an image; 0: it is gone. For any thread."""
+        return self._used_s.get(digest, (0.0, 0.0))[0]
 
     def touch(self, digest: str) -> None:
         """Record that an image is used now."""

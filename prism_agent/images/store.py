@@ -437,7 +437,7 @@ class ImageStore:
     ) -> _Layers:
         """Get what a start needs of the layers that other nodes offer, and return these layers."""
         record = self._table.records.get(config.digest)
-        if record and record.is_foreign and [each.blob for each in record.layers] != offer.blobs:
+        if record and [each.blob for each in record.layers] != offer.blobs:
             raise damaged(transfer.name, "other nodes disagree about its files")
         is_whole = offer.is_far or bool(self.files.problem)
         layers = await self.loader.take(transfer, config, offer, packed)
@@ -480,8 +480,13 @@ class ImageStore:
             record.is_foreign = True
             self._table.add(record)
         # What this node has indexed itself is never replaced by what others say.
-        same = record.blobs == {layer.blob for layer in layers}
-        if same or (record.is_foreign and not transfer.is_foreign):
+        other = {
+            new.blob for new, old in zip(layers, record.layers, strict=True) if new.blob != old.blob
+        }
+        same = not other
+        if transfer.is_foreign and not other <= transfer.indexed:
+            raise damaged(name, "other nodes disagree about its files")
+        if same or record.is_foreign:
             replaced = record.blobs
             record.is_complete = transfer.is_complete or (same and record.is_complete)
             record.is_foreign &= transfer.is_foreign

@@ -40,6 +40,7 @@ class Transfer:
         size_bytes_max: What the quota of the project leaves for it; 0: no limit.
         hold: Keeps a blob until the transfer ends.
         sizes: The size so far of each layer.
+        indexed: The blobs that this node has made for it.
         is_complete: As in `ImageRecord`; so are the following.
     """
 
@@ -47,6 +48,7 @@ class Transfer:
     size_bytes_max: int
     hold: Callable[[str], None]
     sizes: dict[object, int] = field(default_factory=dict)
+    indexed: set[str] = field(default_factory=set)
     is_complete: bool = True
     is_foreign: bool = False
     asked_as: str = ""
@@ -90,7 +92,7 @@ class Transfers:
     async def begin(self, name: OwnedName, size_bytes_max: int) -> AsyncIterator[Transfer]:
         """Return a transfer. Layers that no image has at the end of the block are removed.
 
-        They stay for the next attempt if it is cancelled, or its registry fails.
+        Spare ones stay for the next attempt if it is cancelled, or its registry fails.
 
         Raises:
             ImageError: Instead of an OSError of the block.
@@ -112,7 +114,7 @@ class Transfers:
             if is_over:
                 digests = [each for each in transfer.sizes if isinstance(each, str)]
                 await self._cache.remove_spare(name.owner, digests)
-                await self._cache.collect(blobs)
+            await self._cache.collect(blobs)
 
     def known(self, owner: str, digests: Sequence[str]) -> dict[str, tuple[ImageRecord, Layer]]:
         """Return those of some layers that a project has on this node, each with its image."""
@@ -203,6 +205,7 @@ class Transfers:
             if digest not in ("", layer.digest):
                 raise damaged(name, "a layer has another digest")
             transfer.hold(layer.blob)
+            transfer.indexed.add(layer.blob)
             await join_thread(
                 loop.run_in_executor(None, self._chunks.keep, draft.directory, layer.blob)
             )

@@ -9,7 +9,7 @@ import stat
 from collections.abc import Iterator
 from typing import Final, cast
 
-from prism_common.archive.entry import Entry, Kind
+from prism_common.archive.entry import BLOCK, Entry, Kind
 from prism_common.names import shorten
 
 #: The attribute of a directory that hides what the layers below have in it.
@@ -128,6 +128,10 @@ class Tree:
         kind = _TYPES.get(entry.kind) or _SPECIAL_TYPES.get(entry.type_flag)
         if kind is None:
             raise _invalid(entry, "it has an unknown type")
+        # Archivers write whole blocks. Tiny parts would keep the chunk server busy, which all
+        # share.
+        if entry.areas and len(entry.areas) // 2 > entry.data_bytes // BLOCK + 2:
+            raise _invalid(entry, "it has too many holes for its data")
         if kind != stat.S_IFLNK:
             return Node(kind | entry.mode, entry, position)
         if not 0 < len(entry.target) <= _PATH_BYTES_MAX:

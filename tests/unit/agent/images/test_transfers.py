@@ -20,7 +20,9 @@ from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism_agent.api.image_transfers import ImageTransferService
 from prism_agent.chunks.blob import CHUNK_BYTES
 from prism_agent.image_transfers import ClusterImages
-from prism_agent.images.image import Image
+from prism_agent.images.image import Image, OwnedName
+from prism_agent.images.loading import Offer
+from prism_agent.images.manifests import digest_of
 from prism_agent.images.settings import ImageSettings
 from prism_agent.images.source import NodeImages
 from prism_agent.images.store import ImageStore
@@ -98,6 +100,10 @@ class Node:
     async def fetch(self, *, local_only: bool = True) -> Image:
         request = image_pb2.FindImageRequest(image=LOCAL, local_only=local_only)
         return await self.cluster.fetch(request, lambda _: None)
+
+    def offer(self, found: image_pb2.FindImageResponse) -> Offer:
+        sources = self.cluster.sources_of_move("", found.neighbours[0], digest_of(found.config))
+        return Offer([*found.layer_blobs], sources, "")
 
     def received(self) -> dict[str, int]:
         """Return the MiB from each kind of source."""
@@ -302,3 +308,106 @@ async def test_node_sends_chunks_only_to_who_knows_the_id_of_their_blob(
             request = image_pb2.ReadChunksRequest(digest=digest, blob=blob_id)
             call: Any = image_pb2_grpc.ChunkServiceStub(channel).ReadChunks(request)
             assert await call.code() is grpc.StatusCode.NOT_FOUND
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_shared_layer_still_comes_after_the_other_image_with_it_was_removed(
+    store: ImageStore, other: OtherNode, tmp_path: Path, *, restarts: bool
+) -> None:
+    base, second = layer(file(*each) for each in FILES.items()), "registry.invalid/second:v1"
+    await import_layout(store, small_image(tmp_path / "second", base, layer([file("x")])), second)
+    async with contextlib.AsyncExitStack() as stack:
+        node = await stack.enter_async_context(run_node(tmp_path, other))
+        for name in (LOCAL, second):
+            await node.cluster.fetch(image_pb2.FindImageRequest(image=name), lambda _: None)
+        if restarts:
+            await stack.aclose()
+            node = await stack.enter_async_context(run_node(tmp_path, other))
+        # The image whose sources the node would ask first.
+        gone = next(iter(node.store.records())).asked_as if restarts else second
+        await store.remove(gone)
+        image = node.store.find(LOCAL if gone == second else second)
+        assert image is not None
+        assert await read_file(image, "h") == FILES["h"]
+
+
+async def test_chunks_that_a_power_failure_has_damaged_do_not_count_for_a_complete_image(
+    store: ImageStore, other: OtherNode, tmp_path: Path
+) -> None:
+    """Otherwise the cluster would count this copy, and could give up the only good one."""
+    async with run_node(tmp_path, other) as node:
+        assert await read_file(await node.fetch(), "a") == FILES["a"]
+    for path in (tmp_path / "own/chunks/pool").glob("*/*"):
+        if path.stat().st_size == CHUNK_BYTES:
+            path.write_bytes(b"")
+    async with run_node(tmp_path, other) as node:
+        image = node.store.list()[0].image
+        await node.store.complete(image)
+        other.fault = "fail"
+        assert await read_file(image, "a") == FILES["a"]
+
+
+async def test_import_replaces_chunks_that_a_power_failure_has_damaged(
+    other: OtherNode, tmp_path: Path
+) -> None:
+    async with run_node(tmp_path, other) as node:
+        assert await read_file(await node.fetch(), "a") == FILES["a"]
+    for path in (tmp_path / "own/chunks/pool").glob("*/*"):
+        if path.stat().st_size == CHUNK_BYTES:
+            path.write_bytes(b"")
+    other.fault = "fail"
+    async with run_node(tmp_path, other) as node:
+        stored = await import_layout(node.store, tmp_path / "layout", "blue.7//app:1")
+        assert await read_file(stored.image, "a") == FILES["a"]
+
+
+async def test_cancelled_copy_leaves_no_data_that_the_cache_cannot_remove(
+    store: ImageStore, other: OtherNode, tmp_path: Path
+) -> None:
+    found = await other.FindImage(image_pb2.FindImageRequest(image=LOCAL), None)
+    async with run_node(tmp_path, other) as node, asyncio.TaskGroup() as tasks:
+        offer = node.offer(found)._replace(is_far=True)
+        copying: asyncio.Task[Image] = tasks.create_task(
+            node.store.adopt(
+                OwnedName.parse(LOCAL), found.config, offer, "", lambda _: copying.cancel()
+            )
+        )
+        with pytest.raises(asyncio.CancelledError):
+            await copying
+        assert not node.store.list()
+        assert not node.store.chunks.ids()
+
+
+async def test_project_does_not_get_the_files_that_a_node_has_forged_for_another_one(
+    store: ImageStore, other: OtherNode, tmp_path: Path
+) -> None:
+    """Also if it shares a layer with an image that other nodes have indexed."""
+    base = layer(file(*each) for each in FILES.items())
+    real = small_image(tmp_path / "real", base, layer([file("tool", b"real")]))
+    forged = small_image(tmp_path / "forged", base, layer([file("tool", b"forged")]))
+    config = store.read_config((await import_layout(store, real, "real:1")).image)
+    await import_layout(store, forged, "forged:1")
+    found = await other.FindImage(image_pb2.FindImageRequest(image="forged:1"), None)
+    async with run_node(tmp_path, other) as node:
+        offer = node.offer(found)
+        await node.store.adopt(OwnedName.parse("red.6//app:1"), config, offer, None, lambda _: None)
+        await node.fetch()
+        stored = await import_layout(node.store, real, "app:1")
+        assert await read_file(stored.image, "tool") == b"real"
+
+
+@pytest.mark.parametrize("order", [(1, 0), (0, 0)])
+async def test_node_can_neither_reorder_the_layers_of_another_project_nor_get_them(
+    registry: Registry, store: ImageStore, other: OtherNode, tmp_path: Path, order: tuple[int, int]
+) -> None:
+    layout = small_image(tmp_path / "two", *(layer([file("tool", it)]) for it in ("old", "new")))
+    image = (await import_layout(store, layout, "blue.7//app:1")).image
+    real = [each.blob for each in store.record(image).layers]
+
+    async def forge(*_: object) -> Offer:
+        return Offer([real[each] for each in order], [], "")
+
+    store.ask_cluster = forge
+    await store.pull(f"red.6//{registry.push(layout, 'two:1')}")
+    assert [each.blob for each in store.record(image).layers] == real
+    assert store.fetcher.received_bytes["registry"]
