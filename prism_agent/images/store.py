@@ -503,8 +503,9 @@ class ImageStore:
             if is_saved(record) or (origin is not None and record.is_complete):
                 await self._sync(record)
             else:
-                await self._write(record)
+                # First: sandboxes can use the image now, also if this call is cancelled.
                 self._start(self._try_sync(record))
+                await self._write(record)
             if older is not None:
                 await self._write(older)
             if record.digest not in self._in_use():

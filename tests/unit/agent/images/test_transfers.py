@@ -411,3 +411,19 @@ async def test_node_can_neither_reorder_the_layers_of_another_project_nor_get_th
     await store.pull(f"red.6//{registry.push(layout, 'two:1')}")
     assert [each.blob for each in store.record(image).layers] == real
     assert store.fetcher.received_bytes["registry"]
+
+
+async def test_image_whose_pull_is_cancelled_in_the_last_moment_survives_a_restart(
+    other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Sandboxes can find it, and the next agent process would remove its data under them."""
+    monkeypatch.setattr("prism_agent.images.store._REST_AFTER_S", 0.01)
+    async with run_node(tmp_path, other) as node, asyncio.TaskGroup() as tasks:
+        async with node.store._writing:  # noqa: SLF001
+            fetching = tasks.create_task(node.fetch())
+            await wait_until(lambda: bool(node.store.list()))
+            fetching.cancel()
+            await asyncio.wait([fetching])
+        await wait_until(lambda: any((tmp_path / "own/records").glob("*.json")))
+    async with run_node(tmp_path, other) as node:
+        assert node.store.find(LOCAL) is not None
