@@ -2,11 +2,14 @@
 
 import bisect
 import contextlib
+import operator
 import os
 import struct
 import time
 from array import array
+from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
 from blake3 import blake3
@@ -25,8 +28,12 @@ _MAGIC: Final = b"prism-b1"
 #: The magic, `content_bytes`, `device_bytes`, and the numbers of chunks and of extents.
 _HEADER: Final = struct.Struct("<8sQQII")
 _DIGEST_BYTES: Final = 32
-#: Files from before this time may have lost their data in a power failure.
-_BOOT_S: Final = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+#: Extents in a part of the device that is as large as a chunk.
+_EXTENTS_MAX: Final = 4096
+#: The modification time of the chunks that were written or checked since the machine has started.
+#: Others may have lost their data in a power failure. After one, the clock can be wrong too.
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
+_CHECKED_S: Final = int(_BOOT_ID[:8], 16) // 4 + 1
 
 
 def name_of(data: bytes) -> str:
@@ -84,11 +91,17 @@ class Index:
         return b"".join((header, ends.tobytes(), digests, extents))
 
     def check(self) -> None:
-        """Raise a ValueError if a chunk has a size that no chunk can have."""
+        """Raise a ValueError if a chunk has a wrong size, or the extents are not in order."""
         if not all(0 < self.size(number) <= CHUNK_BYTES for number in range(self.count)):
             raise ValueError("the index has chunks of a wrong size")
         if self.content_bytes > self.size_bytes:
             raise ValueError("the index has too few chunks")
+        # One read must not meet so many extents that it delays all others.
+        ends = [*map(operator.add, self._on_device, self._sizes)]
+        if any(map(operator.gt, ends, self._on_device[1:])) or 0 in self._sizes:
+            raise ValueError("the index has extents that overlap, or are empty")
+        if max(Counter(end // CHUNK_BYTES for end in ends).values(), default=0) > _EXTENTS_MAX:
+            raise ValueError("the index has too many extents")
 
     @property
     def size_bytes(self) -> int:
@@ -216,6 +229,11 @@ def read_failure(directory: str) -> tuple[float, str]:
         return 0.0, ""
 
 
+def mark_checked(descriptor: int) -> None:
+    """Note that the file of a chunk has the right data, until the machine starts again."""
+    os.utime(descriptor, (_CHECKED_S, _CHECKED_S))
+
+
 def open_chunk(path: str, size: int) -> int | None:
     """Return a descriptor of the file of a chunk; None if there is none, or it is damaged.
 
@@ -231,12 +249,12 @@ def open_chunk(path: str, size: int) -> int | None:
         return None
     try:
         status = os.fstat(descriptor)
-        if status.st_size == size and status.st_mtime > _BOOT_S:
+        if status.st_size == size and status.st_mtime == _CHECKED_S:
             return descriptor
         data = os.pread(descriptor, CHUNK_BYTES + 1, 0)
         if len(data) == size and name_of(data) == os.path.basename(path):
             with contextlib.suppress(OSError):  # then it is compared again
-                os.utime(descriptor)
+                mark_checked(descriptor)
             return descriptor
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)

@@ -31,6 +31,8 @@ _BULK_CHUNKS: Final = 32
 #: After all sources of a blob have failed, reads fail at once for this time. The kernel repeats
 #: each read, and would double the wait.
 _FAILED_S: Final = 2.0
+#: How long a thread waits for a sequential source, whose owner can make it slow forever.
+_STREAM_S: Final = 45.0
 
 
 class DataUnavailableError(WrongStateError):
@@ -109,6 +111,8 @@ class Fetcher:
         self._failed_reads: dict[str, tuple[float, str]] = {}
         #: Called in any thread with the id of a blob and the reason, before a read fails.
         self.on_failure: Callable[[str, str], None] = lambda _blob, _reason: None
+        #: Called in any thread before sources are asked. Raises a PrismError if there is no room.
+        self.need_room: Callable[[], None] = lambda: None
 
     def __enter__(self) -> Self:
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -288,6 +292,7 @@ class Fetcher:
         if time.monotonic() - failed_s < _FAILED_S:
             raise DataUnavailableError(message)
         self._failures.pop(blob.id, None)
+        self.need_room()
         problems = []
         for source in self._sources(blob.id):
             if self._is_closed:
@@ -345,7 +350,8 @@ class Fetcher:
             if (result := work.stream) is None:
                 result = work.stream = []
                 _start(receive, result)
-            self._changed.wait_for(lambda: result or all(map(blob.has, numbers)))
+            if not self._changed.wait_for(lambda: result or all(map(blob.has, numbers)), _STREAM_S):
+                return "it is too slow"
         return "".join(result)
 
     # ── chunk servers ──

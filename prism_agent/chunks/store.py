@@ -28,6 +28,7 @@ from prism_agent.chunks.blob import (
     INDEX,
     Blob,
     Index,
+    mark_checked,
     name_of,
     open_chunk,
 )
@@ -80,7 +81,7 @@ class ChunkStore:
                 for entry in entries:
                     with contextlib.suppress(FileNotFoundError):
                         status = entry.stat()
-                        if status.st_mtime > self._began_s:
+                        if status.st_ctime > self._began_s:
                             continue
                         if status.st_nlink == 1:
                             os.unlink(entry.path)
@@ -144,6 +145,7 @@ class ChunkStore:
         descriptor = os.open(draft, _NEW, 0o600)
         try:
             write_all(descriptor, data)
+            mark_checked(descriptor)
         except OSError:
             os.unlink(draft)
             raise
@@ -246,7 +248,12 @@ class Draft:
         self._digests += bytes.fromhex(name)
 
     def finish(self, content_bytes: int, device_bytes: int = 0, extents: bytes = b"") -> str:
-        """Write the index, and return the id of the blob. `Index.encode` has the arguments."""
+        """Write the index, and return the id of the blob. `Index.encode` has the arguments.
+
+        Raises:
+            ValueError: Other nodes would refuse the index.
+        """
         data = Index.encode(self._ends, bytes(self._digests), content_bytes, device_bytes, extents)
+        Index(data).check()
         Path(self.directory, INDEX).write_bytes(data)
         return name_of(data)

@@ -5,7 +5,7 @@ import contextlib
 import logging
 import os
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -129,7 +129,7 @@ class ImageCache:
         """Remove an image that nobody uses."""
         self._table.remove(record)
         self.on_remove(record.digest)
-        await self.collect(record.blobs)
+        await self.collect({*record.blobs, *record.replaced})
 
     async def collect(self, blobs: set[str]) -> None:
         """Remove those of some blobs that nothing needs."""
@@ -140,7 +140,7 @@ class ImageCache:
     async def _collect(self, blobs: set[str]) -> None:
         blobs = blobs - self._held.keys() - {layer.blob for layer in self._spare.values()}
         for record in self._table.records.values():
-            blobs.difference_update(layer.blob for layer in record.layers)
+            blobs.difference_update((layer.blob for layer in record.layers), record.replaced)
         # In this turn of the loop, so that a transfer that begins later does not find them.
         directories = {each: self._chunks.discard(each) for each in blobs & self._chunks.ids()}
 
@@ -168,6 +168,26 @@ class ImageCache:
                 "node"
             )
         return None
+
+    def check_fits(self, name: str, sizes: Mapping[str, int]) -> None:
+        """Check that all of an image would fit beside those that must stay, if all were complete.
+
+        Args:
+            name: The image.
+            sizes: The size of each of its layers, by the id of the blob.
+
+        Raises:
+            ImageDiskFullError: It would not. Its sandboxes could start, but not read their files.
+        """
+        in_use = self._in_use()
+        needed = {
+            layer.blob: layer.size_bytes
+            for record in self._table.records.values()
+            if record.digest in in_use or is_saved(record)
+            for layer in record.layers
+        }
+        if sum((needed | dict(sizes)).values()) > self.limit_bytes:
+            raise self.too_large(name)
 
     def too_large(self, name: str) -> ImageDiskFullError:
         """Return the error for an image that does not fit beside those that must stay."""
@@ -209,7 +229,7 @@ class ImageCache:
         logger.info("removing an unused image", extra={"image": oldest.digest})
         self._table.remove(oldest)
         self.on_remove(oldest.digest)
-        await self._collect(oldest.blobs)
+        await self._collect({*oldest.blobs, *oldest.replaced})
         return True
 
 

@@ -32,6 +32,8 @@ from prism_common.limits import MIB
 
 #: `check` is called each time that this much was written.
 CHECK_BYTES: Final = 1 * MIB
+#: By this much, the metadata of a layer may be larger than its archive.
+_METADATA_BYTES_FREE: Final = 1 * MIB
 #: Of one file in the list of a layer: its attributes, and the parts that are no holes.
 _LISTED_BYTES_MAX: Final = 4 * MIB
 _NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -71,6 +73,10 @@ def index_layer(
             add(chunk)
         size_bytes = draft.size_bytes
         for chunk in worker.read_frames(output, CHUNK_BYTES):
+            # Quotas count only the archive. Its paths can name directories that take no space
+            # there.
+            if draft.size_bytes - size_bytes > size_bytes + _METADATA_BYTES_FREE:
+                raise worker.WorkerError("it has too many directories without entries")
             add(chunk)
         for part in worker.read_frames(output, CHUNK_BYTES):
             rest += part
@@ -79,7 +85,10 @@ def index_layer(
     if len(rest) % 24 != 8:
         raise worker.WorkerError("its description is invalid")
     check(size_bytes)
-    blob_id = draft.finish(size_bytes, int.from_bytes(rest[:8], "little"), bytes(rest[8:]))
+    try:
+        blob_id = draft.finish(size_bytes, int.from_bytes(rest[:8], "little"), bytes(rest[8:]))
+    except ValueError as error:
+        raise worker.WorkerError(str(error)) from None
     return Layer(f"sha256:{digest.hexdigest()}", blob_id, size_bytes)
 
 

@@ -3,7 +3,8 @@
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from prism_agent.chunks.blob import CHUNK_BYTES, Blob
@@ -17,9 +18,13 @@ from prism_agent.images.records import ImageRecord, ImageTable, Layer
 from prism_agent.images.remote import RegistrySource, Remote, damaged
 from prism_agent.images.transfers import Transfer
 from prism_common.errors import PrismError
+from prism_daemon.fairness import SharedSlots
 
 #: Threads that wait for sources. Those of the agent must stay free.
 _THREADS_MAX: Final = 32
+_EARLY_THREADS_MAX: Final = 8
+#: How long a read waits until old images are removed. The event loop may itself wait for the read.
+_ROOM_S: Final = 10.0
 #: Chunks in one request. The reads of programs must not wait long behind it.
 _STEP_CHUNKS: Final = 32
 #: The same for the chunks that programs are about to read.
@@ -62,15 +67,32 @@ class Loader:
         self._cache = cache
         self._remote = remote
         self._threads = ThreadPoolExecutor(_THREADS_MAX, "image-loader")
+        self._early_threads = ThreadPoolExecutor(_EARLY_THREADS_MAX, "first-reads")
+        self._turns = SharedSlots(_THREADS_MAX // 2)
         self.fetcher = Fetcher(chunks, self._sources)
         #: By the id of a blob: the digest of the image in its last offer, and the sources.
         self._offered: dict[str, tuple[str, list[Source]]] = {}
         #: Returns the sources in the cluster that have an image, when those of its offer are gone.
         self.find_sources: Callable[[ImageRecord], Iterable[Source]] = lambda _: ()
 
+    def open(self) -> None:
+        """Begin to serve the chunk servers. Call this on the event loop."""
+        self.fetcher.need_room = partial(self._need_room, asyncio.get_running_loop())
+        self.fetcher.__enter__()
+
+    def _need_room(self, loop: asyncio.AbstractEventLoop) -> None:
+        if (error := self._cache.shortage("data", 0)) is not None:
+            try:
+                making = asyncio.run_coroutine_threadsafe(self._cache.make_room("data", 0), loop)
+                making.result(_ROOM_S)
+            except (TimeoutError, CancelledError):
+                if self._cache.shortage("data", 0) is not None:
+                    raise error from None
+
     def close(self) -> None:
         """Stop all transfers. Blocking."""
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        for threads in (self._threads, self._early_threads):
+            threads.shutdown(wait=False, cancel_futures=True)
         self.fetcher.__exit__()
 
     def forget(self, blob_id: str) -> None:
@@ -104,10 +126,9 @@ class Loader:
         }
         for digest in sorted(others, key=self._table.last_use_s, reverse=True)[:_ASKED_IMAGES_MAX]:
             yield from self.find_sources(others[digest])
-        pulled = [
-            (it.pulled_as, each.packed) for it, each in having if it.pulled_as and each.packed
-        ]
-        for reference, packed in pulled[-1:]:
+        # The oldest first: a project that has the layer too must not take their place.
+        pulled = {it.pulled_as: each.packed for it, each in having if it.pulled_as and each.packed}
+        for reference, packed in [*pulled.items()][:_ASKED_IMAGES_MAX]:
             for client in self._remote.clients(OwnedName.parse(reference)):
                 yield RegistrySource(client, packed)
         yield from failed
@@ -150,6 +171,7 @@ class Loader:
             if isinstance(result, BaseException):
                 raise result
             sizes[blob_id] = result
+        self._cache.check_fits(str(transfer.name), sizes)
         descriptors: Collection[Descriptor | None] = packed or [None] * len(config.layers)
         return [
             Layer(digest, blob_id, sizes[blob_id], each)
@@ -161,7 +183,7 @@ class Loader:
         blob = self.fetcher.open_for_mount(blob_id)
         with contextlib.suppress(RuntimeError):  # the agent stops
             if not offer.is_far:
-                self._threads.submit(self._fetch_first_reads, blob)
+                self._early_threads.submit(self._fetch_first_reads, blob)
         return blob.index.content_bytes
 
     def _fetch_first_reads(self, blob: Blob) -> None:
@@ -170,8 +192,8 @@ class Loader:
             for start in range(0, len(numbers), _FIRST_STEP_CHUNKS):
                 self.fetcher.fetch(blob, numbers[start : start + _FIRST_STEP_CHUNKS])
 
-    async def load_all(self, name: str, layers: Sequence[Layer], report: OnProgress) -> None:
-        """Get all chunks of some layers, which must be kept meanwhile.
+    async def load_all(self, name: OwnedName, layers: Sequence[Layer], report: OnProgress) -> None:
+        """Get all chunks of some layers, which must be kept meanwhile. Projects take turns.
 
         Raises:
             ImageDiskFullError: There is no room for them.
@@ -188,7 +210,8 @@ class Loader:
             for start in range(0, len(missing), _STEP_CHUNKS):
                 step = missing[start : start + _STEP_CHUNKS]
                 step_bytes = sum(map(blob.index.size, step))
-                await self._cache.make_room(name, step_bytes)
-                await self.run(self.fetcher.fetch, blob, step)
+                await self._cache.make_room(str(name), step_bytes)
+                async with self._turns.turn(name.owner):
+                    await self.run(self.fetcher.fetch, blob, step)
                 left_bytes -= step_bytes
                 report(PullProgress(max(0, done_bytes - left_bytes), total_bytes))

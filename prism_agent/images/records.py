@@ -51,6 +51,7 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
         is_foreign: Whether another node has made the indexes of its layers.
         asked_as: The reference, with its owner, for which this node may read it from other nodes.
         pulled_as: The same for its registry; empty: it did not come from one.
+        replaced: Blobs that its layers had before, and that sandboxes may still have mounted.
         boot_id: If its files were not synced to the disk yet, the boot ID of this machine.
     """
 
@@ -62,6 +63,7 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
     is_foreign: bool = False
     asked_as: str = ""
     pulled_as: str = ""
+    replaced: list[str] = []
     boot_id: str = ""
 
     @property

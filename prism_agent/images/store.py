@@ -39,7 +39,7 @@ from prism_agent.storage.directory import sync_path
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import boot_id
 from prism_common.errors import NotFoundError, PrismError, WrongStateError
-from prism_common.image_names import SHARED, parse_image
+from prism_common.image_names import SHARED, parse_image, split_owner
 
 logger = logging.getLogger(__name__)
 
@@ -123,7 +123,7 @@ class ImageStore:
         self.cache.on_remove = self._note_removal
         await asyncio.to_thread(self._recover)
         await self.cache.recover()
-        self.fetcher.__enter__()
+        self.loader.open()
         await self._group.__aenter__()
         # A large store takes many seconds, in which sandboxes must not wait.
         self._start(self.loader.run(self.chunks.measure))
@@ -442,7 +442,7 @@ class ImageStore:
         is_whole = offer.is_far or bool(self.files.problem)
         layers = await self.loader.take(transfer, config, offer, packed)
         if is_whole:
-            await self.loader.load_all(str(transfer.name), layers, report)
+            await self.loader.load_all(transfer.name, layers, report)
         transfer.is_complete, transfer.is_foreign = is_whole, True
         transfer.asked_as = offer.asked_as
         return layers
@@ -454,7 +454,7 @@ class ImageStore:
             ImageError: It cannot be used or stored.
         """
         if not transfer.is_complete:
-            await self.loader.load_all(str(transfer.name), layers, lambda _: None)
+            await self.loader.load_all(transfer.name, layers, lambda _: None)
             transfer.is_complete = True
         return self._describe(await self._add(transfer, config, layers, ""), self._used())
 
@@ -491,9 +491,12 @@ class ImageStore:
             record.is_complete = transfer.is_complete or (same and record.is_complete)
             record.is_foreign &= transfer.is_foreign
             record.asked_as = transfer.asked_as or record.asked_as
-            if pulled_as or not same:
+            # Another project must not take the place of the first one's registry.
+            if (pulled_as and not record.pulled_as) or not same:
                 record.layers, record.pulled_as = layers, pulled_as
             self._loaded.pop(record.digest, None)
+            if record.digest in self._in_use():
+                record.replaced += replaced - record.blobs
         if origin is None:
             origin = record.names.get(name.reference)
         older = self._table.name(record, name.reference, origin)
@@ -508,8 +511,7 @@ class ImageStore:
                 await self._write(record)
             if older is not None:
                 await self._write(older)
-            if record.digest not in self._in_use():
-                await self.cache.collect(replaced - record.blobs)
+            await self.cache.collect(replaced - record.blobs)
         finally:
             self._read.remove(record.digest)
             self.on_change()
@@ -547,7 +549,8 @@ class ImageStore:
         if record.is_complete:
             return
         with self.keep(image), storing(image.reference):
-            await self.loader.load_all(image.reference, record.layers, on_progress)
+            name = OwnedName(split_owner(record.asked_as or record.pulled_as)[0], image.reference)
+            await self.loader.load_all(name, record.layers, on_progress)
             await self.loader.run(self.files.note_complete, record.blobs)
             await asyncio.to_thread(sync_path, self.chunks.directory)
             record.is_complete, record.boot_id = True, ""
@@ -575,27 +578,28 @@ class ImageStore:
         return self.files.failed_read(record.blobs, mounted_s, since_s)
 
     async def _load_the_rest(self) -> None:
-        """Complete the images that are in use, one after the other. Runs until cancelled."""
-        due_s: dict[str, float] = {}
+        """Complete the images that are in use. Runs until cancelled."""
+        #: The images that were wanted at the last look, and those that have a task.
+        before, loading = set[str](), set[str]()
         while True:
             await asyncio.sleep(_REST_AFTER_S)
-            # Reads of programs do not wait for room.
-            with contextlib.suppress(PrismError, OSError):
-                await self.cache.make_room("", 0)
             incomplete = {key for key, each in self._table.records.items() if not each.is_complete}
             wanted = incomplete and incomplete.intersection(self._in_use())
-            # One that is new now is due at the next look.
-            due = [each for each in wanted if due_s.get(each, float("inf")) <= time.monotonic()]
-            due_s = {each: due_s.get(each, 0.0) for each in wanted}
-            for digest in due:
-                try:
-                    if (record := self._table.records.get(digest)) is not None:
-                        await self.complete(self._image(record, digest))
-                except PrismError as error:
-                    logger.warning("an image stays incomplete", extra={"error": error.message})
-                except Exception:  # no answer of a source may end the agent
-                    logger.exception("an image stays incomplete")
-                due_s[digest] = time.monotonic() + _REST_AGAIN_S
+            for digest in (wanted & before) - loading:
+                loading.add(digest)
+                self._start(self._try_complete(self._table.records[digest], loading.remove))
+            before = wanted
+
+    async def _try_complete(self, record: ImageRecord, on_end: Callable[[str], None]) -> None:
+        try:
+            if self._table.records.get(record.digest) is record:
+                await self.complete(self._image(record, record.digest))
+        except Exception as error:  # no answer of a source may end the agent
+            is_bug = not isinstance(error, PrismError)
+            logger.warning("an image stays incomplete: %s", error, exc_info=is_bug)
+            await asyncio.sleep(_REST_AGAIN_S)
+        finally:
+            on_end(record.digest)
 
     # ── remove ──
 

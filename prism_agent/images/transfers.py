@@ -117,9 +117,13 @@ class Transfers:
             await self._cache.collect(blobs)
 
     def known(self, owner: str, digests: Sequence[str]) -> dict[str, tuple[ImageRecord, Layer]]:
-        """Return those of some layers that a project has on this node, each with its image."""
-        wanted = set(digests)
-        found = (each for each in self._table.layers_of(owner) if each[1].digest in wanted)
+        """Return those of some layers that a project has on this node, each with its image.
+
+        Only those count that this node has indexed. Another node is trusted with the image that it
+        was asked to pull, and not with all others that have the same layers.
+        """
+        wanted, layers = set(digests), self._table.layers_of(owner)
+        found = (each for each in layers if each[1].digest in wanted and not each[0].is_foreign)
         return {each[1].digest: each for each in sorted(found, key=lambda it: it[0].is_complete)}
 
     async def store_all(

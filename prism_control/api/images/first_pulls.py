@@ -14,7 +14,7 @@ from prism.image.v1 import image_pb2 as pb
 from prism_common.errors import CopyInProgressError, NotFoundError
 from prism_common.image_names import add_owner, split_owner
 from prism_control.api.context import ApiContext
-from prism_control.api.images.search import Found, digest_of, find_images
+from prism_control.api.images.search import Found, find_images
 from prism_control.api.records import with_neighbours
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState
@@ -52,9 +52,9 @@ class FirstPulls:
     def __init__(self, api: ApiContext, needs: Callable[[str], Iterable[str]]) -> None:
         self._api = api
         self._needs = needs
-        #: By the digest with its owner.
-        self._images: dict[str, _Pulled] = {}
-        #: By a short reference: the key of the image that a node was last told to pull for it.
+        #: By the short reference and the digest. A node could name any digest for its reference.
+        self._images: dict[tuple[str, str], _Pulled] = {}
+        #: By a short reference: the digest of the image that a node was last told to pull for it.
         self._latest: dict[str, str] = {}
 
     async def find(
@@ -72,11 +72,11 @@ class FirstPulls:
             CopyInProgressError: Another node pulls the image now.
             NotFoundError: This node is to pull it.
         """
-        key = add_owner(split_owner(reference)[0], digest)
+        key = (reference, digest)
         while (pulled := self._images.get(key)) is not None:
             # Before the nodes are asked: the pull may end meanwhile.
             is_running = self._is_running(machine, pulled) and pulled.node_id != reader.id
-            found = await self._ask(machine, pulled, key, reader)
+            found = await self._ask(machine, pulled, digest, reader)
             if self._images.get(key) is not pulled:
                 continue
             if found:
@@ -89,17 +89,18 @@ class FirstPulls:
             del self._images[key]
         self._images[key] = _Pulled(reader.id, reference)
         self._latest.pop(reference, None)
-        self._latest[reference] = key
-        for table in (self._images, self._latest):
-            if len(table) > _IMAGES_MAX:
-                del table[next(iter(table))]
+        self._latest[reference] = digest
+        if len(self._images) > _IMAGES_MAX:
+            del self._images[next(iter(self._images))]
+        if len(self._latest) > _IMAGES_MAX:
+            del self._latest[next(iter(self._latest))]
         raise NotFoundError("no other node has the image", reason="IMAGE_NOT_FOUND")
 
     async def find_latest(self, machine: Machine, reader: NodeRow, reference: str) -> list[Found]:
         """Return the nodes with the image that was last pulled for a reference."""
-        key = self._latest.get(reference, "")
-        pulled = self._images.get(key)
-        found = [] if pulled is None else await self._ask(machine, pulled, key, reader)
+        digest = self._latest.get(reference, "")
+        pulled = self._images.get((reference, digest))
+        found = [] if pulled is None else await self._ask(machine, pulled, digest, reader)
         for image, _ in found:
             image.is_local, image.origin, image.lacks_reference = False, "", False
         return found
@@ -114,13 +115,13 @@ class FirstPulls:
         )
 
     async def _ask(
-        self, machine: Machine, pulled: _Pulled, key: str, reader: NodeRow
+        self, machine: Machine, pulled: _Pulled, digest: str, reader: NodeRow
     ) -> list[Found]:
         """Return the nodes with an image. It is empty unless one of them has all of it."""
         ids = {pulled.node_id, *pulled.others} - {reader.id}
         nodes = [row for row in map(machine.node, ids) if row is not None]
-        found = await find_images(self._api, machine, pb.FindImageRequest(image=key), nodes)
-        found = [each for each in found if digest_of(each[0]) == split_owner(key)[1]]
+        request = pb.FindImageRequest(image=add_owner(split_owner(pulled.reference)[0], digest))
+        found = await find_images(self._api, machine, request, nodes)
         for image, node in found:
             if node.id == pulled.node_id and not pulled.content_digest:
                 pulled.content_digest = image.content_digest

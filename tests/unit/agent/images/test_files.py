@@ -209,6 +209,7 @@ async def test_mapped_file_has_zeros_after_its_end(store: ImageStore, tmp_path: 
         (layer([hard_link("a", "missing")]), "hard link to no file"),
         (layer([file("a"), file("a/b")]), "is no directory"),
         (layer([link("a", "a"), file("a/b")]), "is no directory"),
+        (layer(file(f"{n}/{'d/' * 2000}f") for n in range(20)), "too many directories"),
         (layer([file("n" * 256)]), "no file can have this name"),
         (layer([changed(file("a"), uid=1 << 32)]), "out of range"),
         (layer([changed(file("a"), {"user.a": bytes(70_000)})]), "too large"),

@@ -6,6 +6,7 @@ import errno
 import os
 import random
 import signal
+from array import array
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,7 +19,7 @@ import zstandard
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.api.image_transfers import ImageTransferService
-from prism_agent.chunks.blob import CHUNK_BYTES
+from prism_agent.chunks.blob import CHUNK_BYTES, Index
 from prism_agent.image_transfers import ClusterImages
 from prism_agent.images.image import Image, OwnedName
 from prism_agent.images.loading import Offer
@@ -28,13 +29,22 @@ from prism_agent.images.source import NodeImages
 from prism_agent.images.store import ImageStore
 from prism_agent.snapshots.store import SnapshotStore
 from prism_common.errors import CopyInProgressError, NotFoundError, PrismError
+from prism_common.image_names import BUILD_CACHE
 from prism_common.limits import MIB
 from prism_common.names import HOST_IMAGE
 from prism_common.rpc.status import DETAILS_KEY, to_status
 from tests.image_builder import file, layer
 from tests.integration.agent.steps import wait_until
-from tests.registry import Registry
-from tests.unit.agent.images.conftest import blobs, import_layout, mounted, read, small_image
+from tests.registry import Registry, open_registries
+from tests.unit.agent.images.conftest import (
+    blobs,
+    import_layout,
+    mounted,
+    read,
+    refused,
+    small_image,
+)
+from tests.unit.agent.images.servers import run_proxy
 
 FILES: Final = {name: random.Random(name).randbytes(MIB) for name in "abcdefgh"}
 LOCAL: Final = "registry.invalid/app:v1"
@@ -282,6 +292,68 @@ async def test_chunk_that_a_power_failure_has_damaged_is_fetched_again(
         os.utime(path, (0, 0))
     async with run_node(tmp_path, other) as node:
         assert await read_file(node.store.list()[0].image, "a") == FILES["a"]
+
+
+async def test_image_that_would_not_fit_is_refused_before_it_starts(
+    other: OtherNode, tmp_path: Path
+) -> None:
+    async with run_node(tmp_path, other, ImageSettings(disk_bytes=7 * MIB)) as node:
+        with refused("IMAGE_DISK_FULL"):
+            await node.fetch()
+
+
+async def test_reads_make_room_and_fail_if_there_is_none(
+    other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("prism_agent.images.store._REST_AFTER_S", 600.0)
+    used = set[str]()
+    async with run_node(tmp_path, other, ImageSettings(disk_bytes=9 * MIB), used) as node:
+        used.add((image := await node.fetch()).digest)
+        for name, size in (("localhost/saved:1", 3), (f"{BUILD_CACHE}:1", 4)):
+            layout = small_image(tmp_path / str(size), layer([file("a", os.urandom(size * MIB))]))
+            await import_layout(node.store, layout, name)
+        assert [await read_file(image, name) for name in "abcde"] == [*FILES.values()][:5]
+        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+            await asyncio.to_thread(lambda: [read(image, it) for it in "fgh"])
+        assert node.store.chunks.used_bytes < 10 * MIB
+
+
+async def test_read_does_not_wait_for_ever_for_a_slow_registry(
+    registry: Registry, other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("prism_agent.chunks.fetcher._STREAM_S", 0.05)
+    monkeypatch.setattr("prism_agent.images.remote._SILENCE_S", 600.0)
+    registry.push(tmp_path / "layout", "lazy:1")
+    async with (
+        run_proxy(registry.address) as proxy,
+        run_node(tmp_path, other, open_registries(proxy.address)) as node,
+    ):
+        image = await node.store.pull(f"{proxy.address}/lazy:1")
+        other.fault, proxy.hold = "fail", "/blobs/"
+        with pytest.raises(PrismError, match="too slow"):
+            await node.store.complete(image)
+
+
+async def test_layers_of_another_node_serve_only_the_image_that_it_has_pulled(
+    registry: Registry, store: ImageStore, other: OtherNode, tmp_path: Path
+) -> None:
+    base = layer(file(*each) for each in FILES.items())
+    second = small_image(tmp_path / "second", base, layer([file("top")]))
+    async with run_node(tmp_path, other, store.settings) as node:
+        await node.store.pull(registry.push(tmp_path / "layout", "lazy:1"))
+        await node.store.pull(registry.push(second, "lazy:2"))
+        assert node.received()["registry"] == 8
+
+
+@pytest.mark.parametrize(
+    "extents",
+    [(0, 0, 10, 5, 0, 10), (0, 0, 0), [n for at in range(5000) for n in (2 * at, 0, 1)]],
+    ids=["overlap", "empty", "many"],
+)
+def test_index_whose_extents_would_delay_the_chunk_server_is_refused(extents: list[int]) -> None:
+    data = Index.encode(array("Q", [100]), bytes(32), 100, MIB, array("Q", extents).tobytes())
+    with pytest.raises(ValueError, match="extents"):
+        Index(data).check()
 
 
 async def test_node_that_cannot_mount_gets_all_and_unpacks_it(
