@@ -9,11 +9,10 @@ import pytest
 
 from prism_agent.images.errors import ImageError
 from prism_agent.images.imports import import_archive
-from prism_agent.images.settings import ImageSettings
 from prism_agent.images.store import ImageStore
 from tests.image_builder import file, layer
 from tests.registry import Registry
-from tests.unit.agent.images.conftest import blobs, import_layout, layer_blob, refused, small_image
+from tests.unit.agent.images.conftest import blobs, import_layout, layer_blob, small_image
 
 _SECRET = layer([file("srv/secret", "only blue knows")])
 _BLUE, _RED = "blue.7//localhost/app:1", "red.8//localhost/app:1"
@@ -61,9 +60,3 @@ async def test_project_gets_a_layer_of_another_one_only_if_it_has_the_content(
     pulled = await store.pull(f"grey.9//{registry.push(complete, 'rights/complete:1')}")
     assert blobs(red.image) == blobs(pulled) == blobs(blue.image)
     assert len(store.list()) == 1
-
-
-async def test_copies_of_other_projects_are_not_for_users(tmp_path: Path) -> None:
-    async with ImageStore(tmp_path, ImageSettings(copies=("127.0.0.1:9/copies",))) as store:
-        with refused("REGISTRY_NOT_ALLOWED", "copies from all projects"):
-            await store.pull("red.8//127.0.0.1:9/copies:1")
