@@ -21,7 +21,7 @@ from bench.clusters import real, simulated
 from bench.etcd import ETCD
 from bench.faults import FAULTS, MANY_NODES
 from bench.growth import GROWTH, growing
-from bench.images.run import IMAGES
+from bench.images.run import GROUPS, IMAGES
 from bench.scale.cluster import LIMITS, draw_samples
 from prism_cli.bench.command import Count, JsonFile, Markdown, Names, Rounds, Seconds, measure
 from prism_cli.bench.control_plane import CONTROL_PLANE, FULL_CLUSTER
@@ -54,14 +54,13 @@ def main(
 ) -> None:
     """Run the workloads on temporary clusters, print the results, and write them as JSON."""
     settings, size = Settings(), Size(60.0 if seconds is None else seconds, count)
-    if workloads == ["images"]:
-        workloads = [each.name for each in IMAGES.workloads]
+    workloads = [name for each in workloads or () for name in GROUPS.get(each, (each,))]
     with exit_on_error(settings):
         try:
-            measure(settings, PARTS, workloads or [], rounds, size, json_file, markdown)
+            measure(settings, PARTS, workloads, rounds, size, json_file, markdown)
         finally:
             if plots is not None:
-                draw_samples(workloads or [], plots)
+                draw_samples(workloads, plots)
 
 
 if __name__ == "__main__":

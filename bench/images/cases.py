@@ -115,8 +115,8 @@ async def suite(lab: Lab, size: Size) -> Figures:
     """Run a command in each sandbox of a suite, on a node with room for a fifth of its images."""
     images = _suite(size)
     base_bytes, own_bytes = (content.unpacked_bytes(images[0], each) for each in images[0].layers)
-    # Files take more room on a disk than in a layer. Agents want at least 1 GiB.
-    room_bytes = max(1 << 30, int(1.1 * (base_bytes + len(images) // 5 * own_bytes)))
+    # Agents want at least 1 GiB.
+    room_bytes = max(1 << 30, base_bytes + len(images) // 5 * own_bytes)
     async with lab.cluster(1, f"--image-disk={room_bytes}") as (prism, (node,)):
 
         async def use(reference: str) -> None:

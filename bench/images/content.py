@@ -18,7 +18,7 @@ from tests.image_builder import DEBIAN_PATH, ImageLayout, Member
 COMMAND: Final = ("sh", "-c", "git --version && python3 -c 'import json, ssl, unittest'")
 SUITE_IMAGES: Final = 100
 #: Size of the files that only one image of the suite has.
-OWN_BYTES: Final = 20 << 20
+OWN_BYTES: Final = 28 << 20
 _PACKAGES: Final = (
     "build-essential", "ca-certificates", "curl", "git", "python3", "python3-dev",
     "python3-pandas", "python3-pip", "python3-scipy",
@@ -50,7 +50,7 @@ def ordinary() -> Image:
 
 def suite() -> list[Image]:
     """Return images that have the first layer of `ordinary`, and one with files of their own."""
-    return _read(image_builder.cached("suite-1", _write_suite))
+    return _read(image_builder.cached("suite-2", _write_suite))
 
 
 def unpacked_bytes(image: Image, digest: str) -> int:

@@ -1,6 +1,7 @@
 """The workloads for images and snapshots. Each runs in a process with namespaces of its own.
 
     make bench ROUNDS=1 ONLY=images
+    make bench ROUNDS=1 ONLY=images-100m
     make bench ROUNDS=1 ONLY="image-suite image-present" AGAINST=../an-earlier-checkout
 
 With AGAINST, the programs of that checkout do the same, and their figures begin with "other".
@@ -102,6 +103,12 @@ _CASES: Final = {
     ),
     "snapshot-start-100m": _Case(f"{_SNAPSHOT}; 100 Mbit/s", 100, cases.snapshot),
 }  # fmt: skip
+
+#: Names that stand for several workloads.
+GROUPS: Final = {
+    "images": tuple(name for name, case in _CASES.items() if case.mbit_per_s != 100),
+    "images-100m": tuple(name for name, case in _CASES.items() if case.mbit_per_s == 100),
+}
 
 
 def _missing(programs: tuple[str, ...]) -> str:
