@@ -143,7 +143,6 @@ class Lab:
                 )  # fmt: skip
                 await agent.spawn()
                 stack.push_async_callback(agent.clear)
-                stack.push_async_callback(agent.end)
                 nodes.append(Node(machine, agent))
                 # Two at a time, or none of twenty would start in time.
                 await nodes[max(0, len(nodes) - 2)].agent.serving()
@@ -156,6 +155,7 @@ class Lab:
                     await sandbox.run("true", check=True)
             os.sync()
             yield prism, nodes
+            await asyncio.gather(*(node.agent.end() for node in nodes))
 
     async def download(self, images: Sequence[Image]) -> float:
         """Return the time to download, hash and inflate the layers of images, all at once."""

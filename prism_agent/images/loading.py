@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from functools import partial
@@ -27,7 +28,11 @@ _EARLY_THREADS_MAX: Final = 8
 _ROOM_S: Final = 10.0
 #: Chunks in one request. The reads of programs must not wait long behind it.
 _STEP_CHUNKS: Final = 32
-#: The same for the chunks that programs are about to read.
+#: If such a request takes longer, the link of a node is full, perhaps because twenty nodes read
+#: from it. What can wait then pauses for a multiple of the excess. Otherwise the reads of programs
+#: would time out, and all nodes would turn to the registry.
+_STEP_S, _PAUSE_FACTOR, _PAUSE_MAX_S = 0.5, 10, 60.0
+#: Chunks in one request for those that programs are about to read.
 _FIRST_STEP_CHUNKS: Final = 8
 #: Images with a layer for which the leader is asked. Thousands can have it.
 _ASKED_IMAGES_MAX: Final = 4
@@ -192,8 +197,17 @@ class Loader:
             for start in range(0, len(numbers), _FIRST_STEP_CHUNKS):
                 self.fetcher.fetch(blob, numbers[start : start + _FIRST_STEP_CHUNKS])
 
-    async def load_all(self, name: OwnedName, layers: Sequence[Layer], report: OnProgress) -> None:
+    async def load_all(
+        self,
+        name: OwnedName,
+        layers: Sequence[Layer],
+        report: OnProgress,
+        *,
+        can_wait: bool = False,
+    ) -> None:
         """Get all chunks of some layers, which must be kept meanwhile. Projects take turns.
+
+        With `can_wait`, it leaves most of a slow link to the reads of programs.
 
         Raises:
             ImageDiskFullError: There is no room for them.
@@ -212,6 +226,9 @@ class Loader:
                 step_bytes = sum(map(blob.index.size, step))
                 await self._cache.make_room(str(name), step_bytes)
                 async with self._turns.turn(name.owner):
+                    began_s = time.monotonic()
                     await self.run(self.fetcher.fetch, blob, step)
+                if can_wait and (late_s := time.monotonic() - began_s - _STEP_S) > 0:
+                    await asyncio.sleep(min(_PAUSE_MAX_S, _PAUSE_FACTOR * late_s))
                 left_bytes -= step_bytes
                 report(PullProgress(max(0, done_bytes - left_bytes), total_bytes))

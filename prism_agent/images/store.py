@@ -538,8 +538,10 @@ class ImageStore:
 
     # ── complete ──
 
-    async def complete(self, image: Image, on_progress: OnProgress = lambda _: None) -> None:
-        """Get all data of an image that this node does not have yet.
+    async def complete(
+        self, image: Image, on_progress: OnProgress = lambda _: None, *, can_wait: bool = False
+    ) -> None:
+        """Get all data of an image that this node does not have yet; see `Loader.load_all`.
 
         Raises:
             DataUnavailableError: No source has some of it.
@@ -550,7 +552,7 @@ class ImageStore:
             return
         with self.keep(image), storing(image.reference):
             name = OwnedName(split_owner(record.asked_as or record.pulled_as)[0], image.reference)
-            await self.loader.load_all(name, record.layers, on_progress)
+            await self.loader.load_all(name, record.layers, on_progress, can_wait=can_wait)
             await self.loader.run(self.files.note_complete, record.blobs)
             await asyncio.to_thread(sync_path, self.chunks.directory)
             record.is_complete, record.boot_id = True, ""
@@ -593,7 +595,7 @@ class ImageStore:
     async def _try_complete(self, record: ImageRecord, on_end: Callable[[str], None]) -> None:
         try:
             if self._table.records.get(record.digest) is record:
-                await self.complete(self._image(record, record.digest))
+                await self.complete(self._image(record, record.digest), can_wait=True)
         except Exception as error:  # no answer of a source may end the agent
             is_bug = not isinstance(error, PrismError)
             logger.warning("an image stays incomplete: %s", error, exc_info=is_bug)

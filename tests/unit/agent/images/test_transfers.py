@@ -186,6 +186,24 @@ async def test_only_what_is_read_comes_and_the_rest_later_if_the_image_is_in_use
     assert not servers(tmp_path)
 
 
+async def test_the_rest_pauses_if_a_link_is_slow_but_a_pull_does_not(
+    other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("prism_agent.images.store._REST_AFTER_S", 0.01)
+    monkeypatch.setattr("prism_agent.images.loading._STEP_CHUNKS", 4)
+    monkeypatch.setattr("prism_agent.images.loading._STEP_S", -10.0)  # each request is slow
+    used = set[str]()
+    async with run_node(tmp_path, other, used=used) as node:
+        image = await node.fetch()
+        used.add(image.digest)
+        await wait_until(lambda: node.received()["neighbour"])
+        assert await read_file(image, "h") == FILES["h"]
+        await asyncio.sleep(0.5)  # the time in which the rest would come
+        assert node.received()["neighbour"] < len(FILES) / 2
+        await asyncio.wait_for(node.store.complete(image), 30)
+        used.clear()
+
+
 async def test_what_the_first_command_has_read_comes_first_on_the_next_node(
     store: ImageStore, other: OtherNode, tmp_path: Path
 ) -> None:
