@@ -147,12 +147,13 @@ async def wrong(cluster: ChaosCluster) -> float:
         blobs = (image.first.agent.data_dir / "images/chunks/blobs").iterdir()
         latest = max(blobs, key=lambda each: (len(os.listdir(each)) > 50, each.stat().st_mtime))
 
-        def damage() -> None:
+        def reverse() -> None:
             for chunk in latest.glob("?" * 64):
-                with chunk.open("r+b") as damaged:
-                    damaged.write(b"wrong")
+                with chunk.open("r+b") as changed:
+                    os.pwrite(changed.fileno(), changed.read()[::-1], 0)
 
-        result, took_s = await image.read_during(sandbox, lambda: asyncio.to_thread(damage))
+        result, took_s = await image.read_during(sandbox, lambda: asyncio.to_thread(reverse))
+        reverse()  # the images of later scenarios have some of these chunks too
         image.check(result)
         assert "a source sends wrong data" in image.second.agent.log.read_text(), "no effect"
         return took_s
