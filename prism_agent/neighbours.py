@@ -20,8 +20,10 @@ from prism_common.rpc.tls import PeerRole
 _SILENCE_S, _LEADER_SILENCE_S = 5.0, 20.0
 #: For this time, a source that has failed is asked last.
 _FAILED_S: Final = 30.0
-#: Connections that stay open.
+#: Channels that are kept.
 _CHANNELS_MAX: Final = 64
+#: No thread reads from a connection without a call, so the other node would wait for it to close.
+_OPTIONS: Final = (*CHANNEL_OPTIONS, ("grpc.client_idle_timeout_ms", 1000))
 
 
 class Channels:
@@ -52,8 +54,8 @@ class Channels:
 
 def _open(address: str, role: PeerRole, node: str) -> grpc.Channel:
     if (credentials := tls.channel_credentials(role)) is None:
-        return grpc.insecure_channel(address, CHANNEL_OPTIONS)
-    options = (*CHANNEL_OPTIONS, tls.target_name_option(role, node))
+        return grpc.insecure_channel(address, _OPTIONS)
+    options = (*_OPTIONS, tls.target_name_option(role, node))
     return grpc.secure_channel(address, credentials, options)
 
 

@@ -374,6 +374,20 @@ def test_index_whose_extents_would_delay_the_chunk_server_is_refused(extents: li
         Index(data).check()
 
 
+async def test_connection_to_a_neighbour_ends_when_it_is_idle(
+    other: OtherNode, tmp_path: Path
+) -> None:
+    """Otherwise it would delay the stop of the neighbour's agent."""
+    port = int(other.address.rpartition(":")[2])
+
+    def is_connected() -> bool:
+        return any(it.raddr and it.raddr.port == port for it in psutil.Process().net_connections())
+
+    async with run_node(tmp_path, other) as node:
+        assert await read_file(await node.fetch(), "a") == FILES["a"]
+        await wait_until(lambda: not is_connected())
+
+
 async def test_node_that_cannot_mount_gets_all_and_unpacks_it(
     other: OtherNode, tmp_path: Path
 ) -> None:
