@@ -51,7 +51,7 @@ _IMAGE: Final = CommandGroup(
             "ls": Entry("List the images", "image.commands"),
             "info": Entry("Show all about an image", "image.commands"),
             "rm": Entry("Remove images from the nodes", "image.commands"),
-            "prune": Entry("Remove images that nobody uses", "image.prune"),
+            "prune": Entry("Remove the cache of builds", "image.prune"),
             "build": Entry("Build an image from a Dockerfile", "image.build"),
             "import": Entry("Import an image from a file", "image.commands"),
             "export": Entry("Write an image to a file", "image.sharing"),

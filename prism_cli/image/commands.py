@@ -29,7 +29,7 @@ from prism_cli.terminal.progress import progress
 from prism_client.aio.images import import_image, list_images, pull_image
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
-from prism_common.image_names import SNAPSHOT
+from prism_common.image_names import parse_image, snapshot_name
 
 #: Limit for the removal of an image. Its files may be many.
 REMOVE_TIMEOUT_S: Final = 120.0
@@ -102,7 +102,9 @@ def pull_on_nodes(
             if response.HasField("failure"):
                 failures.append(response.failure)
     if pulled:
-        write_change(settings.format, pulled[0], pulled[0].references[0].removeprefix(SNAPSHOT))
+        # The image can have other references too.
+        name = snapshot_name(image) or str(parse_image(image))
+        write_change(settings.format, pulled[0], name)
     fail_if_any(settings, [as_error(failure) for failure in failures])
 
 

@@ -177,7 +177,7 @@ def drain(
     The node gets no new sandboxes. Sandboxes with `--on-node-loss reschedule` are placed on other
     nodes. All others keep running until the deadline, and are then removed: stop those that you
     want to keep. Stopped sandboxes, volumes, snapshots and saved images move to other nodes. The
-    command names what cannot move, and says why.
+    command names what cannot move, and says why; with --wait, its exit status is then 1.
     """
     with Client(settings.client_config()) as client:
         names = [] if deadline else sandboxes_to_delete(client, node)
@@ -203,6 +203,8 @@ def drain(
     for each in found.staying:
         print_message(f"stays on {found.name}: {each}")
     write_change(settings.format, found, found.name)
+    if wait and (found.only_copies or found.staying):
+        raise typer.Exit(1)
 
 
 @command("rm", examples=["prismctl node rm agent-1", "prismctl node rm agent-1 --force"])

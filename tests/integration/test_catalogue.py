@@ -57,9 +57,9 @@ class Cluster:
     agents: dict[str, AgentProcess]
     prism: AsyncPrism
 
-    def run(self, command: str) -> str:
+    def run(self, command: str, status: int = 0) -> str:
         done = prismctl(self.control.api, *command.split())
-        assert done.returncode == 0, done.stderr
+        assert done.returncode == status, done.stderr
         return done.stdout + done.stderr
 
     def having(self, image: str) -> list[str]:

@@ -54,7 +54,7 @@ async def test_a_drain_moves_volumes_and_stopped_sandboxes_with_their_exact_imag
         await pinned.stop()
         cluster.run("node uncordon two")
 
-        said = cluster.run("node drain one --wait")
+        said = cluster.run("node drain one --wait", status=1)
         assert "only copy" not in said
         assert "sandbox pinned: no other node is suitable: two lacks the label n=one" in said
         assert (await pinned.info()).node == "one"
@@ -159,7 +159,7 @@ async def test_data_stays_while_the_disk_of_the_target_is_full(tmp_path: Path) -
         mount = await asyncio.create_subprocess_exec("mount", "-ttmpfs", "-osize=8m", "none", small)
         assert await mount.wait() == 0
         try:
-            said = cluster.run("node drain one --wait")
+            said = cluster.run("node drain one --wait", status=1)
         finally:
             await (await asyncio.create_subprocess_exec("umount", "--lazy", small)).wait()
         assert "the move to two has failed: the copy of the disk needs" in said
