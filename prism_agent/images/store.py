@@ -199,7 +199,7 @@ class ImageStore:
     def get(self, reference: str) -> StoredImage | None:
         """Return what is known about the image of `find`. This does not count as a use of it."""
         record = self._search(OwnedName.parse(reference))
-        return self._describe(record, self._used()) if record else None
+        return self._describe(record, self._in_use()) if record else None
 
     def load(self, digest: str, owner: str = "") -> Image | None:
         """Return the image of a sandbox or snapshot, also if it has lost its references.
@@ -266,7 +266,7 @@ class ImageStore:
 
     def list(self) -> _StoredImages:
         """Return all container images of this node, the most recently used first."""
-        found, used = [], self._used()
+        found, used = [], self._in_use()
         for record in self._table.records.values():
             with contextlib.suppress(ImageError):
                 found.append(self._describe(record, used))
@@ -456,7 +456,7 @@ class ImageStore:
         if not transfer.is_complete:
             await self.loader.load_all(transfer.name, layers, lambda _: None)
             transfer.is_complete = True
-        return self._describe(await self._add(transfer, config, layers, ""), self._used())
+        return self._describe(await self._add(transfer, config, layers, ""), self._in_use())
 
     async def _add(
         self,
@@ -632,7 +632,9 @@ class ImageStore:
             raise not_here(name)
         names = record.names_of(name.owner) if name.is_digest else [name]
         with storing(name):
-            if (reference_only and not name.is_digest) or len(record.names) > len(names):
+            # A transfer, such as to the object store, keeps the data but not the reference.
+            is_sent = record.digest in self._used() and record.digest not in self._in_use()
+            if (reference_only and not name.is_digest) or len(record.names) > len(names) or is_sent:
                 self._table.remove_names(record, (each.reference for each in names))
                 self.on_change()
                 await self._write(record)

@@ -83,6 +83,17 @@ async def test_equal_files_of_different_layers_are_stored_once_and_stay_until_th
     assert store.chunks.used_bytes == stored_bytes(tmp_path / "images") == 0
 
 
+async def test_image_that_is_being_sent_loses_only_its_reference(
+    store: ImageStore, push: Push
+) -> None:
+    image = await store.pull(reference := push(noise("sent", 1)))
+    with store.keep(image):
+        assert not store.list()[0].in_use
+        await store.remove(reference)
+        assert store.find(reference) is None
+        assert read(image, "sent") == noise("sent", 1).content
+
+
 async def test_full_disk_makes_room_or_is_reported(
     registry: Registry, push: Push, tmp_path: Path
 ) -> None:
