@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import asdict, replace
 
+from prism_control.state.catalogue_handlers import remove_owner
 from prism_control.state.projects import WEIGHT_DEFAULT, Placement, ProjectRow, Quota
 from prism_control.state.regions import (
     REGIONS_MAX,
@@ -89,7 +90,8 @@ def pass_on(tables: Tables, command: PassOn) -> Refused:
 def _release_projects(tables: Tables, command: RegionAccess) -> None:
     """Remove the projects that the region does not have any more.
 
-    One that has sandboxes or volumes here now belongs to this region.
+    One that has sandboxes or volumes here now belongs to this region. So does one that has saved
+    something here, because nobody could use or remove that otherwise; but its rights end.
     """
     # A later project of the same name may belong to other people.
     existing = {(shared.name, shared.id) for shared in command.projects}
@@ -99,8 +101,13 @@ def _release_projects(tables: Tables, command: RegionAccess) -> None:
         index = tables.project_indexes[row.name]
         if index.names or index.volume_count:
             tables.put_project(replace(row, region=""))
+            continue
+        owner = tables.image_owner(row.name)
+        tables.drop_project(row.name)
+        if all(each.origin for each in tables.catalogue.of_owner(owner)):
+            remove_owner(tables, owner)
         else:
-            tables.drop_project(row.name)
+            tables.put_project(replace(row, region=""))
 
 
 def leave(tables: Tables, command: LeaveRegions) -> Applied:

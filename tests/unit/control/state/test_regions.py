@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from prism_control.state.catalogue import PutSaved, SavedRow
 from prism_control.state.commands import CreateGang, Member, UpdateSandbox
 from prism_control.state.model import SandboxState
 from prism_control.state.projects import (
@@ -59,6 +60,31 @@ def test_a_project_with_sandboxes_stays_when_its_region_removes_it():
     assert refused.message == "project 'search' belongs to the region west: use --region west"
     driver.run(replace(ACCESS, projects=()))
     assert driver.machine.project("search").region == ""
+
+
+def test_a_removed_project_stays_for_what_it_has_saved_here_but_its_tokens_end():
+    driver, own = Driver(), replace(TOKEN, id="tk-2", name="bob", digest=b"bob's secret")
+    driver.run(PutRegions((WEST,)), replace(ACCESS, needs_tokens=True), PutToken(own))
+    assert driver.machine.tokens.find(own.id) is not None
+    owner = driver.machine.image_owner("search")
+    driver.run(PutSaved(row := SavedRow(f"snapshot://{owner}/ready", "snap-1")))
+    driver.run(replace(ACCESS, tokens=(), projects=()))
+    assert driver.machine.has_project("search")
+    assert driver.machine.image_owner("search") == owner
+    assert list(restored(driver.machine).catalogue.rows.values()) == [row]
+    assert driver.machine.tokens.find(own.id) is None
+    driver.run(DeleteProject("search"))
+    assert not driver.machine.catalogue.rows
+
+
+def test_copies_from_other_regions_go_with_their_project():
+    driver = Driver()
+    driver.run(PutRegions((WEST,)), ACCESS)
+    reference = f"snapshot://{driver.machine.image_owner('search')}/ready"
+    driver.run(PutSaved(SavedRow(reference, "snap-1", origin="west")))
+    driver.run(replace(ACCESS, projects=()))
+    assert not driver.machine.has_project("search")
+    assert not driver.machine.catalogue.rows
 
 
 def test_own_projects_and_tokens_come_first():
