@@ -14,9 +14,8 @@ from typing import Final
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.image.v1 import image_pb2
 
-from prism_contract.downloads import RECORDINGS, owned_downloads, parse_version
 from prism_contract.errors import CopyInProgressError, PrismError
-from prism_contract.image_names import SNAPSHOT, add_owner, short_name, split_owner
+from prism_contract.image_names import SNAPSHOT
 from prism_contract.limits import MIB, STORED_NEEDS_MAX
 from prism_control.api import records
 from prism_control.api.agent_answers import WrongAnswerError
@@ -25,8 +24,14 @@ from prism_control.api.context import ApiContext, commit
 from prism_control.api.images.search import find_images
 from prism_control.api.snapshots.search import find_disk
 from prism_control.metrics import LeaderMetrics
-from prism_control.scheduler.uploads import Upload, UploadPlanner, choose_bases, marks_of
-from prism_control.state.catalogue import SavedRow, shared_name
+from prism_control.scheduler.uploads import (
+    Upload,
+    UploadPlanner,
+    choose_bases,
+    find_readers,
+    marks_of,
+)
+from prism_control.state.catalogue import SavedRow
 from prism_control.state.model import NodeRow, NodeState, SandboxState, object_store_of
 from prism_control.state.stored import BeginUpload, FinishUpload, Folder, ForgetFolders, StoredCopy
 
@@ -102,7 +107,7 @@ class StoreKeeper:
 
     async def _upload(self, upload: Upload, node: NodeRow) -> None:
         api, row = self._api, upload.row
-        folder = Folder(uuid.uuid4().hex, upload.store, row.reference)
+        folder = Folder(uuid.uuid4().hex, upload.store, row.reference, row.create_ms)
         request, marks = await self._describe(row, node)
         request.store, request.folder, request.reference = folder.store, folder.name, row.reference
         request.bases.extend(choose_bases(api.machine().catalogue, upload, marks))
@@ -166,7 +171,9 @@ class StoreKeeper:
         nodes: dict[str, list[NodeRow]] = {}
         for node in ready_nodes(machine) if garbage else ():
             nodes.setdefault(object_store_of(node), []).append(node)
-        self._note_readers()
+        new = [each for each in garbage.values() if each.name not in self._readers]
+        readers = self._readers | find_readers(machine, new)
+        self._readers = {name: readers[name] for name in garbage}
         due = [
             each
             for each in garbage.values()
@@ -175,33 +182,6 @@ class StoreKeeper:
         # At random, so that no node and no folder that fails holds up the others.
         chosen = random.sample(due, min(len(due), _SWEPT_MAX))
         return [(each, random.choice(nodes[each.store])) for each in chosen]  # noqa: S311
-
-    def _note_readers(self) -> None:
-        """Find the sandboxes that have started from an image before it was replaced.
-
-        They load it on demand. Those of a snapshot have all of its disk, but not of its image.
-        Those with a recording may load any of its versions.
-        """
-        machine = self._api.machine()
-        garbage = machine.catalogue.stored.garbage
-        by_image: dict[str, list[str]] = {}
-        by_name: dict[str, list[str]] = {}
-        if not garbage.keys() <= self._readers.keys():
-            for row in machine.sandboxes():
-                if row.spec.downloads and (it := owned_downloads(row.spec.downloads)).recording:
-                    by_name.setdefault(add_owner(it.owner, RECORDINGS + it.recording), []).append(
-                        row.id
-                    )
-                if row.spec.image:
-                    by_image.setdefault(row.spec.image, []).append(row.id)
-        for image, ids in by_image.items():
-            # Also under the name of a shared image.
-            for name in {short_name(image), shared_name(short_name(image))}:
-                by_name.setdefault(name, []).extend(ids)
-        self._readers = {
-            name: self._readers.get(name, by_name.get(_without_version(each.reference), []))
-            for name, each in garbage.items()
-        }
 
     def _exists(self, sandbox_id: str) -> bool:
         row = self._api.machine().sandbox_by_id(sandbox_id)
@@ -216,9 +196,3 @@ class StoreKeeper:
             logger.warning("node %s has removed nothing in the object store: %s", node.name, error)
             return False
         return True
-
-
-def _without_version(reference: str) -> str:
-    """Return the same text for all versions of a recording. Other references are not changed."""
-    name = parse_version(reference)[0]
-    return add_owner(split_owner(reference)[0], RECORDINGS + name) if name else reference

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
-from prism_control.state.catalogue import Catalogue, SavedRow
+from prism_contract.downloads import RECORDINGS, owned_downloads, parse_version
+from prism_contract.image_names import add_owner, short_name, split_owner
+from prism_control.state.catalogue import Catalogue, SavedRow, shared_name
 from prism_control.state.machine import Machine
-from prism_control.state.model import SNAPSHOTS_LABEL, NodeState, object_store_of
+from prism_control.state.model import SNAPSHOTS_LABEL, NodeState, SandboxRow, object_store_of
+from prism_control.state.stored import Folder
 
 #: Uploads at the same time: in all, for one owner, and on one node.
 UPLOADS_MAX, _OWNER_UPLOADS_MAX, _NODE_UPLOADS_MAX = 16, 8, 2
@@ -19,6 +22,8 @@ _ROWS_AT_ONCE: Final = 500
 _RETRY_MIN_MS, _RETRY_MAX_MS = 2000, 600_000
 #: Earlier copies in which an upload looks for its chunks. The node reads the indexes of each.
 _BASES_MAX: Final = 3
+#: A row has the time of the leader's clock, which can be ahead of that of the cluster.
+_CLOCK_AHEAD_MS: Final = 5000
 
 
 class Upload(NamedTuple):
@@ -128,3 +133,41 @@ def choose_bases(catalogue: Catalogue, upload: Upload, marks: Iterable[int]) -> 
         left.difference_update(best.marks)
         related = [each for each in related if not left.isdisjoint(each[1].marks)]
     return bases
+
+
+def find_readers(machine: Machine, garbage: Collection[Folder]) -> dict[str, list[str]]:
+    """Return by the name of each folder the ids of the sandboxes that may have started from it.
+
+    They load their image on demand. Those of a snapshot have all of its disk, but not of its image.
+    One that was placed before a row was created does not count. Otherwise a single sandbox would
+    keep all later versions of its image, until so much garbage waits that no upload can begin.
+    Those with a recording may load any of its versions, also later ones.
+    """
+    by_image: dict[str, list[SandboxRow]] = {}
+    by_recording: dict[str, list[str]] = {}
+    for row in machine.sandboxes() if garbage else ():
+        if row.spec.downloads and (it := owned_downloads(row.spec.downloads)).recording:
+            name = add_owner(it.owner, RECORDINGS + it.recording)
+            by_recording.setdefault(name, []).append(row.id)
+        if row.spec.image:
+            by_image.setdefault(row.spec.image, []).append(row)
+    by_name: dict[str, list[SandboxRow]] = {}
+    for image, rows in by_image.items():
+        # Also under the name of a shared image.
+        for name in {short_name(image), shared_name(short_name(image))}:
+            by_name.setdefault(name, []).extend(rows)
+    return {
+        each.name: by_recording.get(_without_version(each.reference))
+        or [
+            it.id
+            for it in by_name.get(each.reference, ())
+            if it.schedule_ms >= each.create_ms - _CLOCK_AHEAD_MS
+        ]
+        for each in garbage
+    }
+
+
+def _without_version(reference: str) -> str:
+    """Return the same text for all versions of a recording. Other references are not changed."""
+    name = parse_version(reference)[0]
+    return add_owner(split_owner(reference)[0], RECORDINGS + name) if name else reference

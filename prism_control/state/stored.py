@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 #: Folders of one store that wait for their removal. Each failed upload adds one, so above this
 #: number no upload begins.
@@ -25,11 +26,13 @@ class Folder(Struct, frozen=True, array_like=True, gc=False):
         store: BUCKET[/PREFIX].
         reference: The row of the catalogue for which it is written, or which has needed it last.
             Empty for an upload that was given up, which nothing has ever read.
+        create_ms: When this row was created.
     """
 
     name: str
     store: str
     reference: str
+    create_ms: int = 0
 
 
 class StoredCopy(Struct, frozen=True, array_like=True, gc=False):
@@ -147,7 +150,7 @@ class StoredCopies:
             self._users[store, name] -= 1
             if not self._users[store, name]:
                 del self._users[store, name]
-                self._discard(Folder(name, store, copy.folder.reference))
+                self._discard(replace(copy.folder, name=name))
 
     def _give_up(self, upload: Folder) -> None:
         self._discard(Folder(upload.name, upload.store, ""))

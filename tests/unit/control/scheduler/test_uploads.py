@@ -4,10 +4,10 @@ from msgspec.structs import replace
 
 from prism_contract.downloads import version_name
 from prism_control.scheduler.copies import replaced_versions
-from prism_control.scheduler.uploads import Upload, UploadPlanner, choose_bases
+from prism_control.scheduler.uploads import Upload, UploadPlanner, choose_bases, find_readers
 from prism_control.state import commands as c
-from prism_control.state.catalogue import SavedRow
-from prism_control.state.model import OBJECT_STORE_LABEL
+from prism_control.state.catalogue import PutSaved, RemoveSaved, SavedRow
+from prism_control.state.model import OBJECT_STORE_LABEL, SandboxState
 from prism_control.state.node_groups import (
     ChangeInstances,
     InstanceChange,
@@ -18,7 +18,7 @@ from prism_control.state.node_groups import (
 from prism_control.state.recordings import details_for
 from prism_control.state.stored import BeginUpload, FinishUpload, Folder, StoredCopy
 from tests.unit.control.scheduler.test_copies import LABELS, READY, Cluster
-from tests.unit.control.state.builders import register
+from tests.unit.control.state.builders import Driver, register
 
 
 def cluster_with(**stores: str) -> Cluster:
@@ -114,3 +114,17 @@ def test_a_version_on_a_machine_that_is_taken_away_replaces_no_other():
     assert replaced_versions(cluster.machine, [versions]) == versions[:1]
     cluster.run(ChangeInstances((InstanceChange("b", "cpu", InstanceState.ENDING),)))
     assert replaced_versions(cluster.machine, [versions]) == []
+
+
+def test_a_sandbox_keeps_no_later_versions_of_its_image_in_the_store():
+    driver = Driver()
+    driver.create_in_state(SandboxState.PENDING, "waits", image=READY.reference)
+    for name in ("first", "second", "third"):
+        row = replace(READY, id=name, create_ms=driver.now_ms)
+        folder = Folder(name, "s", row.reference, row.create_ms)
+        driver.run(PutSaved(row), BeginUpload(folder, row.id), FinishUpload(StoredCopy(folder)))
+        if name == "first":
+            driver.create_in_state(SandboxState.READY, image=row.reference)
+        driver.run(RemoveSaved(row.reference, row.id), after_ms=60_000)
+    readers = find_readers(driver.machine, driver.machine.catalogue.stored.garbage.values())
+    assert readers == {"first": ["s1"], "second": [], "third": []}
