@@ -365,8 +365,9 @@ def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
 
 
 def _runtime(row: SandboxRow, report: Report) -> str:
+    # After a move, the next node uses it. So no report may replace the runtime of the spec.
     # Interned, because many thousand rows have the same text.
-    return intern(report.runtime) if report.runtime else row.runtime
+    return intern(row.spec.runtime or report.runtime) if report.runtime else row.runtime
 
 
 # ── The table ────────────────────────────────────────────────────────────────────────────────────

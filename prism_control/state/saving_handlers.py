@@ -55,11 +55,12 @@ def put_copy(tables: Tables, command: PutCopy) -> Applied | Refused:
     """Record a snapshot as the copy of a saved sandbox."""
     row = tables.sandboxes.get(command.sandbox_id)
     wanted = command.generation, command.start_count
-    if row is None or not rests(row) or (row.generation, row.start_count) != wanted:
+    saved = row.saved if row is not None and rests(row) else None
+    if row is None or saved is None or (row.generation, row.start_count) != wanted:
         return Refused(RefusalKind.WRONG_STATE, "the sandbox is not saved any more")
     result = catalogue_handlers.put(tables, PutSaved(command.snapshot))
     if isinstance(result, Applied):
-        tables.update_sandbox(row, saved=SavedMemory(command.snapshot.reference))
+        tables.update_sandbox(row, saved=replace(saved, copy=command.snapshot.reference))
     return result
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import random
 
 import pytest
+from prism.agent.v1 import agent_pb2
 
 from prism_contract.errors import WrongStateError
 from prism_control.api.sandboxes.explaining import explain
 from prism_control.api.sandboxes.requests import row_of
+from prism_control.dispatch.messages import parse_reports
 from prism_control.encoding.rows import assignment_proto
 from prism_control.scheduler.core import Scheduler
 from prism_control.scheduler.drains import DrainPlanner
@@ -41,7 +43,15 @@ from prism_control.state.node_groups import (
 from prism_control.state.projects import ProjectAmounts, Quota, UpdateProject
 from prism_control.state.results import RefusalKind, Refused
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
-from tests.unit.control.state.builders import MIB, Driver, create, register, report, restored
+from tests.unit.control.state.builders import (
+    MIB,
+    Driver,
+    create,
+    register,
+    report,
+    reports,
+    restored,
+)
 
 COPY = "snapshot://paused-name-s1-0123456789ab"
 PAUSE = c.PauseSandbox("", b"", "s1", to_disk=True)
@@ -331,3 +341,30 @@ def test_nothing_is_saved_for_a_drain_of_a_node_that_cannot_move_it() -> None:
     driver.run(c.DrainNode("n1", 60_000))
     drain(driver)
     assert driver.sandbox().desired is DesiredState.STOPPED
+
+
+def test_a_new_copy_does_not_end_the_doubt_whether_its_sandbox_has_run() -> None:
+    driver, held = saved(), Originals((Original(COPY, "id"),))
+    driver.run(DistrustCopies())
+    driver.run(PutCopy("s1", 1, 1, SavedRow(COPY, "id")), c.SetNodeImages("n2", "i1", (), held))
+    lose(driver)
+    assert driver.sandbox().state is S.LOST
+
+
+def test_a_node_cannot_choose_a_weaker_runtime_for_the_next_node() -> None:
+    driver = running(runtime="vm")
+    driver.report(O.STOPPED, runtime="namespaces")
+    assert driver.sandbox().runtime == "vm"
+
+
+def test_a_node_cannot_make_the_assignments_of_the_next_node_invalid() -> None:
+    driver = saved()
+    forged = agent_pb2.SandboxReport(
+        sandbox_id="s1", generation=1, state=agent_pb2.OBSERVED_STATE_SAVED, memory_format="k"
+    )
+    forged.start_count = 2**63 - 1
+    driver.run(reports(*parse_reports([forged])), c.DrainNode("n1"))
+    assert move(driver)
+    driver.run(RESUME)
+    assert where(driver) == (S.STARTING, "n2")
+    assert assignment_proto(driver.sandbox()).start_count == 2
