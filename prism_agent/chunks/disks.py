@@ -126,6 +126,7 @@ def receive_disk(
         stop: Ends the transfer when it is set.
         similar: Disks on this node whose chunks need not be transferred.
         on_progress: Called in any thread with the size of the chunks that were written so far.
+            An error in it ends the transfer.
 
     Raises:
         DataUnavailableError: No source has one of the chunks.

@@ -6,22 +6,24 @@ committed that. Otherwise the agent removes it like all else that the leader doe
 
 import asyncio
 import contextlib
-import math
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
 from prism.agent.v1 import agent_pb2
 
 from prism_agent.chunks.disks import DiskBlob, index_disk, receive_disk
 from prism_agent.chunks.fetcher import DataUnavailableError, Source
 from prism_agent.copies.cluster_images import ClusterImages
 from prism_agent.disks.disk import wait_until_released
-from prism_agent.disks.disk_copy import check_space
+from prism_agent.disks.disk_copy import check_reserve, check_space
+from prism_agent.disks.saved_machine import BESIDE_MEMORY_BYTES_MAX
 from prism_agent.disks.volumes import Volumes
 from prism_agent.images.image import Image, OwnedName
 from prism_agent.images.loading import Offer
@@ -187,28 +189,29 @@ class Moves:
             PrismError: The data cannot be read, stored or used here, or the move has ended.
         """
         records = [_record(each, request.offer) for each in request.sandboxes]
-        ids = [*(record.sandbox_id for record in records), *request.volume_ids]
+        sizes = {it.sandbox_id: _disk_bytes_max(it) for it in records} | dict(request.volume_bytes)
         draft = self._directory / request.move_id
-        async with self._working(request.move_id, ids) as move, contextlib.AsyncExitStack() as held:
-            self._check_unknown(records, request.volume_ids)
+        working = self._working(request.move_id, sizes)
+        async with working as move, contextlib.AsyncExitStack() as held:
+            self._check_unknown(records, request.volume_bytes)
             for record in records:
                 await self._get_image(request, record, held)
             draft.mkdir(mode=0o700, parents=True)
             held.push_async_callback(move.run, remove_tree, draft)
             sources = self._cluster.sources_of_move(request.move_id, request.source)
-            for key in ids:
+            for key, limit in sizes.items():
                 if blob_id := request.offer.disks[key].blob:
-                    await move.run(self._get_disk, blob_id, draft / key, sources, move.stop)
+                    await move.run(self._get_disk, blob_id, draft / key, sources, move.stop, limit)
                 if blob_id := request.offer.disks[key].connections_blob:
-                    log, limit = _log_of(draft, key), connection_log.FILE_BYTES_MAX
-                    await move.run(self._get_disk, blob_id, log, sources, move.stop, limit)
+                    log, log_limit = _log_of(draft, key), connection_log.FILE_BYTES_MAX
+                    await move.run(self._get_disk, blob_id, log, sources, move.stop, log_limit)
             # Without an `await` from here to the last record: the leader's next list must find
             # either all of it, or a move that brings nothing any more.
             if move.stop.is_set():
                 raise WrongStateError("the move was cancelled")
-            self._check_unknown(records, request.volume_ids)
+            self._check_unknown(records, request.volume_bytes)
             directories = self._put_in_place(
-                move, draft, records, request.volume_ids, request.offer
+                move, draft, records, request.volume_bytes, request.offer
             )
             for each in directories:
                 await move.run(sync_directory, each)
@@ -262,7 +265,7 @@ class Moves:
         path: Path,
         sources: Sequence[Source],
         stop: threading.Event,
-        size_bytes_max: float = math.inf,
+        size_bytes_max: int,
     ) -> None:
         fetcher = self._store.fetcher
         try:
@@ -270,9 +273,9 @@ class Moves:
         except ValueError as error:
             raise WrongStateError(f"the source sends wrong data: {error}") from None
         if blob.index.device_bytes > size_bytes_max:
-            raise WrongStateError("the source sends wrong data: a file is too large")
+            raise WrongStateError("the source sends a file that is larger than its limit")
         check_space(path.parent, blob.index.size_bytes)
-        receive_disk(fetcher, blob, sources, stop)
+        receive_disk(fetcher, blob, sources, stop, on_progress=partial(check_reserve, path.parent))
         sync_path(path)
 
     def _put_in_place(
@@ -305,9 +308,17 @@ def _log_of(draft: Path, sandbox_id: str) -> Path:
     return draft / f"{sandbox_id}.{connection_log.FILE}"
 
 
+def _disk_bytes_max(record: Record) -> int:
+    """Return how large the file with the disk of a sandbox can be."""
+    limits = parse_spec(record.wanted.spec).limits
+    saved_bytes = limits.memory_bytes + BESIDE_MEMORY_BYTES_MAX if record.wanted.resumes else 0
+    return limits.disk_bytes + saved_bytes
+
+
 def _record(sandbox: agent_pb2.MovedSandbox, offer: agent_pb2.OfferMoveResponse) -> Record:
     """Return the record of a sandbox on its new node. Only the image is the source's word."""
-    wanted = to_wanted(sandbox.assignment)
+    # The deadline can change during the move. The first assignment after it brings the right one.
+    wanted = replace(to_wanted(sandbox.assignment), expire_time_s=0.0)
     image = offer.disks[wanted.sandbox_id].image
     return Record(
         wanted,

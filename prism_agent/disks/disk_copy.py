@@ -147,15 +147,33 @@ def check_space(directory: Path | int, size_bytes: int) -> None:
     Raises:
         OSError: ENOSPC: It has not.
     """
-    disk = os.statvfs(directory)
-    reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * _RESERVE_PART))
-    free = disk.f_bavail * disk.f_frsize - reserve
+    free = _free_bytes(directory)
     if size_bytes > max(free, _PART_BYTES):
         raise OSError(
             errno.ENOSPC,
             f"the copy of the disk needs {size_bytes >> 20} MiB, and the node's disk has "
             f"{max(0, free) >> 20} MiB left for it: free some space, or use another node",
         )
+
+
+def check_reserve(directory: Path, done_bytes: int) -> None:
+    """Check during a copy that it leaves some space for all sandboxes.
+
+    `check_space` is not enough for a copy from another node, which can lie about its size.
+
+    Raises:
+        OSError: ENOSPC: It does not.
+    """
+    if done_bytes > _PART_BYTES and _free_bytes(directory) < 0:
+        text = "the node's disk has no space left for the copy: free some, or use another node"
+        raise OSError(errno.ENOSPC, text)
+
+
+def _free_bytes(directory: Path | int) -> int:
+    """Return the space that copies may use. It is negative if the reserve is in use."""
+    disk = os.statvfs(directory)
+    reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * _RESERVE_PART))
+    return disk.f_bavail * disk.f_frsize - reserve
 
 
 def copy_data(old: int, new: int, on_part: Callable[[], None] = lambda: None) -> None:

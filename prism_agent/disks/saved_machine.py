@@ -22,6 +22,8 @@ from prism_contract.limits import GIB, MIB
 STATE_BYTES_MAX: Final = 32 * MIB
 #: More than the rings of all execs that can run at once.
 _EXECS_BYTES_MAX: Final = 8 * GIB
+#: What a saved machine adds to its disk, apart from its memory, at most.
+BESIDE_MEMORY_BYTES_MAX: Final = MIB + STATE_BYTES_MAX + _EXECS_BYTES_MAX
 
 
 class SavedMachine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

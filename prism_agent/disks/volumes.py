@@ -10,6 +10,7 @@ import errno
 import hashlib
 import logging
 import os
+import secrets
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -163,13 +164,31 @@ class Volumes:
     def find_unlisted(self, volume_ids: Collection[str]) -> list[str]:
         """Return the file names of the volumes that this node has, but that are not in a list."""
         with contextlib.suppress(FileNotFoundError):
-            # The file of a volume that is being created has a suffix.
+            # The file of a volume that is being created has a suffix. One that is being removed
+            # begins with a dot.
             names = (path.name for path in self._directory.iterdir())
             return [name for name in names if name.partition(".")[0] not in volume_ids]
         return []
 
+    def take_unlisted(self, volume_ids: Collection[str]) -> list[str]:
+        """Take the volumes that are not in a list away at once. Return the names to `remove`.
+
+        Their files get new names. So however late they are removed, that cannot hit a volume that
+        a move has brought back meanwhile.
+        """
+        taken = []
+        for name in self.find_unlisted(volume_ids):
+            path = self._directory / name
+            taken.append(name if name.startswith(".") else f".{name}.{secrets.token_hex(8)}")
+            try:
+                path.rename(path.with_name(taken[-1]))
+            except OSError:  # a new name can need space
+                self.remove([name])
+                taken.pop()
+        return taken
+
     def remove(self, names: Iterable[str]) -> None:
-        """Remove volumes that `find_unlisted` has returned.
+        """Remove volumes that `take_unlisted` has returned.
 
         If a sandbox still uses one, the kernel frees the space when that sandbox ends.
         """

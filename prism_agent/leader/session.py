@@ -398,7 +398,7 @@ class Session:
         """
         loop, volumes = asyncio.get_running_loop(), self._volumes
         # Look for them now. A later assignment can create others, which must stay.
-        if removed := volumes.find_unlisted(set(listed.volume_ids)):
+        if removed := volumes.take_unlisted(set(listed.volume_ids)):
             loop.run_in_executor(None, volumes.remove, removed)
         if volumes.shared is not None:
             ids = set(listed.shared_ids), tuple(listed.removed_shared_ids)

@@ -13,7 +13,7 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_agent.chunks.disks import DiskBlob, receive_disk
 from prism_agent.chunks.fetcher import DataUnavailableError, Fetcher, Source
-from prism_agent.disks.disk_copy import check_space
+from prism_agent.disks.disk_copy import check_reserve, check_space
 from prism_agent.images.fetches import Fetches
 from prism_agent.images.pull import OnProgress, PullProgress
 from prism_agent.snapshots.messages import from_proto
@@ -107,7 +107,10 @@ class SnapshotFetcher:
                 )
             check_space(draft, snapshot.data_bytes)
             size_bytes, similar = blob.index.size_bytes, self._store.similar(snapshot)
-            receive_disk(
-                self._fetcher, blob, sources, stop, similar, lambda done: report(done, size_bytes)
-            )
+
+            def on_progress(done_bytes: int) -> None:
+                check_reserve(draft, done_bytes)
+                report(done_bytes, size_bytes)
+
+            receive_disk(self._fetcher, blob, sources, stop, similar, on_progress)
             self._store.complete(snapshot, draft, index)

@@ -15,12 +15,14 @@ from prism_agent.snapshots.snapshot import (
     plain_name,
 )
 from prism_agent.snapshots.store import SnapshotStore
-from prism_contract.image_names import without_owner
+from prism_contract.image_names import is_paused_copy, without_owner
 
 #: Gets a snapshot from another node.
 Fetch: TypeAlias = Callable[[str, Callable[[PullProgress], None]], Awaitable[None]]
 #: Gets an image, by its reference and its digest, from a registry or from another node.
 FetchImage: TypeAlias = Callable[[str, str, Callable[[PullProgress], None]], Awaitable[Image]]
+#: Gets the data of an image that this node does not have yet.
+Complete: TypeAlias = Callable[[Image, Callable[[PullProgress], None]], Awaitable[None]]
 
 
 class ImagesAndSnapshots:
@@ -31,6 +33,7 @@ class ImagesAndSnapshots:
         snapshots: The snapshots of this node.
         fetch: Gets a snapshot from another node, and stores it in `snapshots`.
         fetch_image: Gets the image of a snapshot, and stores it in `images`.
+        complete: Gets the rest of an image.
     """
 
     def __init__(
@@ -39,11 +42,13 @@ class ImagesAndSnapshots:
         snapshots: SnapshotStore,
         fetch: Fetch,
         fetch_image: FetchImage,
+        complete: Complete,
     ) -> None:
         self._images = images
         self._snapshots = snapshots
         self._fetch = fetch
         self._fetch_image = fetch_image
+        self._complete = complete
 
     def find(self, reference: str) -> Image | None:
         """Return an image, or a snapshot; None if it, or the image of the snapshot, is not here.
@@ -98,6 +103,9 @@ class ImagesAndSnapshots:
             raise SnapshotNotFoundError(
                 f"snapshot {plain_name(name)}: it was removed: create the sandbox again"
             )
+        # It is removed as soon as its sandbox runs, and may be the last source of its image.
+        if found.digest and is_paused_copy(without_owner(reference)):
+            await self._complete(found, on_progress)
         return found
 
     def disk_copied(self, reference: str) -> None:

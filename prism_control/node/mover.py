@@ -133,7 +133,7 @@ class Mover:
                     name=source.name, address=source.address, is_certified=source.is_certified
                 ),
                 offer=data,
-                volume_ids=offer.volume_ids,
+                volume_bytes={row.id: row.size_bytes for row in volumes},
             )
             for row in rows:
                 assignment = assignment_proto(row, with_spec=True)

@@ -90,6 +90,8 @@ class _Volumes:
     def find_unlisted(self, _volume_ids: set[str]) -> list[str]:
         return []
 
+    take_unlisted = find_unlisted
+
 
 class SimAgent:
     """One agent and its machine. The object survives restarts of both."""

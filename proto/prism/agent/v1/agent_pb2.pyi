@@ -317,11 +317,31 @@ class ReceiveMoveRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class VolumeBytesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     MOVE_ID_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     OFFER_FIELD_NUMBER: _builtins.int
     SANDBOXES_FIELD_NUMBER: _builtins.int
-    VOLUME_IDS_FIELD_NUMBER: _builtins.int
+    VOLUME_BYTES_FIELD_NUMBER: _builtins.int
     move_id: _builtins.str
     """Id of the move."""
     @_builtins.property
@@ -337,8 +357,8 @@ class ReceiveMoveRequest(_message.Message):
         """The sandboxes."""
 
     @_builtins.property
-    def volume_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Ids of the volumes."""
+    def volume_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The size of each volume, by its id."""
 
     def __init__(
         self,
@@ -347,11 +367,11 @@ class ReceiveMoveRequest(_message.Message):
         source: _image_pb2.Neighbour | None = ...,
         offer: Global___OfferMoveResponse | None = ...,
         sandboxes: _abc.Iterable[Global___MovedSandbox] | None = ...,
-        volume_ids: _abc.Iterable[_builtins.str] | None = ...,
+        volume_bytes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["offer", b"offer", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["move_id", b"move_id", "offer", b"offer", "sandboxes", b"sandboxes", "source", b"source", "volume_ids", b"volume_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["move_id", b"move_id", "offer", b"offer", "sandboxes", b"sandboxes", "source", b"source", "volume_bytes", b"volume_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
