@@ -19,6 +19,7 @@ from prism.cluster.v1 import cluster_pb2
 from prism.node.v1 import node_pb2
 
 from prism_cli.command import command
+from prism_cli.local.cluster import ClusterError, Ports, base_variable
 from prism_cli.node.commands import list_nodes
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import EXIT_FAILED
@@ -34,13 +35,6 @@ _PROGRAM_TIMEOUT_S: Final = 10.0
 _PROBE_TIMEOUT_S: Final = 60.0
 _API_TIMEOUT_S: Final = 2.0
 _AGENT: Final = "prism-agent"
-_PORTS: Final = (
-    (4200, "prismd --raft"),
-    (8008, "prismd --api"),
-    (9420, "prismd --metrics"),
-    (7117, "prism-agent --listen"),
-    (9421, "prism-agent --metrics"),
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,8 +90,21 @@ def machine_checks() -> Iterator[Check]:
     yield _network_check()
     yield _cgroup_check()
     yield _seccomp_check()
-    for port, flag in _PORTS:
-        yield _port_check(port, flag)
+    yield from port_checks()
+
+
+def port_checks() -> Iterator[Check]:
+    """Yield the checks of the ports that the first control node and agent of `up` would use."""
+    try:
+        ports = Ports(base_variable())
+    except ClusterError as error:
+        yield Check("ports", "WARNING", str(error))
+        return
+    yield _port_check(ports.raft(0), "prismd --raft")
+    yield _port_check(ports.api(0), "prismd --api")
+    yield _port_check(ports.control_metrics(0), "prismd --metrics")
+    yield _port_check(ports.node(0), "prism-agent --listen")
+    yield _port_check(ports.agent_metrics(0), "prism-agent --metrics")
 
 
 def _system_check() -> Check:

@@ -252,13 +252,18 @@ def create_secrets_key() -> None:
     new.replace(path)
 
 
+def base_variable() -> int | None:
+    """Return PRISM_PORT_BASE. Raises a ClusterError if it is invalid."""
+    return integer_variable("PRISM_PORT_BASE", None, 1024, 65535 - 100)
+
+
 def port_base(kept: dict[str, Any] | None) -> int | None:
     """Return the base of the port numbers: PRISM_PORT_BASE, or the base of the existing cluster.
 
     Raises:
         ClusterError: PRISM_PORT_BASE differs from the base of the existing cluster.
     """
-    wanted = integer_variable("PRISM_PORT_BASE", None, 1024, 65535 - 100)
+    wanted = base_variable()
     if kept is None or not existing_files():
         return wanted
     if wanted not in (None, kept["base"]):

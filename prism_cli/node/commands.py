@@ -16,8 +16,10 @@ from prism_cli.node.draining import (
     being_copied,
     describe,
     only_copy_of,
+    sandboxes_on,
     sandboxes_to_delete,
     wait_until_empty,
+    wait_until_started,
 )
 from prism_cli.node.views import COLUMNS, SHORTAGE_COLUMN, TOP_COLUMNS, ask_all, facts, health_facts
 from prism_cli.option_kinds import time_option
@@ -169,7 +171,11 @@ def drain(
         ),
     ] = None,
     wait: Annotated[
-        bool, typer.Option("--wait/--no-wait", help="Wait until its sandboxes and data have left.")
+        bool,
+        typer.Option(
+            "--wait/--no-wait",
+            help="Wait until its sandboxes and data have left, and those that move run again.",
+        ),
     ] = False,
 ) -> None:
     """Remove all sandboxes from a node, for example before maintenance.
@@ -182,7 +188,8 @@ def drain(
     then 1.
     """
     with Client(settings.client_config()) as client:
-        names = [] if deadline else sandboxes_to_delete(client, node)
+        before = sandboxes_on(client, node) if wait or not deadline else []
+        names = [] if deadline else sandboxes_to_delete(before)
         asks = deadline is None and sys.stdin.isatty() and sys.stderr.isatty()
         if names and asks:
             typer.confirm(f"Remove {describe(names)} now?", abort=True, err=True)
@@ -194,6 +201,9 @@ def drain(
             found = wait_until_empty(
                 client, found.id, Deadline((deadline or 0.0) + client.connection.timeout_s)
             )
+            patience = Deadline(client.connection.timeout_s)
+            if late := wait_until_started(client, found.id, before, patience):
+                print_message(f"moved, but not running yet: {describe(late)}")
     if found.only_copies:
         moving = f"{being_copied(found.moving)}; what stays" if found.moving else "that"
         print_message(

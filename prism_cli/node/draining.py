@@ -29,11 +29,18 @@ _RESCHEDULABLE: Final = (
     pb.SANDBOX_STATE_SCHEDULED, pb.SANDBOX_STATE_STARTING, pb.SANDBOX_STATE_READY,
     pb.SANDBOX_STATE_PAUSED,
 )  # fmt: skip
+#: A machine that has just moved is QUEUED for a moment. A PENDING sandbox has found no node.
+_ARRIVING: Final = (pb.SANDBOX_STATE_QUEUED, pb.SANDBOX_STATE_SCHEDULED, pb.SANDBOX_STATE_STARTING)
 
 
-def sandboxes_to_delete(client: Client, node: str) -> list[str]:
+def sandboxes_on(client: Client, node: str) -> Sequence[pb.Sandbox]:
+    """Return the sandboxes of all projects on a node."""
+    request = pb.ListSandboxesRequest(node=node, all_projects=True)
+    return run(list_sandboxes(client.connection, request))[0]
+
+
+def sandboxes_to_delete(found: Sequence[pb.Sandbox]) -> list[str]:
     """Return the names of the sandboxes that a drain deletes instead of moving them."""
-    found, _ = run(list_sandboxes(client.connection, pb.ListSandboxesRequest(node=node)))
     return [one.name for one in found if one.state not in _SPARED and not _is_rescheduled(one)]
 
 
@@ -83,3 +90,27 @@ def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_p
             moving = f"; {being_copied(node.moving)}" if node.moving else ""
             show(f"{node.name}: {node.sandboxes} sandboxes left{moving}")
             time.sleep(_POLL_INTERVAL_S)
+
+
+def wait_until_started(
+    client: Client, node_id: str, before: Sequence[pb.Sandbox], deadline: Deadline
+) -> list[str]:
+    """Wait until the sandboxes that have left a node run again. Return the names of late ones.
+
+    Args:
+        client: The client.
+        node_id: The node.
+        before: Its sandboxes before the drain.
+        deadline: The end of the wait.
+    """
+    ids = {one.id for one in before}
+    request = pb.ListSandboxesRequest(states=_ARRIVING, all_projects=True)
+    with spinner("starting") as show:
+        while ids:
+            found, _ = run(list_sandboxes(client.connection, request))
+            names = [one.name for one in found if one.id in ids and one.node_id != node_id]
+            if not names or not deadline.left_s:
+                return names
+            show(f"waiting for the start of {describe(names)}")
+            time.sleep(_POLL_INTERVAL_S)
+    return []

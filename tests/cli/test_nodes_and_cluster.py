@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from prism.access.v1 import access_pb2
@@ -12,6 +13,8 @@ from prism.node.v1 import node_pb2
 from prism.project.v1 import project_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.doctor import port_checks
+from prism_cli.node import draining
 from prism_contract import errors
 from tests.cli.conftest import Run
 from tests.cli.fake_prism import FakePrism
@@ -62,6 +65,26 @@ def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_e
     node.sandboxes = 2
     late = inline("--request-timeout", str(slack), "node", "drain", "agent-1", "--wait")
     assert (late.returncode, b"agent-1 still has 2 sandboxes" in late.stderr) == (1, True)
+
+
+def test_drain_waits_until_a_machine_that_has_moved_runs_again(
+    inline: Run, fake: FakePrism, node: node_pb2.Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    states = [pb.SANDBOX_STATE_READY, pb.SANDBOX_STATE_STARTING]
+    fake.put("box", pb.SANDBOX_STATE_QUEUED, node_id="another")
+    fake.put("stays", pb.SANDBOX_STATE_QUEUED, node_id=node.id)
+    monkeypatch.setattr(draining, "time", Mock(sleep=lambda _: fake.put("box", states.pop())))
+    done = inline("node", "drain", "agent-1", "--wait")
+    assert (done.returncode, done.stderr, states) == (0, b"", [])
+    assert all(each.all_projects for each in fake.requests("ListSandboxes"))
+
+
+def test_doctor_checks_the_ports_of_the_port_base(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PRISM_PORT_BASE", "15000")
+    ports = {int(check.name.removeprefix("port ")) for check in port_checks()}
+    assert ports == {15000, 15010, 15020, 15030, 15040}
+    monkeypatch.setenv("PRISM_PORT_BASE", "many")
+    assert [check.status for check in port_checks()] == ["WARNING"]
 
 
 def test_info_prints_warnings_first(inline: Run, fake: FakePrism) -> None:

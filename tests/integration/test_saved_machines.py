@@ -143,7 +143,8 @@ async def test_a_counter_goes_on_through_a_pause_a_preemption_a_drain_and_a_lost
             await counts_on("two")
             await urgent.delete()
 
-            await asyncio.to_thread(cluster.run, "node drain two --deadline 1s")
+            await asyncio.to_thread(cluster.run, "node drain two --deadline 1s --wait")
+            assert (await sandbox.info()).state == "READY"
             await counts_on("one")
             await sandbox.files.write("/done", "")
         assert numbers == list(range(1, len(numbers) + 1))
