@@ -19,6 +19,7 @@ def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec
     """
     spec = pb.SandboxSpec()
     spec.CopyFrom(original)
+    spec.without_memory = False  # that was about the snapshot of the original
     for key in original.labels:
         if key.startswith(PUBLIC_PORT_LABEL):
             del spec.labels[key]

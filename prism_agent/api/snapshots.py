@@ -114,7 +114,9 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         snapshots = [self._proto(each) for each in self._store.all()[:_LISTED_MAX]]
         for snapshot in snapshots:
             snapshot.ClearField("spec")
-        return snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots)
+        users = self._sandboxes.users_of_snapshots()
+        removed = await asyncio.to_thread(self._store.measure_removed, users) if users else {}
+        return snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots, removed_bytes=removed)
 
     async def GetSnapshot(
         self, request: snapshot_pb2.GetSnapshotRequest, context: _Context

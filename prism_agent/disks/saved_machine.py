@@ -6,6 +6,7 @@ The header says where the parts are. It is hostile input: QEMU can write it, and
 All functions block.
 """
 
+import contextlib
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -24,6 +25,8 @@ STATE_BYTES_MAX: Final = 32 * MIB
 _EXECS_BYTES_MAX: Final = 8 * GIB
 #: What a saved machine adds to its disk, apart from its memory, at most.
 BESIDE_MEMORY_BYTES_MAX: Final = MIB + STATE_BYTES_MAX + _EXECS_BYTES_MAX
+#: Beside the disk of a copy that runs: the link to the snapshot whose memory it shares.
+SHARED: Final = "memory"
 
 
 class SavedMachine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -138,6 +141,14 @@ def link_of(disk: Path) -> Path:
     counts only until the node boots again: after a crash, a link that was used up could be back.
     """
     return disk.with_name(f"saved-{boot_id()}")
+
+
+def find_shared(disk: Path) -> os.stat_result | None:
+    """Return the file of a snapshot that the sandbox with a disk keeps on the node, if any."""
+    for link in (link_of(disk), disk.with_name(SHARED)):  # in the order of `use_up`
+        with contextlib.suppress(OSError):
+            return link.stat()
+    return None
 
 
 def remove_old_links(disk: Path) -> bool:

@@ -82,6 +82,7 @@ from prism_contract.errors import (
     SandboxSavedError,
     WrongStateError,
 )
+from prism_contract.image_names import SNAPSHOT, split_owner
 from prism_daemon_base.capabilities import Capability, explain_lack
 
 #: Phases in which a sandbox has a disk that can be copied.
@@ -545,6 +546,14 @@ class SandboxManager:
                     self.failed_reads.update(handle)
             # A program can fail thousands of reads in a second.
             await asyncio.sleep(_READS_LOOK_S if is_new else 0)
+
+    def users_of_snapshots(self) -> list[tuple[str, Path]]:
+        """Return the owner and the disk of each sandbox that may share the memory of a snapshot."""
+        return [
+            (split_owner(handle.spec.image)[0], self._state.journal.directory(sandbox_id) / DISK)
+            for sandbox_id, handle in self._state.handles.items()
+            if handle.record.memory_format or handle.spec.image.startswith(SNAPSHOT)
+        ]
 
     def has_processes(self) -> bool:
         """Return whether a sandbox has processes now."""

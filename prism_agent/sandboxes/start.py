@@ -291,6 +291,9 @@ async def _check_memory(handle: SandboxHandle, disk: Path) -> bool:
         if find_saved(disk) is None and not link_of(disk).exists():
             raise StartError("its saved programs are gone; its files are kept: start it again")
         return True
+    if handle.spec.without_memory:
+        remove_old_links(disk)
+        await asyncio.to_thread(link_of(disk).unlink, missing_ok=True)
     if record.start_count > 1 and find_saved(disk) is not None:
         await asyncio.to_thread(forget_memory, disk)
     if is_copy and link_of(disk).exists():

@@ -14,7 +14,7 @@ from prism_contract.names import validate_id, validate_name
 def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
     """Return the message about a snapshot, without the nodes that have it."""
     spec = sandbox_pb2.SandboxSpec.FromString(snapshot.spec)
-    spec.image = snapshot.reference
+    spec.image, spec.without_memory = snapshot.reference, False
     # The disk can be larger than the limit of its sandbox, because it cannot shrink.
     spec.limits.disk_bytes = max(spec.limits.disk_bytes, snapshot.disk_bytes)
     return snapshot_pb2.Snapshot(

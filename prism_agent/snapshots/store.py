@@ -14,7 +14,8 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -25,7 +26,7 @@ from prism_agent.chunks.disks import DiskBlob, index_disk
 from prism_agent.disks.disk import wait_until_released
 from prism_agent.disks.disk_copy import copy_disk, disk_data_bytes, run_copy
 from prism_agent.disks.freeze import thaw
-from prism_agent.disks.saved_machine import copy_without_memory, find_saved
+from prism_agent.disks.saved_machine import copy_without_memory, find_saved, find_shared
 from prism_agent.snapshots.snapshot import (
     VERSION,
     Snapshot,
@@ -137,6 +138,26 @@ class SnapshotStore:
     def disk(self, snapshot: Snapshot) -> Path:
         """Return the path of a snapshot's disk. Nothing may change the file."""
         return self._directory / snapshot.id / DISK
+
+    def measure_removed(self, users: Iterable[tuple[str, Path]]) -> dict[str, int]:
+        """Return the size of the removed snapshots that machines still keep, by owner. Blocking.
+
+        Args:
+            users: The owner and the disk of each sandbox.
+        """
+        # By inode, since a later snapshot can have the same name.
+        kept = {
+            file.st_ino: (owner, file.st_blocks * 512)
+            for owner, disk in users
+            if (file := find_shared(disk))
+        }
+        for snapshot in self.all() if kept else ():
+            with contextlib.suppress(OSError):
+                kept.pop(self.disk(snapshot).stat().st_ino, None)
+        sizes = Counter[str]()
+        for owner, size_bytes in kept.values():
+            sizes[owner] += size_bytes
+        return sizes
 
     # ── as blobs ──
 

@@ -41,6 +41,7 @@ class StageOptions(TypedDict, total=False):
 
     name: str
     snapshot: str
+    without_memory: bool
     cpu: float | str
     memory: int | str
     disk: int | str
@@ -82,6 +83,7 @@ class SandboxOptions(StageOptions, total=False):
         snapshot: Name of a snapshot to start from: with its disk and image, and with the limits,
             environment, labels and network access of its sandbox, unless other options say
             otherwise.
+        without_memory: Take only the files of the snapshot, not its running programs.
         cpu: Limit of CPU time, in cores: 0.5, or "500m". Default: 1.
         memory: Limit of memory, in bytes or such as "512Mi". Default: 2 GiB.
         disk: Size of the writable disk, in bytes or such as "20Gi". Default: 10 GiB.
@@ -325,6 +327,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         idle_timeout=positive_duration("idle_timeout", options.get("idle_timeout")),
         runtime=options.get("runtime", ""),
         privileged=options.get("privileged", False),
+        without_memory=options.get("without_memory", False),
         network=parse_network(allow, allow_dns) if allow or allow_dns else None,
         downloads=options.get("downloads", ""),
         priority=parse_priority(options.get("priority", 0)),

@@ -6,7 +6,7 @@ from collections import Counter, deque
 from typing import Final, NamedTuple, TypeAlias
 
 from prism_contract.downloads import Mode, owned_downloads
-from prism_contract.image_names import SNAPSHOT, short_name, split_owner
+from prism_contract.image_names import SNAPSHOT, forked_from, short_name, split_owner
 from prism_contract.names import HOST_IMAGE
 from prism_control.state.catalogue import shared_name
 from prism_control.state.model import (
@@ -143,6 +143,16 @@ def shape_of_waiting(row: SandboxRow) -> Shape:
     return shape._replace(node_selector=selector, gang=None)
 
 
+def _without_memory(shape: Shape) -> str:
+    """Return the commands that leave out saved programs which no node can run."""
+    if not shape.image.startswith(SNAPSHOT):
+        return "`prismctl stop`, then `prismctl start`"
+    if forked_from(shape.image):
+        return "`prismctl sandbox fork --no-memory`"
+    name = shape.image.rpartition("/")[2][:200]
+    return f"`prismctl create --snapshot {name} --no-memory`"
+
+
 class NodeView:
     """One node as the scheduler sees it.
 
@@ -215,7 +225,8 @@ class NodeView:
             else:
                 lacks.append(
                     f"its programs were saved on a machine of the kind {shape.memory_format!r}, "
-                    f"and the runtime {one.name} has {one.memory_format or 'none'!r}"
+                    f"and the runtime {one.name} has {one.memory_format or 'none'!r} "
+                    f"(to go on with its files only: {_without_memory(shape)})"
                 )
         return lacks[0]
 

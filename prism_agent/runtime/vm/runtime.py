@@ -3,8 +3,6 @@
 import asyncio
 import contextlib
 import errno
-import logging
-import math
 import os
 import platform
 import select
@@ -24,8 +22,10 @@ from prism_agent.devices.cdi import Edits
 from prism_agent.disks.disk import DISK, Disks, is_guest_disk
 from prism_agent.disks.disk_copy import run_copy
 from prism_agent.disks.saved_machine import (
+    SHARED,
     SavedMachine,
     find_saved,
+    find_shared,
     forget_memory,
     link_of,
     remove_old_links,
@@ -34,7 +34,7 @@ from prism_agent.errors import StartError
 from prism_agent.images.image import Image
 from prism_agent.limits import START_TIMEOUT_S
 from prism_agent.linux import seccomp
-from prism_agent.linux.cgroups import CgroupLimits, Cgroups
+from prism_agent.linux.cgroups import Cgroups
 from prism_agent.linux.process import Process
 from prism_agent.linux.user_namespace import has_root
 from prism_agent.network.egress import namespace_path, resolv_conf
@@ -47,7 +47,7 @@ from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
 from prism_agent.runtime.limits import limits_with_defaults, resize_files, shared_memory_bytes
 from prism_agent.runtime.namespaces.runtime import open_log
 from prism_agent.runtime.traces import Traces
-from prism_agent.runtime.vm import qemu, saving
+from prism_agent.runtime.vm import qemu, saving, sizes
 from prism_agent.runtime.vm.guest import (
     SYNC_TIMEOUT_S,
     VmGuest,
@@ -64,19 +64,11 @@ from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.capabilities import Capability, can_resume
 
-logger = logging.getLogger(__name__)
-
 #: QEMU loads it, so that machines can be saved and share their memory.
 MEMORY_LIBRARY: Final = Path(__file__).parent / "preload" / "libprism-memory.so"
-#: Debian's kernel takes about 50 MiB, and needs more while it is unpacked.
-_MEMORY_BYTES_MIN: Final = 128 * MIB
 #: Time for a boot. A /dev/kvm that does not work can let a machine hang.
 _BOOT_TIMEOUT_S: Final = {qemu.KVM: 20.0, qemu.EMULATION: 120.0}
 _POLL_INTERVAL_S: Final = 0.01
-#: Threads of QEMU, the file servers and the bridge, without one for each processor.
-_THREADS: Final = 192
-#: The most that q35 has without further devices.
-_PROCESSORS_MAX: Final = 255
 
 
 class VmRuntime(CgroupRuntime):
@@ -219,24 +211,26 @@ class VmRuntime(CgroupRuntime):
         """Boot a machine or let a saved one go on, and wait until its supervisor runs."""
         del devices
         limits = limits_with_defaults(spec)
-        if limits.memory_bytes < _MEMORY_BYTES_MIN:
-            raise StartError(
-                f"limits.memory_bytes: vm needs {_MEMORY_BYTES_MIN // MIB} MiB or more, because "
-                "the sandbox's own kernel uses part of it"
-            )
+        sizes.check_memory(limits)
         source = link_of(disks.own) if link_of(disks.own).exists() else disks.own
         if saved := find_saved(source):
             is_copy = source != disks.own and not record.wanted.resumes
-            self._check_saved(saved, limits, disks, is_copy=is_copy)
+            if not disks.may_resume:
+                raise StartError("it is saved with its memory: start it first")
+            if not can_resume(self._machine, saved.machine):
+                raise saving.cannot_resume(
+                    f"it needs {saved.machine}, and this node has {self._machine}"
+                )
+            sizes.check_saved(saved, limits, is_copy=is_copy)
         traces = Traces(record)
         self._ids.release(traces.uid)
         traces.uid = self._ids.take()
         traces.cgroup, record.boot_id = record.sandbox_id, boot_id()
-        traces.memory_bytes, traces.shape = limits.memory_bytes, _shape(limits)
+        traces.memory_bytes, traces.shape = limits.memory_bytes, sizes.shape(limits)
         if saved:  # it keeps the hardware of its boot
             traces.memory_bytes = min(limits.memory_bytes, saved.memory_bytes + MIB - 1)
         traces.is_frozen = 0
-        traces.base = "" if not saved else DISK if source == disks.own else saving.SHARED
+        traces.base = "" if not saved else DISK if source == disks.own else SHARED
         # Write the record first: a restarted agent needs it to find the cgroup.
         self._journal.save(record)
         loop = asyncio.get_running_loop()
@@ -261,49 +255,15 @@ class VmRuntime(CgroupRuntime):
         self._reap()
         return VmGuest(self._place(record), traces, bridge, self._memory(record, bool(saved)))
 
-    def _check_saved(
-        self, saved: SavedMachine, limits: sandbox_pb2.Limits, disks: SandboxDisks, *, is_copy: bool
-    ) -> None:
-        if not disks.may_resume:
-            raise StartError("it is saved with its memory: start it first")
-        if not can_resume(self._machine, saved.machine):
-            raise _cannot_resume(f"it needs {saved.machine}, and this node has {self._machine}")
-        wanted_bytes = limits.memory_bytes // MIB * MIB
-        if saved.memory_bytes > wanted_bytes or (is_copy and saved.memory_bytes < wanted_bytes):
-            raise _cannot_resume(f"its memory limit must be {saved.memory_bytes // MIB} MiB")
-
     def _memory(self, record: Record, is_resumed: bool = False) -> saving.VmMemory | None:
         if self._cgroups is None:
             return None
         directory = self._journal.directory(record.sandbox_id)
-        sync, make_room = partial(sync_guest, directory), partial(self._make_room, record)
+        sync = partial(sync_guest, directory)
+        make_room = partial(sizes.make_room, self._cgroups, self._accelerator, record)
         return saving.VmMemory(
             directory, Traces(record), self._cgroups, sync, make_room, is_resumed
         )
-
-    def _make_room(self, record: Record, is_saving: bool) -> None:
-        """Set the limits of the cgroup. While a machine is saved, each page can be there twice."""
-        spec, traces = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec), Traces(record)
-        machine = msgspec.json.decode(traces.machine, type=SavedMachine)
-        if is_saving and machine.memory_bytes > limits_with_defaults(spec).memory_bytes:
-            # It could not go on, and the quota would count too little.
-            raise OSError(errno.EINVAL, "its memory limit was lowered: raise it, or restart it")
-        limits = self._cgroup_limits(
-            traces.memory_bytes * (1 + is_saving),
-            machine.processors,
-            limits_with_defaults(spec).cpu_millicores + 1000 * is_saving,
-        )
-        try:
-            if self._cgroups is not None:
-                self._cgroups.set_limits(traces.cgroup, limits)
-        except OSError as error:
-            if is_saving:
-                raise
-            logger.warning("cannot lower the limits after a save", extra={"error": str(error)})
-
-    def _cgroup_limits(self, memory_bytes: int, processors: int, millicores: int) -> CgroupLimits:
-        memory_bytes += qemu.OVERHEAD_BYTES[self._accelerator]
-        return CgroupLimits(memory_bytes, _THREADS + processors, millicores)
 
     def _launch(
         self,
@@ -321,9 +281,9 @@ class VmRuntime(CgroupRuntime):
         if self._kernel is None or self._cgroups is None:
             raise StartError("runtime vm does not work on this node")
         traces, directory = Traces(record), self._journal.directory(record.sandbox_id)
-        processors = saved.processors if saved else _processors(limits)
+        processors = saved.processors if saved else sizes.processors(limits)
         hardware = qemu.Hardware(self._accelerator, traces.memory_bytes, processors)
-        bounds = self._cgroup_limits(traces.memory_bytes, processors, limits.cpu_millicores)
+        bounds = sizes.cgroup_limits(hardware, limits.cpu_millicores)
         self._cgroups.create(traces.cgroup, bounds)
         directory.mkdir(mode=0o700, exist_ok=True)
         disk_bytes = saved.disk_bytes if saved else self._prepare_disk(disks.own, limits.disk_bytes)
@@ -404,9 +364,9 @@ class VmRuntime(CgroupRuntime):
             mounts=launch.digest_mounts(disks.image),
         )
         if saved and (saved.mounts != machine.mounts or not launch.can_be_saved):
-            raise _cannot_resume("it had other volumes, mounts or secrets as files")
+            raise saving.cannot_resume("it had other volumes, mounts or secrets as files")
         if saved and saved.has_network != machine.has_network:
-            raise _cannot_resume("it had no network")
+            raise saving.cannot_resume("it had no network")
         Traces(record).machine = msgspec.json.encode(machine).decode() * launch.can_be_saved
         if machine.has_network:
             launch.add_network(resolv_conf(record).decode())
@@ -460,7 +420,7 @@ class VmRuntime(CgroupRuntime):
         """Change the CPU limit. All else waits for the next start."""
         self.limit_cpu(record, spec)
         limits, traces = limits_with_defaults(spec), Traces(record)
-        if (limits.memory_bytes, _shape(limits)) != (traces.memory_bytes, traces.shape):
+        if (limits.memory_bytes, sizes.shape(limits)) != (traces.memory_bytes, traces.shape):
             raise OSError(
                 errno.EOPNOTSUPP,
                 "vm applies new limits of memory, processes and open files, and another number of "
@@ -478,6 +438,8 @@ class VmRuntime(CgroupRuntime):
         status = read_status(directory)
         with contextlib.suppress(OSError):
             stored_bytes = (directory / DISK).stat().st_blocks * 512
+        if shared := find_shared(directory / DISK):  # all who keep it pay an equal part
+            stored_bytes += shared.st_blocks * 512 // max(shared.st_nlink, 1)
         return Usage(
             is_counted=True,
             memory_bytes=min(measured.memory_bytes, traces.memory_bytes),
@@ -511,7 +473,7 @@ class VmRuntime(CgroupRuntime):
                 restore_header(disk)
                 if not find_saved(disk):
                     forget_memory(disk)
-            disk.with_name(saving.SHARED).unlink(missing_ok=True)
+            disk.with_name(SHARED).unlink(missing_ok=True)
             remove_old_links(disk)
 
     def _kill_without_cgroup(self, record: Record) -> None:
@@ -535,20 +497,3 @@ class VmRuntime(CgroupRuntime):
         """Do nothing: the runtime `namespaces` also removes the cgroups of this runtime."""
         del keep
         return []
-
-
-def _cannot_resume(why: str) -> StartError:
-    return StartError(
-        f"the saved machine cannot go on, because {why}. A snapshot or fork with --no-memory has "
-        "no such demands"
-    )
-
-
-def _processors(limits: sandbox_pb2.Limits) -> int:
-    wanted = math.ceil(limits.cpu_millicores / 1000)
-    return min(wanted, len(os.sched_getaffinity(0)), _PROCESSORS_MAX)
-
-
-def _shape(limits: sandbox_pb2.Limits) -> str:
-    """Return what a machine keeps until its end, beside its memory."""
-    return f"{_processors(limits)} {limits.processes_max} {limits.open_files_max}"

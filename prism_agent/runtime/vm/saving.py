@@ -20,6 +20,7 @@ from prism_agent.disks import saved_machine
 from prism_agent.disks.disk import DISK
 from prism_agent.disks.disk_copy import check_space, copy_range, range_data_bytes
 from prism_agent.disks.saved_machine import STATE_BYTES_MAX, SavedMachine, mark_used, write_header
+from prism_agent.errors import StartError
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.runtime.traces import Traces
 from prism_agent.runtime.vm import qemu
@@ -37,9 +38,7 @@ from prism_agent.supervisor.protocol import EXECS_MAX
 #: Raise this when a saved machine of the last release cannot go on: after a change of its devices,
 #: of the frames of the channel, or of the saved execs.
 FORMAT: Final = 1
-#: Files in the sandbox's directory: a link to the snapshot whose memory it shares, and a mark that
-#: a save is in progress.
-SHARED: Final = "memory"
+#: A mark in the sandbox's directory that a save is in progress.
 _UNFINISHED: Final = "unfinished-save"
 _EXECS: Final = "execs"
 #: `enum saving_kind` in supervisor/src/vm/agent.h, and the beginning of each answer.
@@ -60,6 +59,14 @@ def describe_machine(accelerator: str, qemu_version: str, kernel_version: str) -
         processor = f"kvm-{hashlib.sha256(facts.encode()).hexdigest()[:12]}"
     release = ".".join(qemu_version.split(".")[:2])
     return f"{processor}/qemu-{release}/linux-{kernel_version}/{FORMAT}"
+
+
+def cannot_resume(why: str) -> StartError:
+    """Return the error for a saved machine that does not fit its sandbox or its node."""
+    return StartError(
+        f"the saved machine cannot go on, because {why}. With --no-memory, a copy gets only the "
+        "files, and has no such demands"
+    )
 
 
 def _ask(bridge: socket.socket, request: bytes, *descriptors: int) -> None:
@@ -119,7 +126,7 @@ def resume(directory: Path, file: int, saved: SavedMachine, settings: bytes) -> 
             monitor.prepare(state)
             monitor.begin("migrate-incoming")
             monitor.finish()
-            saved_machine.use_up(directory / DISK, directory / SHARED)
+            saved_machine.use_up(directory / DISK, directory / saved_machine.SHARED)
             monitor.call("cont")
             _ask(bridge, _RESUME, settings_file)
         _answer(bridge, "go on")

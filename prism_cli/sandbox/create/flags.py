@@ -241,6 +241,18 @@ FLAGS: Final = (
         default="",
     ),
     Flag(
+        "without_memory",
+        "spec.without_memory",
+        Annotated[
+            bool,
+            typer.Option(
+                "--no-memory",
+                help="With --snapshot: take only its files, not its running programs.",
+            ),
+        ],
+        default=False,
+    ),
+    Flag(
         "privileged",
         "spec.privileged",
         Annotated[

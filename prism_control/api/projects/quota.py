@@ -37,7 +37,7 @@ from prism_control.api.records import NOT_THERE
 from prism_control.state.catalogue import SavedRow
 from prism_control.state.commands import Command, CreateSandbox
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, plain_name
+from prism_control.state.model import NodeRow
 from prism_control.state.project_handlers import format_amount, over_quota
 from prism_control.state.projects import NO_QUOTA, Quota
 from prism_control.state.recordings import uncounted
@@ -74,6 +74,13 @@ class StoredAmounts:
     references: dict[str, str] = field(default_factory=dict)
     #: Size of the data of each snapshot by its name with the owner.
     snapshots: dict[str, int] = field(default_factory=dict)
+    #: Size of the removed snapshots whose memory machines still use. Each node counts its own.
+    removed_bytes: int = 0
+
+    @property
+    def snapshot_bytes(self) -> int:
+        """What counts for the size limit of snapshots."""
+        return sum(self.snapshots.values()) + self.removed_bytes
 
 
 class StoredQuota:
@@ -112,8 +119,10 @@ class StoredQuota:
             if snapshots:
                 list_snapshots = snapshot_pb2_grpc.SnapshotServiceStub(channel).ListSnapshots
                 snapshot_call = list_snapshots(snapshot_pb2.ListSnapshotsRequest(), **options)
-                for each in (await call_agent(snapshot_call, node.name)).snapshots:
-                    if each.name == (f"{owner}/{plain_name(each.name)}" if owner else each.name):
+                answer = await call_agent(snapshot_call, node.name)
+                found.removed_bytes += max(0, answer.removed_bytes.get(owner, 0))
+                for each in answer.snapshots:
+                    if each.name.rpartition("/")[0] == owner:
                         found.snapshots[each.name] = each.data_bytes
 
         await ask_nodes(machine, "", ask)
@@ -204,9 +213,9 @@ class StoredQuota:
         count = len(found.snapshots) + self._new_snapshots[project]
         if quota.snapshots and count >= quota.snapshots:
             raise _full(project, count, quota.snapshots, "snapshots")
-        used = sum(found.snapshots.values())
+        used = found.snapshot_bytes
         if quota.snapshot_bytes and used >= quota.snapshot_bytes:
-            raise _full(project, used, quota.snapshot_bytes, "snapshots", is_size=True)
+            raise _full(project, used, quota.snapshot_bytes, _snapshots(found), is_size=True)
         self._new_snapshots[project] += 1
         room = Room(quota.snapshot_bytes - used if quota.snapshot_bytes else 0)
         try:
@@ -259,9 +268,10 @@ class StoredQuota:
         sizes = [size for each, size in {**others, **stored}.items() if each != key]
         if count_max and len(sizes) >= count_max:
             raise _full(project, len(sizes), count_max, what)
-        if bytes_max and sum(sizes) + size_bytes > bytes_max:
+        used = sum(sizes) + found.removed_bytes
+        if bytes_max and used + size_bytes > bytes_max:
             text = (
-                f"{format_amount(sum(sizes))} of {format_amount(bytes_max)} of {what} in use, and "
+                f"{format_amount(used)} of {format_amount(bytes_max)} of {what} in use, and "
                 f"the copy from another region needs {-(-size_bytes // MIB)} MiB"
             )
             raise over_quota(project, text).error()
@@ -316,11 +326,11 @@ class StoredQuota:
             names = {str(parse_image(without_owner(row.reference))) for row in rows if images}
             kept = {*images, *(key for name, key in found.references.items() if name not in names)}
             sizes = {key: size for key, size in found.images.items() if key in kept}
-            used = sum((sizes if images else found.snapshots).values())
+            used = sum(sizes.values()) if images else found.snapshot_bytes
             if used > limit:
                 owner = image_owner(machine, project)
                 await self._remove(machine, [add_owner(owner, each) for each in images], snapshots)
-                what = "images" if images else "snapshots"
+                what = "images" if images else _snapshots(found)
                 raise _full(project, used, limit, what, is_size=True)
 
     async def _remove(
@@ -415,6 +425,13 @@ class StoredQuota:
 def _quota_of(machine: Machine, project: str) -> Quota:
     row = machine.project(project)
     return NO_QUOTA if row is None else row.quota
+
+
+def _snapshots(found: StoredAmounts) -> str:
+    """Return the word for snapshots in an error. No list shows those that were removed."""
+    if not found.removed_bytes:
+        return "snapshots"
+    return f"snapshots ({format_amount(found.removed_bytes)} of them kept by running machines)"
 
 
 def _full(project: str, used: int, limit: int, what: str, *, is_size: bool = False) -> PrismError:

@@ -157,7 +157,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
         project.usage.images = len(stored.images)
         project.usage.image_bytes = min(sum(stored.images.values()), _LIMIT_MAX)
         project.usage.snapshots = len(stored.snapshots)
-        project.usage.snapshot_bytes = min(sum(stored.snapshots.values()), _LIMIT_MAX)
+        project.usage.snapshot_bytes = min(stored.snapshot_bytes, _LIMIT_MAX)
         return project
 
     async def ListProjects(

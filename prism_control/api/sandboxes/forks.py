@@ -113,7 +113,7 @@ class ForkHandler:
             name=name,
             ttl=_SNAPSHOT_TTL,
             uses=request.count,
-            without_memory=request.without_memory or request.only_disk,
+            without_memory=request.without_memory or request.only_disk or spec.without_memory,
         )
         with api.memory.saving(node.id, reference):
             async with self._quota.snapshot(machine, current_project()) as room:
@@ -129,7 +129,7 @@ class ForkHandler:
                 members = [
                     Member(it.request_id, it.fingerprint, it.sandbox_id, it.name) for it in creates
                 ]
-                wanted = with_memory_of(creates[0].spec, saved)
+                wanted = with_memory_of(creates[0].spec, saved, api.machine())
                 command = CreateGang(tuple(members), wanted, creates[0].project)
                 return await self._commit(command, size)
             except PrismError as error:

@@ -89,11 +89,10 @@ def create_command(
     if machine is not None and not spec.runtime and (isolation := machine.isolation(project)):
         # A privileged sandbox needs the strongest one anyway.
         spec = replace(spec, runtime=ISOLATIONS[-1] if spec.privileged else isolation)
-    if machine is not None and spec.image.startswith(SNAPSHOT):
+    if machine is not None and spec.image.startswith(SNAPSHOT) and not request.spec.without_memory:
         saved = machine.catalogue.rows.get(spec.image)
-        spec = with_memory_of(
-            spec, snapshot_pb2.Snapshot.FromString(saved.details if saved else b"")
-        )
+        snapshot = snapshot_pb2.Snapshot.FromString(saved.details if saved else b"")
+        spec = with_memory_of(spec, snapshot, machine)
     if request.near:
         spec = _place_near(spec, request.near, project, machine)
     command = commands.CreateSandbox(
@@ -102,9 +101,22 @@ def create_command(
     return command, size + COMMAND_BYTES
 
 
-def with_memory_of(spec: Spec, snapshot: snapshot_pb2.Snapshot) -> Spec:
-    """Return a spec for the nodes that can run the programs in its snapshot, if there are any."""
+def with_memory_of(spec: Spec, snapshot: snapshot_pb2.Snapshot, machine: Machine) -> Spec:
+    """Return a spec for the nodes that can run the programs in its snapshot, if there are any.
+
+    Raises:
+        InvalidArgumentError: Its runtime cannot run saved programs, so no new node would help.
+    """
     kind = agent_text(snapshot.memory_format, MEMORY_FORMAT_LENGTH_MAX)
+    if kind and spec.runtime not in ("", snapshot.spec.runtime):
+        runtimes = (each for node in machine.nodes() for each in node.runtimes)
+        able = {each.name for each in runtimes if each.memory_format}
+        if spec.runtime not in able and (right := snapshot.spec.runtime or min(able, default="")):
+            raise InvalidArgumentError(
+                f"spec.runtime: the snapshot is of a machine, and cannot start in {spec.runtime}: "
+                f"use the runtime {names.shorten(right)}",
+                field="spec.runtime",
+            )
     return replace(spec, memory_format=kind) if kind else spec
 
 

@@ -201,6 +201,7 @@ def _check_for_agent(proto: sandbox_pb2.SandboxSpec, image: str) -> sandbox_pb2.
         idle_timeout=duration(_lifetime_ms(idle_timeout, "spec.idle_timeout")),
         start_command=_check_start_command(proto, image),
         mounts=_check_mounts(proto, "spec.mounts"),
+        without_memory=proto.without_memory,
     )
 
 

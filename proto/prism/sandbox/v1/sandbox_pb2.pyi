@@ -1033,6 +1033,7 @@ class SandboxSpec(_message.Message):
     DEVICES_FIELD_NUMBER: _builtins.int
     DOWNLOADS_FIELD_NUMBER: _builtins.int
     PRIVILEGED_FIELD_NUMBER: _builtins.int
+    WITHOUT_MEMORY_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Image of the root filesystem: a reference as Docker reads it, such as "python:3.12-slim" or
     "localhost:5000/team/app@sha256:…", up to 512 characters. If the node does not have the image,
@@ -1063,6 +1064,10 @@ class SandboxSpec(_message.Message):
     privileged: _builtins.bool
     """Its programs need all rights over their kernel: for Docker, systemd, mounts, FUSE or user namespaces. So it gets
     a runtime with the capability "privileged", which is a virtual machine. It never gets rights on its node.
+    """
+    without_memory: _builtins.bool
+    """If `image` is a snapshot with running programs: boot with its files, and leave the programs out. Then the node
+    need not be able to run them. Copies of the sandbox do not inherit this.
     """
     @_builtins.property
     def limits(self) -> Global___Limits:
@@ -1149,10 +1154,11 @@ class SandboxSpec(_message.Message):
         devices: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         downloads: _builtins.str = ...,
         privileged: _builtins.bool = ...,
+        without_memory: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "start_command", b"start_command", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["devices", b"devices", "downloads", b"downloads", "env", b"env", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "priority", b"priority", "privileged", b"privileged", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["devices", b"devices", "downloads", b"downloads", "env", b"env", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "priority", b"priority", "privileged", b"privileged", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

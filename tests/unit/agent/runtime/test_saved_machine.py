@@ -2,6 +2,7 @@
 
 import json
 import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,8 @@ from prism_agent.disks.disk import GUEST_HEADER, GUEST_MAGIC, is_guest_disk
 from prism_agent.disks.saved_machine import SavedMachine, find_saved, forget_memory, link_of, use_up
 from prism_agent.disks.snapshot_disk import copy_quickly
 from prism_agent.runtime.vm.saved_execs import hold_execs, read_execs, write_execs
+from prism_agent.snapshots.snapshot import Snapshot, SourceDisk
+from prism_agent.snapshots.store import SnapshotStore
 from prism_agent.supervisor import wire
 from prism_agent.supervisor.protocol import RING_BYTES_MIN, RING_HEADER_BYTES
 from prism_contract.limits import MIB
@@ -51,6 +54,29 @@ async def test_a_copy_of_a_snapshot_shares_its_machine_and_uses_up_only_its_link
     assert link_of(own).samefile(disk)
     use_up(own, own.with_name("memory"))
     assert (find_saved(link_of(own)), find_saved(own), find_saved(disk)) == (None, None, SAVED)
+
+
+async def test_a_removed_snapshot_counts_once_as_long_as_a_copy_keeps_it(
+    disk: Path, tmp_path: Path
+) -> None:
+    store = SnapshotStore(tmp_path / "snapshots")
+    store.recover()
+    record = Snapshot(
+        id="snap-1", name="p.1/a", image="", disk_bytes=0, data_bytes=0, sandbox_id="",
+        sandbox_name="", create_time_s=0, spec=b"",
+    )  # fmt: skip
+    snapshot = await store.save(record, SourceDisk(disk, None, threading.Event()))
+    users = [("p.1", tmp_path / name / "disk") for name in ("starting", "running")]
+    for _, own in users:
+        await copy_quickly(store.disk(snapshot), own, sandbox_pb2.SandboxSpec())
+    use_up(users[1][1], kept := tmp_path / "running/memory")
+    assert store.measure_removed(users) == {}
+    store.remove(snapshot)
+    await store.save(replace(record, id="snap-2"), SourceDisk(disk, None, threading.Event()))
+    for some in (users, users[:1], users[1:]):
+        assert store.measure_removed(some) == {"p.1": kept.stat().st_blocks * 512}
+    kept.unlink()
+    assert store.measure_removed(users[1:]) == {}
 
 
 @pytest.mark.parametrize(

@@ -35,10 +35,10 @@ class Machines(FakeRuntime):
         self.guest = guest
         self.has_gone_on = asyncio.Event()
 
-    def add_fork(self) -> Path:
+    def add_fork(self, *, without_memory: bool = False) -> Path:
         """Leave a fork that has its disk and waits for its start. Return its link."""
-        spec = sandbox_pb2.SandboxSpec(image="snapshot://base").SerializeToString()
-        wanted = WantedSandbox(SANDBOX, 1, Desired.RUNNING, spec=spec)
+        spec = sandbox_pb2.SandboxSpec(image="snapshot://base", without_memory=without_memory)
+        wanted = WantedSandbox(SANDBOX, 1, Desired.RUNNING, spec=spec.SerializeToString())
         self.node.journal.save(Record(wanted, Phase.QUEUED, image=HOST_IMAGE))
         (disk := self.node.path / SANDBOX / "disk").parent.mkdir(exist_ok=True)
         disk.touch()
@@ -90,6 +90,14 @@ async def test_a_fork_that_has_run_boots_after_a_reboot_if_its_owner_wants_that(
     node.journal.save(record)
     async with node.running():
         await node.wait_for_reports(1, READY)
+
+
+async def test_a_copy_without_memory_boots_and_does_not_keep_its_snapshot(tmp_path: Path) -> None:
+    machines = Machines(tmp_path, FakeGuest())
+    link = machines.add_fork(without_memory=True)
+    async with machines.node.running() as node:
+        await node.wait_for_reports(1, READY)
+    assert (machines.has_gone_on.is_set(), link.exists()) == (False, False)
 
 
 async def test_a_fork_that_stalls_its_start_gives_way_to_others(

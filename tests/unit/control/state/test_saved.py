@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import random
+from typing import Any
 
 import pytest
 from prism.agent.v1 import agent_pb2
+from prism.sandbox.v1 import sandbox_pb2
+from prism.snapshot.v1 import snapshot_pb2
 
-from prism_contract.errors import WrongStateError
+from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_control.api.sandboxes.explaining import explain
-from prism_control.api.sandboxes.requests import row_of
+from prism_control.api.sandboxes.requests import create_command, row_of
 from prism_control.dispatch.messages import parse_reports
 from prism_control.encoding.rows import assignment_proto
 from prism_control.scheduler.core import Scheduler
@@ -17,7 +20,7 @@ from prism_control.scheduler.drains import DrainPlanner
 from prism_control.scheduler.moves import MovePlanner
 from prism_control.scheduler.saved_copies import COPY_AFTER_MS, needing_copy
 from prism_control.state import commands as c
-from prism_control.state.catalogue import SavedRow
+from prism_control.state.catalogue import PutSaved, SavedRow
 from prism_control.state.model import (
     NODE_LABEL,
     PULLS_IMAGES_LABEL,
@@ -182,11 +185,36 @@ def test_a_node_of_another_kind_gets_no_saved_programs_and_explain_says_why() ->
     assert any(
         "name-n2" in it and "'other'" in it for it in explain(driver.machine, driver.sandbox())
     )
+    assert any("`prismctl stop`, then" in it for it in explain(driver.machine, driver.sandbox()))
     # The same holds for a snapshot with programs.
-    driver.run(create("fork", memory_format="k"))
+    driver.run(create("fork", memory_format="k", image="snapshot://base"))
     schedule(driver)
     (refusal,) = (it for it in driver.sandbox("fork").placement if it.node_id == "n2")
     assert "saved on a machine of the kind 'k'" in refusal.reason
+    assert "create --snapshot base --no-memory" in refusal.reason
+
+
+@pytest.mark.parametrize("original", ["", "vm"])
+def test_a_snapshot_with_programs_needs_their_runtime_and_kind_unless_they_are_left_out(
+    original: str,
+) -> None:
+    driver = running()
+    details = snapshot_pb2.Snapshot(memory_format="k", spec={"runtime": original})
+    driver.run(
+        PutSaved(
+            SavedRow(
+                "snapshot://a", "snap-1", "", 1, 1, "n1", 1, details=details.SerializeToString()
+            )
+        )
+    )
+
+    def kind_for(**spec: Any) -> str:
+        request = sandbox_pb2.CreateSandboxRequest(spec={"image": "snapshot://a", **spec})
+        return create_command(request, driver.machine)[0].spec.memory_format
+
+    assert (kind_for(), kind_for(runtime="vm"), kind_for(without_memory=True)) == ("k", "k", "")
+    with pytest.raises(InvalidArgumentError, match="cannot start in gvisor: use the runtime 'vm'"):
+        kind_for(runtime="gvisor")
 
 
 def test_node_groups_learn_that_a_saved_sandbox_needs_a_node() -> None:

@@ -77,6 +77,26 @@ async def test_uploads_at_the_same_time_do_not_exceed_the_size_limit_together(ki
     assert sorted(node.stored.values()) == [1, 5]
 
 
+async def test_removed_snapshots_that_machines_keep_count_for_the_size_limit() -> None:
+    node = Node(Quota(snapshots=1, snapshot_bytes=10))
+    answer = snapshot_pb2.ListSnapshotsResponse(removed_bytes={node.owner: 6, "other.1": 100})
+    node.agents["ListSnapshots"] = lambda *_: answer
+    async with node.quota.snapshot(node.machine, "p") as room:
+        assert room.bytes_max == 4
+    with pytest.raises(QuotaExceededError):
+        await node.quota.check_copy(node.machine, "p", "a", 5, {}, is_snapshot=True)
+    answer.removed_bytes[node.owner] = 10
+    with pytest.raises(QuotaExceededError, match="kept by running machines"):
+        async with node.quota.snapshot(node.machine, "p"):
+            pass
+
+
+async def test_the_snapshots_of_other_projects_do_not_count_for_the_default_project() -> None:
+    node = Node(Quota())
+    node.stored |= {"own": 1, f"{node.owner}/other": 2}
+    assert (await node.quota.measure(node.machine, "", images=False)).snapshots == {"own": 1}
+
+
 async def test_a_client_cannot_keep_too_much_by_cancelling_its_call() -> None:
     node, removed = Node(Quota(image_bytes=10)), asyncio.Event()
     node.agents["DeleteImage"] = lambda *_: removed.set()

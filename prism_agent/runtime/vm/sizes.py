@@ -1,0 +1,80 @@
+"""The size of a machine: its memory and processors, and the limits of its cgroup on the node."""
+
+import errno
+import logging
+import math
+import os
+from typing import Final
+
+import msgspec
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent.disks.saved_machine import SavedMachine
+from prism_agent.errors import StartError
+from prism_agent.linux.cgroups import CgroupLimits, Cgroups
+from prism_agent.runtime.limits import limits_with_defaults
+from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.vm import qemu
+from prism_agent.runtime.vm.saving import cannot_resume
+from prism_agent.storage.record import Record
+from prism_contract.limits import MIB
+
+logger = logging.getLogger(__name__)
+
+#: Debian's kernel takes about 50 MiB, and needs more while it is unpacked.
+_MEMORY_BYTES_MIN: Final = 128 * MIB
+#: Threads of QEMU, the file servers and the bridge, without one for each processor.
+_THREADS: Final = 192
+#: The most that q35 has without further devices.
+_PROCESSORS_MAX: Final = 255
+
+
+def check_memory(limits: sandbox_pb2.Limits) -> None:
+    """Raise a StartError if a machine cannot boot with the memory of some limits."""
+    if limits.memory_bytes < _MEMORY_BYTES_MIN:
+        raise StartError(
+            f"limits.memory_bytes: vm needs {_MEMORY_BYTES_MIN // MIB} MiB or more, because the "
+            "sandbox's own kernel uses part of it"
+        )
+
+
+def check_saved(saved: SavedMachine, limits: sandbox_pb2.Limits, *, is_copy: bool) -> None:
+    """Raise a StartError if a saved machine exceeds the limits, or if a copy is smaller."""
+    wanted_bytes = limits.memory_bytes // MIB * MIB
+    if saved.memory_bytes > wanted_bytes or (is_copy and saved.memory_bytes < wanted_bytes):
+        raise cannot_resume(f"its memory limit must be {saved.memory_bytes // MIB} MiB")
+
+
+def processors(limits: sandbox_pb2.Limits) -> int:
+    """Return the number of processors with which a machine boots."""
+    wanted = math.ceil(limits.cpu_millicores / 1000)
+    return min(wanted, len(os.sched_getaffinity(0)), _PROCESSORS_MAX)
+
+
+def shape(limits: sandbox_pb2.Limits) -> str:
+    """Return what a machine keeps until its end, beside its memory."""
+    return f"{processors(limits)} {limits.processes_max} {limits.open_files_max}"
+
+
+def cgroup_limits(hardware: qemu.Hardware, millicores: int) -> CgroupLimits:
+    """Return the limits for a machine together with its programs on the node."""
+    memory_bytes = hardware.memory_bytes + qemu.OVERHEAD_BYTES[hardware.accelerator]
+    return CgroupLimits(memory_bytes, _THREADS + hardware.processors, millicores)
+
+
+def make_room(cgroups: Cgroups, accelerator: str, record: Record, is_saving: bool) -> None:
+    """Set the limits of the cgroup. While a machine is saved, each page can be there twice."""
+    limits = limits_with_defaults(sandbox_pb2.SandboxSpec.FromString(record.wanted.spec))
+    traces = Traces(record)
+    machine = msgspec.json.decode(traces.machine, type=SavedMachine)
+    if is_saving and machine.memory_bytes > limits.memory_bytes:
+        # It could not go on, and the quota would count too little.
+        raise OSError(errno.EINVAL, "its memory limit was lowered: raise it, or restart it")
+    hardware = qemu.Hardware(accelerator, traces.memory_bytes * (1 + is_saving), machine.processors)
+    millicores = limits.cpu_millicores + 1000 * is_saving
+    try:
+        cgroups.set_limits(traces.cgroup, cgroup_limits(hardware, millicores))
+    except OSError as error:
+        if is_saving:
+            raise
+        logger.warning("cannot lower the limits after a save", extra={"error": str(error)})
