@@ -94,7 +94,8 @@ class Committer:
                     name.owner, configure, store.read_config(base).decode(), changes, settings
                 )
                 transfer.size_bytes_max = size_bytes_max
-                layer = await store.transfers.store(transfer, partial(self._read, disk, exclude))
+                read = partial(self._read, disk, exclude)
+                layer = await store.transfers.store(transfer, read, is_of_guest=disk.is_of_guest)
             return await imports.commit(store, transfer, base, config, layer)
 
     def _read(self, disk: SourceDisk, exclude: Sequence[str]) -> Generator[bytes, None, None]:

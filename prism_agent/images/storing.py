@@ -29,6 +29,8 @@ OpenLayer: TypeAlias = Callable[[], Generator[bytes, None, None]]
 #: Layers that are read at the same time. One project has up to four: its registry can be slow
 #: forever.
 _LAYERS_AT_ONCE: Final = 8
+#: Further layers that virtual machines send. They can be slow on purpose, and must not delay pulls.
+_LAYERS_OF_GUESTS_AT_ONCE: Final = 4
 
 
 @dataclass(slots=True)
@@ -85,6 +87,7 @@ class Transfers:
         self._cache = cache
         #: For code that reads or writes a whole layer.
         self.workers = WorkerTurns(_LAYERS_AT_ONCE)
+        self._workers_for_guests = WorkerTurns(_LAYERS_OF_GUESTS_AT_ONCE)
         #: By owner and digest: held while a layer is stored, so that it comes only once.
         self._locks = WeakValueDictionary[tuple[str, str], asyncio.Lock]()
 
@@ -175,13 +178,16 @@ class Transfers:
             raise first_exception(errors) from None
         return [tasks[digest].result() for digest, _, _ in layers]
 
-    async def store(self, transfer: Transfer, archive: OpenLayer, digest: str = "") -> Layer:
+    async def store(
+        self, transfer: Transfer, archive: OpenLayer, digest: str = "", *, is_of_guest: bool = False
+    ) -> Layer:
         """Store one layer.
 
         Args:
             transfer: The transfer.
             archive: The layer.
             digest: The digest that it must have; empty: any.
+            is_of_guest: Whether the kernel of a sandbox sends it.
 
         Raises:
             ImageError: It cannot be read or stored.
@@ -189,6 +195,7 @@ class Transfers:
         name, loop = transfer.name, asyncio.get_running_loop()
         key, draft = digest or object(), Draft(self._chunks)
         transfer.sizes[key] = 0
+        workers = self._workers_for_guests if is_of_guest else self.workers
 
         def check(size_bytes: int) -> None:
             transfer.sizes[key] = size_bytes
@@ -201,9 +208,7 @@ class Transfers:
 
         try:
             try:
-                layer = await self.workers.run(
-                    name.owner, lambda: index_layer(draft, archive(), check)
-                )
+                layer = await workers.run(name.owner, lambda: index_layer(draft, archive(), check))
             except WorkerError as error:
                 raise damaged(name, f"a layer: {error}") from None
             if digest not in ("", layer.digest):

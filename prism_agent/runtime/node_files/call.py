@@ -109,10 +109,14 @@ class FileCall:
     ) -> _Result:
         if self._ended.is_set():
             raise SandboxGoneError(self._why)
+        self._begin_step()
         if not self._has_become_user:
             self._become_user()
             self._has_become_user = True
         return work(self._tree, *arguments, **named)
+
+    def _begin_step(self) -> None:
+        """Called in the thread before each function."""
 
     def _become_user(self) -> None:
         user = self._tree.find_user(self._user)

@@ -259,9 +259,11 @@ class SandboxFiles:
             found = self._resolve(shown, os.O_DIRECTORY)
             directory = self._reopen(found, os.O_RDONLY | os.O_DIRECTORY)
             with system.scandir(directory) as entries:
-                for entry in entries:
-                    # If the sandbox adds files all the time, this loop may never end.
+                # Those that are gone count too: a sandbox can add and remove files without end.
+                for count, entry in enumerate(entries, 1):
                     self.check_running()
+                    if count > limits.LIST_ENTRIES_MAX:
+                        raise _too_many(path)
                     try:
                         status = entry.stat(follow_symlinks=False)
                     except FileNotFoundError:
@@ -271,13 +273,8 @@ class SandboxFiles:
                         with self.rights.over(status):
                             info.attributes.update(read_attributes(directory, entry.name, status))
                     size += info.ByteSize() + 8
-                    if len(files) >= limits.LIST_ENTRIES_MAX or size > limits.LIST_BYTES_MAX:
-                        raise WrongStateError(
-                            f"{shorten(path)} has too many entries to list "
-                            f"({limits.LIST_ENTRIES_MAX} at most); run ls in the sandbox instead",
-                            field="path",
-                            reason="TOO_MANY_FILES",
-                        )
+                    if size > limits.LIST_BYTES_MAX:
+                        raise _too_many(path)
                     files.append(info)
         return sorted(files, key=lambda each: each.path)
 
@@ -481,6 +478,15 @@ class SandboxFiles:
 
 def _temporary_name() -> str:
     return f".prism-{secrets.token_hex(8)}"
+
+
+def _too_many(path: str) -> WrongStateError:
+    return WrongStateError(
+        f"{shorten(path)} has too many entries to list ({limits.LIST_ENTRIES_MAX} at most); run ls "
+        "in the sandbox instead",
+        field="path",
+        reason="TOO_MANY_FILES",
+    )
 
 
 def _not_regular(path: str, status: os.stat_result) -> WrongStateError:

@@ -215,7 +215,8 @@ class VmGuest(ProcessGuest):
         self, parts: Generator[bytes, None, None], is_stopped: Callable[[], bool]
     ) -> Generator[bytes, None, None]:
         """Yield what `parts` reads of its disk, while its kernel keeps that frozen."""
-        return read_own_disk(open_stream(self._directory), parts, is_stopped)
+        stored_bytes = self.files_bytes()
+        return read_own_disk(open_stream(self._directory), parts, is_stopped, stored_bytes)
 
     def share_disk(self, target: Path) -> bool:
         """Return False: only a frozen QEMU leaves the header alone."""
@@ -265,6 +266,9 @@ class _GuestFiles(NodeFiles):
         self._system = GuestSystem(stream, is_frozen)
         self._has_begun = False
 
+    def _begin_step(self) -> None:
+        self._system.begin_step()
+
     def _become_user(self) -> None:
         if not self._has_begun:
             self._has_begun = True
@@ -305,5 +309,6 @@ class _GuestFiles(NodeFiles):
 
     def _close(self) -> None:
         if self._has_begun:
+            self._begin_step()
             with contextlib.suppress(PrismError):
                 super()._close()

@@ -10,13 +10,16 @@ from typing import Final
 from prism_agent.runtime.vm.system_calls import GuestSystem
 from prism_contract.archive.system import redirected
 from prism_contract.errors import SandboxGoneError, WrongStateError
+from prism_contract.limits import MIB
 
 #: STREAM_FOR_DISK in `supervisor/src/vm/agent.h`.
 _FOR_DISK: Final = 65_536
 _FREEZE, _THAW = 0xC004_5877, 0xC004_5878
-#: Time for the next part, and for all. A hostile guest can answer slowly, or list without end.
+#: Time for the next part. A hostile guest can answer slowly, or list without end.
 _PART_TIMEOUT_S: Final = 120.0
-_TOTAL_TIMEOUT_S: Final = 3600.0
+#: Time for all parts: this, and a second for each MiB that the disk takes, up to the maximum.
+_TOTAL_TIMEOUT_S: Final = 300.0
+_TOTAL_TIMEOUT_S_MAX: Final = 3600.0
 #: How often a wait looks whether it must end.
 _LOOK_INTERVAL_S: Final = 0.2
 
@@ -24,18 +27,24 @@ _LOOK_INTERVAL_S: Final = 0.2
 class _DiskSystem(GuestSystem):
     """System calls that end at a deadline, or when `is_stopped` says so."""
 
-    def __init__(self, connection: socket.socket, is_stopped: Callable[[], bool]) -> None:
+    def __init__(
+        self, connection: socket.socket, is_stopped: Callable[[], bool], timeout_s: float
+    ) -> None:
         super().__init__(connection, self._has_time)
         connection.settimeout(_LOOK_INTERVAL_S)
         self._is_stopped = is_stopped
-        self._end_s = time.monotonic() + _TOTAL_TIMEOUT_S
-        self.begin_part()
+        self._end_s = time.monotonic() + timeout_s
+        self.begin_step()
 
-    def begin_part(self) -> None:
+    def begin_step(self) -> None:
+        super().begin_step()
         self._deadline_s = min(self._end_s, time.monotonic() + _PART_TIMEOUT_S)
 
+    def is_late(self) -> bool:
+        return time.monotonic() >= self._deadline_s
+
     def _has_time(self) -> bool:
-        return not self._is_stopped() and time.monotonic() < self._deadline_s
+        return not self._is_stopped() and not self.is_late()
 
     def _transfer(self, move: Callable[[memoryview], int], view: memoryview) -> int:
         if not self._has_time():
@@ -50,18 +59,25 @@ class _DiskSystem(GuestSystem):
 
     def thaw(self, disk: int) -> None:
         """Thaw the disk and end the process, which would else thaw it again, at a later time."""
-        self.begin_part()
+        self.begin_step()
         with contextlib.suppress(OSError, SandboxGoneError):
             self.ioctl(disk, _THAW)
             self._call("exit", 0)
 
 
 def read_own_disk(
-    stream: socket.socket, parts: Generator[bytes, None, None], is_stopped: Callable[[], bool]
+    stream: socket.socket,
+    parts: Generator[bytes, None, None],
+    is_stopped: Callable[[], bool],
+    stored_bytes: int,
 ) -> Generator[bytes, None, None]:
-    """Implement `Guest.read_own_disk` with a new stream to the machine, which this closes."""
+    """Implement `Guest.read_own_disk` with a new stream to the machine, which this closes.
+
+    `stored_bytes` is the space that the disk takes on the node.
+    """
     with stream:
-        system = _DiskSystem(stream, is_stopped)
+        timeout_s = min(_TOTAL_TIMEOUT_S + stored_bytes / MIB, _TOTAL_TIMEOUT_S_MAX)
+        system = _DiskSystem(stream, is_stopped, timeout_s)
         try:
             system.begin(_FOR_DISK)
             disk = system.freeze()
@@ -69,13 +85,17 @@ def read_own_disk(
             raise WrongStateError(f"the sandbox cannot freeze its disk: {error.strerror}") from None
         try:
             while True:
-                system.begin_part()
+                system.begin_step()
                 # Only during each step: the thread also does other work.
                 with redirected(system):
                     data = next(parts, None)
                 if data is None:
                     return
                 yield data
+        except SandboxGoneError:
+            if system.is_late():
+                raise WrongStateError("the sandbox takes too long to send its files") from None
+            raise
         finally:
             with redirected(system):
                 parts.close()

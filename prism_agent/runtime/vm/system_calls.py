@@ -9,18 +9,20 @@ mistake, that call fails.
 
 import contextlib
 import errno
+import math
 import os
 import re
 import socket
 import stat
 import struct
+import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import AnyStr, Final
 
 from prism_agent.linux.kernel import OPEN_HOW, OPENAT2, Kernel
 from prism_agent.runtime.guest import User
-from prism_contract.errors import SandboxGoneError
+from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import KIB, MIB
 
 #: Added to the number of a descriptor in the guest.
@@ -36,6 +38,9 @@ _DATA_BYTES_MAX: Final = MIB
 _ATTRIBUTE_BYTES_MAX: Final = 64 * KIB
 _PATH_BYTES_MAX: Final = 4096
 _LISTING_BYTES: Final = 32 * KIB
+#: The agent's processor time for one step. It is enough to remove some hundred thousand files.
+#: A hostile guest can list without end, and would keep the agent busy as long as a client waits.
+_STEP_CPU_S: Final = 30.0
 #: `struct stat`: device, inode, links, mode, owner, group, its device, size, blocks, three times.
 _STATUS: Final = struct.Struct("=QQQIII4xQq8xq6q24x")
 #: `struct linux_dirent64` up to the name: its size, and the type of the file.
@@ -101,8 +106,13 @@ class GuestSystem(Kernel):
     def __init__(self, connection: socket.socket, may_wait: Callable[[], bool]) -> None:
         self._connection = connection
         self._may_wait = may_wait
+        self._cpu_end_s = math.inf
 
     # ── the stream ──
+
+    def begin_step(self) -> None:
+        """Limit the processor time of this thread from now on. Then calls raise WrongStateError."""
+        self._cpu_end_s = time.thread_time() + _STEP_CPU_S
 
     def begin(self, purpose: int = 0) -> None:
         """Let the guest start the process for a purpose of `agent.h`, and open its root directory.
@@ -148,6 +158,11 @@ class GuestSystem(Kernel):
 
     def _exchange(self, name: str, *arguments: int | bytes | _Out) -> tuple[int, bytes]:
         """Make a call, and return its result and what it has filled in."""
+        if name != "close" and time.thread_time() > self._cpu_end_s:
+            raise WrongStateError(
+                "the sandbox has too many files for one call; use a command in the sandbox instead",
+                reason="TOO_MANY_FILES",
+            )
         memory, numbers, pointers, out = bytearray(), [0] * 6, 0, _Out(0)
         for index, argument in enumerate(arguments):
             if isinstance(argument, bytes):
@@ -272,15 +287,16 @@ class GuestSystem(Kernel):
 
     def _entries(self, directory: int) -> "Iterator[_Entry]":
         self.lseek(directory, 0, os.SEEK_SET)
-        out = _Out(_LISTING_BYTES)
+        out, dots = _Out(_LISTING_BYTES), 0
         while data := self._exchange("getdents", _fd(directory), out, out.size)[1]:
             at = 0
             while at + _ENTRY.size < len(data):
                 size, kind = _ENTRY.unpack_from(data, at)
                 name = data[at + _ENTRY.size : at + size].partition(b"\0")[0]
-                if not 0 < len(name) < 256 or b"/" in name:
+                dots += (is_dot := name in (b".", b".."))
+                if not 0 < len(name) < 256 or b"/" in name or dots > 2:
                     raise self._broken()
-                if name not in (b".", b".."):
+                if not is_dot:
                     yield _Entry(self, directory, os.fsdecode(name), kind << 12)
                 at += size
 

@@ -4,13 +4,17 @@ import ast
 import asyncio
 import contextlib
 import errno
+import io
 import os
 import socket
+import stat
 import struct
 import subprocess
 import sys
-from collections.abc import Generator, Iterator
+import threading
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -18,15 +22,17 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.disks.disk import GUEST_HEADER, Disks
 from prism_agent.errors import StartError
-from prism_agent.files.base import FileAccess
+from prism_agent.files.base import FileAccess, Files
+from prism_agent.images import storing
+from prism_agent.images.errors import ImageError
 from prism_agent.linux.cgroups import CgroupUsage
 from prism_agent.linux.seccomp import build_ioctl_filter
 from prism_agent.runtime.namespaces.sandbox_directory import listen
 from prism_agent.runtime.registry import AUTO, candidates, vm_settings
 from prism_agent.runtime.traces import Traces
 from prism_agent.runtime.vm import guest as vm_guest
+from prism_agent.runtime.vm import own_disk, system_calls
 from prism_agent.runtime.vm.kernel import load_kernel
-from prism_agent.runtime.vm.own_disk import read_own_disk
 from prism_agent.runtime.vm.qemu import IOCTL_KINDS
 from prism_agent.runtime.vm.runtime import VmRuntime
 from prism_agent.runtime.vm.system_calls import ROOT_DESCRIPTOR, GuestSystem
@@ -34,7 +40,7 @@ from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.usage import count_end
 from prism_agent.storage.record import Record
 from prism_contract.archive.system import system
-from prism_contract.errors import SandboxGoneError
+from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB
 
 ROOT = Path(__file__).parents[4]
@@ -112,21 +118,122 @@ def test_a_guest_cannot_send_more_than_was_asked_for_or_keep_a_call_waiting(
         system.fstat(ROOT_DESCRIPTOR)
 
 
+class _EndlessGuest(socket.socket):
+    """Takes the place of a stream to a guest in which each directory has no end."""
+
+    def __init__(self, name: bytes, on_listing: Callable[[], object] = lambda: None) -> None:
+        super().__init__()
+        self._entry = struct.pack("=16xHB", 19 + len(name), 8) + name
+        self._on_listing = on_listing
+        self._answer = io.BytesIO()
+        self.listings = 0
+
+    def send(self, data: Any, _flags: int = 0) -> int:
+        self._answer = io.BytesIO(self._make(bytes(data)))
+        return len(data)
+
+    def _make(self, call: bytes) -> bytes:
+        if len(call) == 4:  # the start of the process
+            return b"\0"
+        number, _, _, _, size, is_counted = struct.unpack_from("=6I", call)
+        if number == 217:  # getdents
+            self.listings += 1
+            assert self.listings < 1000, "the agent would go on without end"
+            self._on_listing()
+            return struct.pack("=q", 100 * len(self._entry)) + 100 * self._entry
+        if number == 262 and self._entry[19:] + b"\0" in call[72:]:  # fstatat of an entry
+            return struct.pack("=q", -errno.ENOENT)
+        status = struct.pack("=QQQI", 1, 1, 1, stat.S_IFDIR | 0o777)
+        return (
+            struct.pack("=q", 1) + status.ljust(size, b"\0")[: min(size, 1) if is_counted else size]
+        )
+
+    def recv_into(self, buffer: Any, _size: int = 0, _flags: int = 0) -> int:
+        return self._answer.readinto(buffer)
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """The clocks of the calls in a guest. Set `cpu_s` and `wall_s`."""
+    fake = Mock(cpu_s=0, wall_s=0, thread_time=lambda: fake.cpu_s, monotonic=lambda: fake.wall_s)
+    monkeypatch.setattr(system_calls, "time", fake)
+    monkeypatch.setattr(own_disk, "time", fake)
+    return fake
+
+
+@pytest.mark.parametrize(
+    ("call", "name", "error"),
+    [
+        (lambda files: files.list_directory("/d", False), b".", "does not answer"),
+        (lambda files: files.list_directory("/d", False), b"gone", "too many entries"),
+        (lambda files: files.remove("/d", True), b"file", "too many files"),
+    ],
+)
+async def test_a_file_call_ends_although_the_guest_lists_files_without_end(
+    call: Callable[[Files], Awaitable[object]],
+    name: bytes,
+    error: str,
+    clock: Mock,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stream = _EndlessGuest(name, lambda: setattr(clock, "cpu_s", clock.cpu_s + 0.2))
+    monkeypatch.setattr(vm_guest, "become_user", lambda *_: None)
+    monkeypatch.setattr(vm_guest, "open_stream", lambda _: stream)
+    guest = vm_guest.VmGuest(Mock(disk=Path("disk")), Mock(), Mock(), None)
+    files = guest.open_files(FileAccess())
+    try:
+        with pytest.raises(PrismError, match=error):
+            await call(files)
+    finally:
+        await files.end()
+
+
+def _names() -> Generator[bytes, None, None]:
+    with system.scandir(ROOT_DESCRIPTOR) as entries:
+        yield from (os.fsencode(each.name) for each in entries)
+
+
 def test_a_commit_ends_with_its_sandbox_although_the_guest_lists_files_without_end() -> None:
-    own, guest = socket.socketpair()
-    result = struct.Struct("=q").pack
-    dot = result(20) + struct.pack("=16xHB", 20, 4) + b"."
-    # The start of the process; open("/"), open("."), the freeze, lseek; the entries.
-    guest.sendall(b"\0" + result(1) + result(2) + result(0) * 2 + dot * 100)
-    looks = iter(range(200))
-
-    def parts() -> Generator[bytes, None, None]:
-        with system.scandir(ROOT_DESCRIPTOR) as entries:
-            yield from (os.fsencode(each.name) for each in entries)
-
-    with guest, pytest.raises(SandboxGoneError):
-        next(read_own_disk(own, parts(), lambda: next(looks, None) is None))
+    stream = _EndlessGuest(b"file")
+    with pytest.raises(SandboxGoneError):
+        list(own_disk.read_own_disk(stream, _names(), lambda: stream.listings > 2, 0))
     assert system.getpid() == os.getpid(), "this thread works on the node again"
+
+
+@pytest.mark.parametrize(("stored_mib", "minutes"), [(0, 5), (600, 15), (2**20, 60)])
+def test_the_time_for_a_commit_depends_on_the_data_that_the_node_sees(
+    clock: Mock, stored_mib: int, minutes: int
+) -> None:
+    stream = _EndlessGuest(b"file", lambda: setattr(clock, "wall_s", clock.wall_s + 60))
+    with pytest.raises(WrongStateError, match="takes too long"):
+        list(own_disk.read_own_disk(stream, _names(), lambda: False, stored_mib * MIB))
+    assert stream.listings == minutes
+
+
+async def test_machines_that_stall_their_commits_delay_no_other_work_on_images(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def stall(*_: object) -> None:
+        loop.call_soon_threadsafe(has_begun.set)
+        release.wait()
+        raise ImageError("too slow")
+
+    async def commit(project: str) -> None:
+        transfer = storing.Transfer(Mock(owner=project), 0, Mock())
+        with contextlib.suppress(ImageError):
+            await transfers.store(transfer, Mock(), is_of_guest=True)
+
+    monkeypatch.setattr(storing, "Draft", Mock())
+    monkeypatch.setattr(storing, "index_layer", stall)
+    loop, has_begun, release = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
+    transfers = storing.Transfers(Mock(), Mock(), Mock())
+    commits = asyncio.gather(*map(commit, "abcdefghijklmnop"))
+    try:
+        await has_begun.wait()
+        await asyncio.wait_for(transfers.workers.run("other", lambda: None), 30)
+    finally:
+        release.set()
+        await commits
 
 
 def test_file_calls_make_no_system_call_that_a_guest_would_not_get() -> None:
@@ -179,6 +286,11 @@ def test_a_guest_does_not_decide_what_its_disk_costs(tmp_path: Path, told_bytes:
     Traces(record).cgroup = "sb-1"
     count_end(state, SandboxHandle(record, sandbox_pb2.SandboxSpec(), Mock()))
     assert 1 <= state.ledger.count.call_args.args[2].disk_mib < 2
+    # It also pays its part of a snapshot that it keeps.
+    (tmp_path / "of-another-fork").write_bytes(os.urandom(4 * MIB))
+    (tmp_path / "memory").hardlink_to(tmp_path / "of-another-fork")
+    count_end(state, SandboxHandle(record, sandbox_pb2.SandboxSpec(), Mock()))
+    assert 3 <= state.ledger.count.call_args.args[2].disk_mib < 4
 
 
 async def test_cancelled_calls_to_a_silent_guest_keep_a_limited_number_of_threads(
