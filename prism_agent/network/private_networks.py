@@ -134,8 +134,7 @@ class PrivateNetworks:
                         peers.append(other.address)
             finally:
                 os.close(descriptor)
-            if peers:
-                await self._run_inside(sandbox_id, partial(_enable_all, own.address, peers))
+            await self._run_inside(sandbox_id, partial(_enable_all, own.address, peers))
             own.is_connected = True
 
     async def leave(self, sandbox_id: str, remove_namespace: Callable[[], None]) -> None:
@@ -232,7 +231,8 @@ def _connect(own: IPv4Address, peer: IPv4Address, peer_namespace: int) -> None:
 
 
 def _enable_all(own: IPv4Address, peers: list[IPv4Address]) -> None:
-    tools.ip("".join(_enable(own, peer) for peer in peers))
+    # Also on loopback: without any other sandbox, it must still reach its own name.
+    tools.ip(f"addr replace {own}/32 dev lo\n" + "".join(_enable(own, peer) for peer in peers))
 
 
 def _enable(own: IPv4Address, peer: IPv4Address) -> str:

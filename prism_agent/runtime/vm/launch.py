@@ -123,8 +123,9 @@ class Launch:
         self.inside += (f"outside={PROXY_ADDRESS}", f"resolv=nameserver {qemu.NAME_SERVER}\n")
         self._outside.append(f"resolv={resolv}")
 
-    def add_private_network(self, namespace_path: Path) -> None:
-        """Let other sandboxes connect to the guest, through the bridge."""
+    def add_private_network(self, namespace_path: Path, address: str) -> None:
+        """Give the guest its address, and let other sandboxes connect to it through the bridge."""
+        self.inside.append(f"member={address}")
         self._peers = [self._descriptors.add(listen_on_all_ports(namespace_path))]
 
     @property
@@ -151,7 +152,7 @@ class Launch:
 
     def resume_settings(self) -> bytes:
         """Return the settings for a guest that goes on (`supervisor/src/vm/resuming.h`)."""
-        keys = ("hostname=", "resolv=", "processes=", "address=")
+        keys = ("hostname=", "resolv=", "processes=", "address=", "member=")
         settings = [each for each in self.inside if each.startswith(keys)]
         settings.append(f"network6={qemu.NETWORK6}")
         return b"".join(os.fsencode(each) + b"\0" for each in settings) + self._secrets

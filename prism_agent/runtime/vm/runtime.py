@@ -371,7 +371,8 @@ class VmRuntime(CgroupRuntime):
         if machine.has_network:
             launch.add_network(resolv_conf(record).decode())
         if record.address:
-            launch.add_private_network(namespace_path(self._journal.directory(record.sandbox_id)))
+            directory = self._journal.directory(record.sandbox_id)
+            launch.add_private_network(namespace_path(directory), record.address)
         launch.inside += (
             f"hostname={record.wanted.name or record.sandbox_id}",
             f"shm={shared_memory_bytes(limits)}",

@@ -32,6 +32,7 @@ static struct forward {
     bool used, connecting;
     bool watch_failed; /* epoll failed for a socket: close the forward after the current event */
     uint32_t peer_address; /* where a connection of another sandbox goes; 0: it is one of the agent */
+    uint32_t next_address; /* where it goes if that is refused; 0: nowhere */
     int family;
     uint16_t port;
     struct endpoint endpoints[2];
@@ -113,6 +114,13 @@ static void handle_connect_result(struct forward *forward, int error)
         forward->family = AF_INET6;
         error = connect_to_port(forward);
         error = error == 0 || error == EINPROGRESS ? error : ECONNREFUSED;
+    }
+    if (error == ECONNREFUSED && forward->next_address) {
+        watch_endpoint(forward, PORT, 0);
+        close_fd(&forward->endpoints[PORT].fd);
+        forward->peer_address = forward->next_address;
+        forward->next_address = 0;
+        error = connect_to_port(forward);
     }
     if (error == EINPROGRESS) {
         watch_endpoint(forward, PORT, EPOLLOUT);
@@ -290,6 +298,7 @@ static struct forward *begin_forward(int fd, int64_t port, uint32_t peer_address
     struct forward *forward = find_free_forward();
     forward->used = forward->connecting = true;
     forward->peer_address = peer_address;
+    forward->next_address = 0;
     forward->watch_failed = false;
     forward->family = AF_INET;
     forward->port = (uint16_t)port;
@@ -306,12 +315,13 @@ static struct forward *begin_forward(int fd, int64_t port, uint32_t peer_address
     return forward;
 }
 
-int forward_from_peer(int *socket, int64_t port, uint32_t address)
+int forward_from_peer(int *socket, int64_t port, uint32_t address, uint32_t next_address)
 {
     int error = check_forward(port);
     if (error)
         return error;
     struct forward *forward = begin_forward(*socket, port, address);
+    forward->next_address = next_address;
     *socket = -1;
     handle_connect_result(forward, connect_to_port(forward));
     close_if_unwatched(forward);
@@ -320,7 +330,7 @@ int forward_from_peer(int *socket, int64_t port, uint32_t address)
 
 int forward_socket(int *socket, int64_t port)
 {
-    return forward_from_peer(socket, port, 0);
+    return forward_from_peer(socket, port, 0, 0);
 }
 
 int forward_accepted(int framed, int accepted)

@@ -24,8 +24,9 @@ int start_forward(const struct message *request);
 /* Do the same for a socket that is connected already. After a success `fd` is -1: the forward has it. */
 int forward_socket(int *fd, int64_t port);
 /* Connections from other sandboxes to a virtual machine have a forward at each end of its channel, and no status
- * byte. In the guest, this one connects to `address`, so they do not reach what listens only on loopback. */
-int forward_from_peer(int *fd, int64_t port, uint32_t address);
+ * byte. In the guest, this one connects to `address`, so they do not reach what listens only on loopback.
+ * If that is refused, it tries `next_address`, unless that is 0. */
+int forward_from_peer(int *fd, int64_t port, uint32_t address, uint32_t next_address);
 /* In the bridge, this one has the accepted connection as its port. After a success, it has both descriptors. */
 int forward_accepted(int framed, int accepted);
 /* Handle epoll events of a forward's socket; see SOURCE_FORWARD for the index. */

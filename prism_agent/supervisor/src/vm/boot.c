@@ -36,7 +36,7 @@
 #define NO_PROGRAMS (MS_NOSUID | MS_NODEV | MS_NOEXEC)
 
 int own_disk_fd = -1;
-uint32_t own_address = INADDR_NONE;
+uint32_t own_address = INADDR_NONE, member_address;
 static int modules = -1;
 static const char *hostname = "", *resolv = "", *shm_bytes = "", *processes = "max", *gateway = "";
 
@@ -115,6 +115,17 @@ static int set_address(const char *address)
            write_value("/proc/sys/net/ipv4/conf/eth0/route_localnet", "1") ? -1 : 0;
 }
 
+int set_member_address(const char *address)
+{
+    /* Without flags, this removes the earlier address. */
+    if (member_address)
+        configure(SIOCSIFFLAGS, &(struct ifreq){.ifr_name = "lo:1"});
+    if (!(member_address = inet_addr(address)))
+        return 0;
+    return configure(SIOCSIFADDR, &(struct ifreq){.ifr_name = "lo:1", .ifr_addr = address_of(address)}) ||
+           configure(SIOCSIFNETMASK, &(struct ifreq){.ifr_name = "lo:1", .ifr_addr = address_of("255.255.255.255")}) ? -1 : 0;
+}
+
 static int add_route(const char *destination, const char *mask)
 {
     struct rtentry route = {.rt_dst = address_of(destination), .rt_genmask = address_of(mask),
@@ -150,6 +161,8 @@ static int apply(const char *key, const char *value, int *disk)
         return set_volume_path(value, key[0] == 'f');
     if (strcmp(key, "address") == 0)
         return own_address = inet_addr(value), set_address(value);
+    if (strcmp(key, "member") == 0)
+        return set_member_address(value);
     if (strcmp(key, "gateway") == 0)
         return gateway = value, add_route("0.0.0.0", "0.0.0.0");
     if (strcmp(key, "outside") == 0)

@@ -13,6 +13,7 @@
  *   processes=N       limit for the processes of all programs
  *   open-files=N      limit for each of them
  *   address=ADDRESS   the IPv4 address of eth0, in a network with 24 bits
+ *   member=ADDRESS    its address in a private network, so that connections to its own name stay inside
  *   gateway=ADDRESS   the default route
  *   outside=ADDRESS   a loopback address that is reached through the gateway; may be repeated
  *
@@ -27,6 +28,11 @@
 extern int own_disk_fd;
 /* The IPv4 address of eth0; INADDR_NONE without a network. */
 extern uint32_t own_address;
+/* Its address in a private network; 0: it is in none. */
+extern uint32_t member_address;
+
+/* Replace that address; "0.0.0.0" removes it. Returns 0 or -1. */
+int set_member_address(const char *address);
 
 /* Returns only in the process that becomes the supervisor. */
 void boot_machine(void);

@@ -91,7 +91,7 @@ static void open_for(uint32_t id, uint32_t purpose)
     if (socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends) != 0)
         error = errno;
     else if (purpose & FOR_PEER)
-        error = forward_from_peer(&ends[1], purpose & ~FOR_PEER, own_address);
+        error = forward_from_peer(&ends[1], purpose & ~FOR_PEER, own_address, member_address);
     else if (purpose != STREAM_FOR_CALLS && purpose != STREAM_FOR_DISK)
         error = forward_socket(&ends[1], purpose);
     else if ((pid = fork()) == 0)

@@ -100,17 +100,19 @@ static void remove_secrets(void)
 struct outside {
     struct in_addr address;
     struct in6_addr network6;
+    uint32_t lost_address; /* that it had in a private network, and has no more; 0: none */
 };
 
 static bool leads_outside(const struct inet_diag_msg *found, const struct outside *outside)
 {
     const uint32_t *source = found->id.idiag_src;
+    bool is_mapped = !source[0] && !source[1] && source[2] == htonl(0xffff);
+    uint32_t ipv4 = found->idiag_family == AF_INET ? source[0] : is_mapped ? source[3] : 0;
+    if (ipv4 && ipv4 == outside->lost_address)
+        return true;
     if (memcmp(source, found->id.idiag_dst, sizeof found->id.idiag_src) == 0)
         return false;
-    if (found->idiag_family == AF_INET)
-        return source[0] == outside->address.s_addr;
-    bool is_mapped = !source[0] && !source[1] && source[2] == htonl(0xffff);
-    return is_mapped ? source[3] == outside->address.s_addr : memcmp(source, &outside->network6, 8) == 0;
+    return ipv4 ? ipv4 == outside->address.s_addr : memcmp(source, &outside->network6, 8) == 0;
 }
 
 /* The other end of these connections was the earlier QEMU. A program that only reads would wait forever. */
@@ -139,7 +141,7 @@ static void end_connections(uint8_t family, const struct outside *outside)
 /* Returns 0 or an errno. */
 static int apply_settings(char *text, const char *end)
 {
-    const char *new_hostname = hostname, *new_resolv = resolv;
+    const char *new_hostname = hostname, *new_resolv = resolv, *member = "0.0.0.0";
     struct outside outside = {0};
     int error = 0;
     remove_secrets();
@@ -154,6 +156,8 @@ static int apply_settings(char *text, const char *end)
             error = write_at(programs_directory_fd, "pids.max", 0, value, strlen(value));
         else if (strcmp(key, "address") == 0)
             inet_pton(AF_INET, value, &outside.address);
+        else if (strcmp(key, "member") == 0)
+            member = value;
         else if (strcmp(key, "network6") == 0)
             inet_pton(AF_INET6, value, &outside.network6);
         else if (strcmp(key, "secret") == 0) {
@@ -169,10 +173,14 @@ static int apply_settings(char *text, const char *end)
         write_names(hostname = new_hostname, resolv = new_resolv);
         sethostname(hostname, strlen(hostname));
     }
+    bool has_moved = inet_addr(member) != member_address;
+    outside.lost_address = has_moved ? member_address : 0;
     if (outside.address.s_addr) {
         end_connections(AF_INET, &outside);
         end_connections(AF_INET6, &outside);
     }
+    if (has_moved && set_member_address(member) != 0 && !error)
+        error = errno;
     return error;
 }
 

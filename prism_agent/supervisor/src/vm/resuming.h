@@ -3,7 +3,7 @@
  * A machine is saved with frozen programs. The next frame tells it whether it is the original, or goes on
  * from the saved state. Then the spec before FRAME_RESUME has settings like those of boot.h:
  *
- *   hostname=NAME, resolv=TEXT, processes=N
+ *   hostname=NAME, resolv=TEXT, processes=N, member=ADDRESS
  *   address=ADDRESS, network6=ADDRESS   connections from there, or from these 64 bits, lead to the outside
  *   secret=BYTES NAME                   a file with a secret. Its content follows the NUL byte */
 #ifndef PRISM_VM_RESUMING_H

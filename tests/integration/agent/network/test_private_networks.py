@@ -81,6 +81,8 @@ async def test_sandboxes_of_a_network_reach_each_other_by_name_and_nothing_else(
     outcomes |= {"tcp/db/99": "refused", "tcp/other/80": "name"}
     outcomes |= {f"tcp/{PUBLIC}/80": HOST, f"tcp/{PUBLIC}/443": "refused"}
     await expect(agent, "sb-web", outcomes)
+    await serve(agent, "sb-other")
+    await expect(agent, "sb-other", {"tcp/other/80": FIRST})  # although it is alone
     await expect(agent, "sb-other", {"tcp/198.18.1.2/80": "refused", "tcp/db/80": "name"})
     # The other sandbox is no way out, and its own addresses are hidden, even on the device to it.
     await expect(agent, "sb-db", {f"tcp/{PUBLIC}/80": "refused"})

@@ -18,14 +18,22 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.disks.disk import GUEST_HEADER
 from prism_agent.runtime.vm.kernel import find_kernel
+from prism_agent.runtime.vm.qemu import ADDRESS
 from prism_contract.limits import MIB
 from tests.image_builder import busybox_image, file, layer
 from tests.integration.agent import file_calls
 from tests.integration.agent import internet as net
 from tests.integration.agent.conftest import running, usable
 from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import FakeInternet, InternetAgent, egress, expect, rule
-from tests.integration.agent.network.test_private_networks import FIRST, member, serve
+from tests.integration.agent.internet import (
+    FakeInternet,
+    InternetAgent,
+    egress,
+    expect,
+    probe,
+    rule,
+)
+from tests.integration.agent.network.test_private_networks import FIRST, SERVER, member, serve
 from tests.integration.agent.network.test_secret_hosts import (
     HIDDEN,
     HOST,
@@ -269,6 +277,23 @@ async def test_other_sandboxes_of_a_private_network_and_a_machine_reach_each_oth
     await kill_and_restart(agent, control_plane)
     result = await agent.python("plain", ECHO_CLIENT, timeout_s=120)
     assert (result.stdout, result.stderr) == (b"True\nreset\nreset\n", b"")
+
+
+@slow
+async def test_a_machine_reaches_its_own_name_alone_and_with_others(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    spec = member("net", "own")
+    spec.runtime = "vm"
+    await control_plane.create("machine", spec=spec)
+    await serve(agent, "machine")
+    outcomes = {"tcp/own/80": FIRST, "udp/own/80": FIRST, "tcp/own/99": "refused"}
+    alone = await probe(agent, "machine", *outcomes)
+    await control_plane.create("plain", spec=member("net", "plain"))
+    assert (alone, await probe(agent, "machine", *outcomes)) == (outcomes, outcomes)
+    on_own_name = SERVER.replace('("", 80)', '("own", 81)')
+    await agent.start_exec("machine", ["python3", "-c", on_own_name]).read_until(b"up")
+    await expect(agent, "plain", {"tcp/own/80": ADDRESS, "tcp/own/81": FIRST})
 
 
 @slow

@@ -15,6 +15,7 @@ import pytest
 import pytest_asyncio
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.snapshot.v1 import snapshot_pb2
 
 from prism_agent.chunks.blob import CHUNK_BYTES
 from prism_agent.disks.saved_machine import find_saved
@@ -22,6 +23,7 @@ from prism_contract.limits import MIB
 from tests.image_builder import busybox_image
 from tests.integration.agent.conftest import usable
 from tests.integration.agent.control_plane import FakeControlPlane
+from tests.integration.agent.network.test_private_networks import member
 from tests.integration.agent.port_connection import PortConnection
 from tests.integration.agent.process import MAIN, AgentProcess
 from tests.integration.agent.runtimes.test_vm import WITHOUT_TEST, find_qemu, slow
@@ -214,6 +216,8 @@ async def test_copies_share_the_saved_memory_and_a_new_snapshot_differs_only_by_
 
     with file_of(agent, first.id).open("rb") as old:
         await remove(agent, "full")  # the copy does not need the snapshot
+        listed = await agent.snapshots.ListSnapshots(snapshot_pb2.ListSnapshotsRequest())
+        assert listed.removed_bytes == {"": os.fstat(old.fileno()).st_blocks * 512}
         second = await save(agent, "shares", "shares")
         with file_of(agent, second.id).open("rb") as new:
             chunks = range(0, second.disk_bytes + second.memory_bytes, CHUNK_BYTES)
@@ -295,6 +299,32 @@ async def test_what_cannot_go_on_is_refused_or_saved_without_memory(
     assert await agent.sh("volume", "cat /tmp/f; pidof nc") == "old"
     explained = await save(agent, "volume", "explained")
     assert (explained.memory_format, "a volume" in explained.why_no_memory) == ("", True)
+
+
+async def test_a_snapshot_boots_without_its_memory_and_copies_get_their_own_private_address(
+    agent: AgentProcess, control_plane: FakeControlPlane, base: Base
+) -> None:
+    spec = base.spec()
+    spec.MergeFrom(member("net", "own"))  # the saved machine had no network
+    spec.without_memory = True
+    await control_plane.create("first", spec=spec)
+    assert await agent.sh("first", "cat /tmp/f; pidof nc") == "old"
+    await agent.run("first", ["nc", "-ll", "-p", "80", "-e", "cat"], detach=True)
+    await agent.sh("first", "until netstat -ltn | grep -q :80; do sleep 0.1; done")
+    await agent.run("first", ["sh", "-c", "sleep 1d | nc own 80"], detach=True)
+    await agent.sh("first", "until netstat -tn | grep -q ESTABLISHED; do sleep 0.1; done")
+    saved = (await save(agent, "first", "member")).spec
+    show = "ip -o -4 addr show lo | grep -o '198[0-9./]*'; netstat -tn | grep -c ESTABLISHED"
+    for name, network, expected in (
+        ("second", "net", ["198.18.1.2/32", "0"]),
+        ("same", "other", ["198.18.1.1/32", "2"]),
+        ("outside", "", ["0"]),
+    ):
+        saved.ClearField("network")
+        if network:
+            saved.MergeFrom(member(network, name))
+        await control_plane.create(name, spec=saved)
+        assert (await agent.sh(name, show)).split() == expected
 
 
 async def pause_to_disk(control_plane: FakeControlPlane, sandbox: str) -> None:
