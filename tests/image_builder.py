@@ -34,6 +34,9 @@ _WHOLE_LINUX_PACKAGES: Final = (
     "bindfs", "bubblewrap", "busybox-static", "dbus", "docker.io", "e2fsprogs", "iproute2",
     "kmod", "netavark", "podman", "procps", "systemd-sysv", "uidmap",
 )  # fmt: skip
+_CHROMIUM: Final = "chromium-1"
+#: Without `chromium-sandbox`, the helper with the rights of root. So only user namespaces are left.
+_CHROMIUM_PACKAGES: Final = ("busybox-static", "chromium-headless-shell", "fonts-dejavu-core")
 DEBIAN_PATH: Final = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
 _APPLETS: Final = (
     "cat chmod chown cp cut date dd df echo env expr false grep head hostname id kill ln ls "
@@ -240,6 +243,14 @@ def whole_linux_image() -> Path:
     The first call on a machine takes some minutes.
     """
     return cached(_WHOLE_LINUX, functools.partial(_write_debian, _WHOLE_LINUX_PACKAGES))
+
+
+def chromium_image() -> Path:
+    """Return the OCI layout of a Debian with Chromium and busybox; needs root.
+
+    The first call on a machine takes some minutes.
+    """
+    return cached(_CHROMIUM, functools.partial(_write_debian, _CHROMIUM_PACKAGES))
 
 
 def cached(name: str, write: Callable[[Path], None]) -> Path:

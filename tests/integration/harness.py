@@ -133,6 +133,8 @@ class ControlNode:
         self.directory = directory
         #: The checkout whose code the node runs.
         self.code = ROOT
+        #: The arguments with which Python runs it. A test replaces them to change a constant.
+        self.program = ("-m", "prism_control.main")
         #: The file of a network namespace in which it runs.
         self.network = ""
         self.data = directory / "data"
@@ -167,7 +169,7 @@ class ControlNode:
         """Start the process with its own flags and these, without waiting until it is ready."""
         assert self.process is None, f"{self.name} runs"
         self._close_channel()  # it may not know yet that the last process has ended
-        arguments = ["-m", "prism_control.main", *self.address_flags, *self.flags, *flags]
+        arguments = [*self.program, *self.address_flags, *self.flags, *flags]
         with self.log_file.open("ab") as log:
             if self.code == ROOT:
                 self.process = forks.start(

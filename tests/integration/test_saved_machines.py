@@ -9,7 +9,7 @@ import contextlib
 import json
 import os
 import shutil
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -66,29 +66,41 @@ async def test_a_call_wakes_a_saved_sandbox_through_any_control_node(tmp_path: P
             assert (await sandbox.info()).state == "READY"
 
 
-@contextlib.asynccontextmanager
-async def start(directory: Path, *names: str, slots: int = 1) -> AsyncIterator[Cluster]:
-    """Yield a cluster whose nodes run only virtual machines, and have IMAGE."""
+def new_agent(directory: Path, control: harness.ControlNode, *flags: str) -> AgentProcess:
+    """Return an agent that runs only virtual machines, and has the name of its directory."""
     usable("vm")
-    flags = ("--runtime=vm", f"--vm-kernel={find_kernel()}", f"--slots={slots}")
+    own = (f"--name={directory.name}", f"--label=n={directory.name}", "--on-exit=delete")
+    flags = (*own, "--runtime=vm", f"--vm-kernel={find_kernel()}", *flags)
+    agent = AgentProcess(directory, control.api, *flags)
+    agent.program = f"{WITHOUT_TEST}\n{agent.program}"
+    return agent
+
+
+def import_image(cluster: Cluster, directory: Path, node: str) -> None:
+    layout = busybox_image(
+        directory / "image",
+        layers=[layer([file("bin/bash", b'#!/bin/sh\nexec sh "$@"\n', mode=0o755)])],
+        labels={LABEL: base64.urlsafe_b64encode(json.dumps(TEMPLATE).encode()).decode()},
+    )
+    archive = shutil.make_archive(str(layout), "tar", layout)
+    cluster.run(f"image import {archive} {IMAGE} --node {node}")
+
+
+@contextlib.asynccontextmanager
+async def start(
+    directory: Path, *names: str, slots: int = 1, flags: tuple[str, ...] = ()
+) -> AsyncIterator[Cluster]:
+    """Yield a cluster whose nodes run only virtual machines, and have IMAGE."""
     async with contextlib.AsyncExitStack() as stack:
         control = stack.enter_context(harness.cluster(directory / "control", 1)).leader()
         agents = {}
         for name in names:
-            own = (f"--name={name}", f"--label=n={name}", "--on-exit=delete")
-            agent = AgentProcess(directory / name, control.api, *own, *flags)
-            agent.program = f"{WITHOUT_TEST}\n{agent.program}"
+            agent = new_agent(directory / name, control, f"--slots={slots}", *flags)
             agents[name] = await stack.enter_async_context(running(agent))
         await asyncio.to_thread(control.wait_for_nodes, len(names))
         prism = await stack.enter_async_context(AsyncPrism(control.api, request_timeout=WAIT_S))
         cluster = Cluster(control, control, agents, prism)
-        layout = busybox_image(
-            directory / "image",
-            layers=[layer([file("bin/bash", b'#!/bin/sh\nexec sh "$@"\n', mode=0o755)])],
-            labels={LABEL: base64.urlsafe_b64encode(json.dumps(TEMPLATE).encode()).decode()},
-        )
-        archive = shutil.make_archive(str(layout), "tar", layout)
-        cluster.run(f"image import {archive} {IMAGE} --node {names[0]}")
+        import_image(cluster, directory, names[0])
         yield cluster
 
 
@@ -99,6 +111,35 @@ async def wait_for_state(sandbox: AsyncSandbox, state: str, node: str) -> None:
             await asyncio.sleep(0.1)
 
 
+@contextlib.asynccontextmanager
+async def counting(sandbox: AsyncSandbox) -> AsyncIterator[Callable[[str], Awaitable[None]]]:
+    """Follow COUNTER during the block, and check that no number is missing or comes twice.
+
+    Yields:
+        A function that waits until the sandbox counts on a node.
+    """
+    numbers: list[int] = []
+
+    async def follow() -> None:
+        async with await sandbox.start_exec(COUNTER, on_disconnect="kill") as counter:
+            async for line in counter.lines():
+                numbers.append(int(line))
+            assert counter.exit_code == 0
+
+    async def counts_on(node: str) -> None:
+        await wait_for_state(sandbox, "READY", node)
+        wanted = len(numbers) + 3
+        async with asyncio.timeout(WAIT_S):
+            while len(numbers) < wanted:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(follow())
+        yield counts_on
+        await sandbox.files.write("/done", "")
+    assert numbers == list(range(1, len(numbers) + 1))
+
+
 @slow
 async def test_a_counter_goes_on_through_a_pause_a_preemption_a_drain_and_a_lost_node(
     tmp_path: Path,
@@ -107,23 +148,7 @@ async def test_a_counter_goes_on_through_a_pause_a_preemption_a_drain_and_a_lost
         cluster.run("node cordon two")
         sandbox = await cluster.prism.create(IMAGE, priority="batch", memory="256Mi")
         cluster.run("node uncordon two")
-        numbers: list[int] = []
-
-        async def follow() -> None:
-            async with await sandbox.start_exec(COUNTER, on_disconnect="kill") as counter:
-                async for line in counter.lines():
-                    numbers.append(int(line))
-                assert counter.exit_code == 0
-
-        async def counts_on(node: str) -> None:
-            await wait_for_state(sandbox, "READY", node)
-            wanted = len(numbers) + 3
-            async with asyncio.timeout(WAIT_S):
-                while len(numbers) < wanted:  # noqa: ASYNC110
-                    await asyncio.sleep(0.1)
-
-        async with asyncio.TaskGroup() as group:
-            group.create_task(follow())
+        async with counting(sandbox) as counts_on:
             await counts_on("one")
 
             # It keeps its memory until it boots again, so it could not wake with a lower limit.
@@ -146,8 +171,6 @@ async def test_a_counter_goes_on_through_a_pause_a_preemption_a_drain_and_a_lost
             await asyncio.to_thread(cluster.run, "node drain two --deadline 1s --wait")
             assert (await sandbox.info()).state == "READY"
             await counts_on("one")
-            await sandbox.files.write("/done", "")
-        assert numbers == list(range(1, len(numbers) + 1))
 
         cluster.run("node uncordon two")
         (await sandbox.start_exec(TEMPLATE["start"])).disconnect()

@@ -3,6 +3,7 @@
 Under emulation each test takes minutes, so only `make vm` runs them.
 """
 
+import zlib
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.limits import MIB
-from tests.image_builder import busybox_image, file, layer, whole_linux_image
+from tests.image_builder import busybox_image, chromium_image, file, layer, whole_linux_image
 from tests.integration.agent import file_calls
 from tests.integration.agent import internet as net
 from tests.integration.agent.conftest import running
@@ -53,6 +54,21 @@ After={after}
 [Service]
 ExecStart=sleep infinity
 ExecStop=sh -c '[ {name} = first ] || sleep 2; echo {name} >>/stopped'
+"""
+#: Its script sets the colour, and shows what the kernel says of its process at that time.
+PAGE = """<body><script>
+document.body.style.background = "rgb(1, 2, 3)";
+const request = new XMLHttpRequest();
+request.open("GET", "/cgi-bin/renderer", false);
+request.send();
+document.body.append(request.responseText);
+</script>"""
+RENDERER = """#!/bin/sh
+printf 'Content-Type: text/plain\\r\\n\\r\\n'
+cd "$(dirname "$(grep -l 'type=[r]enderer' /proc/[0-9]*/cmdline | head -n 1)")"
+for kind in user pid net; do [ ns/$kind -ef /proc/self/ns/$kind ] || echo own-$kind; done
+grep -E '^(Uid|Seccomp):' status
+echo files: $(ls root/)
 """
 
 
@@ -120,6 +136,23 @@ async def test_programs_use_mounts_fuse_and_user_namespaces(
     bwrap --unshare-all --ro-bind / / --proc /proc --dev /dev sh -c 'echo $$'
     """
     assert await check(agent, script, user="1234") == "0\n2"
+
+
+async def test_chromium_renders_a_page_in_its_own_sandbox(
+    agent: AgentProcess, control_plane: FakeControlPlane, registry: Registry
+) -> None:
+    image = registry.push(chromium_image(), "agent/chromium:1")
+    await create(control_plane, pb.SandboxSpec(image=image))
+    await check(agent, "mkdir -p /srv/cgi-bin; useradd -m -u 1234 app")
+    await file_calls.write(agent, "sb", "/srv/index.html", PAGE.encode())
+    await file_calls.write(agent, "sb", "/srv/cgi-bin/renderer", RENDERER.encode())
+    await check(agent, "chmod +x /srv/cgi-bin/renderer; busybox httpd -h /srv")
+    script = "chromium-headless-shell --dump-dom --screenshot=/tmp/page.png http://127.0.0.1/"
+    shown = " ".join((await check(agent, script, user="app")).partition("</script>")[2].split())
+    assert shown.startswith("own-user own-pid own-net Uid: 1234 1234 1234 1234 Seccomp: 2 files: <")
+    picture = await file_calls.read(agent, "sb", "/tmp/page.png")
+    # The first row begins with its filter, which does not change the first pixel.
+    assert zlib.decompressobj().decompress(picture.partition(b"IDAT")[2], 4)[1:] == b"\1\2\3"
 
 
 @pytest.mark.parametrize("program", ["docker", "podman"])

@@ -1,0 +1,94 @@
+"""The rows about virtual machines in docs/failure-contract.md. Only `make vm` runs this."""
+
+import asyncio
+import signal
+from pathlib import Path
+
+from tests.integration import harness
+from tests.integration.agent.conftest import running
+from tests.integration.agent.runtimes.test_vm import find_qemu
+from tests.integration.test_saved_machines import (
+    IMAGE,
+    WAIT_S,
+    counting,
+    new_agent,
+    slow,
+    start,
+    wait_for_state,
+)
+from tests.object_store import run_object_store
+
+pytestmark = slow
+
+#: Lets an agent die in a save, before or after the write that makes the saved machine valid.
+DIES = """
+import os, signal
+from prism_agent.runtime.vm import saving
+def write_header(*arguments, real=saving.write_header):
+    if {is_after}:
+        real(*arguments)
+    os.kill(os.getpid(), signal.SIGKILL)
+saving.write_header = write_header
+"""
+
+
+async def test_a_machine_whose_qemu_is_killed_starts_again_with_its_files(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        sandbox = await cluster.prism.create(IMAGE, memory="256Mi")
+        await sandbox.exec("echo kept >/file; sync", check=True)
+        find_qemu(cluster.agents["one"], sandbox.id).send_signal(signal.SIGKILL)
+        await harness.until_result(sandbox.info, lambda info: info.state != "READY")
+        info = await sandbox.info()
+        assert (info.state, info.reason) == ("STOPPED", "SUPERVISOR_DIED")
+        await sandbox.start()
+        assert await sandbox.files.read("/file") == "kept\n"
+
+
+async def test_a_pause_to_disk_is_finished_after_its_agent_was_killed(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        agent = cluster.agents["one"]
+        sandbox, program = await cluster.prism.create(IMAGE, memory="256Mi"), agent.program
+        async with counting(sandbox) as counts_on:
+            await counts_on("one")
+            # The first save writes all memory. Later ones change the file that QEMU has mapped.
+            for is_after in (False, False, True):
+                await agent.kill()
+                agent.program = DIES.format(is_after=is_after) + program
+                await agent.start()
+                await counts_on("one")
+                async with asyncio.timeout(WAIT_S), asyncio.TaskGroup() as group:
+                    group.create_task(sandbox.pause(to_disk=True))
+                    assert await agent.wait() == -signal.SIGKILL
+                    agent.program = program
+                    await agent.start()
+                await wait_for_state(sandbox, "SAVED", "one")
+                assert not agent.supervised(sandbox.id)
+                await sandbox.resume()
+                await counts_on("one")
+
+
+async def test_a_saved_machine_survives_the_loss_of_all_nodes_in_the_object_store(
+    tmp_path: Path,
+) -> None:
+    with run_object_store() as store:
+        flag = f"--object-store={store.url}"
+        async with start(tmp_path, "one", flags=(flag,)) as cluster:
+            sandbox = await cluster.prism.create(IMAGE, memory="256Mi")
+            # The word is only in the memory of the guest.
+            word = "cat /proc/sys/kernel/random/uuid | tee /dev/shm/word"
+            word = (await sandbox.exec(f"echo kept >/file; {word}", check=True)).stdout
+            program = await sandbox.start_exec("until [ -e /go ]; do sleep 0.1; done; exit 7")
+            program.disconnect()
+            await sandbox.pause(to_disk=True)
+            async with asyncio.timeout(WAIT_S):
+                while "object store" not in await sandbox.explain():  # noqa: ASYNC110
+                    await asyncio.sleep(0.2)
+            await cluster.agents["one"].kill()
+            cluster.run("node rm one --force")
+            await wait_for_state(sandbox, "SAVED", "")
+
+            async with running(new_agent(tmp_path / "new", cluster.control, flag)):
+                found = await sandbox.exec("touch /go; cat /file /dev/shm/word", check=True)
+                assert found.stdout == f"kept\n{word}"
+                assert (await (await sandbox.attach(program.id)).wait()).exit_code == 7
+                await harness.until_result(cluster.prism.snapshots.list, lambda found: not found)
