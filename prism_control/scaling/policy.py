@@ -20,9 +20,15 @@ from typing import Final, NamedTuple
 from prism_control.scaling.schedules import scheduled_minimum
 from prism_control.scheduler.explanations import Outlook
 from prism_control.scheduler.placement import Uniform
-from prism_control.scheduler.views import NodeView, Shape, view_of_group
+from prism_control.scheduler.views import NodeView, Shape, shape_of_resting, view_of_group
 from prism_control.state.machine import Machine
-from prism_control.state.model import THE_NODE_GROUP, NodeState, ResourceAmounts
+from prism_control.state.model import (
+    THE_NODE_GROUP,
+    NodeState,
+    ResourceAmounts,
+    SandboxState,
+    offers,
+)
 from prism_control.state.node_groups import (
     ChangeInstances,
     InstanceChange,
@@ -30,6 +36,7 @@ from prism_control.state.node_groups import (
     InstanceState,
     NodeGroupRow,
 )
+from prism_daemon_base.capabilities import Capability
 
 #: Time over which the growth is measured: about what a new node needs to start.
 _GROWTH_MS: Final = 60_000
@@ -186,8 +193,17 @@ class _State:
         self._cost_limit = f"all groups together would cost more than {cost_max} an hour"
         self.groups = {group.name: group for group in machine.node_groups()}
         self.changes: dict[str, InstanceChange] = {}
-        #: Names of the nodes whose free room a group needs as soon as its other machines are there.
+        #: Names of the nodes whose free room a group needs as soon as its other machines are there,
+        #: or a saved sandbox as soon as it has moved.
         self._awaited: set[str] = set()
+        #: The saved sandboxes that wait on their nodes, by the shape with which they do so. For a
+        #: move they need more, such as disk space.
+        self._saved: dict[Shape, Counter[Shape]] = {}
+        for queued in machine.in_state(SandboxState.QUEUED):
+            if queued.saved is not None:
+                whole = shape_of_resting(queued)
+                key = whole._replace(disk_bytes=0, gang=None)
+                self._saved.setdefault(key, Counter())[whole] += 1
         #: By group: why it has no more machines, although sandboxes wait for them.
         self.limits: dict[str, str] = {}
         #: What was decided for the shapes that wait, in words.
@@ -309,13 +325,29 @@ class _State:
         text = self._why_not_all(shape, count) if together else None
         if text is None:
             coming: list[str] = []
-            left = self._place(shape, count, coming)
+            left = self._place(shape, max(0, count - self._expect_moves(shape)), coming)
             texts = [self._describe_wait(coming[0])] if coming else []
             if left and (limit := self._describe_limit(shape)):
                 texts.append(limit)
             text = ", but not all that wait get one: ".join(texts)
         self._outlooks[shape] = text
         self._volume_outlooks.update(dict.fromkeys(shape.volumes, text))
+
+    def _expect_moves(self, shape: Shape) -> int:
+        """Allocate the saved sandboxes that can move to a running node, and return their number.
+
+        They wait only for their move. To take their old node back would cancel it each time.
+        """
+        count = 0
+        for whole, waiting in self._saved.get(shape, Counter()).items():
+            left = waiting
+            for name, view in self._active():
+                takes = name in self._views and offers(view.row, Capability.VOLUMES)
+                if takes and (placed := _fill(view, whole, left)):
+                    self._awaited.add(name)
+                    left -= placed
+            count += waiting - left
+        return count
 
     def outlook(self, shape: Shape) -> str:
         """Return what was decided for a shape that waits; empty: no group can ever run it."""

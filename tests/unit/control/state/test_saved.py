@@ -6,6 +6,7 @@ import random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2
@@ -15,6 +16,7 @@ from prism_control.api.sandboxes.explaining import explain
 from prism_control.api.sandboxes.requests import create_command, row_of
 from prism_control.dispatch.messages import parse_reports
 from prism_control.encoding.rows import assignment_proto
+from prism_control.scaling.policy import Scaler
 from prism_control.scheduler.core import Scheduler
 from prism_control.scheduler.drains import DrainPlanner
 from prism_control.scheduler.moves import MovePlanner
@@ -275,6 +277,44 @@ def test_a_machine_leaves_a_node_that_leaves_its_group(state: InstanceState, aft
     driver.run(create("later"), after_ms=after_ms)
     drain(driver)
     assert driver.sandbox().desired is DesiredState.SAVED
+
+
+@pytest.mark.parametrize("lack", ["", "place", "disk", "kind", "moves"])
+def test_a_node_that_leaves_is_taken_back_only_if_its_saved_machine_can_go_nowhere(
+    lack: str,
+) -> None:
+    driver = running()
+    other = node("n2", "other" if lack == "kind" else "k")
+    if lack == "disk":
+        other = replace(other, capacity=replace(other.capacity, disk_bytes=1))
+    elif lack == "place":
+        other = replace(other, capacity=replace(other.capacity, slots=0))
+    elif lack == "moves":
+        other = replace(other, runtimes=(replace(other.runtimes[0], capabilities=()),))
+    driver.run(other, PutNodeGroup(NodeGroupRow("cpu", "local", nodes_max=5), True))
+    for state in (InstanceState.WANTED, InstanceState.LEAVING):
+        driver.run(ChangeInstances((InstanceChange("name-n1", "cpu", state),)))
+    driver.run(c.MoveSandboxes("n1", ("s1",)))
+    tell(driver, O.SAVED)
+    scheduler = Scheduler(driver.machine, random.Random(0).random)
+    scheduler.decide(driver.now_ms)
+    plan = Scaler(random.Random(0).random).plan(driver.machine, scheduler.waiting(), driver.now_ms)
+    taken_back = [("name-n1", InstanceState.WANTED)] if lack else []
+    assert [(each.name, each.state) for each in plan.changes] == taken_back
+    assert len(move(driver)) == (not lack)
+
+
+def test_the_empty_node_to_which_a_saved_machine_moves_stays_in_its_group() -> None:
+    driver = running()
+    driver.run(PutNodeGroup(NodeGroupRow("cpu", "local", nodes_max=5, idle_ms=0), True))
+    driver.run(ChangeInstances((InstanceChange("name-n2", "cpu", InstanceState.WANTED),)))
+    driver.run(c.DrainNode("n1", 1))
+    drain(driver)
+    tell(driver, O.SAVED)
+    scheduler = Scheduler(driver.machine, random.Random(0).random)
+    scheduler.decide(driver.now_ms)
+    plan = Scaler(random.Random(0).random).plan(driver.machine, scheduler.waiting(), driver.now_ms)
+    assert plan.changes == ()
 
 
 def test_after_a_failed_save_a_sandbox_is_treated_like_any_other() -> None:
