@@ -456,9 +456,10 @@ class VmRuntime(CgroupRuntime):
 
     async def kill(self, record: Record) -> None:
         """Let the guest kill its programs and write its disk, then kill the machine."""
-        traces = Traces(record)
-        has_booted = read_status(self._journal.directory(record.sandbox_id)) is not None
-        if has_booted and not traces.is_frozen and (bridge := traces.find_process()):
+        traces, directory = Traces(record), self._journal.directory(record.sandbox_id)
+        # One that is saved stands still, and cannot answer. The agent has died before its end.
+        can_answer = read_status(directory) is not None and not find_saved(directory / DISK)
+        if can_answer and not traces.is_frozen and (bridge := traces.find_process()):
             with contextlib.closing(bridge), contextlib.suppress(ProcessLookupError, TimeoutError):
                 bridge.send_signal(signal.SIGINT)
                 async with asyncio.timeout(SYNC_TIMEOUT_S):
