@@ -20,6 +20,6 @@ def linux_wheels() -> list[Path]:
     return [sdk_wheel(), find(f"prism_sandboxes-*_{platform.machine()}.whl")]
 
 
-def package() -> Path:
-    architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
-    return find(f"prism-sandboxes_*_{architecture}.deb")
+def package(architecture: str = "") -> Path:
+    own = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
+    return find(f"prism-sandboxes_*_{architecture or own}.deb")

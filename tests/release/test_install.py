@@ -51,6 +51,24 @@ def test_wheels_work_with_another_python(python: str, tmp_path: Path) -> None:
     _in_container("bookworm", version, tmp_path / "files")
 
 
+def test_the_package_for_arm64_runs_a_sandbox(tmp_path: Path) -> None:
+    if not shutil.which("qemu-system-aarch64"):
+        pytest.skip("needs the package qemu-system-arm")
+    machine = ROOT / "build/arm64-release"
+    installed = machine / "root/opt/prism"
+    subprocess.run([ROOT / "tests/vm/arm64_root.sh", machine], check=True)
+    # This machine does the work of dpkg, which would take many minutes under emulation.
+    subprocess.run(["dpkg-deb", "-x", files.package("arm64"), tmp_path], check=True)
+    shutil.rmtree(installed, ignore_errors=True)
+    shutil.copytree(tmp_path / "opt/prism", installed, symlinks=True)
+    python = (machine / "root/usr/bin/python3").readlink()
+    compiler = (Path("/usr/bin") / python, "-m", "compileall", "-q")
+    subprocess.run([*compiler, installed / "lib" / python], check=True)
+    command = (ROOT / "tests/vm/run.sh", "--noconftest", "-rP", "tests/release/on_arm64.py")
+    variables = {"KERNEL": "arm64", "ARM64": str(machine), "TIMEOUT_S": "1800"}
+    subprocess.run(command, env=os.environ | variables, check=True)
+
+
 @pytest.mark.parametrize("python", ["3.11", "3.14"])
 @pytest.mark.parametrize(
     "system", ["aarch64-apple-darwin", "x86_64-apple-darwin", "x86_64-pc-windows-msvc"]
