@@ -24,9 +24,9 @@ traces() { # prints all that Prism could leave, except what apt, adduser and sys
     -o -path /var/lib/apt -o -path /var/lib/systemd -o -name 'systemd-private-*' -o -name __pycache__ \) -prune -o -print |
     grep -vxE '/opt|/etc/(passwd|group|shadow|gshadow|subuid|subgid)-|(/root|/home/ada)/\.(config|cache|local|local/state)' |
     grep -vxE '/root/\.config/prism(/members(/.*)?)?'
-  # docs/releasing.md names what stays: the list of control nodes above, /run/prism, and one cgroup.
-  find /run /tmp /sys/fs/cgroup -path /run/whole -prune -o -ipath '*prism*' -print |
-    grep -vxE '/run/prism(/.*)?|/sys/fs/cgroup(/[a-z,_]+)?/prism(/[a-z_]+\.[a-z_.0-9A-Z]+|/tasks|/notify_on_release)?' || true
+  # docs/releasing.md names what stays: the list of control nodes above, and /run/prism.
+  find /run /tmp /sys/fs/cgroup -path /run/whole -prune -o -iname '*prism*' -print -prune |
+    grep -vx /run/prism || true
   cut -d' ' -f2 /proc/mounts | grep -i prism || true
   cut -d: -f1 /etc/passwd /etc/group
   pgrep -a -f 'pris[m]' || true
@@ -95,6 +95,8 @@ else
   save root
   apt-get install -q -y --reinstall /prism.deb
   check_saved root
+  prismctl create paused
+  prismctl sandbox pause paused
   apt-get purge -q -y prism-sandboxes
   check_traces
 fi
