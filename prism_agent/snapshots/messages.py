@@ -15,7 +15,7 @@ def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
     """Return the message about a snapshot, without the nodes that have it."""
     spec = sandbox_pb2.SandboxSpec.FromString(snapshot.spec)
     spec.image, spec.without_memory = snapshot.reference, False
-    # The disk can be larger than the limit of its sandbox, because it cannot shrink.
+    # A disk cannot shrink, so no copy may ask for less.
     spec.limits.disk_bytes = max(spec.limits.disk_bytes, snapshot.disk_bytes)
     return snapshot_pb2.Snapshot(
         id=snapshot.id,

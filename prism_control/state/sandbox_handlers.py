@@ -284,7 +284,8 @@ def _resized(spec: Spec, command: UpdateSandbox) -> Spec:
         spec,
         cpu_millicores=command.cpu_millicores or spec.cpu_millicores,
         memory_bytes=command.memory_bytes or spec.memory_bytes,
-        disk_bytes=command.disk_bytes or spec.disk_bytes,
+        # A disk cannot shrink. Quotas and moves rely on a limit that is not below its size.
+        disk_bytes=max(command.disk_bytes, spec.disk_bytes),
         processes_max=command.processes_max or spec.processes_max,
         reserved_cpu_millicores=command.reserved_cpu_millicores
         or _at_most(spec.reserved_cpu_millicores, command.cpu_millicores),

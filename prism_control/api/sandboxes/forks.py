@@ -119,7 +119,7 @@ class ForkHandler:
             async with self._quota.snapshot(machine, current_project()) as room:
                 saved = await save_disk(api, node, save, room, time_left_s(context), is_named=True)
             try:
-                # A disk can be larger than the limit of its sandbox, because it cannot shrink.
+                # `only_disk` inherits no limit, but a disk cannot shrink.
                 has_grown = saved.disk_bytes > creates[0].spec.disk_bytes
                 if has_grown and not request.spec.limits.disk_bytes:
                     spec.limits.disk_bytes = saved.disk_bytes

@@ -241,8 +241,8 @@ def check_disk_limit(request: sandbox_pb2.UpdateSandboxRequest, row: SandboxRow 
 
     Args:
         request: The request.
-        row: The sandbox; None if this control node does not know it yet. Its node then ignores a
-            smaller limit, and reports that.
+        row: The sandbox; None if this control node does not know it yet. A smaller limit is
+            then ignored.
 
     Raises:
         InvalidArgumentError: The new limit is smaller than the present one.

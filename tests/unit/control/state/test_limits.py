@@ -11,7 +11,7 @@ from prism_control.state.model import Egress, EgressRow, VolumeMount
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.results import Applied, Ok, RefusalKind
 from prism_control.state.volumes import CreateVolume
-from tests.unit.control.state.builders import MIB, Driver, create, restored, with_env
+from tests.unit.control.state.builders import MIB, Driver, create, register, restored, with_env
 
 LABELS = tuple((f"key{k:02}", "x" * 60) for k in range(64))
 #: Ways to make a spec large.
@@ -53,6 +53,14 @@ def test_updates_cannot_fill_the_memory_either(driver, monkeypatch):
     refused = driver.run_one(c.UpdateSandbox("", b"", "s0", labels=LABELS))
     assert refused.kind is RefusalKind.NO_CAPACITY
     assert isinstance(driver.run_one(c.UpdateSandbox("", b"", "s0", ttl_ms=10**6)), Ok)
+
+
+def test_the_limit_of_a_disk_never_falls_below_its_size(driver):
+    """The API cannot refuse this if its node lags, or if two updates race."""
+    driver.run(register(), create())
+    driver.place()
+    driver.run(*(c.UpdateSandbox("", b"", "s1", disk_bytes=k * MIB) for k in (900, 600)))
+    assert driver.sandbox().spec.disk_bytes == 900 * MIB
 
 
 def test_large_deleted_sandboxes_are_forgotten_earlier(driver, monkeypatch):
