@@ -1,14 +1,29 @@
 """Harbor's command line runs tasks in sandboxes, solved by its oracle agent."""
 
+import os
+import re
 import shutil
+import subprocess
+import sys
 import uuid
 from pathlib import Path
 
 import pytest
 from harbor.models.task.config import NetworkMode, NetworkPolicy
-from harbor_jobs import FETCH, SERVER, prismctl, reward, run_job, write_task
+from harbor_jobs import FETCH, OFFLINE, SERVER, prismctl, reward, run_job, write_task
 
 from prism_client.integrations.harbor.networks import network_options
+
+
+def test_the_ten_tasks_of_the_guide_pass_only_with_their_solutions(tmp_path: Path) -> None:
+    page = (Path(__file__).parents[3] / "docs/suites.md").read_text()
+    script = re.search(r"## 3\. Check the tasks.*?```\n(.*?)```", page, re.S)[1]
+    programs = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    variables = os.environ | OFFLINE | {"PATH": programs}
+    subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=variables, check=True)
+    jobs = sorted((tmp_path / "jobs").iterdir())
+    files = (job.glob("*/verifier/reward.txt") for job in jobs)
+    assert [[int(file.read_text()) for file in job] for job in files] == [[1] * 10, [0] * 10]
 
 
 def test_oracle_solves_tasks(tmp_path: Path, debian: str) -> None:
