@@ -36,8 +36,9 @@ if [ -z "${{leaves-}}" ]; then
     done 2>/dev/null
 fi
 trap '' TERM
-{program} --data-dir="$data" --purge
-rm -rf "$data"
+rm -f "$data"/*.pem
+# Without its directory, nothing could find a sandbox that is left.
+{program} --data-dir="$data" --purge && rm -rf "$data"
 """
 
 

@@ -78,7 +78,10 @@ def _stop(directory: Path) -> None:
         time.sleep(0.05)
     # An agent that was killed has left its sandboxes.
     purge = (*_AGENT, f"--data-dir={directory}", "--purge")
-    subprocess.run(purge, stdin=subprocess.DEVNULL, capture_output=True, check=False)  # noqa: S603
+    with (directory / "log").open("ab") as log:
+        if subprocess.call(purge, stdin=subprocess.DEVNULL, stdout=log, stderr=log):  # noqa: S603
+            # Without its directory, the next attempt could not find them.
+            raise SystemExit(f"agent {directory.name} may have left sandboxes: {_last(directory)}")
     shutil.rmtree(directory, ignore_errors=True)
 
 

@@ -33,7 +33,7 @@ SQUEUE: Final = (
 SCANCEL: Final = 'shift; cd $ROOT/jobs; rm "$@"'
 #: Writes a line when it is ready.
 AGENT: Final = """
-[ "$2" != --purge ] || exit 0
+[ "$2" != --purge ] || exec test ! -e $ROOT/stuck
 printf '%s\\n' "$@" >$ROOT/arguments
 for each; do
     case $each in --tls-key=*) key=${each#*=} ;; esac
@@ -69,7 +69,7 @@ def test_each_node_is_a_job_that_is_ending_near_its_time_limit(root: Path) -> No
     assert listed == ["hpc-0", "hpc-1", "hpc-2", "hpc-3 ending", "hpc-4"]
 
 
-def run_until_sigterm(script: Path, directory: Path) -> Path:
+def run_until_sigterm(script: Path, directory: Path, status: int = 0) -> Path:
     """Run a job, end it when its agent is ready, and return the directory that it had made."""
     with subprocess.Popen(
         ["sh", script], cwd=script.parent, stdout=subprocess.PIPE, start_new_session=True
@@ -79,7 +79,7 @@ def run_until_sigterm(script: Path, directory: Path) -> Path:
             assert job.stdout.readline() == b"ready\n"
             (data,) = directory.iterdir()
             job.terminate()
-            assert job.wait(30) == 0
+            assert job.wait(30) == status
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(job.pid, signal.SIGKILL)
@@ -103,6 +103,14 @@ def test_a_job_runs_an_agent_and_removes_its_data_after_sigterm(root: Path) -> N
     assert (root / "mode").read_text() == "600\n"
     assert (root / "key").read_text() == key
     assert not (root / "bad").exists()
+
+
+def test_a_job_keeps_the_records_of_sandboxes_that_it_cannot_remove(root: Path) -> None:
+    (directory := root / "data").mkdir()
+    (root / "stuck").touch()
+    options = {"directory": str(directory)}
+    provider.succeed("start", "hpc-1", options=options, tls={"hpc-1": {"key": "secret"}})
+    assert list(run_until_sigterm(root / "hpc-1.sh", directory, status=1).iterdir()) == []
 
 
 def test_what_cannot_be_started_says_why(root: Path) -> None:
