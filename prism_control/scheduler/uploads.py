@@ -24,6 +24,8 @@ _RETRY_MIN_MS, _RETRY_MAX_MS = 2000, 600_000
 _BASES_MAX: Final = 3
 #: A row has the time of the leader's clock, which can be ahead of that of the cluster.
 _CLOCK_AHEAD_MS: Final = 5000
+#: A sandbox can wait on its node before it looks up its image. This much of that time counts.
+_START_MS: Final = 600_000
 
 
 class Upload(NamedTuple):
@@ -139,7 +141,7 @@ def find_readers(machine: Machine, garbage: Collection[Folder]) -> dict[str, lis
     """Return by the name of each folder the ids of the sandboxes that may have started from it.
 
     They load their image on demand. Those of a snapshot have all of its disk, but not of its image.
-    One that was placed before a row was created does not count. Otherwise a single sandbox would
+    One that has started before a row was created does not count. Otherwise a single sandbox would
     keep all later versions of its image, until so much garbage waits that no upload can begin.
     Those with a recording may load any of its versions, also later ones.
     """
@@ -161,10 +163,17 @@ def find_readers(machine: Machine, garbage: Collection[Folder]) -> dict[str, lis
         or [
             it.id
             for it in by_name.get(each.reference, ())
-            if it.schedule_ms >= each.create_ms - _CLOCK_AHEAD_MS
+            if _has_image_ms(it) >= each.create_ms - _CLOCK_AHEAD_MS
         ]
         for each in garbage
     }
+
+
+def _has_image_ms(row: SandboxRow) -> int:
+    """Return the latest time at which a sandbox has looked up its image."""
+    # `ready_ms` alone would not do: each later start and resume changes it.
+    latest_ms = row.schedule_ms + _START_MS
+    return min(row.ready_ms, latest_ms) if row.ready_ms >= row.schedule_ms else latest_ms
 
 
 def _without_version(reference: str) -> str:

@@ -7,7 +7,7 @@ from prism_control.scheduler.copies import replaced_versions
 from prism_control.scheduler.uploads import Upload, UploadPlanner, choose_bases, find_readers
 from prism_control.state import commands as c
 from prism_control.state.catalogue import PutSaved, RemoveSaved, SavedRow
-from prism_control.state.model import OBJECT_STORE_LABEL, SandboxState
+from prism_control.state.model import OBJECT_STORE_LABEL, ObservedState, SandboxState
 from prism_control.state.node_groups import (
     ChangeInstances,
     InstanceChange,
@@ -128,3 +128,19 @@ def test_a_sandbox_keeps_no_later_versions_of_its_image_in_the_store():
         driver.run(RemoveSaved(row.reference, row.id), after_ms=60_000)
     readers = find_readers(driver.machine, driver.machine.catalogue.stored.garbage.values())
     assert readers == {"first": ["s1"], "second": [], "third": []}
+
+
+def test_a_sandbox_that_starts_late_keeps_the_version_that_it_may_have_got():
+    driver = Driver()
+    for name in ("late", "never"):
+        driver.create_in_state(SandboxState.SCHEDULED, name, image=READY.reference)
+    driver.now_ms += 60_000
+    for name in ("first", "second", "third"):
+        row = replace(READY, id=name, create_ms=driver.now_ms)
+        folder = Folder(name, "s", row.reference, row.create_ms)
+        driver.run(PutSaved(row), BeginUpload(folder, row.id), FinishUpload(StoredCopy(folder)))
+        if name == "first":
+            driver.report(ObservedState.READY, "late")
+        driver.run(RemoveSaved(row.reference, row.id), after_ms=400_000)
+    readers = find_readers(driver.machine, driver.machine.catalogue.stored.garbage.values())
+    assert readers == {"first": ["late", "never"], "second": ["never"], "third": []}
