@@ -15,7 +15,7 @@ import itertools
 import math
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from prism_control.scaling.schedules import scheduled_minimum
 from prism_control.scheduler.explanations import Outlook
@@ -44,12 +44,17 @@ _GROWTH_MS: Final = 60_000
 _GROWTH_PARTS: Final = 3
 #: Nobody waits longer than this for a machine, or three times as long as the last one needed.
 _PATIENCE_MS: Final = 90_000
+#: Saved sandboxes wait this long for a node with room to which no move begins. It may be short of
+#: space or memory, or its moves fail.
+_MOVE_PATIENCE_MS: Final = 30_000
 #: Interval between two samples of what is in use.
 _SAMPLE_MS: Final = 5000
 #: Shapes for which one decision looks for room. More would take the leader too long.
 _SHAPES_MAX: Final = 200
 #: Machines in these states count for the largest size of a group.
 _RUNNING: Final = (InstanceState.WANTED, InstanceState.LEAVING)
+#: By the shape of saved sandboxes and the id of a node: since when it has room, but gets no move.
+_Unmoved: TypeAlias = dict[tuple[Shape, str], int]
 
 
 class _Amounts(NamedTuple):
@@ -92,6 +97,8 @@ class Scaler:
         self._cost_max = cost_max
         #: Since when the others have had room for all that a machine runs.
         self._superfluous: dict[str, int] = {}
+        #: `_State.unmoved` of the last decision.
+        self._unmoved: _Unmoved = {}
         #: What was needed: (time, amounts).
         self._history: deque[tuple[int, _Amounts]] = deque()
 
@@ -111,6 +118,7 @@ class Scaler:
             unavailable: Groups whose provider has failed lately. They get no new machines.
         """
         state = self._serve(machine, waiting, now_ms, unavailable)
+        self._unmoved = state.unmoved
         state.keep_limits()
         ending = state.ending()
         more = self._growth(state, now_ms).plus(ending)
@@ -141,7 +149,7 @@ class Scaler:
         unavailable: Collection[str],
     ) -> _State:
         """Return the machines after the decisions for the sandboxes that wait."""
-        state = _State(machine, now_ms, self._uniform, unavailable, self._cost_max)
+        state = _State(machine, now_ms, self._uniform, unavailable, self._cost_max, self._unmoved)
         state.stop_empty()
         for shape, count in _choose(waiting):
             state.make_room(shape, count)
@@ -187,6 +195,7 @@ class _State:
         uniform: Uniform,
         unavailable: Collection[str],
         cost_max: int,
+        unmoved: _Unmoved,
     ) -> None:
         self._machine, self._now_ms, self._uniform = machine, now_ms, uniform
         self._cost_max = cost_max
@@ -204,6 +213,9 @@ class _State:
                 whole = shape_of_resting(queued)
                 key = whole._replace(disk_bytes=0, gang=None)
                 self._saved.setdefault(key, Counter())[whole] += 1
+        self._unmoved_before = unmoved
+        self.unmoved: _Unmoved = {}
+        self._move_targets = {move.target_id for move in machine.moves()}
         #: By group: why it has no more machines, although sandboxes wait for them.
         self.limits: dict[str, str] = {}
         #: What was decided for the shapes that wait, in words.
@@ -343,11 +355,19 @@ class _State:
             left = waiting
             for name, view in self._active():
                 takes = name in self._views and offers(view.row, Capability.VOLUMES)
-                if takes and (placed := _fill(view, whole, left)):
+                if takes and left and _room(view, whole) and not self._is_in_vain(whole, view):
                     self._awaited.add(name)
-                    left -= placed
+                    left -= _fill(view, whole, left)
             count += waiting - left
         return count
+
+    def _is_in_vain(self, shape: Shape, target: NodeView) -> bool:
+        """Note that saved sandboxes wait for a node. Return whether no move has begun for long."""
+        if target.row.id in self._move_targets:
+            return False
+        key = shape, target.row.id
+        since_ms = self.unmoved[key] = self._unmoved_before.get(key, self._now_ms)
+        return self._now_ms - since_ms >= _MOVE_PATIENCE_MS
 
     def outlook(self, shape: Shape) -> str:
         """Return what was decided for a shape that waits; empty: no group can ever run it."""

@@ -304,6 +304,27 @@ def test_a_node_that_leaves_is_taken_back_only_if_its_saved_machine_can_go_nowhe
     assert len(move(driver)) == (not lack)
 
 
+@pytest.mark.parametrize("begins", [False, True])
+def test_node_groups_do_not_wait_forever_for_a_move_that_does_not_begin(begins: bool) -> None:
+    driver = running()
+    driver.run(PutNodeGroup(NodeGroupRow("cpu", "local", nodes_max=5), True))
+    for state in (InstanceState.WANTED, InstanceState.LEAVING):
+        driver.run(ChangeInstances((InstanceChange("name-n1", "cpu", state),)))
+    driver.run(c.MoveSandboxes("n1", ("s1",)))
+    tell(driver, O.SAVED)
+    short_of_space = () if begins else ("n2",)
+    for each in MovePlanner().plan(driver.machine, 0, short_of_space, (), lambda: "m"):
+        driver.run(BeginMove(each))
+    scheduler = Scheduler(driver.machine, random.Random(0).random)
+    scheduler.decide(driver.now_ms)
+    scaler = Scaler(random.Random(0).random)
+    assert scaler.plan(driver.machine, scheduler.waiting(), driver.now_ms).changes == ()
+    for after_ms in (30_000, 31_000):
+        plan = scaler.plan(driver.machine, scheduler.waiting(), driver.now_ms + after_ms)
+        taken_back = [] if begins else [("name-n1", InstanceState.WANTED)]
+        assert [(each.name, each.state) for each in plan.changes] == taken_back
+
+
 def test_the_empty_node_to_which_a_saved_machine_moves_stays_in_its_group() -> None:
     driver = running()
     driver.run(PutNodeGroup(NodeGroupRow("cpu", "local", nodes_max=5, idle_ms=0), True))
