@@ -18,8 +18,6 @@ _REASON_LENGTH_MAX: Final = 64
 _MESSAGE_LENGTH_MAX: Final = 1024
 #: The end of the year 9999, the latest time that a protobuf Timestamp can hold.
 _TIME_S_MAX: Final = 253_402_300_799
-#: A row can take its number of starts from a report, and later starts must still fit into messages.
-_START_COUNT_MAX: Final = 1 << 48
 _OBSERVED_STATES: Final = {int(state): state for state in ObservedState}
 
 
@@ -69,12 +67,11 @@ def parse_originals(message: agent_pb2.Originals) -> Originals:
 
 
 def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ...]:
-    """Convert reports, cut to the limits. Those that cannot be true are left out."""
+    """Convert reports, cut to the limits. Those with an unknown state or no id are left out."""
     reports: list[Report] = []
     for proto in protos:
         state = _OBSERVED_STATES.get(proto.state)
-        fits = len(proto.sandbox_id) <= _REASON_LENGTH_MAX and proto.start_count <= _START_COUNT_MAX
-        if state is not None and fits:
+        if state is not None and len(proto.sandbox_id) <= _REASON_LENGTH_MAX:
             time_ = proto.time
             reports.append(
                 Report(

@@ -47,6 +47,8 @@ _PASSING: Final = frozenset({LIMITS_NOT_HELD, DATA_UNAVAILABLE})
 NODE_FORGOT: Final = "NODE_FORGOT"
 #: Maximum length of a message from an agent, so that rows stay small.
 _MESSAGE_LENGTH_MAX: Final = 500
+#: The most starts that a row takes from a report. Later starts must still fit into messages.
+_START_COUNT_MAX: Final = 1 << 48
 
 _DESIRED_AFTER: Final = {
     SandboxState.STOPPING: DesiredState.STOPPED,
@@ -100,6 +102,8 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
     if row is None or row.node_id != node_id or row.generation != report.generation:
         return
     if report.start_count > row.start_count and row.saved is not None:
+        if report.start_count > _START_COUNT_MAX:
+            return
         # The control plane has lost the write that has resumed it, so its copy is outdated.
         woken = {"state": SandboxState.STARTING, "desired": DesiredState.RUNNING}
         changes = woken if rests(row) else {}

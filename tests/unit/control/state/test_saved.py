@@ -457,3 +457,19 @@ def test_a_node_cannot_make_the_assignments_of_the_next_node_invalid() -> None:
     driver.run(RESUME)
     assert where(driver) == (S.STARTING, "n2")
     assert assignment_proto(driver.sandbox()).start_count == 2
+
+
+def test_a_node_cannot_make_the_reports_of_the_next_node_invalid() -> None:
+    def send(node_id: str, state: agent_pb2.ObservedState.ValueType, start_count: int) -> None:
+        sent = agent_pb2.SandboxReport(
+            sandbox_id="s1", generation=1, state=state, memory_format="k", start_count=start_count
+        )
+        driver.run(c.ReportSandboxes(node_id, "i1", parse_reports([sent])))
+
+    driver = saved()
+    send("n1", agent_pb2.OBSERVED_STATE_SAVED, 1 << 48)
+    driver.run(c.DrainNode("n1"))
+    assert move(driver)
+    driver.run(RESUME)
+    send("n2", agent_pb2.OBSERVED_STATE_READY, driver.sandbox().start_count)
+    assert where(driver) == (S.READY, "n2")
