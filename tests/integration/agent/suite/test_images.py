@@ -7,6 +7,7 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.images import store as image_store
+from prism_daemon_base.capabilities import Capability
 from tests.image_builder import busybox_image, file, layer, member
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
@@ -52,7 +53,11 @@ async def test_command_of_the_image_gets_its_stop_signal_and_runs_again_after_a_
 
 
 async def test_devices_and_whiteouts_of_an_image(
-    agent: AgentProcess, control_plane: FakeControlPlane, registry: Registry, tmp_path: Path
+    agent: AgentProcess,
+    control_plane: FakeControlPlane,
+    registry: Registry,
+    capabilities: set[Capability],
+    tmp_path: Path,
 ) -> None:
     disk = member("disk", tarfile.BLKTYPE, mode=0o666, device=(254, 0))
     upper = layer([disk, file("bin/.wh.sed"), file("var/.wh..wh..opq"), file("var/new")])
@@ -60,10 +65,12 @@ async def test_devices_and_whiteouts_of_an_image(
         tmp_path / "layout",
         layers=[layer([file("var/old")]), upper],
         entrypoint=["sh", "-c"],
-        command=["cat disk; ls bin/sed var"],
+        command=["true <disk; ls bin/sed var"],
     )
     await control_plane.create("sb-files", spec=spec(registry.push(layout, "agent/devices:1")))
     result = await agent.attach("sb-files", "main").result()
     assert result.stdout == b"var:\nnew\n"
-    assert b"can't open 'disk': Permission denied" in result.stderr
+    # The devices of a virtual machine are its own.
+    is_refused = b"can't open disk: Permission denied" in result.stderr
+    assert is_refused == (Capability.PRIVILEGED not in capabilities)
     assert b"bin/sed: No such file" in result.stderr
