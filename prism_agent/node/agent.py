@@ -354,7 +354,7 @@ class Agent:
         )
         fetcher = SnapshotFetcher(snapshots, store.fetcher, cluster_images.locate)
         images = ImagesAndSnapshots(
-            cluster_images, snapshots, fetcher.fetch, cluster_images.pull_exact, store.complete
+            cluster_images, snapshots, fetcher.fetch, cluster_images.pull_exact, store
         )
 
         async def refresh(

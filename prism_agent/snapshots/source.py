@@ -7,6 +7,7 @@ from typing import TypeAlias
 from prism_agent.images.image import Image
 from prism_agent.images.pull import PullProgress
 from prism_agent.images.source import ImageSource
+from prism_agent.images.store import ImageStore
 from prism_agent.snapshots.snapshot import (
     Snapshot,
     SnapshotNotFoundError,
@@ -21,8 +22,6 @@ from prism_contract.image_names import is_paused_copy, without_owner
 Fetch: TypeAlias = Callable[[str, Callable[[PullProgress], None]], Awaitable[None]]
 #: Gets an image, by its reference and its digest, from a registry or from another node.
 FetchImage: TypeAlias = Callable[[str, str, Callable[[PullProgress], None]], Awaitable[Image]]
-#: Gets the data of an image that this node does not have yet.
-Complete: TypeAlias = Callable[[Image, Callable[[PullProgress], None]], Awaitable[None]]
 
 
 class ImagesAndSnapshots:
@@ -33,7 +32,7 @@ class ImagesAndSnapshots:
         snapshots: The snapshots of this node.
         fetch: Gets a snapshot from another node, and stores it in `snapshots`.
         fetch_image: Gets the image of a snapshot, and stores it in `images`.
-        complete: Gets the rest of an image.
+        data: The data of `images`.
     """
 
     def __init__(
@@ -42,13 +41,13 @@ class ImagesAndSnapshots:
         snapshots: SnapshotStore,
         fetch: Fetch,
         fetch_image: FetchImage,
-        complete: Complete,
+        data: ImageStore,
     ) -> None:
         self._images = images
         self._snapshots = snapshots
         self._fetch = fetch
         self._fetch_image = fetch_image
-        self._complete = complete
+        self._data = data
 
     def find(self, reference: str) -> Image | None:
         """Return an image, or a snapshot; None if it, or the image of the snapshot, is not here.
@@ -58,9 +57,21 @@ class ImagesAndSnapshots:
             ImageError: The image is damaged.
             SnapshotUnusableError: The snapshot does not fit the image that this node has.
         """
-        name = key_of(reference)
-        if not name:
+        if not key_of(reference):
             return self._images.find(reference)
+        found = self._find_snapshot(reference)
+        return None if found is None or self._lacks_data(found) else found
+
+    def _lacks_data(self, snapshot: Image) -> bool:
+        """Return whether a sandbox must wait for the rest of the image of a snapshot.
+
+        The copy of a saved sandbox is removed as soon as that runs, and may be the last source.
+        """
+        needs_all = snapshot.digest and is_paused_copy(without_owner(snapshot.reference))
+        return bool(needs_all) and not self._data.record(snapshot).is_complete
+
+    def _find_snapshot(self, reference: str) -> Image | None:
+        name = key_of(reference)
         snapshot = self._snapshots.find(name)
         image = self._images.load(snapshot.image_digest) if snapshot else None
         if snapshot is None or image is None:
@@ -98,14 +109,13 @@ class ImagesAndSnapshots:
         snapshot = self._snapshots.find(name)
         if snapshot is not None:
             await self._pull_image_of(snapshot, on_progress)
-        found = self.find(reference)
+        found = self._find_snapshot(reference)
         if found is None:
             raise SnapshotNotFoundError(
                 f"snapshot {plain_name(name)}: it was removed: create the sandbox again"
             )
-        # It is removed as soon as its sandbox runs, and may be the last source of its image.
-        if found.digest and is_paused_copy(without_owner(reference)):
-            await self._complete(found, on_progress)
+        if self._lacks_data(found):
+            await self._data.complete(found, on_progress)
         return found
 
     def disk_copied(self, reference: str) -> None:

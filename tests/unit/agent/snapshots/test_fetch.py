@@ -44,9 +44,11 @@ async def test_a_snapshot_that_claims_to_be_empty_does_not_fill_the_node(
 async def test_only_the_copy_of_a_saved_sandbox_waits_for_all_of_its_image(
     monkeypatch: pytest.MonkeyPatch, is_paused_copy: bool
 ) -> None:
-    complete = AsyncMock()
-    images = ImagesAndSnapshots(Mock(), Mock(), AsyncMock(), AsyncMock(), complete)
-    monkeypatch.setattr(images, "find", Mock())
-    name = paused_copy_name("web") if is_paused_copy else "ready"
-    await images.pull(f"{SNAPSHOT}evals.17/{name}", lambda _: None)
-    assert complete.await_count == is_paused_copy
+    data = Mock(complete=AsyncMock(), record=lambda _: Mock(is_complete=False))
+    images = ImagesAndSnapshots(Mock(), Mock(), AsyncMock(), AsyncMock(), data)
+    monkeypatch.setattr(images, "_find_snapshot", lambda reference: Mock(reference=reference))
+    reference = f"{SNAPSHOT}evals.17/{paused_copy_name('web') if is_paused_copy else 'ready'}"
+    # The snapshot can be here already: after a restart of the agent, or as a second copy.
+    assert (images.find(reference) is None) == is_paused_copy
+    await images.pull(reference, lambda _: None)
+    assert data.complete.await_count == is_paused_copy
