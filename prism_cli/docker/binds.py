@@ -15,8 +15,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.local_tree import DIRECTORY, FILE, FILES_MAX, LINK, Entry, LocalTree, Tree
 from prism_client.aio.connection import Connection
-from prism_client.aio.copying import Copier, CopyError
-from prism_client.aio.streams.archives import runner
+from prism_client.aio.copying import CopyError, run_copy
 from prism_client.errors import ClientError
 from prism_contract.archive.parts import Part
 from prism_contract.errors import NotFoundError, PrismError
@@ -128,11 +127,14 @@ class Bind:
         if entry.kind == LINK:
             await self._call("MakeLink", path=self._remote(path), target=entry.link_target)
             return
-        copier = Copier(self._connection, runner(), keep_owners=_keeps_owners())
         parent, name = posixpath.split(self._remote(path))
         archive = partial(self._local.pack, path, name)
         with suppress(FileNotFoundError):  # it was removed meanwhile
-            result = await asyncio.to_thread(copier.upload_parts, archive, self._sandbox, parent)
+            result = await run_copy(
+                self._connection,
+                lambda it: it.upload_parts(archive, self._sandbox, parent),
+                keep_owners=_keeps_owners(),
+            )
             if result.failed:
                 raise CopyError(result)
 
@@ -279,8 +281,9 @@ async def put_directory(
     def archive() -> Generator[Part, None, None]:
         yield Part(entry.tobuf() + bytes(2 * tarfile.BLOCKSIZE))
 
-    copier = Copier(connection, runner(), keep_owners=True)
-    await asyncio.to_thread(copier.upload_parts, archive, sandbox, parent)
+    await run_copy(
+        connection, lambda it: it.upload_parts(archive, sandbox, parent), keep_owners=True
+    )
 
 
 def _to_entry(info: pb.FileInfo) -> Entry:

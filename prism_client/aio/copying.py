@@ -1,18 +1,21 @@
 """Copies files and directory trees between this machine and sandboxes, as tar archives."""
 
+import asyncio
+import contextvars
 import os
 import posixpath
 import stat
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from typing import Final, TypeAlias
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.streams.archives import Run, receive, retry, send, to_problems
+from prism_client.aio.streams.archives import Run, receive, retry, runner, send, to_problems
 from prism_client.errors import ClientError
 from prism_contract.archive import local
 from prism_contract.archive.entry import Entry, Kind
@@ -30,6 +33,8 @@ OnProgress: TypeAlias = Callable[[int, int | None], None]
 _LINKS_MAX: Final = 40
 #: Problems that are kept. A hostile sandbox could send any number.
 _PROBLEMS_MAX: Final = 1000
+#: Copies of `run_copy` at the same time. Each has some open files; more copies wait.
+_COPIES_MAX: Final = 32
 
 
 @dataclass(slots=True)
@@ -407,6 +412,25 @@ def _name_of(path: str) -> str:
 
 
 # ── Destinations ─────────────────────────────────────────────────────────────────────────────────
+
+
+async def run_copy(
+    connection: Connection, copy: Callable[[Copier], CopyResult], *, keep_owners: bool = False
+) -> CopyResult:
+    """Use a `Copier` from the event loop of its connection.
+
+    `asyncio.to_thread` must not do this: a copy waits for a second thread of the loop, which reads
+    its files. A few copies would take all of these threads, and wait forever.
+    """
+    copier = Copier(connection, runner(), keep_owners=keep_owners)
+    work = partial(contextvars.copy_context().run, copy, copier)
+    return await asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), work)
+
+
+@cache
+def _threads(_pid: int) -> ThreadPoolExecutor:
+    """Return the threads of this process. After a fork, those of the parent are gone."""
+    return ThreadPoolExecutor(_COPIES_MAX, "prism-copy")
 
 
 class _LocalDestination:

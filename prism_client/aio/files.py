@@ -1,6 +1,5 @@
 """The files of a sandbox."""
 
-import asyncio
 import os
 from collections.abc import Iterator
 from functools import partial
@@ -10,12 +9,11 @@ import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, Reconnection
-from prism_client.aio.copying import Copier, CopyError, CopyResult
+from prism_client.aio.copying import CopyError, CopyResult, run_copy
 from prism_client.aio.file_watch import AsyncFileWatch, FileEventStream
 from prism_client.aio.models import FileInfo
 from prism_client.aio.opening import opening
 from prism_client.aio.options import check_text, encode_text
-from prism_client.aio.streams.archives import runner
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.errors import ClientError
 from prism_client.failures import Deadline
@@ -228,16 +226,17 @@ class AsyncFiles:
             NotFoundError: There is nothing to copy.
             CopyError: Some files could not be copied; `error.result` lists them.
         """
-        copier = Copier(self._connection, runner())
-        copy = partial(copier.upload, os.fspath(source), self._sandbox, path)
+        copy = partial(
+            run_copy, self._connection, lambda it: it.upload(os.fspath(source), self._sandbox, path)
+        )
         try:
-            result = await asyncio.to_thread(copy)
+            result = await copy()
         except NotFoundError:
             parent = path.rstrip("/").rpartition("/")[0]
             if not parent or await self.exists(parent):
                 raise
             await self.make_directory(parent)
-            result = await asyncio.to_thread(copy)
+            result = await copy()
         return _checked(result) if check else result
 
     async def download(
@@ -260,9 +259,8 @@ class AsyncFiles:
             NotFoundError: There is nothing to copy.
             CopyError: Some files could not be copied; `error.result` lists them.
         """
-        copier = Copier(self._connection, runner())
-        result = await asyncio.to_thread(
-            copier.download, self._sandbox, path, os.fspath(destination)
+        result = await run_copy(
+            self._connection, lambda it: it.download(self._sandbox, path, os.fspath(destination))
         )
         return _checked(result) if check else result
 

@@ -40,8 +40,9 @@ _MIB: Final = 1024 * 1024
 #: Weights of the score; the sum is 100.
 _CPU, _MEMORY, _DISK, _LOAD = 30.0, 40.0, 20.0, 10.0
 #: Score reduction for the node on the leader's host. It makes the node second choice among equal
-#: ones, but does not keep it empty while the others fill up.
-_LEADER_PENALTY: Final = 10.0
+#: ones, but does not keep it empty while the others fill up. A sandbox of the default size reserves
+#: little: it takes less than 0.2 points of a small machine.
+_LEADER_PENALTY: Final = 0.5
 #: Images of a node that it has not reported yet. More can only be forgotten.
 _EXPECTED_IMAGES_MAX: Final = 100
 

@@ -1,12 +1,15 @@
 """Copying between this machine and a sandbox."""
 
+import asyncio
 import dataclasses
 import time
 from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from prism_client import AsyncPrism
 from prism_client.aio import copying
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import Copier, OnProgress
@@ -22,6 +25,19 @@ DATA = bytes(3_000_000)
 
 def new_copier(config: ClientConfig, on_progress: OnProgress = lambda _new, _total: None) -> Copier:
     return Copier(Connection(config), run, on_progress)
+
+
+async def test_more_copies_than_threads_do_not_wait_for_each_other(
+    fake: FakePrism, tmp_path: Path
+) -> None:
+    """Each needs a second thread that reads its files, and the event loop has only a few."""
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    (tmp_path / "file").write_text("data")
+    async with AsyncPrism(fake.address) as prism:
+        files = (await prism.create()).files
+        copies = (files.upload(tmp_path / "file", f"/workspace/{k}") for k in range(40))
+        results = await asyncio.wait_for(asyncio.gather(*copies), 60)
+    assert [each.files for each in results] == [1] * 40
 
 
 def test_other_systems_than_linux_copy_in_both_directions(

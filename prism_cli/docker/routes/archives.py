@@ -1,6 +1,5 @@
 """Files into and out of containers, as tar archives."""
 
-import asyncio
 import base64
 import bz2
 import gzip
@@ -19,8 +18,7 @@ from prism_cli.docker.box import Box
 from prism_cli.docker.door import Door, route
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.values import format_time
-from prism_client.aio.copying import Copier, CopyError
-from prism_client.aio.streams.archives import runner
+from prism_client.aio.copying import CopyError, run_copy
 from prism_contract.archive.parts import Part
 from prism_contract.errors import NotFoundError
 from prism_contract.limits import CHUNK_BYTES_MAX
@@ -131,9 +129,10 @@ async def write_archive(door: Door, call: Call, name: str) -> None:
                 info = await _stat(box, _link_target(info), name)
         if info.type != pb.FILE_TYPE_DIRECTORY:
             raise DockerError(400, "extraction point is not a directory")
-        copier = Copier(box.connection, runner(), keep_owners=not call.flag("copyUIDGID"))
-        result = await asyncio.to_thread(
-            copier.upload_parts, lambda: read_tar(file), box.sandbox.id, info.path
+        result = await run_copy(
+            box.connection,
+            lambda it: it.upload_parts(lambda: read_tar(file), box.sandbox.id, info.path),
+            keep_owners=not call.flag("copyUIDGID"),
         )
         if result.failed:
             raise CopyError(result)

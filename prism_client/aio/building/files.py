@@ -20,7 +20,7 @@ from prism_client.aio.building.context import (
 from prism_client.aio.building.packing import HIDDEN, OWN, Owner, pack, pack_directories, rewrite
 from prism_client.aio.building.patterns import Patterns, match_names
 from prism_client.aio.connection import Connection
-from prism_client.aio.copying import Copier
+from prism_client.aio.copying import run_copy
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.archives import receive, runner
 from prism_client.errors import ClientError
@@ -177,9 +177,10 @@ class StageFiles:
         self, directory: str, open_parts: Callable[[], Generator[Part, None, None]]
     ) -> None:
         """Write an archive into a directory. It is opened again if the connection breaks."""
-        copier = Copier(self._connection, runner(), keep_owners=True)
-        result = await asyncio.to_thread(
-            copier.upload_parts, open_parts, self.sandbox.id, directory
+        result = await run_copy(
+            self._connection,
+            lambda it: it.upload_parts(open_parts, self.sandbox.id, directory),
+            keep_owners=True,
         )
         for path, error in result.failures:
             raise ClientError(f"{path}: {error.message}")

@@ -159,6 +159,14 @@ def test_the_leaders_node_and_nodes_with_a_high_load_are_second_choice():
     assert leader.placed() == {"s2": "n1"}
 
 
+def test_the_leaders_node_gets_a_part_of_eight_small_sandboxes():
+    leader = Leader(leader_host="n1.example")
+    leader.run(register("n1"), register("n2"))
+    small = {"cpu_millicores": 10, "memory_bytes": 4 * MIB, "disk_bytes": 4 * MIB}
+    leader.run(*(create(f"s{k}", **small) for k in range(8)))
+    assert set(leader.placed().values()) == {"n1", "n2"}
+
+
 def test_a_node_that_reports_a_shortage_gets_no_sandboxes_until_it_ends():
     leader = Leader()
     leader.run(register("n1"))
