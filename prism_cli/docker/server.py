@@ -44,7 +44,7 @@ _VARIABLES: Final = {
 #: They would send a client to another daemon, or make it expect TLS.
 _REMOVED: Final = ("DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-#: Copies and builds at the same time: each has a thread, and needs another one to read files.
+#: Builds at the same time: the slow download or clone of one must not delay the others.
 _THREADS_MAX: Final = 4096
 _BACKLOG: Final = 1024
 _EXIT_NOT_FOUND, _EXIT_NOT_EXECUTABLE, _EXIT_SIGNAL = 127, 126, 128
