@@ -53,7 +53,9 @@ def digest(path: str, size: int) -> str:
     return f"{hashlib.sha256(content(path, size)).hexdigest()}  -\n"
 
 
-async def test_many_requests_on_all_nodes_cause_one_download(world: World, pair: Pair) -> None:
+async def test_many_requests_on_all_nodes_cause_one_download(world: World) -> None:
+    # Not those of the other tests, whose logs have more.
+    pair = await asyncio.gather(world.create(), world.create(node="two"))
     url = f"{MADE}/many?size=1500000&delay=0.3"
     script = (
         f"mkdir /tmp/many; cd /tmp/many; curl -fsSZ --parallel-immediate -o '#1' '{url}#[1-20]'; "

@@ -60,16 +60,16 @@ async def test_devices_and_whiteouts_of_an_image(
     tmp_path: Path,
 ) -> None:
     disk = member("disk", tarfile.BLKTYPE, mode=0o666, device=(254, 0))
-    upper = layer([disk, file("bin/.wh.sed"), file("var/.wh..wh..opq"), file("var/new")])
+    upper = layer([disk, file("bin/.wh.sed"), file("old/.wh..wh..opq"), file("old/new")])
     layout = busybox_image(
         tmp_path / "layout",
-        layers=[layer([file("var/old")]), upper],
+        layers=[layer([file("old/old")]), upper],
         entrypoint=["sh", "-c"],
-        command=["true <disk; ls bin/sed var"],
+        command=["true <disk; ls bin/sed old"],
     )
     await control_plane.create("sb-files", spec=spec(registry.push(layout, "agent/devices:1")))
     result = await agent.attach("sb-files", "main").result()
-    assert result.stdout == b"var:\nnew\n"
+    assert result.stdout == b"old:\nnew\n"
     # The devices of a virtual machine are its own.
     is_refused = b"can't open disk: Permission denied" in result.stderr
     assert is_refused == (Capability.PRIVILEGED not in capabilities)
