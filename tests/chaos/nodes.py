@@ -321,7 +321,12 @@ async def _run_tests(cluster: ChaosCluster, file: str, *options: str) -> float:
         f"--basetemp={cluster.directory / 'pytest'}",
         stdout=subprocess.PIPE,
     )  # fmt: skip
-    output, _ = await process.communicate()
+    try:
+        output, _ = await process.communicate()
+    finally:
+        if process.returncode is None:  # the time is up; pytest then ends its clusters
+            process.send_signal(signal.SIGINT)
+            await process.communicate()
     assert process.returncode == 0, output.decode()[-300:]
     return time.monotonic() - begin
 

@@ -49,7 +49,7 @@ def install() -> None:
         while hold.exists() and not stop.wait(0.01):
             pass
 
-    def receive(fetcher: Any, blob: Any, sources: Any, stop: threading.Event) -> None:
+    def receive(fetcher: Any, blob: Any, sources: Any, stop: threading.Event, **_: Any) -> None:
         is_volume = Path(blob.path).name.startswith("vol-")
         receive_disk(fetcher, blob, sources, stop, (), lambda _: wait(stop) if is_volume else None)
 
