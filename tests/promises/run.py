@@ -27,23 +27,26 @@ def check(promises: Sequence[Promise]) -> Iterator[tuple[Promise, str]]:
         # A test that fails anyway proves nothing. This also compiles the modules of the copy.
         before = _run(tree, *dict.fromkeys(each.test for each in promises))
         for promise in promises:
-            outcomes = before.get(promise.test, set())
+            outcomes, variables = before.get(promise.test, set()), {}
+            if outcomes == {"skipped"}:  # perhaps only `make vm` runs it
+                variables = {"PRISM_TEST_VM": "emulation"}
+                outcomes = _run(tree, promise.test, **variables).get(promise.test, set())
             if outcomes & {"failure", "error"}:
                 yield promise, "FAILS WITHOUT THE BUG"
             elif "passed" not in outcomes:
                 yield promise, "DOES NOT RUN HERE"
             else:
-                yield promise, _break(tree, promise)
+                yield promise, _break(tree, promise, variables)
 
 
-def _break(tree: Path, promise: Promise) -> str:
+def _break(tree: Path, promise: Promise, variables: dict[str, str]) -> str:
     path = tree / promise.file
     source = path.read_text()
     if source.count(promise.old) != 1:
         return "THE CODE HAS CHANGED"
     _write(tree, path, source.replace(promise.old, promise.new))
     try:
-        outcomes = _run(tree, "--exitfirst", promise.test).get(promise.test, set())
+        outcomes = _run(tree, "--exitfirst", promise.test, **variables).get(promise.test, set())
     finally:
         _write(tree, path, source)
     if "failure" in outcomes:
@@ -59,14 +62,15 @@ def _write(tree: Path, path: Path, source: str) -> None:
     Path(cache_from_source(str(path))).unlink(missing_ok=True)
 
 
-def _run(tree: Path, *arguments: str) -> dict[str, set[str]]:
+def _run(tree: Path, *arguments: str, **variables: str) -> dict[str, set[str]]:
     """Run pytest, and return the outcomes of each test function, with all its parameters."""
     report = tree / "report.xml"
     report.unlink(missing_ok=True)
+    variables |= {"PYTHONPATH": f"{tree}:{tree / 'proto'}", "PYTHONDONTWRITEBYTECODE": ""}
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "--tb=short", f"--junitxml={report}", *arguments],
         cwd=tree,
-        env=os.environ | {"PYTHONPATH": f"{tree}:{tree / 'proto'}", "PYTHONDONTWRITEBYTECODE": ""},
+        env=os.environ | variables,
         capture_output=True,
         text=True,
         check=False,
