@@ -18,8 +18,8 @@ from prism_client.aio.options import new_request_id
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 
-_NoMemory = Annotated[
-    bool, typer.Option("--no-memory", help="Take only the files, not the running programs.")
+_WithoutMemory = Annotated[
+    bool, typer.Option("--without-memory", help="Take only the files, not the running programs.")
 ]
 
 
@@ -40,7 +40,7 @@ def snapshot(
             "--name", metavar="SNAPSHOT", help="Name of the snapshot.  [default: a generated name]"
         ),
     ] = "",
-    no_memory: _NoMemory = False,
+    without_memory: _WithoutMemory = False,
 ) -> None:
     """Save a running or stopped sandbox, and print the snapshot's name.
 
@@ -51,10 +51,10 @@ def snapshot(
     with Client(settings.client_config()) as client, spinner("saving the disk"):
         saved = run(
             create_snapshot(
-                client.connection, name, new_request_id(), snapshot_name, memory=not no_memory
+                client.connection, name, new_request_id(), snapshot_name, memory=not without_memory
             )
         )
-    if saved.why_no_memory and not no_memory:
+    if saved.why_no_memory and not without_memory:
         print_message(
             f"warning: the running programs are not in the snapshot: {saved.why_no_memory}"
         )
@@ -88,7 +88,7 @@ def fork(
             "[default: generated names]",
         ),
     ] = "",
-    no_memory: _NoMemory = False,
+    without_memory: _WithoutMemory = False,
     *,
     given: dict[str, Any],
 ) -> None:
@@ -100,10 +100,10 @@ def fork(
     """
     request = make_request(new_name, **given)
     client = Client(settings.client_config())
-    batch = fork_sandbox(client.connection, name, request, count, memory=not no_memory)
+    batch = fork_sandbox(client.connection, name, request, count, memory=not without_memory)
     run_creates(settings, client, batch, wait=True, is_one_call=True)
     forks = batch.succeeded.values()
-    if not no_memory and any(it.runtime == "vm" and not it.can_save_memory for it in forks):
+    if not without_memory and any(it.runtime == "vm" and not it.can_save_memory for it in forks):
         print_message(
             "warning: the copies have booted without the running programs: a machine with a volume "
             "or with the image `host` cannot be saved"

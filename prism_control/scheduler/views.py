@@ -149,9 +149,9 @@ def _without_memory(shape: Shape) -> str:
     if not shape.image.startswith(SNAPSHOT):
         return "`prismctl stop`, then `prismctl start`"
     if forked_from(shape.image):
-        return "`prismctl sandbox fork --no-memory`"
+        return "`prismctl sandbox fork --without-memory`"
     name = shape.image.rpartition("/")[2][:200]
-    return f"`prismctl create --snapshot {name} --no-memory`"
+    return f"`prismctl create --snapshot {name} --without-memory`"
 
 
 class NodeView:

@@ -30,4 +30,4 @@ def test_fork_is_one_call_and_prints_the_names(inline: Run, fake: FakePrism) -> 
 def test_fork_of_a_machine_warns_if_its_programs_are_lost(inline: Run, fake: FakePrism) -> None:
     fake.runtime = "vm"
     assert b"without the running programs" in inline("sandbox", "fork", "web").stderr
-    assert inline("sandbox", "fork", "web", "--name", "files", "--no-memory").stderr == b""
+    assert inline("sandbox", "fork", "web", "--name", "files", "--without-memory").stderr == b""

@@ -151,7 +151,7 @@ def test_options_of_a_new_sandbox_have_the_same_names() -> None:
     assert of_sdk - of_cli == {"start_timeout"}
     assert of_cli - of_sdk - of_api == {"count", "file", "compose", "profile", "wait"}
     assert flags("sandbox run") - flags("sandbox exec") <= of_cli
-    assert flags("sandbox fork") - {"no_memory"} <= of_cli
+    assert flags("sandbox fork") <= of_cli
 
 
 def test_options_of_an_update_have_the_same_names() -> None:

@@ -64,8 +64,8 @@ def describe_machine(accelerator: str, qemu_version: str, kernel_version: str) -
 def cannot_resume(why: str) -> StartError:
     """Return the error for a saved machine that does not fit its sandbox or its node."""
     return StartError(
-        f"the saved machine cannot go on, because {why}. With --no-memory, a copy gets only the "
-        "files, and has no such demands"
+        f"the saved machine cannot go on, because {why}. With --without-memory, a copy gets only "
+        "the files, and has no such demands"
     )
 
 

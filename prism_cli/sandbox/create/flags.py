@@ -246,7 +246,7 @@ FLAGS: Final = (
         Annotated[
             bool,
             typer.Option(
-                "--no-memory",
+                "--without-memory",
                 help="With --snapshot: take only its files, not its running programs.",
             ),
         ],

@@ -193,7 +193,7 @@ def test_a_node_of_another_kind_gets_no_saved_programs_and_explain_says_why() ->
     schedule(driver)
     (refusal,) = (it for it in driver.sandbox("fork").placement if it.node_id == "n2")
     assert "saved on a machine of the kind 'k'" in refusal.reason
-    assert "create --snapshot base --no-memory" in refusal.reason
+    assert "create --snapshot base --without-memory" in refusal.reason
 
 
 @pytest.mark.parametrize("original", ["", "vm"])
