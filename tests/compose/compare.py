@@ -16,6 +16,7 @@ from dataclasses import asdict
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest import mock
 
 from prism_client.compose.model import ComposeError, Project
 from prism_client.compose.reader import parse_project, read_project
@@ -57,7 +58,8 @@ def compare(path: Path) -> tuple[str, str]:
         capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
     try:
-        ours = read_project(path, name=name, variables=VARIABLES)
+        with mock.patch.dict(os.environ, HOME=VARIABLES["HOME"]):  # for ~ in paths
+            ours = read_project(path, name=name, variables=VARIABLES)
     except ComposeError as error:
         return "refused by both" if done.returncode else "refused by Prism", error.message
     if done.returncode:
