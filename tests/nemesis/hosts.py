@@ -181,6 +181,10 @@ class Hosts:
         for host in self.all:
             host.remove()
 
+    def wait_running(self) -> None:
+        """Wait until all nodes answer. A busy machine needs many seconds to start Python."""
+        wait_for("all nodes run", lambda: all(it.readyz()[0] for it in self.all), START_TIMEOUT_S)
+
     def wait_healthy(self, timeout_s: float) -> float:
         """Wait until all nodes report the same leader. Return how long that took in seconds."""
 

@@ -69,6 +69,7 @@ async def run_fault(
         answers = len(history.successes) - before
         had_effect = await asyncio.to_thread(active.had_effect)
         await asyncio.to_thread(hosts.heal)
+        await asyncio.to_thread(hosts.wait_running)
         healed_s = await asyncio.to_thread(hosts.wait_healthy, 30.0)
         stop.set()
     # The last answers show whether something was lost.
