@@ -185,6 +185,20 @@ class Scaler:
         state.stop_empty()
 
 
+def _count_saved(machine: Machine) -> dict[Shape, Counter[Shape]]:
+    """Count the saved sandboxes that wait on their nodes.
+
+    The outer key is what they need there. The inner key is what they need on another node, which
+    includes disk space.
+    """
+    saved: dict[Shape, Counter[Shape]] = {}
+    for row in machine.in_state(SandboxState.QUEUED):
+        if row.saved is not None:
+            whole = shape_of_resting(row)
+            saved.setdefault(whole._replace(disk_bytes=0, gang=None), Counter())[whole] += 1
+    return saved
+
+
 class _State:
     """The machines of all groups during one decision."""
 
@@ -205,14 +219,7 @@ class _State:
         #: Names of the nodes whose free room a group needs as soon as its other machines are there,
         #: or a saved sandbox as soon as it has moved.
         self._awaited: set[str] = set()
-        #: The saved sandboxes that wait on their nodes, by the shape with which they do so. For a
-        #: move they need more, such as disk space.
-        self._saved: dict[Shape, Counter[Shape]] = {}
-        for queued in machine.in_state(SandboxState.QUEUED):
-            if queued.saved is not None:
-                whole = shape_of_resting(queued)
-                key = whole._replace(disk_bytes=0, gang=None)
-                self._saved.setdefault(key, Counter())[whole] += 1
+        self._saved = _count_saved(machine)
         self._unmoved_before = unmoved
         self.unmoved: _Unmoved = {}
         self._move_targets = {move.target_id for move in machine.moves()}
