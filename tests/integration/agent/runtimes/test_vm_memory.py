@@ -177,18 +177,21 @@ async def test_each_copy_has_other_random_numbers_before_a_program_runs(
     await control_plane.create("dice", spec=base.spec())
     await agent.run("dice", ["sh", "-c", _DICE, "dice"], detach=True)
     await agent.sh("dice", "until [ -s /dev/shm/dice ]; do sleep 0.1; done")
-    saved = await save(agent, "dice", "dice")
+    # The kernel also reseeds by itself. If that is due when it is saved, the copies differ anyway.
+    snapshots = [await save(agent, "dice", f"dice{k}") for k in range(4)]
     await control_plane.delete("dice", grace_s=0)
-    rolled = []
-    for name in ("left", "right"):
-        await control_plane.create(name, spec=saved.spec)
-        script = f"until grep -q ^{name} /dev/shm/dice; do sleep 0.1; done; cat /dev/shm/dice"
-        rolled.append([line.split()[1] for line in (await agent.sh(name, script)).splitlines()])
-    assert rolled[0][-1] not in rolled[1]
-    # It has not gone on under the old name: only the line in progress can have that.
-    assert abs(len(rolled[0]) - len(rolled[1])) <= 1
-    saved_lines = max(0, min(map(len, rolled)) - 2)
-    assert rolled[0][:saved_lines] == rolled[1][:saved_lines]
+    for k, saved in enumerate(snapshots):
+        rolled = []
+        for name in (f"left{k}", f"right{k}"):
+            await control_plane.create(name, spec=saved.spec)
+            script = f"until grep -q ^{name} /dev/shm/dice; do sleep 0.1; done; cat /dev/shm/dice"
+            rolled.append([line.split()[1] for line in (await agent.sh(name, script)).splitlines()])
+            await control_plane.delete(name, grace_s=0)
+        assert rolled[0][-1] not in rolled[1]
+        # It has not gone on under the old name: only the line in progress can have that.
+        assert abs(len(rolled[0]) - len(rolled[1])) <= 1
+        saved_lines = max(0, min(map(len, rolled)) - 2)
+        assert rolled[0][:saved_lines] == rolled[1][:saved_lines]
 
 
 async def test_copies_share_the_saved_memory_and_a_new_snapshot_differs_only_by_the_changes(
