@@ -184,7 +184,8 @@ async def test_each_copy_has_other_random_numbers_before_a_program_runs(
         rolled = []
         for name in (f"left{k}", f"right{k}"):
             await control_plane.create(name, spec=saved.spec)
-            script = f"until grep -q ^{name} /dev/shm/dice; do sleep 0.1; done; cat /dev/shm/dice"
+            # The shell reads byte by byte, so the last name can be a mix of the old and the new.
+            script = "cd /dev/shm; until grep -qv '^dice ' dice; do sleep 0.1; done; cat dice"
             rolled.append([line.split()[1] for line in (await agent.sh(name, script)).splitlines()])
             await control_plane.delete(name, grace_s=0)
         assert rolled[0][-1] not in rolled[1]
