@@ -33,7 +33,14 @@ from prism_control.scheduler.uploads import (
 )
 from prism_control.state.catalogue import SavedRow
 from prism_control.state.model import NodeRow, NodeState, SandboxState, object_store_of
-from prism_control.state.stored import BeginUpload, FinishUpload, Folder, ForgetFolders, StoredCopy
+from prism_control.state.stored import (
+    BeginUpload,
+    FinishUpload,
+    Folder,
+    ForgetFolders,
+    ReleaseCopies,
+    StoredCopy,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +52,8 @@ _UPLOAD_S: Final = 3600.0
 _SWEEP_MIN_S, _SWEEP_MAX_S = 1.0, 300.0
 #: Folders that are removed at the same time, and the time for one.
 _SWEPT_MAX, _REMOVE_S = 16, 600.0
+#: Retired copies that one command releases.
+_RELEASED_MAX: Final = 1000
 #: Marks of one copy. Layers are equal from the lowest one on, so the first ones say enough.
 _MARKS_MAX: Final = 32
 
@@ -58,7 +67,7 @@ class StoreKeeper:
         self.planner = UploadPlanner()
         #: Set when an upload has ended.
         self._wake = asyncio.Event()
-        #: By the name of a folder that is garbage: the ids of the sandboxes that may still read it.
+        #: By the folder of a retired copy: the ids of the sandboxes that may still read the copy.
         self._readers: dict[str, list[str]] = {}
 
     async def run(self) -> None:
@@ -153,6 +162,9 @@ class StoreKeeper:
         pause_s = _SWEEP_MIN_S
         while True:
             await asyncio.sleep(pause_s)
+            if unread := tuple(self._unread()[:_RELEASED_MAX]):
+                with contextlib.suppress(PrismError):  # then the next pass releases them
+                    await commit(self._api, ReleaseCopies(unread), 40 * len(unread))
             async with asyncio.TaskGroup() as group:
                 tasks = {
                     each.name: group.create_task(self._remove(each, node))
@@ -164,6 +176,15 @@ class StoreKeeper:
             has_failed = bool(tasks) and not removed
             pause_s = min(2 * pause_s, _SWEEP_MAX_S) if has_failed else _SWEEP_MIN_S
 
+    def _unread(self) -> list[str]:
+        """Return the retired copies that no sandbox reads any more, by their folders."""
+        machine = self._api.machine()
+        retired = machine.catalogue.stored.retired
+        new = [copy.folder for name, copy in retired.items() if name not in self._readers]
+        readers = self._readers | find_readers(machine, new)
+        self._readers = {name: readers[name] for name in retired}
+        return [name for name in retired if not any(map(self._exists, readers[name]))]
+
     def _due(self) -> list[tuple[Folder, NodeRow]]:
         """Return some garbage, each with a node that can remove it."""
         machine = self._api.machine()
@@ -171,14 +192,7 @@ class StoreKeeper:
         nodes: dict[str, list[NodeRow]] = {}
         for node in ready_nodes(machine) if garbage else ():
             nodes.setdefault(object_store_of(node), []).append(node)
-        new = [each for each in garbage.values() if each.name not in self._readers]
-        readers = self._readers | find_readers(machine, new)
-        self._readers = {name: readers[name] for name in garbage}
-        due = [
-            each
-            for each in garbage.values()
-            if each.store in nodes and not any(map(self._exists, self._readers[each.name]))
-        ]
+        due = [each for each in garbage.values() if each.store in nodes]
         # At random, so that no node and no folder that fails holds up the others.
         chosen = random.sample(due, min(len(due), _SWEPT_MAX))
         return [(each, random.choice(nodes[each.store])) for each in chosen]  # noqa: S311

@@ -137,8 +137,8 @@ def choose_bases(catalogue: Catalogue, upload: Upload, marks: Iterable[int]) -> 
     return bases
 
 
-def find_readers(machine: Machine, garbage: Collection[Folder]) -> dict[str, list[str]]:
-    """Return by the name of each folder the ids of the sandboxes that may have started from it.
+def find_readers(machine: Machine, retired: Collection[Folder]) -> dict[str, list[str]]:
+    """Return for the folders of retired copies the ids of the sandboxes that may read these copies.
 
     They load their image on demand. Those of a snapshot have all of its disk, but not of its image.
     One that has started before a row was created does not count. Otherwise a single sandbox would
@@ -147,7 +147,7 @@ def find_readers(machine: Machine, garbage: Collection[Folder]) -> dict[str, lis
     """
     by_image: dict[str, list[SandboxRow]] = {}
     by_recording: dict[str, list[str]] = {}
-    for row in machine.sandboxes() if garbage else ():
+    for row in machine.sandboxes() if retired else ():
         if row.spec.downloads and (it := owned_downloads(row.spec.downloads)).recording:
             name = add_owner(it.owner, RECORDINGS + it.recording)
             by_recording.setdefault(name, []).append(row.id)
@@ -165,7 +165,7 @@ def find_readers(machine: Machine, garbage: Collection[Folder]) -> dict[str, lis
             for it in by_name.get(each.reference, ())
             if _has_image_ms(it) >= each.create_ms - _CLOCK_AHEAD_MS
         ]
-        for each in garbage
+        for each in retired
     }
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from prism_contract.image_names import SNAPSHOT, without_owner
 from prism_control.state.catalogue import PutSaved, RemoveSaved, SetContentDigest
 from prism_control.state.results import Applied, RefusalKind, Refused
-from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
+from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders, ReleaseCopies
 from prism_control.state.tables import Tables
 
 
@@ -62,6 +62,12 @@ def finish_upload(tables: Tables, command: FinishUpload) -> Applied | Refused:
     """Record that the object store has a copy."""
     if not tables.catalogue.stored.finish(command.copy):
         return Refused(RefusalKind.WRONG_STATE, "it, or something that it needs, was removed")
+    return Applied()
+
+
+def release_copies(tables: Tables, command: ReleaseCopies) -> Applied:
+    """Let the folders of retired copies go."""
+    tables.catalogue.stored.release(command.names)
     return Applied()
 
 

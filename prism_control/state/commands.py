@@ -38,7 +38,7 @@ from prism_control.state.projects import CreateProject, DeleteProject, UpdatePro
 from prism_control.state.regions import LeaveRegions, PassOn, PutRegions, RegionAccess, SetRegionUse
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
 from prism_control.state.secrets import PutSecret, ReencryptSecret, RemoveSecret
-from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
+from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders, ReleaseCopies
 from prism_control.state.tokens import PutToken, RemoveToken
 from prism_control.state.usage import RecordUsage
 from prism_control.state.volumes import CreateVolume, RemoveVolume
@@ -460,6 +460,7 @@ Command: TypeAlias = (
     | SetContentDigest
     | BeginUpload
     | FinishUpload
+    | ReleaseCopies
     | ForgetFolders
     | PutNodeGroup
     | RemoveNodeGroup

@@ -56,7 +56,7 @@ from prism_control.state.secrets import (
     ReencryptSecret,
     RemoveSecret,
 )
-from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
+from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders, ReleaseCopies
 from prism_control.state.tables import Tables
 from prism_control.state.tokens import PutToken, RemoveToken
 from prism_control.state.usage import RecordUsage
@@ -125,6 +125,7 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     SetContentDigest: catalogue_handlers.set_content_digest,
     BeginUpload: catalogue_handlers.begin_upload,
     FinishUpload: catalogue_handlers.finish_upload,
+    ReleaseCopies: catalogue_handlers.release_copies,
     ForgetFolders: catalogue_handlers.forget_folders,
     PutSecret: secret_handlers.put,
     RemoveSecret: secret_handlers.remove,

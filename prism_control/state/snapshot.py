@@ -88,6 +88,7 @@ class SnapshotView(Struct, frozen=True):
     moves: Sequence[MoveRow] = ()
     stored: Sequence[StoredCopy] = ()
     uploads: Sequence[Folder] = ()
+    retired: Sequence[StoredCopy] = ()
     garbage: Sequence[Folder] = ()
 
 
@@ -131,6 +132,7 @@ _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {
     33: ("stored", StoredCopy),
     34: ("uploads", Folder),
     35: ("garbage", Folder),
+    36: ("retired", StoredCopy),
     40: ("moves", MoveRow),
 }
 

@@ -2,7 +2,10 @@
 
 A folder is first an upload, then needed by copies, and then garbage. It never goes back, and its
 name is never used again. So any node can remove garbage at any time, however late, and however
-many nodes write meanwhile. See `state.commands` before you change a command.
+many nodes write meanwhile. A copy whose row is gone is retired: it keeps its folders until the
+leader releases it, because sandboxes may still read them.
+
+See `state.commands` before you change a command.
 """
 
 from __future__ import annotations
@@ -14,8 +17,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-#: Folders of one store that wait for their removal. Each failed upload adds one, so above this
-#: number no upload begins.
+#: Garbage and retired copies of one store. Each failed upload adds one, so above this number no
+#: upload begins.
 GARBAGE_MAX: Final = 50_000
 
 
@@ -24,8 +27,7 @@ class Folder(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         store: BUCKET[/PREFIX].
-        reference: The row of the catalogue for which it is written, or which has needed it last.
-            Empty for an upload that was given up, which nothing has ever read.
+        reference: The row of the catalogue for which it is written. Empty for garbage.
         create_ms: When this row was created.
     """
 
@@ -72,6 +74,16 @@ class FinishUpload(Struct, frozen=True, array_like=True, gc=False, tag=112):
     copy: StoredCopy
 
 
+class ReleaseCopies(Struct, frozen=True, array_like=True, gc=False, tag=114):
+    """Forgets retired copies that no sandbox reads any more. Result: Applied.
+
+    Attributes:
+        names: Of their own folders.
+    """
+
+    names: tuple[str, ...]
+
+
 class ForgetFolders(Struct, frozen=True, array_like=True, gc=False, tag=113):
     """Forgets garbage that was removed from its store. Result: Applied."""
 
@@ -86,11 +98,13 @@ class StoredCopies:
         #: By reference.
         self.copies: dict[str, StoredCopy] = {}
         self.uploads: dict[str, Folder] = {}
+        #: By the name of their own folder.
+        self.retired: dict[str, StoredCopy] = {}
         #: By name, the oldest first.
         self.garbage: dict[str, Folder] = {}
 
         # Derived.
-        #: By store and name: the number of copies that need a folder.
+        #: By store and name: the number of copies that need a folder, with the retired ones.
         self._users = Counter[tuple[str, str]]()
         self._garbage_counts = Counter[str]()
 
@@ -99,7 +113,7 @@ class StoredCopies:
         if self._garbage_counts[folder.store] >= GARBAGE_MAX:
             return False
         if self.uploads.get(folder.reference, folder) != folder:
-            self._give_up(self.uploads[folder.reference])
+            self._discard(self.uploads[folder.reference])
         self.uploads[folder.reference] = folder
         return True
 
@@ -114,15 +128,26 @@ class StoredCopies:
         earlier = self.copies.get(folder.reference)
         self._add(copy)
         if earlier is not None:
-            self._release(earlier)
+            self._retire(earlier)
         return True
 
     def remove(self, reference: str) -> None:
         """Give up the copy and the upload of a row."""
         if (upload := self.uploads.pop(reference, None)) is not None:
-            self._give_up(upload)
+            self._discard(upload)
         if (copy := self.copies.pop(reference, None)) is not None:
-            self._release(copy)
+            self._retire(copy)
+
+    def release(self, names: Iterable[str]) -> None:
+        """Forget retired copies. The folders that only they have needed become garbage."""
+        for copy in filter(None, (self.retired.pop(name, None) for name in names)):
+            store = copy.folder.store
+            self._garbage_counts[store] -= 1
+            for name in sorted(copy.names):
+                self._users[store, name] -= 1
+                if not self._users[store, name]:
+                    del self._users[store, name]
+                    self._discard(replace(copy.folder, name=name))
 
     def forget(self, names: Iterable[str]) -> None:
         """Forget garbage."""
@@ -131,30 +156,33 @@ class StoredCopies:
                 self._garbage_counts[folder.store] -= 1
 
     def load(
-        self, copies: Iterable[StoredCopy], uploads: Iterable[Folder], garbage: Iterable[Folder]
+        self,
+        copies: Iterable[StoredCopy],
+        uploads: Iterable[Folder],
+        retired: Iterable[StoredCopy],
+        garbage: Iterable[Folder],
     ) -> None:
         """Fill an empty table."""
         for copy in copies:
             self._add(copy)
         self.uploads = {each.reference: each for each in uploads}
+        for copy in retired:
+            self._use(copy)
+            self._retire(copy)
         for each in garbage:
             self._discard(each)
 
     def _add(self, copy: StoredCopy) -> None:
         self.copies[copy.folder.reference] = copy
+        self._use(copy)
+
+    def _use(self, copy: StoredCopy) -> None:
         self._users.update((copy.folder.store, name) for name in copy.names)
 
-    def _release(self, copy: StoredCopy) -> None:
-        store = copy.folder.store
-        for name in sorted(copy.names):
-            self._users[store, name] -= 1
-            if not self._users[store, name]:
-                del self._users[store, name]
-                self._discard(replace(copy.folder, name=name))
-
-    def _give_up(self, upload: Folder) -> None:
-        self._discard(Folder(upload.name, upload.store, ""))
+    def _retire(self, copy: StoredCopy) -> None:
+        self.retired[copy.folder.name] = StoredCopy(copy.folder, copy.needs)
+        self._garbage_counts[copy.folder.store] += 1
 
     def _discard(self, folder: Folder) -> None:
-        self.garbage[folder.name] = folder
+        self.garbage[folder.name] = Folder(folder.name, folder.store, "")
         self._garbage_counts[folder.store] += 1

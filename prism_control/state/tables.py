@@ -470,6 +470,7 @@ class Tables:
             moves=tuple(self.moves.values()),
             stored=tuple(self.catalogue.stored.copies.values()),
             uploads=tuple(self.catalogue.stored.uploads.values()),
+            retired=tuple(self.catalogue.stored.retired.values()),
             garbage=tuple(self.catalogue.stored.garbage.values()),
         )
 
@@ -481,7 +482,7 @@ class Tables:
         self.joining.admissions.update((each.name, each) for each in view.admissions)
         self.usage.load(view.usage, view.node_totals)
         self.catalogue.load(view.saved, view.removals, view.node_reports)
-        self.catalogue.stored.load(view.stored, view.uploads, view.garbage)
+        self.catalogue.stored.load(view.stored, view.uploads, view.retired, view.garbage)
         for project in view.projects:
             self._load_project(project)
         for row in view.sandboxes:

@@ -9,7 +9,7 @@ from prism.agent.v1 import agent_pb2
 from prism_contract.downloads import version_name
 from prism_control.node import store_keeper
 from prism_control.state.catalogue import PutSaved, RemoveSaved, SavedRow
-from prism_control.state.model import OBJECT_STORE_LABEL, SandboxState
+from prism_control.state.model import OBJECT_STORE_LABEL, ObservedState, SandboxState
 from prism_control.state.stored import BeginUpload, FinishUpload, Folder, StoredCopy
 from tests.integration.agent.steps import wait_until
 from tests.unit.control.api.leader import Leader
@@ -29,9 +29,39 @@ async def test_an_old_version_of_a_recording_stays_for_the_sandboxes_that_may_lo
         leader.run(PutSaved(row), BeginUpload(folder, row.id), FinishUpload(StoredCopy(folder)))
         leader.run(RemoveSaved(row.reference, row.id))
     leader.create_in_state(SandboxState.PENDING, downloads="replay:used")
-    garbage = leader.machine.catalogue.stored.garbage
+    stored = leader.machine.catalogue.stored
     async with asyncio.TaskGroup() as tasks:
         running = tasks.create_task(store_keeper.StoreKeeper(leader.api, Mock()).run())
-        await wait_until(lambda: "other" not in garbage)
+        await wait_until(lambda: "other" not in stored.retired | stored.garbage)
         running.cancel()
-    assert [*garbage] == ["used"]
+    assert [*stored.retired] == ["used"]
+
+
+async def test_a_folder_stays_for_the_sandboxes_of_each_image_that_has_needed_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(store_keeper, "_SWEEP_MIN_S", 0.001)
+    leader = Leader()
+    removed = set[str]()
+
+    def remove(_: str, request: agent_pb2.RemoveFolderRequest) -> agent_pb2.RemoveFolderResponse:
+        removed.add(request.folder)
+        return agent_pb2.RemoveFolderResponse()
+
+    leader.agents["RemoveFolder"] = remove
+    leader.run(register(labels=((OBJECT_STORE_LABEL, "s"),)))
+    rows = {name: SavedRow(f"{name}:1", name) for name in ("base", "used", "last")}
+    for name, row in rows.items():
+        folder = Folder(name, "s", row.reference)
+        copy = StoredCopy(folder, needs=() if name == "base" else ("base",))
+        leader.run(PutSaved(row), BeginUpload(folder, row.id), FinishUpload(copy))
+    leader.create_in_state(SandboxState.READY, image="used:1")
+    leader.run(*(RemoveSaved(row.reference, row.id) for row in rows.values()))
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(store_keeper.StoreKeeper(leader.api, Mock()).run())
+        await wait_until(lambda: "last" in removed)
+        kept = rows.keys() - removed
+        leader.report(ObservedState.DELETED)
+        await wait_until(lambda: len(removed) == len(rows))
+        running.cancel()
+    assert kept == {"base", "used"}

@@ -116,6 +116,11 @@ def test_a_version_on_a_machine_that_is_taken_away_replaces_no_other():
     assert replaced_versions(cluster.machine, [versions]) == []
 
 
+def readers(driver: Driver) -> dict[str, list[str]]:
+    retired = driver.machine.catalogue.stored.retired.values()
+    return find_readers(driver.machine, [each.folder for each in retired])
+
+
 def test_a_sandbox_keeps_no_later_versions_of_its_image_in_the_store():
     driver = Driver()
     driver.create_in_state(SandboxState.PENDING, "waits", image=READY.reference)
@@ -126,8 +131,7 @@ def test_a_sandbox_keeps_no_later_versions_of_its_image_in_the_store():
         if name == "first":
             driver.create_in_state(SandboxState.READY, image=row.reference)
         driver.run(RemoveSaved(row.reference, row.id), after_ms=60_000)
-    readers = find_readers(driver.machine, driver.machine.catalogue.stored.garbage.values())
-    assert readers == {"first": ["s1"], "second": [], "third": []}
+    assert readers(driver) == {"first": ["s1"], "second": [], "third": []}
 
 
 def test_a_sandbox_that_starts_late_keeps_the_version_that_it_may_have_got():
@@ -142,5 +146,4 @@ def test_a_sandbox_that_starts_late_keeps_the_version_that_it_may_have_got():
         if name == "first":
             driver.report(ObservedState.READY, "late")
         driver.run(RemoveSaved(row.reference, row.id), after_ms=400_000)
-    readers = find_readers(driver.machine, driver.machine.catalogue.stored.garbage.values())
-    assert readers == {"first": ["late", "never"], "second": ["never"], "third": []}
+    assert readers(driver) == {"first": ["late", "never"], "second": ["never"], "third": []}

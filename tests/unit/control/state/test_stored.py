@@ -10,7 +10,14 @@ from prism_control.state.catalogue import PutSaved, RemoveSaved, SavedRow, SetCo
 from prism_control.state.machine import Machine
 from prism_control.state.results import Refused
 from prism_control.state.snapshot import encode_snapshot
-from prism_control.state.stored import BeginUpload, FinishUpload, Folder, ForgetFolders, StoredCopy
+from prism_control.state.stored import (
+    BeginUpload,
+    FinishUpload,
+    Folder,
+    ForgetFolders,
+    ReleaseCopies,
+    StoredCopy,
+)
 from tests.unit.control.state.builders import Driver
 
 ONE, TWO = SavedRow("snapshot://one", "snap-1"), SavedRow("snapshot://two", "snap-2")
@@ -35,6 +42,10 @@ class State(Driver):
 
     def remove(self, row: SavedRow) -> None:
         self.run(RemoveSaved(row.reference, row.id))
+        self.release()
+
+    def release(self) -> None:
+        self.run(ReleaseCopies(tuple(self.machine.catalogue.stored.retired)))
 
     def garbage(self) -> set[str]:
         return set(self.machine.catalogue.stored.garbage)
@@ -51,6 +62,24 @@ def test_a_folder_stays_until_the_last_copy_that_needs_it_is_removed():
     assert state.garbage() == {"a", "b"}
     state.run(ForgetFolders(("a", "unknown")))
     assert state.garbage() == {"b"}
+
+
+def test_a_retired_copy_keeps_its_folders_and_counts_until_it_is_released(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    monkeypatch.setattr(stored, "GARBAGE_MAX", 1)
+    state = State(ONE, TWO)
+    state.store(ONE, "a")
+    state.store(TWO, "b", "a")
+    state.run(RemoveSaved(ONE.reference, ONE.id), RemoveSaved(TWO.reference, TWO.id), PutSaved(ONE))
+    state.machine = Machine.from_snapshot(encode_snapshot(state.machine.snapshot_view()))
+    state.run(ReleaseCopies(("a", "a", "unknown")))
+    assert state.garbage() == set()
+    assert not state.begin(ONE, "c")
+    state.release()
+    assert state.garbage() == {"a", "b"}
+    state.run(ForgetFolders(("a", "b")))
+    assert state.begin(ONE, "c")
 
 
 def test_an_upload_does_not_count_if_its_base_was_removed_meanwhile():
@@ -72,8 +101,6 @@ def test_only_the_latest_upload_of_the_current_row_counts():
     assert not state.finish(image, "of-the-old-image")
     assert not state.begin(image, "late")
     assert state.garbage() == {"of-the-old-leader", "of-the-old-image"}
-    # So they wait for no sandbox of this image.
-    assert {each.reference for each in state.machine.catalogue.stored.garbage.values()} == {""}
 
 
 def test_saving_the_same_again_keeps_the_copy_and_the_digest():
@@ -109,11 +136,13 @@ def test_with_any_order_of_writers_garbage_is_never_needed_and_nothing_is_left(s
             needs = [name for _, name in chance.sample(begun[-6:], min(len(begun), step % 3))]
             state.finish(*chance.choice(begun[-3:]), *needs)
         elif action == 5:
-            state.remove(row)
+            state.run(RemoveSaved(row.reference, row.id))
         else:
             state.run(ForgetFolders(tuple(state.garbage())))
+            state.run(ReleaseCopies(tuple(state.machine.catalogue.stored.retired)[::2]))
         ever_garbage |= state.garbage()
-        for copy in state.machine.catalogue.stored.copies.values():
+        table = state.machine.catalogue.stored
+        for copy in (*table.copies.values(), *table.retired.values()):
             assert ever_garbage.isdisjoint(copy.names)
     for row in rows:
         state.remove(row)
