@@ -66,7 +66,8 @@ extract() {
   shift
   missing=""
   for file; do
-    [ -x ".venv/bin/$file" ] || command -v "$file" >/dev/null 2>&1 || missing="$missing $file"
+    # Only the system's directories count: PATH can name the .venv of another clone.
+    [ -x ".venv/bin/$file" ] || command -pv "$file" >/dev/null 2>&1 || missing="$missing $file"
   done
   [ -n "$missing" ] || return 0
   echo "install: downloading$missing"
@@ -80,7 +81,7 @@ extract() {
       fi
     done
   else
-    echo "install:$missing: not available; the tests that need it will be skipped"
+    echo "install:$missing: not available, so make test will fail"
   fi
   rm -rf "$scratch"
 }

@@ -6,8 +6,7 @@ import socket
 import subprocess
 from pathlib import Path
 
-import pytest
-
+from tests.installed import need
 from tests.integration.harness import wait_for
 
 #: Debian's nginx keeps large requests in directories of a package that is not installed.
@@ -18,8 +17,7 @@ def start_proxy(
     name: str, configuration: str, port: int, directory: Path
 ) -> subprocess.Popen[bytes]:
     """Start `nginx` or `haproxy`, and wait until it accepts connections at the port."""
-    if shutil.which(name) is None:
-        pytest.skip(f"{name} is not available: run make install-dev")
+    need(name)
     file, log = directory / "configuration", directory / "log"
     command = ["haproxy", "-db", "-f", str(file)]
     if name == "nginx":

@@ -2,7 +2,6 @@
 
 import contextlib
 import re
-import shutil
 import subprocess
 import time
 from collections.abc import Iterator
@@ -10,10 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-import pytest
-
 from prism_agent.images.registries import Registries, RegistrySettings
 from prism_agent.images.settings import ImageSettings
+from tests.installed import need
 
 USER: Final = "prism"
 PASSWORD: Final = "secret"
@@ -86,8 +84,7 @@ def run_registry(
         listen: Its IP address and port.
         prefix: A command that starts it, such as `nsenter …`.
     """
-    if shutil.which("docker-registry") is None or shutil.which("skopeo") is None:
-        pytest.skip("needs docker-registry and skopeo: run make install-dev")
+    need("docker-registry", "skopeo")
     config = directory / "config.yml"
     tls = f"certificate: {certificate[0]}, key: {certificate[1]}" if certificate else ""
     lines = [

@@ -5,7 +5,6 @@ The whole cluster runs in a network namespace of its own, whose only way out lea
 
 import asyncio
 import os
-import shutil
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,6 +14,7 @@ from typing import Final
 import pytest
 
 from tests.image_builder import debian_image
+from tests.installed import need
 from tests.integration.agent.conftest import internet, why_no_cgroups
 from tests.integration.agent.internet import PUBLIC, FakeInternet
 from tests.package_mirror import package_mirror
@@ -108,9 +108,7 @@ async def cluster(
 ) -> AsyncIterator[LocalCluster]:
     if reason := why_no_cgroups():
         pytest.skip(f"no cgroups: {reason}")
-    for program in ("mmdebstrap", "dpkg-scanpackages"):
-        if shutil.which(program) is None:
-            pytest.skip(f"{program} is not installed: run make install-dev")
+    need("mmdebstrap", "dpkg-scanpackages")
     registries = write_settings(tmp_path / "registries.toml", image.partition("/")[0])
     made = LocalCluster(internet, tmp_path / "run", registries)
     try:

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shutil
 import subprocess
 import urllib.parse
 import urllib.request
@@ -18,6 +17,7 @@ import pytest
 import pytest_asyncio
 import yaml
 
+from tests.installed import need
 from tests.integration import harness
 from tests.integration.agent.conftest import why_no_cgroups, why_no_sandboxes
 from tests.integration.agent.process import AgentProcess
@@ -98,8 +98,7 @@ async def prometheus(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> AsyncIterator[tuple[Prometheus, GatewayClient]]:
     """A Prometheus that reads the metrics of a cluster with TLS, and a gateway of the cluster."""
-    if not shutil.which("prometheus"):
-        pytest.skip("install the package prometheus")
+    need("prometheus")
     if reason := why_no_sandboxes() or why_no_cgroups():
         pytest.skip(reason)
     directory = tmp_path_factory.mktemp("prometheus")

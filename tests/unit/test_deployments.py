@@ -2,7 +2,6 @@
 
 import functools
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ import yaml
 from prism_agent.main import command as agent
 from prism_control.main import command as control
 from prism_gateway.main import command as gateway
+from tests.installed import need
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
 CHART = DEPLOY / "helm" / "prism"
@@ -77,8 +77,7 @@ OPTIONS = {
 
 @functools.cache
 def run_helm(*arguments: str) -> str:
-    if shutil.which("helm") is None:
-        pytest.skip("helm is not available: run make install-dev")
+    need("helm")
     done = subprocess.run(["helm", *arguments], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from unittest.mock import MagicMock
@@ -19,6 +18,7 @@ from prism_control.node.gauges import Gauges
 from prism_daemon_base.metrics_server import MetricsServer
 from prism_gateway.metrics import GatewayMetrics
 from prism_grpc_server.call_guard import CallMetrics
+from tests.installed import need
 
 ROOT = Path(__file__).parents[2]
 ALERTS = ROOT / "deploy/prometheus/alerts.yml"
@@ -67,8 +67,8 @@ def test_each_alert_is_explained() -> None:
     assert alerts == re.findall(r"^\| `(Prism\w+)` \|", text, re.M)
 
 
-@pytest.mark.skipif(not shutil.which("promtool"), reason="install the package prometheus")
 def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
+    need("promtool")
     run = [["test", "rules", str(ALERTS.with_name("alerts_test.yml"))]]
     # The queries of the dashboard are valid, too.
     rules = [
