@@ -25,6 +25,7 @@ from prism_control.api.images.search import find_images
 from prism_control.api.snapshots.search import find_disk
 from prism_control.metrics import LeaderMetrics
 from prism_control.scheduler.uploads import (
+    Readers,
     Upload,
     UploadPlanner,
     choose_bases,
@@ -67,8 +68,8 @@ class StoreKeeper:
         self.planner = UploadPlanner()
         #: Set when an upload has ended.
         self._wake = asyncio.Event()
-        #: By the folder of a retired copy: the ids of the sandboxes that may still read the copy.
-        self._readers: dict[str, list[str]] = {}
+        #: By the folder of a retired copy: the sandboxes that may still read the copy.
+        self._readers: dict[str, Readers] = {}
 
     async def run(self) -> None:
         """Do this work until cancelled."""
@@ -183,7 +184,7 @@ class StoreKeeper:
         new = [copy.folder for name, copy in retired.items() if name not in self._readers]
         readers = self._readers | find_readers(machine, new)
         self._readers = {name: readers[name] for name in retired}
-        return [name for name in retired if not any(map(self._exists, readers[name]))]
+        return [name for name in retired if not readers[name].remain(self._exists)]
 
     def _due(self) -> list[tuple[Folder, NodeRow]]:
         """Return some garbage, each with a node that can remove it."""

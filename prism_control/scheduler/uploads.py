@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import zlib
-from collections import Counter
-from collections.abc import Collection, Iterable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple
 
 from prism_contract.downloads import RECORDINGS, owned_downloads, parse_version
-from prism_contract.image_names import add_owner, short_name, split_owner
+from prism_contract.image_names import SNAPSHOT, add_owner, short_name, split_owner
 from prism_control.state.catalogue import Catalogue, SavedRow, shared_name
 from prism_control.state.machine import Machine
 from prism_control.state.model import SNAPSHOTS_LABEL, NodeState, SandboxRow, object_store_of
@@ -26,6 +27,8 @@ _BASES_MAX: Final = 3
 _CLOCK_AHEAD_MS: Final = 5000
 #: A sandbox can wait on its node before it looks up its image. This much of that time counts.
 _START_MS: Final = 600_000
+#: Stands for all images of an owner. No reference has this character.
+_ANY_IMAGE: Final = "*"
 
 
 class Upload(NamedTuple):
@@ -137,36 +140,66 @@ def choose_bases(catalogue: Catalogue, upload: Upload, marks: Iterable[int]) -> 
     return bases
 
 
-def find_readers(machine: Machine, retired: Collection[Folder]) -> dict[str, list[str]]:
-    """Return for the folders of retired copies the ids of the sandboxes that may read these copies.
+class Readers(NamedTuple):
+    """The sandboxes that may read a retired copy.
+
+    Attributes:
+        groups: Lists that many copies share. Each has times at which sandboxes have looked up their
+            images, the latest one last, with the ids of these sandboxes.
+        since_ms: Those with an earlier time do not read this copy.
+    """
+
+    groups: tuple[list[tuple[int, str]], ...]
+    since_ms: int
+
+    def remain(self, exists: Callable[[str], bool]) -> bool:
+        """Return whether one of them still exists. This drops others from the lists."""
+        for group in self.groups:
+            while group and not exists(group[-1][1]):
+                group.pop()
+        return any(group and group[-1][0] >= self.since_ms for group in self.groups)
+
+
+def find_readers(machine: Machine, retired: Collection[Folder]) -> dict[str, Readers]:
+    """Return for the folders of retired copies the sandboxes that may read these copies.
 
     They load their image on demand. Those of a snapshot have all of its disk, but not of its image.
+    The state does not say which image that is, or which one a digest meant, so these count for all
+    images that their project can use.
+
     One that has started before a row was created does not count. Otherwise a single sandbox would
-    keep all later versions of its image, until so much garbage waits that no upload can begin.
-    Those with a recording may load any of its versions, also later ones.
+    keep all later versions of its image, until so many wait that no upload can begin. Those with a
+    recording may load any of its versions, also later ones.
     """
-    by_image: dict[str, list[SandboxRow]] = {}
-    by_recording: dict[str, list[str]] = {}
+    groups = defaultdict[str, list[tuple[int, str]]](list)
+    readers = {}
+    for folder in retired:
+        names, since_ms = [folder.reference], folder.create_ms - _CLOCK_AHEAD_MS
+        if recording := parse_version(folder.reference)[0]:
+            names, since_ms = [add_owner(folder.owner, RECORDINGS + recording)], 0
+        elif not folder.reference.startswith(SNAPSHOT):
+            names.append(add_owner(folder.owner, _ANY_IMAGE))
+        readers[folder.name] = Readers(tuple(groups[each] for each in names), since_ms)
+    names_of = functools.cache(_names_of)
     for row in machine.sandboxes() if retired else ():
-        if row.spec.downloads and (it := owned_downloads(row.spec.downloads)).recording:
-            name = add_owner(it.owner, RECORDINGS + it.recording)
-            by_recording.setdefault(name, []).append(row.id)
-        if row.spec.image:
-            by_image.setdefault(row.spec.image, []).append(row)
-    by_name: dict[str, list[SandboxRow]] = {}
-    for image, rows in by_image.items():
-        # Also under the name of a shared image.
-        for name in {short_name(image), shared_name(short_name(image))}:
-            by_name.setdefault(name, []).extend(rows)
-    return {
-        each.name: by_recording.get(_without_version(each.reference))
-        or [
-            it.id
-            for it in by_name.get(each.reference, ())
-            if _has_image_ms(it) >= each.create_ms - _CLOCK_AHEAD_MS
-        ]
-        for each in retired
-    }
+        for name in names_of(row.spec.image, row.spec.downloads):
+            if name in groups:
+                groups[name].append((_has_image_ms(row), row.id))
+    for group in groups.values():
+        group.sort()
+    return readers
+
+
+def _names_of(image: str, downloads: str) -> set[str]:
+    """Return the references of what a sandbox may load; those of recordings without a version."""
+    owner, plain = split_owner(image)
+    names = {short_name(image)} if image else set()
+    if plain.startswith((SNAPSHOT, "sha256:")):
+        names.add(add_owner(owner, _ANY_IMAGE))
+    names |= set(map(shared_name, names))
+    if downloads and (it := owned_downloads(downloads)).recording:
+        names.add(add_owner(it.owner, RECORDINGS + it.recording))
+    return names
 
 
 def _has_image_ms(row: SandboxRow) -> int:
@@ -174,9 +207,3 @@ def _has_image_ms(row: SandboxRow) -> int:
     # `ready_ms` alone would not do: each later start and resume changes it.
     latest_ms = row.schedule_ms + _START_MS
     return min(row.ready_ms, latest_ms) if row.ready_ms >= row.schedule_ms else latest_ms
-
-
-def _without_version(reference: str) -> str:
-    """Return the same text for all versions of a recording. Other references are not changed."""
-    name = parse_version(reference)[0]
-    return add_owner(split_owner(reference)[0], RECORDINGS + name) if name else reference

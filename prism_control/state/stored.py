@@ -17,8 +17,10 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-#: Garbage and retired copies of one store. Each failed upload adds one, so above this number no
-#: upload begins.
+from prism_contract.image_names import split_owner
+
+#: Folders of one store that wait for their removal. Each failed upload adds one, so above this
+#: number no upload begins. It also limits the retired copies, for each owner by itself.
 GARBAGE_MAX: Final = 50_000
 
 
@@ -35,6 +37,11 @@ class Folder(Struct, frozen=True, array_like=True, gc=False):
     store: str
     reference: str
     create_ms: int = 0
+
+    @property
+    def owner(self) -> str:
+        """The owner of its row."""
+        return split_owner(self.reference)[0]
 
 
 class StoredCopy(Struct, frozen=True, array_like=True, gc=False):
@@ -106,11 +113,15 @@ class StoredCopies:
         # Derived.
         #: By store and name: the number of copies that need a folder, with the retired ones.
         self._users = Counter[tuple[str, str]]()
+        #: By store.
         self._garbage_counts = Counter[str]()
+        #: By owner.
+        self._retired_counts = Counter[str]()
 
     def begin(self, folder: Folder) -> bool:
         """Begin an upload; return False if too much garbage waits."""
-        if self._garbage_counts[folder.store] >= GARBAGE_MAX:
+        waiting = self._garbage_counts[folder.store], self._retired_counts[folder.owner]
+        if max(waiting) >= GARBAGE_MAX:
             return False
         if self.uploads.get(folder.reference, folder) != folder:
             self._discard(self.uploads[folder.reference])
@@ -142,7 +153,7 @@ class StoredCopies:
         """Forget retired copies. The folders that only they have needed become garbage."""
         for copy in filter(None, (self.retired.pop(name, None) for name in names)):
             store = copy.folder.store
-            self._garbage_counts[store] -= 1
+            self._retired_counts[copy.folder.owner] -= 1
             for name in sorted(copy.names):
                 self._users[store, name] -= 1
                 if not self._users[store, name]:
@@ -180,8 +191,8 @@ class StoredCopies:
         self._users.update((copy.folder.store, name) for name in copy.names)
 
     def _retire(self, copy: StoredCopy) -> None:
-        self.retired[copy.folder.name] = StoredCopy(copy.folder, copy.needs)
-        self._garbage_counts[copy.folder.store] += 1
+        self.retired[copy.folder.name] = replace(copy, marks=())
+        self._retired_counts[copy.folder.owner] += 1
 
     def _discard(self, folder: Folder) -> None:
         self.garbage[folder.name] = Folder(folder.name, folder.store, "")

@@ -161,6 +161,29 @@ async def test_a_replaced_image_stays_for_the_sandboxes_that_still_load_it(
         wait_for("the image is removed", lambda: not store.folders())
 
 
+async def test_sandboxes_load_a_replaced_image_when_only_the_store_has_it(
+    tmp_path: Path, store: ObjectStore
+) -> None:
+    async with start(tmp_path, store, "one", "two", "plain") as cluster:
+        prism = cluster.prism
+        sandbox, expected = await filled(cluster)
+        await sandbox.commit(APP)
+        wait_until_stored(cluster, APP)
+        original = await prism.create(APP, node_selector={"n": "one"})
+        (fork,) = await original.fork(1, node_selector={"n": "plain"})
+        await fork.exec("true", check=True)
+        await original.delete()
+        await lose(cluster, "one")
+        cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node two")
+        wait_until_stored(cluster, APP)
+        before = store.folders()
+        await (await prism.create(node_selector={"n": "two"})).snapshot("later")
+        wait_until_stored(cluster, "later")
+        await prism.snapshots.delete("later")
+        wait_for("later garbage is removed", lambda: store.folders() <= before)
+        assert (await fork.exec(SUM)).stdout == expected
+
+
 @pytest.mark.parametrize(("fault", "problem"), [("lies", "wrong data"), ("breaks", "be used")])
 async def test_programs_never_see_wrong_data_from_the_store(
     tmp_path: Path, store: ObjectStore, fault: str, problem: str

@@ -11,6 +11,7 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_contract.errors import NotFoundError, PrismError, WrongStateError
 from prism_contract.image_names import (
+    SHARED,
     short_name,
     split_owner,
     without_owner,
@@ -83,7 +84,8 @@ class FoundImages:
         """
         last = machine.node(self._holders.pop(blob, ""))
         for nodes in ([last], None) if last is not None else (None,):
-            for each, node in await find_images(api, machine, image, nodes, snapshot=snapshot):
+            found = await find_images(api, machine, image, nodes, snapshot=snapshot, is_read=True)
+            for each, node in found:
                 if each.is_from_store and blob in each.layer_blobs:
                     return each, node
                 if each.is_complete and blob in each.layer_blobs and node.id != reader:
@@ -120,6 +122,7 @@ async def find_images(
     nodes: Iterable[NodeRow] | None = None,
     *,
     snapshot: str = "",
+    is_read: bool = False,
 ) -> list[Found]:
     """Return the answers of the nodes that have an image.
 
@@ -133,6 +136,8 @@ async def find_images(
             one reads it in the object store.
         snapshot: The reference of a snapshot that needs the image. It says what the data of the
             image is, and may be stored with it.
+        is_read: Whether a sandbox already has the image, and loads more of it. Then the object
+            store may also have it as a retired copy.
     """
     row = _row_of(api, machine, request)
     plain = without_owner(request.image)
@@ -161,7 +166,7 @@ async def find_images(
         image.is_from_store = copy is not None
         image.lacks_reference |= copy is not None
         if stored is not None and stored.image_content_digest == image.content_digest:
-            records.add_stored(machine, stored.folder.reference, image)
+            image.stored.store, image.stored.folder = stored.folder.store, stored.folder.name
         if row is not None:
             image.is_local, image.origin = _is_saved(machine, row), row.origin
             image.lacks_reference = False
@@ -178,7 +183,11 @@ async def find_images(
         found, _ = await ask_some((node for node in asked if node.state is NodeState.READY), ask)
     # The reader must not keep the image of a snapshot as if it were saved under this name.
     may_read = row is not None or not request.local_only
-    if stored is not None and may_read and not any(image.is_complete for image, _ in found):
+    if not may_read or any(image.is_complete for image, _ in found):
+        return found
+    if stored is None and is_read:
+        stored = _retired(machine, split_owner(request.image)[0], digest)
+    if stored is not None:
         for node in records.store_readers(machine, stored):
             with contextlib.suppress(PrismError):
                 return [await ask(node, stored), *found]
@@ -210,6 +219,12 @@ def _is_saved(machine: Machine, row: SavedRow) -> bool:
 
 def _with_digest(machine: Machine, owner: str, digest: str) -> SavedRow | None:
     return next((row for row in machine.catalogue.of_owner(owner) if row.id == digest), None)
+
+
+def _retired(machine: Machine, owner: str, digest: str) -> StoredCopy | None:
+    copies = machine.catalogue.stored.retired.values()
+    same = (each for each in copies if each.image_digest == digest)
+    return next((each for each in same if each.folder.owner in (owner, SHARED)), None)
 
 
 def latest(found: Iterable[Found]) -> Found:

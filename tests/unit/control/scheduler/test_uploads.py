@@ -117,8 +117,13 @@ def test_a_version_on_a_machine_that_is_taken_away_replaces_no_other():
 
 
 def readers(driver: Driver) -> dict[str, list[str]]:
-    retired = driver.machine.catalogue.stored.retired.values()
-    return find_readers(driver.machine, [each.folder for each in retired])
+    """Return by folder the sandboxes that would keep it if only they were left."""
+    folders = [each.folder for each in driver.machine.catalogue.stored.retired.values()]
+    found: dict[str, list[str]] = {each.name: [] for each in folders}
+    for row in driver.machine.sandboxes():
+        for name, each in find_readers(driver.machine, folders).items():
+            found[name] += [row.id] * each.remain(row.id.__eq__)
+    return found
 
 
 def test_a_sandbox_keeps_no_later_versions_of_its_image_in_the_store():
@@ -147,3 +152,21 @@ def test_a_sandbox_that_starts_late_keeps_the_version_that_it_may_have_got():
             driver.report(ObservedState.READY, "late")
         driver.run(RemoveSaved(row.reference, row.id), after_ms=400_000)
     assert readers(driver) == {"first": ["late", "never"], "second": ["never"], "third": []}
+
+
+def test_snapshots_and_digests_may_mean_any_image_of_their_project():
+    driver = Driver()
+    images = {"fork": "snapshot://x", "digest": "sha256:1", "other": "snapshot://b.2/x"}
+    for name, image in images.items():
+        driver.create_in_state(SandboxState.READY, name, image=image)
+    for name in ("app:1", "shared//app:1", "c.3//app:1", "snapshot://x", "snapshot://y"):
+        row, folder = SavedRow(name, "id"), Folder(name, "s", name)
+        driver.run(PutSaved(row), BeginUpload(folder, row.id), FinishUpload(StoredCopy(folder)))
+        driver.run(RemoveSaved(row.reference, row.id))
+    assert readers(driver) == {
+        "app:1": ["fork", "digest"],
+        "shared//app:1": ["fork", "digest", "other"],
+        "c.3//app:1": [],
+        "snapshot://x": ["fork"],
+        "snapshot://y": [],
+    }

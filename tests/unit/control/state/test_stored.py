@@ -76,6 +76,8 @@ def test_a_retired_copy_keeps_its_folders_and_counts_until_it_is_released(
     state.run(ReleaseCopies(("a", "a", "unknown")))
     assert state.garbage() == set()
     assert not state.begin(ONE, "c")
+    state.run(PutSaved(of_another_project := SavedRow("other.1//app:1", "id")))
+    assert state.begin(of_another_project, "d")
     state.release()
     assert state.garbage() == {"a", "b"}
     state.run(ForgetFolders(("a", "b")))
