@@ -6,6 +6,7 @@ that.
 """
 
 import atexit
+import contextlib
 import gc
 import os
 import signal
@@ -90,6 +91,20 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     for report in terminalreporter.stats.get("passed", ()):
         if _REPEATED in map(tuple, report.user_properties):
             terminalreporter.write_line(f"passed only with more time: {report.nodeid}")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _free_user_ids(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Give up the user ids that killed agents have claimed.
+
+    A claim counts while its data directory exists, and pytest keeps those of three runs. Each run
+    would leave a quarter of the machine's ids, so that the fourth one has none.
+    """
+    yield
+    for claim in Path("/run/prism/ids").glob("*"):
+        with contextlib.suppress(FileNotFoundError):  # an agent of another process has ended
+            if Path(claim.read_text()).is_relative_to(tmp_path_factory.getbasetemp()):
+                claim.unlink()
 
 
 @pytest.fixture(scope="session", autouse=True)

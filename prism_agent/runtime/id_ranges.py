@@ -127,4 +127,7 @@ class IdRanges:
                     return
         finally:
             os.close(lock)
-        raise StartError("all user ids for sandboxes are in use on this machine")
+        raise StartError(
+            f"all user ids for sandboxes are in use on this machine; the files in {self._claims} "
+            "name the data directories that have them: remove those of agents that you do not need"
+        )

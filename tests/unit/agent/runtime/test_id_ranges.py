@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from prism_agent.errors import StartError
 from prism_agent.runtime.id_ranges import IDS_PER_SANDBOX, IdRanges
 
 _PER_BLOCK = 256
@@ -40,3 +41,14 @@ def test_restarted_agent_keeps_its_block_and_the_ranges_in_use(
     restarted = IdRanges(path, used, claims)
     assert restarted.take() not in used
     assert len(list(claims.iterdir())) == (1 if count < _PER_BLOCK else 2)
+
+
+def test_a_machine_without_free_ids_says_how_to_get_some(tmp_path: Path, claims: Path) -> None:
+    def start_agents() -> None:
+        for number in range(1000):
+            IdRanges(owner(tmp_path, str(number)), (), claims).take()
+
+    with pytest.raises(StartError, match=f"the files in {claims} name the data directories"):
+        start_agents()
+    (tmp_path / "0").rmdir()
+    assert IdRanges(owner(tmp_path, "new"), (), claims).take()
