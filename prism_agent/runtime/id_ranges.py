@@ -128,6 +128,7 @@ class IdRanges:
         finally:
             os.close(lock)
         raise StartError(
-            f"all user ids for sandboxes are in use on this machine; the files in {self._claims} "
-            "name the data directories that have them: remove those of agents that you do not need"
+            f"all user ids for sandboxes are in use on this machine; each file in {self._claims} "
+            "keeps some for the agent whose data directory it names: delete such a file if that "
+            "agent has ended and none of its sandboxes runs"
         )

@@ -161,7 +161,7 @@ class Readers(NamedTuple):
 
 
 def find_readers(machine: Machine, retired: Collection[Folder]) -> dict[str, Readers]:
-    """Return for the folders of retired copies the sandboxes that may read these copies.
+    """Return the sandboxes that may still read each retired copy, by the name of its folder.
 
     They load their image on demand. Those of a snapshot have all of its disk, but not of its image.
     The state does not say which image that is, or which one a digest meant, so these count for all

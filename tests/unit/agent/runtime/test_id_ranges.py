@@ -48,7 +48,7 @@ def test_a_machine_without_free_ids_says_how_to_get_some(tmp_path: Path, claims:
         for number in range(1000):
             IdRanges(owner(tmp_path, str(number)), (), claims).take()
 
-    with pytest.raises(StartError, match=f"the files in {claims} name the data directories"):
+    with pytest.raises(StartError, match=f"each file in {claims} keeps some"):
         start_agents()
-    (tmp_path / "0").rmdir()
+    next(claims.iterdir()).unlink()
     assert IdRanges(owner(tmp_path, "new"), (), claims).take()

@@ -1,12 +1,14 @@
-"""What the leader removes from the object store."""
+"""What the leader removes from the object store, and who may read it until then."""
 
 import asyncio
 from unittest.mock import Mock
 
 import pytest
 from prism.agent.v1 import agent_pb2
+from prism.image.v1 import image_pb2
 
 from prism_contract.downloads import version_name
+from prism_control.api.images.search import digest_of, find_images
 from prism_control.node import store_keeper
 from prism_control.state.catalogue import PutSaved, RemoveSaved, SavedRow
 from prism_control.state.model import OBJECT_STORE_LABEL, ObservedState, SandboxState
@@ -65,3 +67,23 @@ async def test_a_folder_stays_for_the_sandboxes_of_each_image_that_has_needed_it
         await wait_until(lambda: len(removed) == len(rows))
         running.cancel()
     assert kept == {"base", "used"}
+
+
+@pytest.mark.parametrize(
+    ("owner", "is_read", "is_found"),
+    [("a.1", True, True), ("a.1", False, False), ("b.2", True, False)],
+)
+async def test_a_retired_copy_is_only_for_sandboxes_of_its_project_that_have_started(
+    owner: str, is_read: bool, is_found: bool
+) -> None:
+    leader, image = Leader(), image_pb2.FindImageResponse(config=b"old")
+    other = image_pb2.FindImageResponse(config=b"other")
+    leader.agents["FindImage"] = lambda _, request: image if request.stored_folder else other
+    leader.run(register(labels=((OBJECT_STORE_LABEL, "s"),)))
+    row = SavedRow("a.1//app:1", digest_of(image))
+    copy = StoredCopy(Folder("old", "s", row.reference), image_digest=row.id)
+    leader.run(PutSaved(row), BeginUpload(copy.folder, row.id), FinishUpload(copy))
+    leader.run(RemoveSaved(row.reference, row.id))
+    request = image_pb2.FindImageRequest(image=f"{owner}//app:1", digest=row.id)
+    found = await find_images(leader.api, leader.machine, request, is_read=is_read)
+    assert [each.stored.folder for each, _ in found] == ["old"] * is_found
