@@ -13,6 +13,7 @@ from prism_client.aio.watching import list_sandboxes
 from prism_client.failures import Deadline
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
+from prism_contract.errors import PermissionDeniedError
 
 #: Interval between two checks of the node.
 _POLL_INTERVAL_S: Final = 0.5
@@ -34,9 +35,17 @@ _ARRIVING: Final = (pb.SANDBOX_STATE_QUEUED, pb.SANDBOX_STATE_SCHEDULED, pb.SAND
 
 
 def sandboxes_on(client: Client, node: str) -> Sequence[pb.Sandbox]:
-    """Return the sandboxes of all projects on a node."""
+    """Return the sandboxes of all projects on a node that is about to be drained.
+
+    Raises:
+        PermissionDeniedError: The caller is no operator. The message names the drain, because the
+            user has not asked for a list.
+    """
     request = pb.ListSandboxesRequest(node=node, all_projects=True)
-    return run(list_sandboxes(client.connection, request))[0]
+    try:
+        return run(list_sandboxes(client.connection, request))[0]
+    except PermissionDeniedError as error:
+        raise PermissionDeniedError("only operators can drain a node") from error
 
 
 def sandboxes_to_delete(found: Sequence[pb.Sandbox]) -> list[str]:

@@ -60,6 +60,10 @@ def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_e
     assert b"removing 1 sandbox (web), because" in inline("node", "drain", "agent-1").stderr
     fake.fail("DrainNode", errors.PermissionDeniedError("needs the role operator"))
     assert inline("node", "drain", "agent-1").stderr == b"prismctl: needs the role operator\n"
+    fake.fail("ListSandboxes", errors.PermissionDeniedError("only operators can list"))
+    denied = inline("node", "drain", "agent-1")
+    assert denied.returncode != 0
+    assert denied.stderr == b"prismctl: only operators can drain a node\n"
     assert inline("node", "drain", "agent-1", "--deadline", "10m", "--wait").stderr == b""
     assert fake.requests("DrainNode")[-1].deadline.seconds == 600
     node.sandboxes = 2
