@@ -5,6 +5,7 @@ Each `why_no_…` function returns why this machine cannot run some tests, or ""
 
 import functools
 import os
+import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -109,14 +110,15 @@ async def control_plane() -> AsyncIterator[FakeControlPlane]:
 async def running(process: AgentProcess) -> AsyncIterator[AgentProcess]:
     """Run an agent for the block, end it with SIGTERM, and check that it logged no traceback.
 
-    With --on-exit=delete it must leave no mounts. Without it, its sandboxes are removed here.
+    With --on-exit=delete it must leave no mounts. Without it, or if the test has killed it, its
+    sandboxes are removed here.
     """
     await process.start()
     try:
         yield process
     finally:
-        await process.end()
-        if "--on-exit=delete" not in process.flags:
+        was_killed = await process.end() == -signal.SIGKILL
+        if was_killed or "--on-exit=delete" not in process.flags:
             await process.clear()
     assert "Traceback" not in process.log.read_text()
     if "--on-exit=delete" in process.flags:
