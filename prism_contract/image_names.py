@@ -19,6 +19,8 @@ SHARED: Final = "shared"
 BUILD_CACHE: Final = "localhost/prism/build-cache"
 #: Begins the names of the volumes that builds keep as their cache, each for one node.
 BUILD_CACHE_VOLUME: Final = "build-cache-"
+#: Begins the names of the snapshots in which the program of a template runs already: a cache.
+PREPARED: Final = "e2b-prepared-"
 #: In the report of a node, begins the description of data that is no image and no snapshot.
 OTHER_DATA: Final = "/"
 #: Separates the owner of an image from its reference.

@@ -233,12 +233,15 @@ class ClusterImages:
         request.node_id = self._node_id
         #: The region that has the image, once the leader has named it.
         region = ""
+        #: Whether the leader has said that the name belongs to an image of the cluster.
+        is_saved = False
 
         async def attempt(report: Callable[[PullProgress], None]) -> Image:
-            nonlocal region
+            nonlocal region, is_saved
             try:
                 found = await self._ask_leader(request)
                 region = found.sender or found.origin
+                is_saved |= found.is_local and not request.digest
                 return await self._copy(request, found, report)
             except RemoteError as error:
                 region = error.metadata.get("region", region)
@@ -251,8 +254,10 @@ class ClusterImages:
                     return await attempt(report)
                 except (RemoteError, NodeUnreachableError) as error:
                     attempts_left -= 1
-                    if not attempts_left or to_status(error).code != _UNAVAILABLE:
-                        raise _final(error, request, region) from None
+                    is_replaced = is_saved and not region and error.reason == _NOT_FOUND
+                    may_pass = is_replaced or to_status(error).code == _UNAVAILABLE
+                    if not attempts_left or not may_pass:
+                        raise _final(error, request, region, is_saved=is_saved) from None
                 await asyncio.sleep(_RETRY_S)
             return image
 
@@ -396,7 +401,9 @@ class ClusterImages:
         self._channels.close()
 
 
-def _final(error: PrismError, request: image_pb2.FindImageRequest, region: str) -> PrismError:
+def _final(
+    error: PrismError, request: image_pb2.FindImageRequest, region: str, *, is_saved: bool
+) -> PrismError:
     """Return the error of a transfer that is not tried again.
 
     Args:
@@ -404,12 +411,16 @@ def _final(error: PrismError, request: image_pb2.FindImageRequest, region: str) 
         request: The image.
         region: The region that has it; empty: none is known. The name belongs to that region's
             image, so the result is an ImageError, after which no registry is asked.
+        is_saved: Whether the name belongs to an image of the cluster. That has the same effect.
     """
     if request.refresh and error.reason == PermissionDeniedError.reason:
         # Only the former leader knows of this pull. The client repeats it.
         return NotLeaderError("the leader has changed", retry_after_s=_RETRY_S)
-    if not region or error.reason in (CopyInProgressError.reason, *_REFUSED):
+    if not (region or is_saved) or error.reason in (CopyInProgressError.reason, *_REFUSED):
         return error
+    if not region:
+        text = f"image {without_owner(request.image)}: {error.message}"
+        return ImageUnusableError(text, reason=error.reason)
     # The image of a snapshot can have lost its name. Its digest keeps any other one out.
     if request.digest and request.local_only and error.reason == _NOT_FOUND:
         return error

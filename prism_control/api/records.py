@@ -12,8 +12,15 @@ from msgspec.structs import replace
 from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
-from prism_contract.errors import PrismError
-from prism_contract.image_names import BUILD_CACHE, SNAPSHOT, add_owner, short_name, without_owner
+from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.image_names import (
+    BUILD_CACHE,
+    SHARED,
+    SNAPSHOT,
+    add_owner,
+    short_name,
+    without_owner,
+)
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
@@ -100,6 +107,7 @@ async def record(api: ApiContext, row: SavedRow) -> None:
     """Commit a row. Afterwards no node that answers starts sandboxes from an older image.
 
     Raises:
+        NotFoundError: Its project was removed meanwhile. Then the nodes drop their copies.
         PrismError: The row was refused, or not committed.
     """
     if is_build_cache(row.reference):
@@ -107,6 +115,10 @@ async def record(api: ApiContext, row: SavedRow) -> None:
         return
     await commit(api, PutSaved(row), row.row_bytes)
     api.memory.forget(row.reference)
+    project = row.owner.rpartition(".")[0]
+    if row.owner != SHARED and api.machine().image_owner(project) != row.owner:
+        await remove(api, row)  # nobody could do that later
+        raise NotFoundError(f"project: {project!r} was removed meanwhile", field="project")
     api.memory.new_rows.add(row.reference)
     if not row.is_snapshot:
         await _forget_older(api, row)

@@ -9,13 +9,15 @@ import logging
 import random
 import time
 import uuid
+from collections.abc import Iterable
 from typing import Final
 
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.image.v1 import image_pb2
+from prism.snapshot.v1 import snapshot_pb2
 
 from prism_contract.errors import CopyInProgressError, PrismError
-from prism_contract.image_names import SNAPSHOT
+from prism_contract.image_names import SHARED, SNAPSHOT
 from prism_contract.limits import MIB, STORED_NEEDS_MAX
 from prism_control.api import records
 from prism_control.api.agent_answers import WrongAnswerError
@@ -32,7 +34,7 @@ from prism_control.scheduler.uploads import (
     find_readers,
     marks_of,
 )
-from prism_control.state.catalogue import SavedRow
+from prism_control.state.catalogue import Catalogue, SavedRow
 from prism_control.state.model import NodeRow, NodeState, SandboxState, object_store_of
 from prism_control.state.stored import (
     BeginUpload,
@@ -178,13 +180,21 @@ class StoreKeeper:
             pause_s = min(2 * pause_s, _SWEEP_MAX_S) if has_failed else _SWEEP_MIN_S
 
     def _unread(self) -> list[str]:
-        """Return the retired copies that no sandbox reads any more, by their folders."""
+        """Return the retired copies that can be released now, by their folders."""
         machine = self._api.machine()
-        retired = machine.catalogue.stored.retired
+        stored = machine.catalogue.stored
+        retired = stored.retired
         new = [copy.folder for name, copy in retired.items() if name not in self._readers]
         readers = self._readers | find_readers(machine, new)
         self._readers = {name: readers[name] for name in retired}
-        return [name for name in retired if not readers[name].remain(self._exists)]
+        unread = [
+            copy
+            for name, copy in retired.items()
+            if stored.has_little_garbage(copy.folder.store)
+            if not readers[name].remain(self._exists)
+        ]
+        kept = _kept_for_snapshots(machine.catalogue, unread) if unread else ()
+        return [copy.folder.name for copy in unread if copy.folder.name not in kept]
 
     def _due(self) -> list[tuple[Folder, NodeRow]]:
         """Return some garbage, each with a node that can remove it."""
@@ -211,3 +221,22 @@ class StoreKeeper:
             logger.warning("node %s has removed nothing in the object store: %s", node.name, error)
             return False
         return True
+
+
+def _kept_for_snapshots(catalogue: Catalogue, retired: Iterable[StoredCopy]) -> set[str]:
+    """Return the folders of the copies that stay for snapshots that the store does not have.
+
+    The node of such a snapshot may have only a part of its image. One copy of each image is enough.
+    """
+    folders: dict[tuple[str, str, str], str] = {}
+    for copy in retired:
+        if copy.image_digest:
+            key = copy.folder.owner, copy.image_digest, copy.image_content_digest
+            folders.setdefault(key, copy.folder.name)
+    kept = set[str]()
+    for row in catalogue.rows.values() if folders else ():
+        if row.details and row.reference not in catalogue.stored.copies:
+            snapshot = snapshot_pb2.Snapshot.FromString(row.details)
+            digests = snapshot.image_digest, snapshot.image_content_digest
+            kept.update(folders.get((owner, *digests), "") for owner in (row.owner, SHARED))
+    return kept

@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from prism_contract.image_names import (
+    PREPARED,
     SHARED,
     SNAPSHOT,
     add_owner,
@@ -77,6 +78,12 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     def is_snapshot(self) -> bool:
         """Whether it is a snapshot, and not an image."""
         return self.reference.startswith(SNAPSHOT)
+
+    @property
+    def is_prepared(self) -> bool:
+        """Whether it is the snapshot of a template's program, which the gateway can make again."""
+        is_named = without_owner(self.reference).startswith(SNAPSHOT + PREPARED)
+        return is_named and bool(self.expire_ms)
 
     @property
     def row_bytes(self) -> int:

@@ -66,7 +66,7 @@ class OnlyCopies:
         row = self._catalogue.rows[item.reference]
         others = [each for each in self._catalogue.holders(row) if each != node_id]
         is_stored = self._catalogue.store_of(row) in self._stores
-        if is_stored or row.origin or not self._staying.isdisjoint(others):
+        if is_stored or row.origin or row.is_prepared or not self._staying.isdisjoint(others):
             return ""
         return _describe(item) + (_why_not_counted(self._nodes[others[0]]) if others else "")
 

@@ -128,6 +128,10 @@ class StoredCopies:
         self.uploads[folder.reference] = folder
         return True
 
+    def has_little_garbage(self, store: str) -> bool:
+        """Return whether copies may be released. Too much garbage stops the uploads of all."""
+        return self._garbage_counts[store] < GARBAGE_MAX // 2
+
     def finish(self, copy: StoredCopy) -> bool:
         """End an upload; return False if it was given up, or needs a folder that is garbage."""
         folder = copy.folder

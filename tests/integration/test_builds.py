@@ -293,3 +293,25 @@ async def test_slow_instructions_are_skipped_until_something_changes(
     pruned = await asyncio.to_thread(prismctl, cluster.nodes[0].api, "image", "prune")
     assert pruned.stdout.count("localhost/prism/build-cache:") > 2, pruned.stderr
     assert await run() == ["ran-1", "ran-2", "1", "b"]
+
+
+async def test_a_stage_has_the_files_and_the_settings_of_one_image_though_it_is_replaced(
+    prism: AsyncPrism, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def build_base(version: str) -> None:
+        text = f"FROM busybox:1\nENV VERSION={version}\nRUN echo {version} > /version"
+        (directory / "base").write_text(text)
+        await prism.build(directory, "replaced:1", dockerfile=directory / "base")
+
+    versions, create = ["new"], build.create_sandbox
+
+    async def create_and_replace(connection: Any, image: str, options: Any) -> Any:
+        created = await create(connection, image, options)
+        if "replaced" in image and versions:
+            await build_base(versions.pop())
+        return created
+
+    await build_base("old")
+    monkeypatch.setattr(build, "create_sandbox", create_and_replace)
+    dockerfile = "FROM replaced:1\nRUN echo $VERSION $(cat /version)"
+    assert await run_build(prism, directory, dockerfile) == ["new new"]

@@ -184,6 +184,47 @@ async def test_sandboxes_load_a_replaced_image_when_only_the_store_has_it(
         assert (await fork.exec(SUM)).stdout == expected
 
 
+async def test_a_snapshot_keeps_a_removed_image_of_which_its_node_has_only_a_part(
+    tmp_path: Path, store: ObjectStore
+) -> None:
+    async with start(tmp_path, store, "one", "two", "plain") as cluster:
+        prism = cluster.prism
+        sandbox, expected = await filled(cluster)
+        await sandbox.commit(APP)
+        wait_until_stored(cluster, APP)
+        await sandbox.delete()
+        await lose(cluster, "one")
+        store.fault, store.fault_at = "breaks", MARK.encode()  # so the image stays incomplete
+        async with prism.create(APP, node_selector={"n": "two"}) as lazy:
+            await lazy.snapshot("ready")
+            cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node two")
+            wait_until_stored(cluster, APP)
+        before = store.folders()
+        async with prism.create(node_selector={"n": "two"}) as other:
+            await other.snapshot("later")
+        wait_until_stored(cluster, "later")
+        await prism.snapshots.delete("later")
+        wait_for("later garbage is removed", lambda: store.folders() <= before)
+        store.fault = ""
+        wait_until_stored(cluster, "ready")
+        async with prism.create(snapshot="ready", node_selector={"n": "plain"}) as copy:
+            assert (await copy.exec(SUM)).stdout == expected
+
+
+async def test_no_registry_is_asked_for_a_saved_image_if_the_store_fails(
+    tmp_path: Path, store: ObjectStore
+) -> None:
+    """In a registry, anybody could own the name."""
+    async with start(tmp_path, store, "one", "two", "plain") as cluster:
+        sandbox, _ = await filled(cluster)
+        await sandbox.commit(APP)
+        wait_until_stored(cluster, APP)
+        await lose(cluster, "one")
+        store.fault = "breaks"
+        with pytest.raises(PrismError, match=f"image {APP}: the object store: it cannot be used"):
+            await cluster.prism.create(APP, node_selector={"n": "plain"})
+
+
 @pytest.mark.parametrize(("fault", "problem"), [("lies", "wrong data"), ("breaks", "be used")])
 async def test_programs_never_see_wrong_data_from_the_store(
     tmp_path: Path, store: ObjectStore, fault: str, problem: str

@@ -50,6 +50,8 @@ _COMMIT_TIMEOUT_S: Final = 3600.0
 #: The sandbox of a stage waits while other stages are built.
 _IDLE_TIMEOUT_S: Final = 6 * 3600.0
 _TEXT_MAX: Final = 200
+#: Starts of a stage whose image is replaced meanwhile.
+_FROM_ATTEMPTS: Final = 3
 #: The time of shorter instructions is not shown.
 _SHOWN_S: Final = 1.0
 #: A longer command probably hangs.
@@ -296,8 +298,7 @@ class _Build:
     async def _start(self, stage: Stage) -> StageBuilder:
         """Return the builder of a new stage."""
         if stage.parent is None:
-            sandbox = await self._create(stage.image)
-            image = await self._read_config(stage.image)
+            sandbox, image = await self._create_with_config(stage.image)
             if stage.image == _SCRATCH:
                 image["config"] = {"WorkingDir": "/"}
             return self._builder(sandbox, image)
@@ -363,6 +364,22 @@ class _Build:
             await self._import_empty_image()
         created = await create_sandbox(self._connection, image, self._with_defaults(more))
         return await self._stack.enter_async_context(AsyncSandbox(*created))
+
+    async def _create_with_config(self, image: str) -> tuple[AsyncSandbox, dict[str, Any]]:
+        """Return a sandbox and the configuration of its image, also if the name gets another one.
+
+        Old files with a new configuration would stay in the cache under the key of the new image.
+        """
+        for _ in range(_FROM_ATTEMPTS):
+            before = None
+            with suppress(PrismError, ValueError):  # no node has it yet
+                before = await self._read_config(image)
+            sandbox = await self._create(image)
+            config = await self._read_config(image)
+            if not before or before == config:
+                return sandbox, config
+            await sandbox.delete()
+        raise ClientError(f"{image} is replaced again and again: name it by its digest")
 
     async def _read_config(self, image: str) -> dict[str, Any]:
         if image == HOST_IMAGE:

@@ -41,6 +41,7 @@ def confirm(machine: Machine, image: image_pb2.Image) -> image_pb2.Image:
         nodes = (machine.node(copy.node_id) for copy in image.copies[:1])
         return split_owner(name)[0] != SHARED and not any(n and name in n.outdated for n in nodes)
 
+    image.ClearField("create_time")
     image.ClearField("redundancy")
     image.ClearField("shared_references")
     parts: list[image_pb2.Image | image_pb2.ImageCopy] = [image, *image.copies]
@@ -69,6 +70,7 @@ def from_rows(machine: Machine, rows: Iterable[SavedRow], owner: str) -> list[im
             references=references,
             size_bytes=row.size_bytes,
             redundancy=records.redundancy(machine, row),
+            create_time=timestamp(row.create_ms),
         )
         for node in records.holders(machine, row):
             image.copies.add(

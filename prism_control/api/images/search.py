@@ -135,7 +135,7 @@ async def find_images(
         nodes: The nodes to ask; None: all that can have the image. If none of these has all of it,
             one reads it in the object store.
         snapshot: The reference of a snapshot that needs the image. It says what the data of the
-            image is, and may be stored with it.
+            image is, and may be stored with it. Until then, a retired copy may have the image.
         is_read: Whether a sandbox already has the image, and loads more of it. Then the object
             store may also have it as a retired copy.
     """
@@ -146,9 +146,8 @@ async def find_images(
         return []
     known = row or _with_digest(machine, split_owner(request.image)[0], digest)
     wanted = request if row is None else pb.FindImageRequest(image=row.reference, digest=digest)
-    content_digest = _base_of(api, machine, snapshot, digest) or (
-        known.content_digest if known else ""
-    )
+    of_snapshot = _base_of(api, machine, snapshot, digest)
+    content_digest = of_snapshot or (known.content_digest if known else "")
     references = (known.reference if known else "", snapshot)
     copies = (machine.catalogue.stored.copies.get(each) for each in references)
     stored = next((each for each in copies if each and each.image_digest == digest), None)
@@ -185,7 +184,7 @@ async def find_images(
     may_read = row is not None or not request.local_only
     if not may_read or any(image.is_complete for image, _ in found):
         return found
-    if stored is None and is_read:
+    if stored is None and (is_read or of_snapshot):
         stored = _retired(machine, split_owner(request.image)[0], digest)
     if stored is not None:
         for node in records.store_readers(machine, stored):

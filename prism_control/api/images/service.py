@@ -57,7 +57,7 @@ from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import Context, time_left_s
 from prism_control.api.images.pulls import Pulls, choose_node
 from prism_control.api.images.references import agent_of, confirm, from_rows, rows_named, show
-from prism_control.api.images.search import not_found
+from prism_control.api.images.search import find_images, not_found
 from prism_control.api.images.users import wait_unused
 from prism_control.api.projects.quota import Room, StoredQuota
 from prism_control.api.waiter import SandboxWaiter
@@ -127,6 +127,19 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         self, request: image_pb2.GetImageRequest, context: Context
     ) -> image_pb2.Image:
         """Return an image with the nodes that have it."""
+        image = await self._ask_nodes(request, context)
+        if not image.config_json and image.redundancy.in_object_store and not request.node:
+            machine = self._api.machine()
+            for row in _rows_of(machine, image_owner(machine), request.image)[:1]:
+                wanted = image_pb2.FindImageRequest(image=row.reference, digest=image.digest)
+                for found, _ in await find_images(self._api, machine, wanted):
+                    image.config_json = found.config.decode(errors="replace")
+        return image
+
+    async def _ask_nodes(
+        self, request: image_pb2.GetImageRequest, context: Context
+    ) -> image_pb2.Image:
+        """Return an image as the catalogue and the nodes with a copy describe it."""
         _check_image(request.image)
         timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
 
@@ -143,8 +156,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             return image
 
         machine, owner = await self._read(context)
-        rows = rows_named(machine, owner, request.image)
-        rows = rows or rows_named(machine, SHARED, request.image)
+        rows = _rows_of(machine, owner, request.image)
         if request.node:
             found, failures = await ask_nodes(machine, request.node, ask)
         elif rows:
@@ -360,7 +372,8 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         It is the named node, or the one that got the image last.
         """
         try:
-            found = await self.GetImage(image_pb2.GetImageRequest(image=image, node=node), context)
+            request = image_pb2.GetImageRequest(image=image, node=node)
+            found = await self._ask_nodes(request, context)
         except (NotFoundError, InvalidArgumentError) as error:
             raise _with_snapshot_hint(self._api.machine(), image, error) from None
         machine = self._api.machine()
@@ -409,6 +422,11 @@ def _node_id(machine: Machine, node: str) -> str:
     return find_node(machine, node).id if node else ""
 
 
+def _rows_of(machine: Machine, owner: str, image: str) -> list[SavedRow]:
+    """Return the rows that a reference or a digest means: its owner's, or else shared ones."""
+    return rows_named(machine, owner, image) or rows_named(machine, SHARED, image)
+
+
 def _on_node(machine: Machine, rows: Iterable[SavedRow], node_id: str) -> list[SavedRow]:
     """Return the rows of images; if a request names a node, those of which it has a copy."""
     return [
@@ -449,6 +467,8 @@ def _merge(images: Iterable[image_pb2.Image], node_id: str = "") -> list[image_p
             for field in ("references", "shared_references"):
                 names, others = getattr(known, field), getattr(image, field)
                 names[:] = sorted({*names, *others})
+            if image.HasField("create_time") and not known.HasField("create_time"):
+                known.create_time.CopyFrom(image.create_time)
             # Each reference has copies of its own. The one in most danger counts.
             if image.HasField("redundancy") and not (
                 known.HasField("redundancy")

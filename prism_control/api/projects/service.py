@@ -199,7 +199,8 @@ def _check_no_snapshots(machine: Machine, project: str) -> None:
     """
     prefix = add_owner(image_owner(machine, project), SNAPSHOT)
     catalogue = machine.catalogue
-    found = {row.reference for row in catalogue.of_owner(image_owner(machine, project))}
+    rows = catalogue.of_owner(image_owner(machine, project))
+    found = {row.reference for row in rows if not row.is_prepared}
     for node in machine.nodes():
         reported = catalogue.reported(node.id).values()
         found.update(it.reference for it in reported if catalogue.standing(it) is Standing.UNKNOWN)

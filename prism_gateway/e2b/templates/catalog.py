@@ -27,6 +27,7 @@ from prism_gateway.e2b.fields import format_time, parse_limit
 from prism_gateway.e2b.settings import ENVD_VERSION
 from prism_gateway.e2b.templates.labels import Details, read_image
 from prism_gateway.e2b.templates.names import DEFAULT_TAG, split_reference
+from prism_gateway.e2b.templates.programs import nodes_are_away
 
 #: Images whose settings are remembered. They never change.
 _KNOWN_MAX: Final = 2000
@@ -34,6 +35,8 @@ _KNOWN_MAX: Final = 2000
 _BUILD_LENGTH_MAX: Final = 36
 #: Images whose settings are requested at the same time.
 _REQUESTS_MAX: Final = 8
+#: Stands for the settings of an image whose nodes are away.
+_AWAY: Final = Details()
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +70,13 @@ class Catalog:
         self._requests = asyncio.Semaphore(_REQUESTS_MAX)
 
     async def find(self, connection: Connection, template: str = "") -> list[Tag]:
-        """Return the tags of a template, or of all templates, the latest image first."""
+        """Return the tags of a template, or of all templates, the latest image first.
+
+        A list of all templates leaves out those that no node can describe at the moment.
+
+        Raises:
+            RefusedError: No node can describe an image of the named template.
+        """
         images, _ = await list_images(connection)
         named = []
         for image in images:
@@ -75,11 +84,14 @@ class Catalog:
             if wanted := [each for each in names if each[0] and template in ("", each[0])]:
                 named.append((image, wanted))
         details = await asyncio.gather(*(self._read(connection, image) for image, _ in named))
+        # Otherwise a removal would miss tags.
+        if template and any(each is _AWAY for each in details):
+            raise nodes_are_away(template)
         tags = [
             _make_tag(image, name, found)
             for (image, names), found in zip(named, details, strict=True)
             for name in names
-            if found and image.copies
+            if found and found is not _AWAY
         ]
         return sorted(tags, key=lambda tag: tag.time, reverse=True)
 
@@ -91,8 +103,8 @@ class Catalog:
                     found = await connection.call(lambda stubs: stubs.images.GetImage, request)
             except NotFoundError:  # removed meanwhile
                 return None
-            if not found.config_json:  # its nodes are away
-                return None
+            if not found.config_json:
+                return _AWAY
             details = read_image(found.config_json).details
             if details is not None:
                 details = msgspec.structs.replace(
@@ -127,7 +139,7 @@ def _make_tag(image: image_pb2.Image, name: tuple[str, str], details: Details) -
         *name,
         details.build,
         details,
-        min(to_datetime(each.create_time) for each in image.copies),
+        min(to_datetime(each.create_time) for each in image.copies or [image]),
         max(uses, default=None),
     )
 

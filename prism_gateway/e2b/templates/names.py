@@ -47,7 +47,3 @@ def split_reference(reference: str) -> tuple[str, str]:
         return "", ""
     tag = DEFAULT_TAG if image.tag == _IMAGE_TAG else image.tag
     return image.repository.removeprefix("library/"), tag
-
-
-#: Begins the names of the snapshots in which the program of a template runs already.
-PREPARED: Final = "e2b-prepared-"

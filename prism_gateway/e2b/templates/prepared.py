@@ -17,7 +17,7 @@ from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import PrismError
-from prism_gateway.e2b.templates.names import PREPARED
+from prism_contract.image_names import PREPARED
 from prism_gateway.e2b.templates.programs import Program
 from prism_gateway.e2b.users import add_user
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 from prism.image.v1 import image_pb2
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import InvalidArgumentError, NotFoundError
@@ -26,6 +27,8 @@ MEMORY_RANGE: Final = (16, 4 * 1024 * 1024)
 _READY_TIMEOUT_S: Final = 50.0
 #: First and longest time between two attempts.
 _PROBE_MIN_S, _PROBE_MAX_S = 0.05, 1.0
+#: The sandbox that makes a node group grow ends by itself, in case the gateway does not delete it.
+_WAKER_TTL_S: Final = 600
 
 
 class Program:
@@ -114,6 +117,7 @@ async def find_program(connection: Connection, image: str) -> Program | None:
 
     Raises:
         RefusedError: No node with the image answers.
+        PrismError: Only the object store has it, and no sandbox can start from it.
     """
     if image == HOST_IMAGE:
         return None
@@ -122,8 +126,12 @@ async def find_program(connection: Connection, image: str) -> Program | None:
         found = await connection.call(lambda stubs: stubs.images.GetImage, request)
     except (NotFoundError, InvalidArgumentError):
         return None
+    if not found.config_json and found.redundancy.in_object_store:
+        # No node can read it there. A node group grows from zero only for a sandbox that waits.
+        async with AsyncSandbox(*await create_sandbox(connection, image, {"ttl": _WAKER_TTL_S})):
+            found = await connection.call(lambda stubs: stubs.images.GetImage, request)
     if not found.config_json:
-        raise RefusedError(503, f"no node with the image {shorten(image)} answers; try again later")
+        raise nodes_are_away(image)
     return Program(read_image(found.config_json), image, found.digest)
 
 
@@ -137,6 +145,11 @@ async def find_template(connection: Connection, template: str) -> Program:
         if program := await find_program(connection, parse_image(to_image(template)).short):
             return program
     raise unknown_template(template)
+
+
+def nodes_are_away(image: str) -> RefusedError:
+    """Return the error for an image that no node can describe at the moment."""
+    return RefusedError(503, f"no node with the image {shorten(image)} answers; try again later")
 
 
 def unknown_template(template: str) -> NotFoundError:

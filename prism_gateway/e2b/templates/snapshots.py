@@ -10,7 +10,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.images import create_snapshot, get_snapshot, list_snapshots
 from prism_client.aio.regions import ask_regions
 from prism_contract.errors import InvalidArgumentError, NotFoundError
-from prism_contract.image_names import SNAPSHOT, is_paused_copy
+from prism_contract.image_names import PREPARED, SNAPSHOT, is_paused_copy
 from prism_contract.regions import HERE
 from prism_gateway.cluster import get_sandbox, split_public_id
 from prism_gateway.e2b.fields import (
@@ -21,7 +21,7 @@ from prism_gateway.e2b.fields import (
     request_id_of,
     route,
 )
-from prism_gateway.e2b.templates.names import PREPARED, to_snapshot
+from prism_gateway.e2b.templates.names import to_snapshot
 
 
 async def has_snapshot(connection: Connection, name: str, timeout_s: float | None = None) -> bool:

@@ -26,11 +26,11 @@ from tests.integration.gateway.conftest import run_gateway, watched
 _REASON = image_store.problem() or ("needs root" if os.geteuid() else "")
 pytestmark = pytest.mark.skipif(bool(_REASON), reason=_REASON)
 #: Templates need bash, which busybox does not have.
-_BASE = """FROM busybox:1
+BASE = """FROM busybox:1
 RUN printf '#!/bin/sh\\nexec sh "$@"\\n' > /bin/bash && chmod 755 /bin/bash
 """
 _IMAGES = {
-    "shell:1": _BASE,
+    "shell:1": BASE,
     "pattern:1": f"FROM shell:1\nONBUILD COPY --exclude={'**a' * 6}b . /x",
     "download:1": "FROM shell:1\nONBUILD ADD http://127.0.0.1:1/x /x",
     "clone:1": "FROM shell:1\nONBUILD ADD https://127.0.0.1:1/x.git /x",

@@ -199,13 +199,14 @@ class Image(_message.Message):
     SHARED_REFERENCES_FIELD_NUMBER: _builtins.int
     CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
     REDUNDANCY_FIELD_NUMBER: _builtins.int
+    CREATE_TIME_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
     """Id of the image: the digest of its configuration, such as "sha256:0f3a…"."""
     size_bytes: _builtins.int
     """Disk space that the image needs on a node, in bytes. Images can share parts of it."""
     config_json: _builtins.str
     """The complete configuration as JSON, as the OCI image specification defines it. Only set by
-    GetImage, if a node with the image answers.
+    GetImage, if a node answers that has the image, or can read it in the object store.
     """
     content_digest: _builtins.str
     """Digest of the configuration and of the indexes of the layers. All copies have the same one."""
@@ -231,6 +232,10 @@ class Image(_message.Message):
         a cache of their registries.
         """
 
+    @_builtins.property
+    def create_time(self) -> _timestamp_pb2.Timestamp:
+        """When the catalogue got the image. Set if `redundancy` is."""
+
     def __init__(
         self,
         *,
@@ -243,10 +248,11 @@ class Image(_message.Message):
         shared_references: _abc.Iterable[_builtins.str] | None = ...,
         content_digest: _builtins.str = ...,
         redundancy: Global___Redundancy | None = ...,
+        create_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "redundancy", b"redundancy"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "create_time", b"create_time", "redundancy", b"redundancy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "config_json", b"config_json", "content_digest", b"content_digest", "copies", b"copies", "digest", b"digest", "redundancy", b"redundancy", "references", b"references", "shared_references", b"shared_references", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "config_json", b"config_json", "content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "digest", b"digest", "redundancy", b"redundancy", "references", b"references", "shared_references", b"shared_references", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,10 +6,13 @@ from unittest.mock import Mock
 import pytest
 from prism.agent.v1 import agent_pb2
 from prism.image.v1 import image_pb2
+from prism.snapshot.v1 import snapshot_pb2
 
 from prism_contract.downloads import version_name
+from prism_contract.errors import WrongStateError
 from prism_control.api.images.search import digest_of, find_images
 from prism_control.node import store_keeper
+from prism_control.state import stored as stored_module
 from prism_control.state.catalogue import PutSaved, RemoveSaved, SavedRow
 from prism_control.state.model import OBJECT_STORE_LABEL, ObservedState, SandboxState
 from prism_control.state.stored import BeginUpload, FinishUpload, Folder, StoredCopy
@@ -87,3 +90,74 @@ async def test_a_retired_copy_is_only_for_sandboxes_of_its_project_that_have_sta
     request = image_pb2.FindImageRequest(image=f"{owner}//app:1", digest=row.id)
     found = await find_images(leader.api, leader.machine, request, is_read=is_read)
     assert [each.stored.folder for each, _ in found] == ["old"] * is_found
+
+
+def retire(leader: Leader, folder_name: str, reference: str, digest: str = "") -> None:
+    """Store something and remove it."""
+    row = SavedRow(reference, folder_name)
+    copy = StoredCopy(Folder(folder_name, "s", reference), image_digest=digest)
+    leader.run(PutSaved(row), BeginUpload(copy.folder, row.id), FinishUpload(copy))
+    leader.run(RemoveSaved(reference, row.id))
+
+
+def snapshot_of(digest: str, content_digest: str = "") -> SavedRow:
+    details = snapshot_pb2.Snapshot(image_digest=digest, image_content_digest=content_digest)
+    return SavedRow("snapshot://a.1/ready", "snap-1", details=details.SerializeToString())
+
+
+@pytest.mark.parametrize("needed", ["a.1//app:1", "shared//app:1", "snapshot://a.1/parent"])
+async def test_one_copy_of_an_image_stays_until_the_store_has_the_snapshots_that_need_it(
+    needed: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_keeper, "_SWEEP_MIN_S", 0.001)
+    leader, row = Leader(), snapshot_of("sha256:1")
+    leader.run(PutSaved(row))
+    retire(leader, "of-another-project", "b.2//app:1", "sha256:1")
+    retire(leader, "another-image", needed, "sha256:2")
+    retire(leader, "needed", needed, "sha256:1")
+    retire(leader, "second", needed, "sha256:1")
+    stored, folder = leader.machine.catalogue.stored, Folder("own", "s", row.reference)
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(store_keeper.StoreKeeper(leader.api, Mock()).run())
+        await wait_until(lambda: bool(stored.garbage))
+        kept = [*stored.retired]
+        leader.run(BeginUpload(folder, row.id), FinishUpload(StoredCopy(folder)))
+        await wait_until(lambda: not stored.retired)
+        running.cancel()
+    assert kept == ["needed"]
+
+
+async def test_a_snapshot_starts_with_the_retired_copy_of_its_image() -> None:
+    leader, image = Leader(), image_pb2.FindImageResponse(config=b"old", content_digest="c")
+    other = image_pb2.FindImageResponse(config=b"other")
+    leader.agents["FindImage"] = lambda _, request: image if request.stored_folder else other
+    row = snapshot_of(digest_of(image), "c")
+    leader.run(register(labels=((OBJECT_STORE_LABEL, "s"),)), PutSaved(row))
+    retire(leader, "old", "a.1//app:1", digest_of(image))
+    request = image_pb2.FindImageRequest(image="a.1//app:1", digest=digest_of(image))
+    found = await find_images(leader.api, leader.machine, request, snapshot=row.reference)
+    assert [each.is_from_store for each, _ in found] == [True]
+
+
+async def test_the_removals_of_one_project_do_not_stop_the_uploads_of_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(store_keeper, "_SWEEP_MIN_S", 0.001)
+    monkeypatch.setattr(store_keeper, "_RELEASED_MAX", 1)
+    monkeypatch.setattr(store_keeper, "_SWEEP_MAX_S", 0.001)
+    leader, attempts = Leader(), list[object]()
+
+    def fail(_: str, request: object) -> None:
+        attempts.append(request)
+        raise WrongStateError("the store is slow")
+
+    leader.agents["RemoveFolder"] = fail
+    leader.run(register(labels=((OBJECT_STORE_LABEL, "s"),)))
+    for number in range(6):
+        retire(leader, f"old-{number}", "a.1//app:1")
+    monkeypatch.setattr(stored_module, "GARBAGE_MAX", 4)
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(store_keeper.StoreKeeper(leader.api, Mock()).run())
+        await wait_until(lambda: len(attempts) > 30)
+        running.cancel()
+    assert leader.machine.catalogue.stored.begin(Folder("new", "s", "b.2//app:1"))

@@ -94,6 +94,17 @@ def test_the_cache_of_builds_goes_with_its_node():
 
 
 @pytest.mark.parametrize(
+    ("name", "expires", "staying"),
+    [("e2b-prepared-1", True, []), ("e2b-prepared-1", False, ["a"]), ("ready", True, ["a"])],
+)
+def test_the_prepared_snapshot_of_a_template_goes_with_its_node(name, expires, staying):
+    fleet, item = fleet_with(a=()), Original(f"snapshot://evals.17/{name}", "snap-1")
+    fleet.run(PutSaved(SavedRow(item.reference, item.id, expire_ms=expires * 10**13)))
+    report(fleet, "a", Originals((item,)))
+    assert idle(fleet) == staying
+
+
+@pytest.mark.parametrize(
     ("other", "staying"),
     [(READY, 1), (Original(READY.reference, "snap-2"), 2), (Original("app:1", READY.id), 2)],
 )

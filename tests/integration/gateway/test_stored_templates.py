@@ -1,0 +1,77 @@
+"""Templates that only the object store has, because their node group has returned to zero."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from prism_agent.images import store as image_store
+from prism_client import Prism
+from tests.image_builder import busybox_image
+from tests.integration import harness
+from tests.integration.conftest import prismctl
+from tests.integration.gateway.conftest import run_gateway
+from tests.integration.gateway.test_templates import BASE, build, create
+from tests.integration.test_node_groups import directory
+from tests.object_store import run_object_store
+
+__all__ = ["directory"]
+
+_REASON = image_store.problem() or ("needs root" if os.geteuid() else "")
+pytestmark = pytest.mark.skipif(bool(_REASON), reason=_REASON)
+_GROUP = {"name": "cpu", "provider": "local", "options": {"runtime": "namespaces"}}
+
+
+@pytest.mark.usefixtures("directory")
+def test_a_template_outlives_all_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    archive = shutil.make_archive(str(tmp_path / "app"), "tar", busybox_image(tmp_path / "app"))
+    (tmp_path / "context").mkdir()
+    (tmp_path / "context" / "Dockerfile").write_text(BASE)
+    with run_object_store() as store:
+        # The agents of the group get the environment of the control node.
+        variables = harness.environment() | {"PRISM_OBJECT_STORE": store.url}
+        monkeypatch.setattr(harness, "environment", lambda *_: variables)
+        with harness.cluster(tmp_path / "control", 1, "--copies=1") as made:
+            (node,) = made.nodes
+
+            def is_at_zero() -> bool:
+                return not node.call("GetNodeGroup", name="cpu").instances
+
+            def return_to_zero() -> None:
+                leaving = {**_GROUP, "nodes_max": 0, "idle": {"nanos": 1_000_000}}
+                node.call("UpdateNodeGroup", group=leaving)
+                harness.wait_for("all leave", is_at_zero)
+                node.call("UpdateNodeGroup", group={**_GROUP, "nodes_max": 1})
+
+            node.call("CreateNodeGroup", group={**_GROUP, "nodes_max": 1})
+            try:
+                with Prism(node.api, request_timeout=60) as prism, run_gateway(node.api) as gateway:
+                    with prism.create():
+                        prismctl(node.api, "image", "import", archive, "busybox:1")
+                    prism.build(tmp_path / "context", "shell:1")
+                    steps = [{"type": "RUN", "args": ["echo kept > /note", "root"]}]
+                    status = build(gateway, create(gateway, "notes"), steps=steps)
+                    assert status["status"] == "ready", status
+                    prism.connect(f"build-{status['buildID']}").delete()  # its record
+                    return_to_zero()
+
+                    # No node can say which tags it has.
+                    assert gateway.api("DELETE", "/templates/notes").status == 503
+                    with prism.create():
+                        [found] = gateway.api("GET", "/v2/templates").json
+                    assert (found["templateID"], found["memoryMB"]) == ("notes", 512)
+                    assert found["createdAt"] > "2020"
+                    return_to_zero()
+
+                    sandbox = gateway.create(templateID="notes")
+                    assert sandbox.run("cat /note") == (0, "kept\n")
+                    [left] = (each for each in prism.sandboxes() if each.state == "READY")
+                    prism.connect(left.id).delete()
+                    assert gateway.api("DELETE", "/templates/notes").status == 204
+                    assert "notes" not in prismctl(node.api, "image", "ls").stdout
+            finally:
+                node.call("UpdateNodeGroup", group={**_GROUP, "nodes_max": 0})
+                for each in node.call("ListNodes").nodes:
+                    node.call("DeleteNode", node=each.name, force=True)
+                harness.wait_for("all leave", is_at_zero)
