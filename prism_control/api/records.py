@@ -103,6 +103,18 @@ def is_build_cache(reference: str) -> bool:
     return without_owner(reference).startswith(f"{BUILD_CACHE}:")
 
 
+async def record_all(api: ApiContext, rows: Iterable[SavedRow]) -> None:
+    """Commit rows. If their project is gone, nodes drop all of them. Errors: as `record`."""
+    gone = None
+    for row in rows:
+        try:
+            await record(api, row)
+        except NotFoundError as error:
+            gone = error
+    if gone is not None:
+        raise gone
+
+
 async def record(api: ApiContext, row: SavedRow) -> None:
     """Commit a row. Afterwards no node that answers starts sandboxes from an older image.
 

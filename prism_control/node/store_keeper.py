@@ -10,7 +10,7 @@ import random
 import time
 import uuid
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple, TypeAlias
 
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.image.v1 import image_pb2
@@ -60,6 +60,16 @@ _RELEASED_MAX: Final = 1000
 #: Marks of one copy. Layers are equal from the lowest one on, so the first ones say enough.
 _MARKS_MAX: Final = 32
 
+#: The owner, the digest and the `content_digest`.
+_Image: TypeAlias = tuple[str, str, str]
+
+
+class _Kept(NamedTuple):
+    """The folder of a retired copy, and a snapshot that needs its image."""
+
+    folder: str
+    snapshot: SavedRow
+
 
 class StoreKeeper:
     """Brings the object store in line with the catalogue. Each new leader creates a new one."""
@@ -72,6 +82,7 @@ class StoreKeeper:
         self._wake = asyncio.Event()
         #: By the folder of a retired copy: the sandboxes that may still read the copy.
         self._readers: dict[str, Readers] = {}
+        self._kept: dict[_Image, _Kept] = {}
 
     async def run(self) -> None:
         """Do this work until cancelled."""
@@ -184,6 +195,10 @@ class StoreKeeper:
         machine = self._api.machine()
         stored = machine.catalogue.stored
         retired = stored.retired
+        for image, (name, snapshot) in list(self._kept.items()):
+            if not _is_unstored(machine.catalogue, snapshot):
+                del self._kept[image]
+                self._readers.pop(name, None)  # sandboxes may have started from the snapshot
         new = [copy.folder for name, copy in retired.items() if name not in self._readers]
         readers = self._readers | find_readers(machine, new)
         self._readers = {name: readers[name] for name in retired}
@@ -193,7 +208,9 @@ class StoreKeeper:
             if stored.has_little_garbage(copy.folder.store)
             if not readers[name].remain(self._exists)
         ]
-        kept = _kept_for_snapshots(machine.catalogue, unread) if unread else ()
+        others = (copy for copy in unread if _image_of(copy) not in self._kept)
+        self._kept |= _keep_for_snapshots(machine.catalogue, others)
+        kept = {each.folder for each in self._kept.values()}
         return [copy.folder.name for copy in unread if copy.folder.name not in kept]
 
     def _due(self) -> list[tuple[Folder, NodeRow]]:
@@ -223,20 +240,31 @@ class StoreKeeper:
         return True
 
 
-def _kept_for_snapshots(catalogue: Catalogue, retired: Iterable[StoredCopy]) -> set[str]:
-    """Return the folders of the copies that stay for snapshots that the store does not have.
+def _image_of(copy: StoredCopy) -> _Image:
+    return copy.folder.owner, copy.image_digest, copy.image_content_digest
+
+
+def _is_unstored(catalogue: Catalogue, row: SavedRow) -> bool:
+    """Return whether a row still exists, and no object store has it."""
+    now = catalogue.rows.get(row.reference)
+    return now is not None and now.matches(row) and not catalogue.store_of(row)
+
+
+def _keep_for_snapshots(catalogue: Catalogue, retired: Iterable[StoredCopy]) -> dict[_Image, _Kept]:
+    """Return the copies that stay for snapshots that the store does not have.
 
     The node of such a snapshot may have only a part of its image. One copy of each image is enough.
     """
-    folders: dict[tuple[str, str, str], str] = {}
+    folders: dict[_Image, str] = {}
     for copy in retired:
         if copy.image_digest:
-            key = copy.folder.owner, copy.image_digest, copy.image_content_digest
-            folders.setdefault(key, copy.folder.name)
-    kept = set[str]()
+            folders.setdefault(_image_of(copy), copy.folder.name)
+    kept = {}
     for row in catalogue.rows.values() if folders else ():
-        if row.details and row.reference not in catalogue.stored.copies:
+        if row.details and not catalogue.store_of(row):
             snapshot = snapshot_pb2.Snapshot.FromString(row.details)
-            digests = snapshot.image_digest, snapshot.image_content_digest
-            kept.update(folders.get((owner, *digests), "") for owner in (row.owner, SHARED))
+            for owner in (row.owner, SHARED):
+                image = owner, snapshot.image_digest, snapshot.image_content_digest
+                if image in folders:
+                    kept[image] = _Kept(folders[image], row)
     return kept

@@ -288,8 +288,7 @@ class StoredQuota:
 
         async def check() -> None:
             await self._check_size(machine, project, rows, images, snapshots)
-            for row in rows:
-                await records.record(self._api, row)
+            await records.record_all(self._api, rows)
 
         task = asyncio.get_running_loop().create_task(check())
         self._checks.add(task)

@@ -26,7 +26,7 @@ from prism_contract.limits import (
 from prism_gateway.e2b.fields import format_time, parse_limit
 from prism_gateway.e2b.settings import ENVD_VERSION
 from prism_gateway.e2b.templates.labels import Details, read_image
-from prism_gateway.e2b.templates.names import DEFAULT_TAG, split_reference
+from prism_gateway.e2b.templates.names import DEFAULT_TAG, split_reference, to_image
 from prism_gateway.e2b.templates.programs import nodes_are_away
 
 #: Images whose settings are remembered. They never change.
@@ -69,13 +69,15 @@ class Catalog:
         self._known: OrderedDict[str, Details | None] = OrderedDict()
         self._requests = asyncio.Semaphore(_REQUESTS_MAX)
 
-    async def find(self, connection: Connection, template: str = "") -> list[Tag]:
+    async def find(
+        self, connection: Connection, template: str = "", *, needs_all: bool = False
+    ) -> list[Tag]:
         """Return the tags of a template, or of all templates, the latest image first.
 
-        A list of all templates leaves out those that no node can describe at the moment.
+        Without `needs_all`, it leaves out the images that no node can describe at the moment.
 
         Raises:
-            RefusedError: No node can describe an image of the named template.
+            RefusedError: Images are missing despite `needs_all`, or all of the named template.
         """
         images, _ = await list_images(connection)
         named = []
@@ -84,15 +86,15 @@ class Catalog:
             if wanted := [each for each in names if each[0] and template in ("", each[0])]:
                 named.append((image, wanted))
         details = await asyncio.gather(*(self._read(connection, image) for image, _ in named))
-        # Otherwise a removal would miss tags.
-        if template and any(each is _AWAY for each in details):
-            raise nodes_are_away(template)
         tags = [
             _make_tag(image, name, found)
             for (image, names), found in zip(named, details, strict=True)
             for name in names
             if found and found is not _AWAY
         ]
+        for (_, names), found in zip(named, details, strict=True):
+            if found is _AWAY and (needs_all or (template and not tags)):
+                raise nodes_are_away(to_image(*names[0]))
         return sorted(tags, key=lambda tag: tag.time, reverse=True)
 
     async def _read(self, connection: Connection, image: image_pb2.Image) -> Details | None:

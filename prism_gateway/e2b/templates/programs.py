@@ -149,7 +149,11 @@ async def find_template(connection: Connection, template: str) -> Program:
 
 def nodes_are_away(image: str) -> RefusedError:
     """Return the error for an image that no node can describe at the moment."""
-    return RefusedError(503, f"no node with the image {shorten(image)} answers; try again later")
+    return RefusedError(
+        503,
+        f"no node with the image {shorten(image)} answers: try again later, or give it up with "
+        "`prismctl image rm`",
+    )
 
 
 def unknown_template(template: str) -> NotFoundError:

@@ -273,9 +273,8 @@ class Templates:
             await delete_snapshot(connection, name)
             return Response(status_code=204)
         if without_tag(given) == given:  # with all its tags
-            images = [
-                to_image(given, tag.name) for tag in await self._catalog.find(connection, given)
-            ]
+            tags = await self._catalog.find(connection, given, needs_all=True)
+            images = [to_image(given, tag.name) for tag in tags]
         else:
             images = []
         if not images and (region := await find_snapshot(connection, name)):

@@ -19,15 +19,16 @@ def with_project() -> Leader:
 
 @pytest.mark.parametrize("has_successor", [False, True])
 async def test_an_import_that_ends_after_its_project_leaves_nothing(has_successor: bool) -> None:
-    leader, row = with_project(), SavedRow("a.1//app:1", "sha256:1")
+    leader, rows = with_project(), [SavedRow(f"a.1//app:{tag}", "sha256:1") for tag in "12"]
     leader.run(DeleteProject("a"))
     if has_successor:
         leader.run(CreateProject("r-2", "a", NO_QUOTA, 1, project_id="pj-2"))
     with pytest.raises(NotFoundError, match="'a' was removed meanwhile"):
-        await records.record(leader.api, row)
+        await records.record_all(leader.api, rows)
     catalogue = leader.machine.catalogue
     assert not catalogue.rows
-    assert catalogue.standing(Original(row.reference, row.id)) is Standing.STALE
+    for row in rows:
+        assert catalogue.standing(Original(row.reference, row.id)) is Standing.STALE
 
 
 def test_only_its_own_snapshots_keep_a_project() -> None:

@@ -4,6 +4,7 @@ import asyncio
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 from prism.agent.v1 import agent_pb2
 from prism.image.v1 import image_pb2
 from prism.snapshot.v1 import snapshot_pb2
@@ -122,6 +123,29 @@ async def test_one_copy_of_an_image_stays_until_the_store_has_the_snapshots_that
         await wait_until(lambda: bool(stored.garbage))
         kept = [*stored.retired]
         leader.run(BeginUpload(folder, row.id), FinishUpload(StoredCopy(folder)))
+        await wait_until(lambda: not stored.retired)
+        running.cancel()
+    assert kept == ["needed"]
+
+
+async def test_the_image_of_a_removed_snapshot_stays_for_a_sandbox_that_has_started_from_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(store_keeper, "_SWEEP_MIN_S", 0.001)
+    leader, row = Leader(), replace(snapshot_of("sha256:1"), reference="snapshot://ready")
+    leader.run(PutSaved(row))
+    retire(leader, "needed", "app:1", "sha256:1")
+    retire(leader, "first", "b.2//app:1")
+    stored = leader.machine.catalogue.stored
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(store_keeper.StoreKeeper(leader.api, Mock()).run())
+        await wait_until(lambda: "first" in stored.garbage)
+        leader.create_in_state(SandboxState.READY, image=row.reference)
+        leader.run(RemoveSaved(row.reference, row.id))
+        retire(leader, "second", "b.2//app:1")
+        await wait_until(lambda: "second" in stored.garbage)
+        kept = [*stored.retired]
+        leader.report(ObservedState.DELETED)
         await wait_until(lambda: not stored.retired)
         running.cancel()
     assert kept == ["needed"]
