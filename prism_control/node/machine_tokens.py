@@ -96,6 +96,8 @@ class MachineTokens:
                 for each in ("" if is_valid else operator, agent, settings.operator_token)
             )
             await self._store(*digests)
+            # A given token has no checksum, so a follower refuses it until its own copy has it.
+            await self._confirm()
             self._write(operator)
             self._link()
             if not is_valid:

@@ -56,7 +56,6 @@ class Pod:
             if not each.startswith(("--advertise", "--tls-", "--secrets-key"))
         ]
         command.append(f"--operator-token-file={self.data.parent / 'token'}")
-        (self.data.parent / "token").write_text(TOKEN)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self._process = subprocess.Popen(
             command, env={**harness.environment(), **variables, "PATH": path}
@@ -88,6 +87,7 @@ class Pod:
 
 @pytest.fixture
 def pods(tmp_path: Path) -> Iterator[list[Pod]]:
+    (tmp_path / "token").write_text(TOKEN)
     found: list[Pod] = []
     for _ in range(4):
         Pod(found, tmp_path)
@@ -102,6 +102,7 @@ def prismctl(api: str, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 def members(pods: list[Pod]) -> list[str]:
     listed = prismctl(",".join(each.api for each in pods), "control-node", "ls", "-o", "name")
+    sys.stderr.write(listed.stderr)
     return sorted(listed.stdout.split())
 
 
