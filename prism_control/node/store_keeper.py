@@ -82,6 +82,7 @@ class StoreKeeper:
         self._wake = asyncio.Event()
         #: By the folder of a retired copy: the sandboxes that may still read the copy.
         self._readers: dict[str, Readers] = {}
+        #: Remembered, so that not every pass reads the whole catalogue.
         self._kept: dict[_Image, _Kept] = {}
 
     async def run(self) -> None:

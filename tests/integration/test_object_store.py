@@ -73,6 +73,16 @@ async def lose(cluster: Cluster, node: str) -> None:
     cluster.control.call("DeleteNode", node=node, force=True)
 
 
+async def wait_for_a_removal(cluster: Cluster, store: ObjectStore) -> None:
+    """Make garbage on node `two`. When it is gone, the leader has seen all earlier garbage too."""
+    before = store.folders()
+    async with cluster.prism.create(node_selector={"n": "two"}) as sandbox:
+        await sandbox.snapshot("later")
+    wait_until_stored(cluster, "later")
+    await cluster.prism.snapshots.delete("later")
+    wait_for("later garbage is removed", lambda: store.folders() <= before)
+
+
 async def test_what_was_saved_survives_the_loss_of_all_its_nodes(
     tmp_path: Path, store: ObjectStore
 ) -> None:
@@ -176,11 +186,7 @@ async def test_sandboxes_load_a_replaced_image_when_only_the_store_has_it(
         await lose(cluster, "one")
         cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node two")
         wait_until_stored(cluster, APP)
-        before = store.folders()
-        await (await prism.create(node_selector={"n": "two"})).snapshot("later")
-        wait_until_stored(cluster, "later")
-        await prism.snapshots.delete("later")
-        wait_for("later garbage is removed", lambda: store.folders() <= before)
+        await wait_for_a_removal(cluster, store)
         assert (await fork.exec(SUM)).stdout == expected
 
 
@@ -199,12 +205,7 @@ async def test_a_snapshot_keeps_a_removed_image_of_which_its_node_has_only_a_par
             await lazy.snapshot("ready")
             cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node two")
             wait_until_stored(cluster, APP)
-        before = store.folders()
-        async with prism.create(node_selector={"n": "two"}) as other:
-            await other.snapshot("later")
-        wait_until_stored(cluster, "later")
-        await prism.snapshots.delete("later")
-        wait_for("later garbage is removed", lambda: store.folders() <= before)
+        await wait_for_a_removal(cluster, store)
         store.fault = ""
         wait_until_stored(cluster, "ready")
         async with prism.create(snapshot="ready", node_selector={"n": "plain"}) as copy:

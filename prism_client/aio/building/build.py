@@ -366,7 +366,7 @@ class _Build:
         return await self._stack.enter_async_context(AsyncSandbox(*created))
 
     async def _create_with_config(self, image: str) -> tuple[AsyncSandbox, dict[str, Any]]:
-        """Return a sandbox and the configuration of its image, also if the name gets another one.
+        """Return a sandbox and the configuration of its image, even if the image is replaced.
 
         Old files with a new configuration would stay in the cache under the key of the new image.
         """

@@ -77,7 +77,8 @@ class Catalog:
         Without `needs_all`, it leaves out the images that no node can describe at the moment.
 
         Raises:
-            RefusedError: Images are missing despite `needs_all`, or all of the named template.
+            RefusedError: No node can describe any image of the named template. With `needs_all`,
+                one such image is enough.
         """
         images, _ = await list_images(connection)
         named = []

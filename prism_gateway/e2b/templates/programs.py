@@ -151,8 +151,8 @@ def nodes_are_away(image: str) -> RefusedError:
     """Return the error for an image that no node can describe at the moment."""
     return RefusedError(
         503,
-        f"no node with the image {shorten(image)} answers: try again later, or give it up with "
-        "`prismctl image rm`",
+        f"no node with the image {shorten(image)} answers: try again when a node runs; "
+        "`prismctl image ls` shows where its copies are",
     )
 
 
