@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
@@ -11,7 +11,7 @@ from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.chunks.fetcher import DataUnavailableError, Source, SourceError
 from prism_agent.chunks.neighbours import Channels, NodeSource
-from prism_agent.images.errors import ImageError, ImageUnusableError
+from prism_agent.images.errors import ImageError, ImageRemovedError, ImageUnusableError
 from prism_agent.images.fetches import Fetches
 from prism_agent.images.image import Image, OwnedName
 from prism_agent.images.loading import Offer
@@ -239,10 +239,13 @@ class ClusterImages:
         async def attempt(report: Callable[[PullProgress], None]) -> Image:
             nonlocal region, is_saved
             try:
-                found = await self._ask_leader(request)
-                region = found.sender or found.origin
-                is_saved |= found.is_local and not request.digest
-                return await self._copy(request, found, report)
+                # The leader tells the nodes of a removal after its commit. So either its answer is
+                # from after the removal, or this block hears of it, and asks again.
+                with self._store.watch_removals() as removed:
+                    found = await self._ask_leader(request)
+                    region = found.sender or found.origin
+                    is_saved |= found.is_local and not request.digest
+                    return await self._copy(request, found, report, removed)
             except RemoteError as error:
                 region = error.metadata.get("region", region)
                 raise
@@ -252,6 +255,8 @@ class ClusterImages:
             while request.refresh or (image := self._find_here(request)) is None:
                 try:
                     return await attempt(report)
+                except ImageRemovedError:
+                    continue
                 except (RemoteError, NodeUnreachableError) as error:
                     attempts_left -= 1
                     is_replaced = is_saved and not region and error.reason == _NOT_FOUND
@@ -273,6 +278,7 @@ class ClusterImages:
         request: image_pb2.FindImageRequest,
         found: image_pb2.FindImageResponse,
         on_progress: Callable[[PullProgress], None],
+        removed: Collection[OwnedName],
     ) -> Image:
         """Store an image that the leader has found. Most of its data comes when it is read."""
         digest = digest_of(found.config)
@@ -290,10 +296,9 @@ class ClusterImages:
         # Other nodes ask the registry first for an image that comes from there.
         is_local = request.local_only or request.refresh or bool(found.origin)
         offer, leader = self._offer(request.image, found)
+        origin = found.origin if is_local else None
         try:
-            return await self._store.adopt(
-                name, found.config, offer, found.origin if is_local else None, on_progress
-            )
+            return await self._store.adopt(name, found.config, offer, origin, on_progress, removed)
         except DataUnavailableError as error:
             # What the leader has answered says whether it helps to try again.
             if leader.error is not None:

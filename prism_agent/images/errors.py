@@ -19,6 +19,10 @@ class ImageNotFoundError(ImageError, errors.NotFoundError):
     reason = "IMAGE_NOT_FOUND"
 
 
+class ImageRemovedError(ImageNotFoundError):
+    """The image was removed while this node was getting it."""
+
+
 class ImageDeniedError(ImageError, errors.PermissionDeniedError):
     """The registry or the node's settings refuse access to the image."""
 

@@ -73,6 +73,8 @@ class ImageStore:
         self._tasks: set[asyncio.Task[None]] = set()
         #: Running pulls, by reference. An image stays here until each caller has received it.
         self._pulls: dict[OwnedName, Pull] = {}
+        #: What `watch_removals` has given out, by the ids of the sets.
+        self._removed: dict[int, set[OwnedName]] = {}
         directory.mkdir(mode=0o700, exist_ok=True)
         #: For files that are removed soon. It is emptied at the start.
         self.scratch = directory / "tmp"
@@ -380,8 +382,24 @@ class ImageStore:
         async with self.transfers.begin(name, size_bytes_max) as transfer:
             yield transfer
 
+    @contextlib.contextmanager
+    def watch_removals(self) -> Generator[Collection[OwnedName], None, None]:
+        """Collect what `remove` is called for during the block, also if it is not here yet."""
+        names = set[OwnedName]()
+        self._removed[id(names)] = names
+        try:
+            yield names
+        finally:
+            del self._removed[id(names)]
+
     async def adopt(
-        self, name: OwnedName, config: bytes, offer: Offer, origin: str | None, report: OnProgress
+        self,
+        name: OwnedName,
+        config: bytes,
+        offer: Offer,
+        origin: str | None,
+        report: OnProgress,
+        removed: Collection[OwnedName] = (),
     ) -> Image:
         """Get an image that other nodes have.
 
@@ -391,13 +409,16 @@ class ImageStore:
             offer: Its layers, and where they are.
             origin: As in `ImageRecord.names`.
             report: Called when the progress changes.
+            removed: The result of `watch_removals` from before the image was looked up.
 
         Raises:
+            ImageRemovedError: Its reference or its digest is in `removed`.
             ImageError: It cannot be used or stored.
             DataUnavailableError: The nodes do not send it.
         """
         parsed = parse_config(str(name), config)
         async with self.begin(name, 0) as transfer:
+            transfer.removed = removed
             layers = await self._writer.take(transfer, parsed, offer, report)
             return self._image(await self._writer.add(transfer, parsed, layers, origin), str(name))
 
@@ -461,6 +482,8 @@ class ImageStore:
             ImageError: The image cannot be removed.
         """
         name = OwnedName.parse(reference)
+        for removed in self._removed.values():
+            removed.add(name)
         record = self._table.find(name)
         if record is None and self._search(name):
             raise WrongStateError(

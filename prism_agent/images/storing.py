@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import errno
-from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Generator, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 from weakref import WeakValueDictionary
@@ -13,7 +13,12 @@ import msgspec
 from prism_agent.chunks.store import ChunkStore, Draft
 from prism_agent.errors import first_exception
 from prism_agent.images.cache import ImageCache
-from prism_agent.images.errors import ImageDiskFullError, ImageError, ImageQuotaError
+from prism_agent.images.errors import (
+    ImageDiskFullError,
+    ImageError,
+    ImageQuotaError,
+    ImageRemovedError,
+)
 from prism_agent.images.image import OwnedName
 from prism_agent.images.layers import CHECK_BYTES, index_layer
 from prism_agent.images.manifests import Descriptor
@@ -43,6 +48,7 @@ class Transfer:
         hold: Keeps a blob until the transfer ends.
         sizes: The size so far of each layer.
         indexed: The blobs that this node has made for it.
+        removed: Names that were removed since the image was looked up.
         is_complete: As in `ImageRecord`; so are the following.
     """
 
@@ -51,6 +57,7 @@ class Transfer:
     hold: Callable[[str], None]
     sizes: dict[object, int] = field(default_factory=dict)
     indexed: set[str] = field(default_factory=set)
+    removed: Container[OwnedName] = ()
     is_complete: bool = True
     is_foreign: bool = False
     asked_as: str = ""
@@ -59,6 +66,11 @@ class Transfer:
         """Note that the image gets a layer of another one."""
         self.is_complete &= record.is_complete
         self.is_foreign |= record.is_foreign
+
+    def check_not_removed(self, digest: str) -> None:
+        """Raise an ImageRemovedError if the reference would bring a removed image back."""
+        if self.name in self.removed or self.name._replace(name=digest) in self.removed:
+            raise ImageRemovedError(f"image {self.name}: it was removed during its transfer")
 
     def check_quota(self, size_bytes: int) -> None:
         """Raise an ImageQuotaError if the project has no room for an image of this size."""

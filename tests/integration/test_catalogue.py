@@ -169,6 +169,46 @@ async def test_a_node_that_returns_drops_what_was_removed_or_replaced(tmp_path: 
         assert await prism.snapshots.list() == []
 
 
+#: A node gets the layers of an image, and goes on only after it was told to remove something.
+_ARRIVES_LATE = """
+import asyncio, pathlib
+from prism_agent.images.store import ImageStore
+from prism_agent.images.writer import ImageWriter
+take, remove, was_told = ImageWriter.take, ImageStore.remove, asyncio.Event()
+async def take_slowly(*arguments):
+    layers = await take(*arguments)
+    pathlib.Path({mark!r}).touch()
+    await was_told.wait()
+    return layers
+async def remove_and_go_on(*arguments, **options):
+    was_told.set()
+    await remove(*arguments, **options)
+ImageWriter.take, ImageStore.remove = take_slowly, remove_and_go_on
+"""
+
+
+@pytest.mark.parametrize("by_digest", [False, True])
+async def test_a_copy_that_was_on_its_way_does_not_bring_a_removed_image_back(
+    tmp_path: Path, by_digest: bool
+) -> None:
+    mark = tmp_path / "on-its-way"
+    prelude = _ARRIVES_LATE.format(mark=str(mark))
+    async with start(tmp_path, "one", "two", flags=("--copies=1",), prelude=prelude) as cluster:
+        cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one")
+        digest = cluster.control.call("GetImage", image=APP).digest
+        cluster.control.call("CreateSandbox", spec={"image": APP, "node_selector": {"n": "two"}})
+        wait_for("the transfer", mark.exists)
+        await cluster.prism.images.delete(digest if by_digest else APP)
+
+        def outcome() -> str:
+            (sandbox,) = cluster.control.call("ListSandboxes").sandboxes
+            return "READY" if sandbox.HasField("ready_time") else sandbox.reason
+
+        wait_for("the end of the start", lambda: outcome() not in ("", "PULLING_IMAGE"))
+        assert outcome() == "IMAGE_NOT_FOUND"
+        assert not cluster.control.call("ListImages").images
+
+
 async def test_one_agent_cannot_give_its_image_to_the_sandboxes_of_other_nodes(
     tmp_path: Path,
 ) -> None:
