@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import errno
+import itertools
 from collections.abc import AsyncIterator, Callable, Container, Generator, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
@@ -26,6 +27,7 @@ from prism_agent.images.records import ImageRecord, ImageTable, Layer
 from prism_agent.images.remote import damaged
 from prism_agent.images.worker.process import WorkerError, WorkerTurns
 from prism_contract.errors import PrismError
+from prism_contract.image_names import SHARED
 from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import join_thread
 
@@ -69,7 +71,9 @@ class Transfer:
 
     def check_not_removed(self, digest: str) -> None:
         """Raise an ImageRemovedError if the reference would bring a removed image back."""
-        if self.name in self.removed or self.name._replace(name=digest) in self.removed:
+        # A shared image gets the name of the project whose sandbox needs it.
+        names = itertools.product((self.name.owner, SHARED), (self.name.name, digest))
+        if any(OwnedName(*each) in self.removed for each in names):
             raise ImageRemovedError(f"image {self.name}: it was removed during its transfer")
 
     def check_quota(self, size_bytes: int) -> None:

@@ -177,6 +177,7 @@ from prism_agent.images.writer import ImageWriter
 take, remove, was_told = ImageWriter.take, ImageStore.remove, asyncio.Event()
 async def take_slowly(*arguments):
     layers = await take(*arguments)
+    was_told.clear()  # the import has told it too
     pathlib.Path({mark!r}).touch()
     await was_told.wait()
     return layers
@@ -187,18 +188,18 @@ ImageWriter.take, ImageStore.remove = take_slowly, remove_and_go_on
 """
 
 
-@pytest.mark.parametrize("by_digest", [False, True])
+@pytest.mark.parametrize("kind", ["name", "digest", "shared"])
 async def test_a_copy_that_was_on_its_way_does_not_bring_a_removed_image_back(
-    tmp_path: Path, by_digest: bool
+    tmp_path: Path, kind: str
 ) -> None:
     mark = tmp_path / "on-its-way"
-    prelude = _ARRIVES_LATE.format(mark=str(mark))
+    prelude, shared = _ARRIVES_LATE.format(mark=str(mark)), "--shared" * (kind == "shared")
     async with start(tmp_path, "one", "two", flags=("--copies=1",), prelude=prelude) as cluster:
-        cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one")
+        cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one {shared}")
         digest = cluster.control.call("GetImage", image=APP).digest
         cluster.control.call("CreateSandbox", spec={"image": APP, "node_selector": {"n": "two"}})
         wait_for("the transfer", mark.exists)
-        await cluster.prism.images.delete(digest if by_digest else APP)
+        cluster.run(f"image rm {digest if kind == 'digest' else APP} {shared}")
 
         def outcome() -> str:
             (sandbox,) = cluster.control.call("ListSandboxes").sandboxes

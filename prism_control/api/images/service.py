@@ -204,6 +204,8 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                 lambda: ask_nodes(machine, request.node, find),
                 lambda: any(row.reference in self._api.memory.copying for row in rows),
             )  # fmt: skip
+            # The nodes remove what has the name now, which may have been saved during the wait.
+            rows = rows_named(self._api.machine(), owner, request.image)
         if request.node:  # the image goes with its last copy
             last = [find_node(machine, request.node).id]
             rows = [row for row in rows if machine.catalogue.holders(row) == last]

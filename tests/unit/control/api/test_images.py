@@ -250,3 +250,18 @@ async def test_only_the_node_that_made_a_snapshot_says_what_its_data_is(leader: 
     answer = await servicer.FindImage(request, CALL)
     assert (answer.content_digest, answer.neighbours[0].address) == ("a" * 64, "n2")
     assert snapshot_pb2.Snapshot.FromString(answer.config).image == "true"
+
+
+async def test_a_removal_that_has_waited_leaves_no_row_without_copies() -> None:
+    leader = Leader()
+    leader.run(register(), PutSaved(SavedRow("app:1", "sha256:old")))
+
+    def replace_meanwhile(*_: object) -> pb.Image:
+        leader.run(PutSaved(SavedRow("app:1", "sha256:new")))
+        return pb.Image()
+
+    leader.agents["GetImage"] = replace_meanwhile
+    leader.agents["DeleteImage"] = lambda *_: pb.DeleteImageResponse()
+    service = ImageServicer(leader.api, leader.quota, leader.copies)
+    await service.DeleteImage(pb.DeleteImageRequest(image="app:1"), CALL)
+    assert not leader.machine.catalogue.rows
