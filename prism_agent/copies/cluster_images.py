@@ -239,8 +239,8 @@ class ClusterImages:
         async def attempt(report: Callable[[PullProgress], None]) -> Image:
             nonlocal region, is_saved
             try:
-                # The leader tells the nodes of a removal after its commit. So either its answer is
-                # from after the removal, or this block hears of it, and asks again.
+                # The leader commits a removal before it tells the nodes. So if its answer names
+                # an image that is then removed, the order to remove it comes after this line.
                 with self._store.watch_removals() as removed:
                     found = await self._ask_leader(request)
                     region = found.sender or found.origin
@@ -256,7 +256,7 @@ class ClusterImages:
                 try:
                     return await attempt(report)
                 except ImageRemovedError:
-                    continue
+                    continue  # the name may belong to a new image now
                 except (RemoteError, NodeUnreachableError) as error:
                     attempts_left -= 1
                     is_replaced = is_saved and not region and error.reason == _NOT_FOUND

@@ -73,7 +73,7 @@ class ImageStore:
         self._tasks: set[asyncio.Task[None]] = set()
         #: Running pulls, by reference. An image stays here until each caller has received it.
         self._pulls: dict[OwnedName, Pull] = {}
-        #: What `watch_removals` has given out, by the ids of the sets.
+        #: One set for each running block of `watch_removals`, by the id of the set.
         self._removed: dict[int, set[OwnedName]] = {}
         directory.mkdir(mode=0o700, exist_ok=True)
         #: For files that are removed soon. It is emptied at the start.
@@ -384,7 +384,7 @@ class ImageStore:
 
     @contextlib.contextmanager
     def watch_removals(self) -> Generator[Collection[OwnedName], None, None]:
-        """Collect what `remove` is called for during the block, also if it is not here yet."""
+        """Collect the names that `remove` gets during the block, also of images that are absent."""
         names = set[OwnedName]()
         self._removed[id(names)] = names
         try:

@@ -169,7 +169,7 @@ async def test_a_node_that_returns_drops_what_was_removed_or_replaced(tmp_path: 
         assert await prism.snapshots.list() == []
 
 
-#: A node gets the layers of an image, and goes on only after it was told to remove something.
+#: The first transfer of an image waits until its node is told to remove something.
 _ARRIVES_LATE = """
 import asyncio, pathlib
 from prism_agent.images.store import ImageStore
@@ -177,9 +177,10 @@ from prism_agent.images.writer import ImageWriter
 take, remove, was_told = ImageWriter.take, ImageStore.remove, asyncio.Event()
 async def take_slowly(*arguments):
     layers = await take(*arguments)
-    was_told.clear()  # the import has told it too
-    pathlib.Path({mark!r}).touch()
-    await was_told.wait()
+    if not pathlib.Path({mark!r}).exists():
+        was_told.clear()  # the import has told it too
+        pathlib.Path({mark!r}).touch()
+        await was_told.wait()
     return layers
 async def remove_and_go_on(*arguments, **options):
     was_told.set()
@@ -208,6 +209,20 @@ async def test_a_copy_that_was_on_its_way_does_not_bring_a_removed_image_back(
         wait_for("the end of the start", lambda: outcome() not in ("", "PULLING_IMAGE"))
         assert outcome() == "IMAGE_NOT_FOUND"
         assert not cluster.control.call("ListImages").images
+
+
+async def test_a_sandbox_gets_the_new_image_if_the_old_one_is_replaced_on_its_way(
+    tmp_path: Path,
+) -> None:
+    mark = tmp_path / "on-its-way"
+    prelude = _ARRIVES_LATE.format(mark=str(mark))
+    async with start(tmp_path, "one", "two", flags=("--copies=1",), prelude=prelude) as cluster:
+        cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one")
+        async with asyncio.TaskGroup() as tasks:
+            version = tasks.create_task(cluster.version(APP, "two"))
+            await asyncio.to_thread(wait_for, "the transfer", mark.exists)
+            cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node one")
+        assert version.result() == "v2"
 
 
 async def test_one_agent_cannot_give_its_image_to_the_sandboxes_of_other_nodes(
