@@ -151,9 +151,9 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     ) -> image_pb2.DeleteImageResponse:
         """Remove an image, or one of its references."""
         self._check_node(request.node)
-        if request.only_digest and self._find(request.image).image.digest != request.only_digest:
-            raise NotFoundError("the reference belongs to another image", reason="IMAGE_NOT_FOUND")
-        await self._store.remove(request.image, reference_only=request.reference_only)
+        await self._store.remove(
+            request.image, reference_only=request.reference_only, only_digest=request.only_digest
+        )
         return image_pb2.DeleteImageResponse(node_names=[self._node_name])
 
     async def ImportImage(

@@ -466,7 +466,9 @@ class ImageStore:
 
     # ── remove ──
 
-    async def remove(self, reference: str, *, reference_only: bool = False) -> None:
+    async def remove(
+        self, reference: str, *, reference_only: bool = False, only_digest: str = ""
+    ) -> None:
         """Remove an image, or only the reference if the image has others.
 
         Args:
@@ -474,6 +476,7 @@ class ImageStore:
                 owner. The image stays as long as other projects have references.
             reference_only: Keep the image, as long as something needs it, also if it has no other
                 reference.
+            only_digest: Only remove this version. Another one that is on its way is still stored.
 
         Raises:
             InvalidArgumentError: The reference is invalid.
@@ -482,9 +485,12 @@ class ImageStore:
             ImageError: The image cannot be removed.
         """
         name = OwnedName.parse(reference)
-        for removed in self._removed.values():
-            removed.add(name)
         record = self._table.find(name)
+        if not only_digest:
+            for removed in self._removed.values():
+                removed.add(name)
+        elif record is None or record.digest != only_digest:
+            raise not_here(name)
         if record is None and self._search(name):
             raise WrongStateError(
                 f"image {name}: all projects share it, so only an operator can remove it, with "

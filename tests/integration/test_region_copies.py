@@ -20,7 +20,7 @@ from prism_daemon_base.caller import Role
 from tests.image_builder import busybox_image
 from tests.integration import harness
 from tests.integration.agent.conftest import running, why_no_sandboxes
-from tests.integration.agent.process import AgentProcess
+from tests.integration.agent.process import MAIN, AgentProcess
 from tests.integration.control.tokens import bearer, create, failure
 from tests.registry import Registry
 
@@ -34,6 +34,19 @@ pytestmark = [
 WEST_NODES = ("w1", "w2")
 #: No registry has it: nothing listens on port 9.
 APP = "127.0.0.1:9/team/app:1"
+#: The leader tells a node to drop the old version of an image at any time. Here that order always
+#: comes while the node gets the new version, as it does if the image is large.
+_DROPS_DURING_TRANSFER = """
+import asyncio
+from prism_agent.images.writer import ImageWriter
+take = ImageWriter.take
+async def take_slowly(self, transfer, *arguments):
+    layers = await take(self, transfer, *arguments)
+    while "regions/app" in transfer.name.name and self._table.find(transfer.name):
+        await asyncio.sleep(0.01)
+    return layers
+ImageWriter.take = take_slowly
+"""
 
 
 @dataclass(frozen=True)
@@ -96,6 +109,7 @@ async def regions(
             agent = AgentProcess(
                 directory / name, api, f"--name={name}", f"--label=n={name}", *flags
             )
+            agent.program = f"{_DROPS_DURING_TRANSFER}\n{MAIN}"
             await stack.enter_async_context(running(agent))
         east.wait_for_nodes(1)
         west.leader().wait_for_nodes(2)
