@@ -20,7 +20,7 @@ class ImageNotFoundError(ImageError, errors.NotFoundError):
 
 
 class ImageRemovedError(ImageNotFoundError):
-    """The image was removed while this node was getting it."""
+    """The image was removed or replaced while this node was getting it."""
 
 
 class ImageDeniedError(ImageError, errors.PermissionDeniedError):

@@ -325,9 +325,11 @@ class ImageStore:
                     del self._pulls[name]
 
     async def _run(self, pull: Pull, size_bytes_max: int) -> None:
+        named = self._table.find(pull.name)
         try:
             remote = await self._lookups.run(pull.name.owner, self._remote.find, pull.name)
             async with self.begin(pull.name, size_bytes_max, remote.config) as transfer:
+                transfer.replaces = named.digest if named else ""
                 layers = await self._from_cluster(pull, transfer, remote)
                 layers = layers or await self._from_registry(pull, transfer, remote)
                 record = await self._writer.add(
@@ -412,13 +414,15 @@ class ImageStore:
             removed: The result of `watch_removals` from before the image was looked up.
 
         Raises:
-            ImageRemovedError: Its reference or its digest is in `removed`.
+            ImageRemovedError: Its reference or its digest is in `removed`, or another image was
+                saved under its reference meanwhile.
             ImageError: It cannot be used or stored.
             DataUnavailableError: The nodes do not send it.
         """
-        parsed = parse_config(str(name), config)
+        parsed, named = parse_config(str(name), config), self._table.find(name)
         async with self.begin(name, 0) as transfer:
             transfer.removed = removed
+            transfer.replaces = named.digest if named else ""
             layers = await self._writer.take(transfer, parsed, offer, report)
             return self._image(await self._writer.add(transfer, parsed, layers, origin), str(name))
 

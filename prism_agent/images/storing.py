@@ -51,6 +51,8 @@ class Transfer:
         sizes: The size so far of each layer.
         indexed: The blobs that this node has made for it.
         removed: Names that were removed since the image was looked up.
+        replaces: The digest of the image that had the reference then; empty: none had it.
+            None: the new image also takes the reference from one that was saved meanwhile.
         is_complete: As in `ImageRecord`; so are the following.
     """
 
@@ -60,6 +62,7 @@ class Transfer:
     sizes: dict[object, int] = field(default_factory=dict)
     indexed: set[str] = field(default_factory=set)
     removed: Container[OwnedName] = ()
+    replaces: str | None = None
     is_complete: bool = True
     is_foreign: bool = False
     asked_as: str = ""
@@ -69,8 +72,17 @@ class Transfer:
         self.is_complete &= record.is_complete
         self.is_foreign |= record.is_foreign
 
-    def check_not_removed(self, digest: str) -> None:
-        """Raise an ImageRemovedError if the reference would bring a removed image back."""
+    def check_not_removed(self, digest: str, named: ImageRecord | None) -> None:
+        """Raise an ImageRemovedError if the image was removed or replaced during the transfer.
+
+        Args:
+            digest: Its digest.
+            named: The image that has the reference now.
+        """
+        is_other = named is not None and named.digest not in (self.replaces, digest)
+        is_saved = named is not None and named.names.get(self.name.reference) is not None
+        if self.replaces is not None and is_other and is_saved:
+            raise ImageRemovedError(f"image {self.name}: it was replaced during its transfer")
         # A shared image gets the name of the project whose sandbox needs it.
         names = itertools.product((self.name.owner, SHARED), (self.name.name, digest))
         if any(OwnedName(*each) in self.removed for each in names):

@@ -127,7 +127,8 @@ class ImageWriter:
         if not self._table.find(name._replace(name=config.digest)):
             transfer.check_quota(size_of(layers))
         await self._loader.run(check_kernel_directories, str(name), self._files.stack(layers))
-        transfer.check_not_removed(config.digest)  # no `await` from here until it has its name
+        # No `await` from here until it has its name.
+        transfer.check_not_removed(config.digest, self._table.find(name))
         record, replaced = self._table.records.get(config.digest), set[str]()
         if record is None:
             self._table.write_config(config.digest, config.data)

@@ -169,23 +169,19 @@ async def test_a_node_that_returns_drops_what_was_removed_or_replaced(tmp_path: 
         assert await prism.snapshots.list() == []
 
 
-#: The first transfer of an image waits until its node is told to remove something.
+#: The first transfer of an image creates a file before its end, and waits until that has a text.
 _ARRIVES_LATE = """
 import asyncio, pathlib
-from prism_agent.images.store import ImageStore
 from prism_agent.images.writer import ImageWriter
-take, remove, was_told = ImageWriter.take, ImageStore.remove, asyncio.Event()
+take, mark = ImageWriter.take, pathlib.Path({mark!r})
 async def take_slowly(*arguments):
     layers = await take(*arguments)
-    if not pathlib.Path({mark!r}).exists():
-        was_told.clear()  # the import has told it too
-        pathlib.Path({mark!r}).touch()
-        await was_told.wait()
+    if not mark.exists():
+        mark.touch()
+        while not mark.read_text():
+            await asyncio.sleep(0.01)
     return layers
-async def remove_and_go_on(*arguments, **options):
-    was_told.set()
-    await remove(*arguments, **options)
-ImageWriter.take, ImageStore.remove = take_slowly, remove_and_go_on
+ImageWriter.take = take_slowly
 """
 
 
@@ -201,6 +197,7 @@ async def test_a_copy_that_was_on_its_way_does_not_bring_a_removed_image_back(
         cluster.control.call("CreateSandbox", spec={"image": APP, "node_selector": {"n": "two"}})
         wait_for("the transfer", mark.exists)
         cluster.run(f"image rm {digest if kind == 'digest' else APP} {shared}")
+        mark.write_text("go on")
 
         def outcome() -> str:
             (sandbox,) = cluster.control.call("ListSandboxes").sandboxes
@@ -211,8 +208,9 @@ async def test_a_copy_that_was_on_its_way_does_not_bring_a_removed_image_back(
         assert not cluster.control.call("ListImages").images
 
 
+@pytest.mark.parametrize("importer", ["one", "two"])
 async def test_a_sandbox_gets_the_new_image_if_the_old_one_is_replaced_on_its_way(
-    tmp_path: Path,
+    tmp_path: Path, importer: str
 ) -> None:
     mark = tmp_path / "on-its-way"
     prelude = _ARRIVES_LATE.format(mark=str(mark))
@@ -221,8 +219,10 @@ async def test_a_sandbox_gets_the_new_image_if_the_old_one_is_replaced_on_its_wa
         async with asyncio.TaskGroup() as tasks:
             version = tasks.create_task(cluster.version(APP, "two"))
             await asyncio.to_thread(wait_for, "the transfer", mark.exists)
-            cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node one")
+            cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node {importer}")
+            mark.write_text("go on")
         assert version.result() == "v2"
+        assert await cluster.version(APP, "one") == "v2"
 
 
 async def test_one_agent_cannot_give_its_image_to_the_sandboxes_of_other_nodes(

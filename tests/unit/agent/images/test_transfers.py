@@ -482,6 +482,22 @@ async def test_cancelled_copy_leaves_no_data_that_the_cache_cannot_remove(
         assert not node.store.chunks.ids()
 
 
+async def test_pull_does_not_take_the_name_of_an_image_that_was_saved_meanwhile(
+    registry: Registry, store: ImageStore, tmp_path: Path
+) -> None:
+    """The node may have the only copy, and would remove it as an image that nobody needs."""
+    name = registry.push(small_image(tmp_path / "old", layer([file("a", b"old")])), "meanwhile:1")
+    new = small_image(tmp_path / "new", layer([file("a", b"new")]))
+
+    async def import_first(*_: object) -> None:
+        await import_layout(store, new, name)
+
+    store.ask_cluster = import_first
+    with refused("IMAGE_NOT_FOUND", "replaced during its transfer"):
+        await store.pull(name)
+    assert [await read_file(each.image, "a") for each in store.list()] == [b"new"]
+
+
 async def test_project_does_not_get_the_files_that_a_node_has_forged_for_another_one(
     store: ImageStore, other: OtherNode, tmp_path: Path
 ) -> None:
