@@ -3,15 +3,28 @@
 import contextlib
 from collections import Counter
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, TypeAlias
 
-from prism_contract.image_names import add_owner, split_owner
+from prism.snapshot.v1 import snapshot_pb2
+
+from prism_contract.image_names import SHARED, add_owner, split_owner
 from prism_contract.limits import MIB
 from prism_control.scheduler.moves import MovePlanner
 from prism_control.state.catalogue import SavedRow
 
 #: Size of the rows that are not replicated, about 30,000. Above it, the oldest are forgotten.
 _SEEN_BYTES_MAX: Final = 32 * MIB
+
+#: The owner, the digest and the `content_digest`.
+OwnedImage: TypeAlias = tuple[str, str, str]
+
+
+def images_of(row: SavedRow) -> set[OwnedImage]:
+    """Return what the image of a snapshot can be: its project's or a shared one. Others: none."""
+    if not row.is_snapshot:
+        return set()
+    it = snapshot_pb2.Snapshot.FromString(row.details)
+    return {(owner, it.image_digest, it.image_content_digest) for owner in (row.owner, SHARED)}
 
 
 class LeaderMemory:
@@ -23,6 +36,9 @@ class LeaderMemory:
         self._seen_bytes = 0
         #: By node id and reference.
         self._saving = Counter[tuple[str, str]]()
+        #: The images of the snapshots and forks that are being committed, and of recent ones.
+        self._passing_on = Counter[OwnedImage]()
+        self._passed_on: set[OwnedImage] = set()
         #: References of which a node is getting a copy, because the planner has decided so.
         self.copying: set[str] = set()
         #: References of the rows that were committed since the planner's last pass.
@@ -69,3 +85,23 @@ class LeaderMemory:
         """Return whether a call may be storing something under a name on a node."""
         unnamed = add_owner(split_owner(reference)[0], "")
         return (node_id, reference) in self._saving or (node_id, unnamed) in self._saving
+
+    @contextlib.contextmanager
+    def passing_on(self, row: SavedRow) -> Iterator[None]:
+        """Keep the image of a snapshot in the object store while it or its forks are committed."""
+        images = images_of(row)
+        self._passing_on.update(images)
+        try:
+            yield
+        finally:
+            self._passing_on -= Counter(images)
+            self._passed_on |= images
+
+    def is_passing_on(self, image: OwnedImage) -> bool:
+        """Return whether a block of `passing_on` runs for an image."""
+        return image in self._passing_on
+
+    def take_passed_on(self) -> set[OwnedImage]:
+        """Return the images for which a block of `passing_on` has ended since the last call."""
+        images, self._passed_on = self._passed_on, set()
+        return images

@@ -125,7 +125,8 @@ async def record(api: ApiContext, row: SavedRow) -> None:
     if is_build_cache(row.reference):
         api.memory.remember(row)
         return
-    await commit(api, PutSaved(row), row.row_bytes)
+    with api.memory.passing_on(row):
+        await commit(api, PutSaved(row), row.row_bytes)
     api.memory.forget(row.reference)
     project = row.owner.rpartition(".")[0]
     if row.owner != SHARED and api.machine().image_owner(project) != row.owner:

@@ -1,6 +1,6 @@
 """The leader's duty for the object store: has nodes write copies there, and remove garbage.
 
-The pure module `scheduler.uploads` decides what to write.
+The pure module `scheduler.uploads` decides what to write, and `retired_copies` what may go.
 """
 
 import asyncio
@@ -9,15 +9,13 @@ import logging
 import random
 import time
 import uuid
-from collections.abc import Iterable
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final
 
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.image.v1 import image_pb2
-from prism.snapshot.v1 import snapshot_pb2
 
 from prism_contract.errors import CopyInProgressError, PrismError
-from prism_contract.image_names import SHARED, SNAPSHOT
+from prism_contract.image_names import SNAPSHOT
 from prism_contract.limits import MIB, STORED_NEEDS_MAX
 from prism_control.api import records
 from prism_control.api.agent_answers import WrongAnswerError
@@ -26,16 +24,10 @@ from prism_control.api.context import ApiContext, commit
 from prism_control.api.images.search import find_images
 from prism_control.api.snapshots.search import find_disk
 from prism_control.metrics import LeaderMetrics
-from prism_control.scheduler.uploads import (
-    Readers,
-    Upload,
-    UploadPlanner,
-    choose_bases,
-    find_readers,
-    marks_of,
-)
-from prism_control.state.catalogue import Catalogue, SavedRow
-from prism_control.state.model import NodeRow, NodeState, SandboxState, object_store_of
+from prism_control.node.retired_copies import RetiredCopies
+from prism_control.scheduler.uploads import Upload, UploadPlanner, choose_bases, marks_of
+from prism_control.state.catalogue import SavedRow
+from prism_control.state.model import NodeRow, NodeState, object_store_of
 from prism_control.state.stored import (
     BeginUpload,
     FinishUpload,
@@ -60,16 +52,6 @@ _RELEASED_MAX: Final = 1000
 #: Marks of one copy. Layers are equal from the lowest one on, so the first ones say enough.
 _MARKS_MAX: Final = 32
 
-#: The owner, the digest and the `content_digest`.
-_Image: TypeAlias = tuple[str, str, str]
-
-
-class _Kept(NamedTuple):
-    """The folder of a retired copy, and a snapshot that needs its image."""
-
-    folder: str
-    snapshot: SavedRow
-
 
 class StoreKeeper:
     """Brings the object store in line with the catalogue. Each new leader creates a new one."""
@@ -80,10 +62,6 @@ class StoreKeeper:
         self.planner = UploadPlanner()
         #: Set when an upload has ended.
         self._wake = asyncio.Event()
-        #: By the folder of a retired copy: the sandboxes that may still read the copy.
-        self._readers: dict[str, Readers] = {}
-        #: Remembered, so that not every pass reads the whole catalogue.
-        self._kept: dict[_Image, _Kept] = {}
 
     async def run(self) -> None:
         """Do this work until cancelled."""
@@ -174,10 +152,10 @@ class StoreKeeper:
     # ── remove ──
 
     async def _sweep(self) -> None:
-        pause_s = _SWEEP_MIN_S
+        pause_s, retired = _SWEEP_MIN_S, RetiredCopies(self._api)
         while True:
             await asyncio.sleep(pause_s)
-            if unread := tuple(self._unread()[:_RELEASED_MAX]):
+            if unread := tuple(retired.unneeded()[:_RELEASED_MAX]):
                 with contextlib.suppress(PrismError):  # then the next pass releases them
                     await commit(self._api, ReleaseCopies(unread), 40 * len(unread))
             async with asyncio.TaskGroup() as group:
@@ -191,29 +169,6 @@ class StoreKeeper:
             has_failed = bool(tasks) and not removed
             pause_s = min(2 * pause_s, _SWEEP_MAX_S) if has_failed else _SWEEP_MIN_S
 
-    def _unread(self) -> list[str]:
-        """Return the retired copies that can be released now, by their folders."""
-        machine = self._api.machine()
-        stored = machine.catalogue.stored
-        retired = stored.retired
-        for image, (name, snapshot) in list(self._kept.items()):
-            if not _is_unstored(machine.catalogue, snapshot):
-                del self._kept[image]
-                self._readers.pop(name, None)  # sandboxes may have started from the snapshot
-        new = [copy.folder for name, copy in retired.items() if name not in self._readers]
-        readers = self._readers | find_readers(machine, new)
-        self._readers = {name: readers[name] for name in retired}
-        unread = [
-            copy
-            for name, copy in retired.items()
-            if stored.has_little_garbage(copy.folder.store)
-            if not readers[name].remain(self._exists)
-        ]
-        others = (copy for copy in unread if _image_of(copy) not in self._kept)
-        self._kept |= _keep_for_snapshots(machine.catalogue, others)
-        kept = {each.folder for each in self._kept.values()}
-        return [copy.folder.name for copy in unread if copy.folder.name not in kept]
-
     def _due(self) -> list[tuple[Folder, NodeRow]]:
         """Return some garbage, each with a node that can remove it."""
         machine = self._api.machine()
@@ -226,10 +181,6 @@ class StoreKeeper:
         chosen = random.sample(due, min(len(due), _SWEPT_MAX))
         return [(each, random.choice(nodes[each.store])) for each in chosen]  # noqa: S311
 
-    def _exists(self, sandbox_id: str) -> bool:
-        row = self._api.machine().sandbox_by_id(sandbox_id)
-        return row is not None and row.state not in (SandboxState.DELETED, SandboxState.LOST)
-
     async def _remove(self, folder: Folder, node: NodeRow) -> bool:
         request = agent_pb2.RemoveFolderRequest(store=folder.store, folder=folder.name)
         try:
@@ -239,33 +190,3 @@ class StoreKeeper:
             logger.warning("node %s has removed nothing in the object store: %s", node.name, error)
             return False
         return True
-
-
-def _image_of(copy: StoredCopy) -> _Image:
-    return copy.folder.owner, copy.image_digest, copy.image_content_digest
-
-
-def _is_unstored(catalogue: Catalogue, row: SavedRow) -> bool:
-    """Return whether a row still exists, and no object store has it."""
-    now = catalogue.rows.get(row.reference)
-    return now is not None and now.matches(row) and not catalogue.store_of(row)
-
-
-def _keep_for_snapshots(catalogue: Catalogue, retired: Iterable[StoredCopy]) -> dict[_Image, _Kept]:
-    """Return the copies that stay for snapshots that the store does not have.
-
-    The node of such a snapshot may have only a part of its image. One copy of each image is enough.
-    """
-    folders: dict[_Image, str] = {}
-    for copy in retired:
-        if copy.image_digest:
-            folders.setdefault(_image_of(copy), copy.folder.name)
-    kept = {}
-    for row in catalogue.rows.values() if folders else ():
-        if row.details and not catalogue.store_of(row):
-            snapshot = snapshot_pb2.Snapshot.FromString(row.details)
-            for owner in (row.owner, SHARED):
-                image = owner, snapshot.image_digest, snapshot.image_content_digest
-                if image in folders:
-                    kept[image] = _Kept(folders[image], row)
-    return kept

@@ -9,7 +9,14 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple
 
 from prism_contract.downloads import RECORDINGS, owned_downloads, parse_version
-from prism_contract.image_names import SNAPSHOT, add_owner, short_name, split_owner
+from prism_contract.image_names import (
+    SNAPSHOT,
+    add_owner,
+    forked_from,
+    short_name,
+    split_owner,
+    without_owner,
+)
 from prism_control.state.catalogue import Catalogue, SavedRow, shared_name
 from prism_control.state.machine import Machine
 from prism_control.state.model import SNAPSHOTS_LABEL, NodeState, SandboxRow, object_store_of
@@ -149,8 +156,8 @@ class Readers(NamedTuple):
         since_ms: Those with an earlier time do not read this copy.
     """
 
-    groups: tuple[list[tuple[int, str]], ...]
-    since_ms: int
+    groups: tuple[list[tuple[int, str]], ...] = ()
+    since_ms: int = 0
 
     def remain(self, exists: Callable[[str], bool]) -> bool:
         """Return whether one of them still exists. This drops others from the lists."""
@@ -160,12 +167,15 @@ class Readers(NamedTuple):
         return any(group and group[-1][0] >= self.since_ms for group in self.groups)
 
 
-def find_readers(machine: Machine, retired: Collection[Folder]) -> dict[str, Readers]:
+def find_readers(
+    machine: Machine, retired: Collection[Folder], *, of_any_image: bool = False
+) -> dict[str, Readers]:
     """Return the sandboxes that may still read each retired copy, by the name of its folder.
 
     They load their image on demand. Those of a snapshot have all of its disk, but not of its image.
-    The state does not say which image that is, or which one a digest meant, so these count for all
-    images that their project can use.
+    The state does not say which image that is, or which one a digest meant. With `of_any_image`,
+    the result has these, for all images that their project can use. Without it, it has those that
+    were started by the name of the copy.
 
     One that has started before a row was created does not count. Otherwise a single sandbox would
     keep all later versions of its image, until so many wait that no upload can begin. Those with a
@@ -175,10 +185,10 @@ def find_readers(machine: Machine, retired: Collection[Folder]) -> dict[str, Rea
     readers = {}
     for folder in retired:
         names, since_ms = [folder.reference], folder.create_ms - _CLOCK_AHEAD_MS
-        if recording := parse_version(folder.reference)[0]:
+        if of_any_image:
+            names = [add_owner(folder.owner, _ANY_IMAGE)]
+        elif recording := parse_version(folder.reference)[0]:
             names, since_ms = [add_owner(folder.owner, RECORDINGS + recording)], 0
-        elif not folder.reference.startswith(SNAPSHOT):
-            names.append(add_owner(folder.owner, _ANY_IMAGE))
         readers[folder.name] = Readers(tuple(groups[each] for each in names), since_ms)
     names_of = functools.cache(_names_of)
     for row in machine.sandboxes() if retired else ():
@@ -206,4 +216,7 @@ def _has_image_ms(row: SandboxRow) -> int:
     """Return the latest time at which a sandbox has looked up its image."""
     # `ready_ms` alone would not do: each later start and resume changes it.
     latest_ms = row.schedule_ms + _START_MS
-    return min(row.ready_ms, latest_ms) if row.ready_ms >= row.schedule_ms else latest_ms
+    time_ms = min(row.ready_ms, latest_ms) if row.ready_ms >= row.schedule_ms else latest_ms
+    # A fork that still waits for a node has the image of its original.
+    is_fork = time_ms < row.create_ms and forked_from(without_owner(row.spec.image))
+    return row.create_ms if is_fork else time_ms

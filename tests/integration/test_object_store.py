@@ -190,6 +190,42 @@ async def test_sandboxes_load_a_replaced_image_when_only_the_store_has_it(
         assert (await fork.exec(SUM)).stdout == expected
 
 
+@pytest.mark.parametrize("source", ["image", "snapshot"])
+async def test_a_fork_keeps_the_image_that_was_removed_before_it_was_made(
+    source: str, tmp_path: Path, store: ObjectStore
+) -> None:
+    async with start(tmp_path, store, "one", "two", "three") as cluster:
+        prism = cluster.prism
+        sandbox, expected = await filled(cluster)
+        wait_until_stored(cluster, BASE)
+        of_base = store.folders()
+        await sandbox.commit(APP)
+        wait_until_stored(cluster, APP)
+        old = store.folders() - of_base
+        await sandbox.delete()
+        if source == "snapshot":
+            async with prism.create(APP, node_selector={"n": "one"}) as first:
+                await first.snapshot("ready")
+            wait_until_stored(cluster, "ready")
+        await lose(cluster, "one")
+        store.fault, store.fault_at = "breaks", MARK.encode()  # so the image stays incomplete
+        image = APP if source == "image" else "snapshot://ready"
+        async with prism.create(image, node_selector={"n": "three"}) as original:
+            cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node two")
+            wait_until_stored(cluster, APP)
+            if source == "snapshot":
+                await prism.snapshots.delete("ready")
+            await wait_for_a_removal(cluster, store)
+            (fork,) = await original.fork(1, node_selector={"n": "three"})
+            await fork.exec("true", check=True)
+        await wait_for_a_removal(cluster, store)
+        store.fault = ""
+        again = partial(fork.exec, f"{SUM} || true")  # the node remembers a failure for a moment
+        await harness.until_result(again, lambda it: it.stdout == expected)
+        await fork.delete()
+        wait_for("the old image is removed", lambda: old.isdisjoint(store.folders()))
+
+
 async def test_a_snapshot_keeps_a_removed_image_of_which_its_node_has_only_a_part(
     tmp_path: Path, store: ObjectStore
 ) -> None:

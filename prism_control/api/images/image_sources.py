@@ -174,20 +174,28 @@ class ImageTransferServicer(
         if wanted in needs and is_known:
             return _Need(machine, reader, wanted, needs[wanted], request)
         # The images of snapshots are fetched by their digest. The image `host` has none.
-        snapshots = sorted(image for image in needs if image.startswith(SNAPSHOT))
-        for snapshot in snapshots if request.digest else ():
+        # Snapshots of several projects can have the same image.
+        owner = split_owner(wanted)[0]
+        snapshots = sorted(
+            each
+            for each in needs
+            if request.digest and each.startswith(SNAPSHOT) and split_owner(each)[0] == owner
+        )
+        for snapshot in snapshots:
             name = snapshot.removeprefix(SNAPSHOT)
             # Another sandbox may wait for a snapshot that is lost.
             with contextlib.suppress(PrismError):
                 found = await describe_snapshot(self._api, machine, name, AGENT_TIMEOUT_S)
-                # Snapshots of several projects can have the same image.
-                is_same_owner = split_owner(snapshot)[0] == split_owner(wanted)[0]
-                if found.image_digest == request.digest and is_same_owner:
+                if found.image_digest == request.digest:
                     return _Need(machine, reader, snapshot, needs[snapshot], request)
-        if wanted in needs:
-            # The digest may belong to another project: only find an image of this one.
-            own = pb.FindImageRequest(image=add_owner(split_owner(wanted)[0], request.digest))
-            return _Need(machine, reader, wanted, needs[wanted], own)
+        # A sandbox can outlive its snapshot, as each fork does. Then nothing names its image.
+        if wanted in needs or (is_read and snapshots):
+            reference = wanted if wanted in needs else snapshots[0]
+            row = machine.catalogue.resolve(wanted)
+            if not (is_known or (is_read and row is not None and row.id == request.digest)):
+                # The digest may belong to another project: only find an image of this one.
+                request = pb.FindImageRequest(image=add_owner(owner, request.digest))
+            return _Need(machine, reader, reference, needs[reference], request)
         raise PermissionDeniedError(
             f"image {shorten(without_owner(request.image))}: no sandbox of node {reader.name} is "
             "to start from it"

@@ -124,14 +124,16 @@ class ForkHandler:
                 if has_grown and not request.spec.limits.disk_bytes:
                     spec.limits.disk_bytes = saved.disk_bytes
                     creates, size = self._commands(request, spec)
-                api.memory.remember(records.snapshot_row(api, name, saved, node))
+                row = records.snapshot_row(api, name, saved, node)
+                api.memory.remember(row)
                 api.expect_image(node.id, reference)
                 members = [
                     Member(it.request_id, it.fingerprint, it.sandbox_id, it.name) for it in creates
                 ]
                 wanted = with_memory_of(creates[0].spec, saved, api.machine())
                 command = CreateGang(tuple(members), wanted, creates[0].project)
-                return await self._commit(command, size)
+                with api.memory.passing_on(row):
+                    return await self._commit(command, size)
             except PrismError as error:
                 if error.reason not in SAFE_TO_RESEND:  # otherwise the forks may exist
                     await self._drop(node, reference)

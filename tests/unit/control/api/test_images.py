@@ -207,6 +207,34 @@ async def test_only_the_image_of_the_catalogue_is_passed_on(
         await servicer.FindImage(request, CALL)
 
 
+@pytest.mark.parametrize(
+    ("snapshot", "saved_as", "asked"),
+    [
+        ("a.1/gone", "a.1//app:1", ("a.1//app:1", DIGEST)),
+        ("a.1/gone", "shared//app:1", ("shared//app:1", DIGEST)),
+        ("a.1/gone", "b.2//app:1", (f"a.1//{DIGEST}", "")),
+        ("b.2/gone", "a.1//app:1", None),
+    ],
+)
+async def test_a_sandbox_whose_snapshot_is_gone_loads_only_images_of_its_project(
+    leader: Leader, snapshot: str, saved_as: str, asked: tuple[str, str] | None
+) -> None:
+    requests = set[tuple[str, str]]()
+
+    def find_image(_: str, request: pb.FindImageRequest) -> pb.FindImageResponse:
+        requests.add((request.image, request.digest))
+        raise NotFoundError("no such image")
+
+    leader.agents["FindImage"] = find_image
+    leader.run(PutSaved(SavedRow(saved_as, DIGEST, node_id="n2")))
+    leader.create_in_state(SandboxState.READY, image=f"snapshot://{snapshot}")
+    servicer = ImageTransferServicer(leader.api, leader.copies)
+    read = pb.ReadChunksRequest(image="a.1//app:1", digest=DIGEST, node_id="n1")
+    with pytest.raises((NotFoundError, WrongStateError) if asked else PermissionDeniedError):
+        await anext(servicer.ReadChunks(read, CALL))
+    assert requests == ({asked} if asked else set())
+
+
 async def test_a_node_cannot_choose_the_name_of_a_snapshot(leader: Leader) -> None:
     leader.create_in_state(SandboxState.READY)
     servicer = SnapshotServicer(leader.api, leader.quota, leader.copies.regions)

@@ -116,12 +116,12 @@ def test_a_version_on_a_machine_that_is_taken_away_replaces_no_other():
     assert replaced_versions(cluster.machine, [versions]) == []
 
 
-def readers(driver: Driver) -> dict[str, list[str]]:
+def readers(driver: Driver, *, of_any_image: bool = False) -> dict[str, list[str]]:
     """Return by folder the sandboxes that would keep it if only they were left."""
     folders = [each.folder for each in driver.machine.catalogue.stored.retired.values()]
     found: dict[str, list[str]] = {each.name: [] for each in folders}
     for row in driver.machine.sandboxes():
-        for name, each in find_readers(driver.machine, folders).items():
+        for name, each in find_readers(driver.machine, folders, of_any_image=of_any_image).items():
             found[name] += [row.id] * each.remain(row.id.__eq__)
     return found
 
@@ -163,10 +163,11 @@ def test_snapshots_and_digests_may_mean_any_image_of_their_project():
         row, folder = SavedRow(name, "id"), Folder(name, "s", name)
         driver.run(PutSaved(row), BeginUpload(folder, row.id), FinishUpload(StoredCopy(folder)))
         driver.run(RemoveSaved(row.reference, row.id))
-    assert readers(driver) == {
+    assert {name: ids for name, ids in readers(driver).items() if ids} == {"snapshot://x": ["fork"]}
+    assert readers(driver, of_any_image=True) == {
         "app:1": ["fork", "digest"],
         "shared//app:1": ["fork", "digest", "other"],
         "c.3//app:1": [],
-        "snapshot://x": ["fork"],
-        "snapshot://y": [],
+        "snapshot://x": ["fork", "digest"],
+        "snapshot://y": ["fork", "digest"],
     }
