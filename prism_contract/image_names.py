@@ -135,6 +135,15 @@ def snapshot_name(reference: str, field: str = "image") -> str:
     return validate_name(reference.removeprefix(SNAPSHOT), field)
 
 
+def check_digest(digest: str) -> None:
+    """Raise an InvalidArgumentError if a digest is invalid, so that it cannot name an owner.
+
+    An empty one is valid.
+    """
+    if digest and not _DIGEST.fullmatch(digest):
+        raise _invalid(digest, "digest", "a digest is sha256: and 64 hexadecimal digits")
+
+
 def add_owner(owner: str, reference: str) -> str:
     """Return the reference of an image or snapshot with its owner: evals.17//python:3.12.
 

@@ -7,6 +7,7 @@ one copy of each image stays: the oldest.
 
 from collections.abc import Iterable
 
+from prism_contract.downloads import parse_version
 from prism_contract.image_names import SNAPSHOT
 from prism_control.api.context import ApiContext
 from prism_control.api.leader_memory import OwnedImage, images_of
@@ -81,7 +82,10 @@ class RetiredCopies:
         readers = find_readers(machine, folders, of_any_image=True)
         for copy in copies:
             name = copy.folder.name
-            self._users[name] = snapshots.get(_image_of(copy)) or readers.get(name, Readers())
+            if name in needed:
+                self._users[name] = snapshots.get(_image_of(copy)) or readers[name]
+            else:
+                self._users[name] = Readers()
             self._outdated.discard(name)
 
     def _exists(self, sandbox_id: str) -> bool:
@@ -101,7 +105,7 @@ def _oldest(copies: Iterable[StoredCopy]) -> dict[str, StoredCopy]:
     """Return the oldest copy of each image in each store, by its folder."""
     found: dict[tuple[str, OwnedImage], StoredCopy] = {}
     for copy in sorted(copies, key=lambda it: it.folder.create_ms):
-        if copy.image_digest:
+        if copy.image_digest and not parse_version(copy.folder.reference)[0]:  # no recording
             found.setdefault((copy.folder.store, _image_of(copy)), copy)
     return {each.folder.name: each for each in found.values()}
 

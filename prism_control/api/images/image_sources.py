@@ -1,17 +1,18 @@
 """ImageTransferService and ChunkService: give a node the images of other nodes and regions."""
 
-import contextlib
 from collections.abc import AsyncIterator
 from typing import Any, NamedTuple
 
 from prism.image.v1 import image_pb2 as pb
 from prism.image.v1 import image_pb2_grpc
+from prism.snapshot.v1 import snapshot_pb2
 
 from prism_contract.errors import PermissionDeniedError, PrismError
 from prism_contract.image_names import (
     SHARED,
     SNAPSHOT,
     add_owner,
+    check_digest,
     parse_image,
     short_name,
     snapshot_name,
@@ -36,7 +37,7 @@ from prism_control.api.images.search import (
     read_layer,
 )
 from prism_control.api.snapshots.disk_sources import DiskSources, authenticate_node
-from prism_control.api.snapshots.search import describe_snapshot
+from prism_control.api.snapshots.search import describe_snapshot, row_of
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow
 
@@ -164,6 +165,7 @@ class ImageTransferServicer(
             PermissionDeniedError: No sandbox that the node is to start needs the image.
         """
         parse_image(without_owner(request.image))
+        check_digest(request.digest)
         request.stored_folder = ""  # the leader chooses what a node reads
         machine = await latest_machine(self._api, context)
         reader = machine.find_node(validation.check_reference(request.node_id, "node_id"))
@@ -182,12 +184,8 @@ class ImageTransferServicer(
             if request.digest and each.startswith(SNAPSHOT) and split_owner(each)[0] == owner
         )
         for snapshot in snapshots:
-            name = snapshot.removeprefix(SNAPSHOT)
-            # Another sandbox may wait for a snapshot that is lost.
-            with contextlib.suppress(PrismError):
-                found = await describe_snapshot(self._api, machine, name, AGENT_TIMEOUT_S)
-                if found.image_digest == request.digest:
-                    return _Need(machine, reader, snapshot, needs[snapshot], request)
+            if await self._image_of(machine, snapshot, is_read=is_read) == request.digest:
+                return _Need(machine, reader, snapshot, needs[snapshot], request)
         # A sandbox can outlive its snapshot, as each fork does. Then nothing names its image.
         if wanted in needs or (is_read and snapshots):
             reference = wanted if wanted in needs else snapshots[0]
@@ -200,6 +198,17 @@ class ImageTransferServicer(
             f"image {shorten(without_owner(request.image))}: no sandbox of node {reader.name} is "
             "to start from it"
         )
+
+    async def _image_of(self, machine: Machine, snapshot: str, *, is_read: bool) -> str:
+        """Return the digest of the image of a snapshot; empty if the snapshot is gone or lost."""
+        name = snapshot.removeprefix(SNAPSHOT)
+        if is_read:  # for each fork whose snapshot is used up, all nodes would be asked
+            row = row_of(self._api, machine, name)
+            return snapshot_pb2.Snapshot.FromString(row.details).image_digest if row else ""
+        try:
+            return (await describe_snapshot(self._api, machine, name, AGENT_TIMEOUT_S)).image_digest
+        except PrismError:
+            return ""
 
     async def _find(self, need: _Need) -> pb.FindImageResponse:
         """Return the latest image that other nodes have; if they have none, that of a region.

@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import itertools
 from collections.abc import AsyncIterator, Iterable
 from typing import Final, TypeAlias
 
@@ -135,9 +136,9 @@ async def find_images(
         nodes: The nodes to ask; None: all that can have the image. If none of these has all of it,
             one reads it in the object store.
         snapshot: The reference of a snapshot that needs the image. It says what the data of the
-            image is, and may be stored with it. Until then, a retired copy may have the image.
+            image is, and may be stored with it. Until then, any other copy may have the image.
         is_read: Whether a sandbox already has the image, and loads more of it. Then the object
-            store may also have it as a retired copy.
+            store may also have it in a retired copy, or under another name.
     """
     row = _row_of(api, machine, request)
     plain = without_owner(request.image)
@@ -185,7 +186,7 @@ async def find_images(
     if not may_read or any(image.is_complete for image, _ in found):
         return found
     if stored is None and (is_read or of_snapshot):
-        stored = _retired(machine, split_owner(request.image)[0], digest)
+        stored = _any_copy(machine, split_owner(request.image)[0], digest, content_digest)
     if stored is not None:
         for node in records.store_readers(machine, stored):
             with contextlib.suppress(PrismError):
@@ -220,10 +221,16 @@ def _with_digest(machine: Machine, owner: str, digest: str) -> SavedRow | None:
     return next((row for row in machine.catalogue.of_owner(owner) if row.id == digest), None)
 
 
-def _retired(machine: Machine, owner: str, digest: str) -> StoredCopy | None:
-    copies = machine.catalogue.stored.retired.values()
-    same = (each for each in copies if each.image_digest == digest)
-    return next((each for each in same if each.folder.owner in (owner, SHARED)), None)
+def _any_copy(machine: Machine, owner: str, digest: str, content_digest: str) -> StoredCopy | None:
+    """Return a copy of any name that has an image: of an image or a snapshot, retired or not."""
+    catalogue, owners = machine.catalogue, (owner, SHARED)
+    rows = (row for each in owners for row in catalogue.of_owner(each))
+    live = filter(None, (catalogue.stored.copies.get(row.reference) for row in rows))
+    for copy in itertools.chain(catalogue.stored.retired.values(), live):
+        is_same = copy.image_digest == digest and content_digest in ("", copy.image_content_digest)
+        if is_same and copy.folder.owner in owners:
+            return copy
+    return None
 
 
 def latest(found: Iterable[Found]) -> Found:

@@ -17,6 +17,7 @@ from prism_contract.image_names import (
     SHARED,
     SNAPSHOT,
     add_owner,
+    check_digest,
     parse_image,
     short_name,
     snapshot_name,
@@ -82,6 +83,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         self, request: image_pb2.FindImageRequest, context: Context
     ) -> tuple[image_pb2.FindImageResponse, NodeRow]:
         parse_image(request.image)
+        check_digest(request.digest)
         machine, reader = await self._admit(context)
         owner = SHARED if request.shared else image_owner(machine)
         name = short_name(add_owner(owner, request.image))

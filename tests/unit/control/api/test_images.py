@@ -8,6 +8,7 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_contract.errors import (
     AlreadyExistsError,
+    InvalidArgumentError,
     NotFoundError,
     PermissionDeniedError,
     UnauthenticatedError,
@@ -108,6 +109,16 @@ async def test_a_node_reads_only_the_images_that_its_sandboxes_need(leader: Lead
         await find("node:22", DIGEST)
     leader.create_in_state(SandboxState.SCHEDULED, "s9", image="snapshot://its")
     assert await find("secret:1", DIGEST) == IMAGE
+
+
+async def test_a_digest_cannot_name_the_image_of_another_project(leader: Leader) -> None:
+    leader.run(PutSaved(SavedRow("b.2//secret:1", DIGEST, node_id="n2")))
+    leader.create_in_state(SandboxState.SCHEDULED, image="app:1")
+    request = pb.FindImageRequest(image="app:1", digest="b.2//secret:1", node_id="n1")
+    with pytest.raises(InvalidArgumentError, match="a digest is"):
+        await ImageTransferServicer(leader.api, leader.copies).FindImage(request, CALL)
+    with pytest.raises(InvalidArgumentError, match="a digest is"):
+        await RegionTransferServicer(leader.api).FindImage(request, CALL)
 
 
 async def test_a_region_reads_only_the_images_of_the_project(leader: Leader) -> None:
@@ -226,6 +237,8 @@ async def test_a_sandbox_whose_snapshot_is_gone_loads_only_images_of_its_project
         raise NotFoundError("no such image")
 
     leader.agents["FindImage"] = find_image
+    leader.agents["GetSnapshot"] = lambda *_: pytest.fail("a read must not wait for all nodes")
+    leader.api.memory.remember(SavedRow(f"snapshot://{snapshot}", "used-up", node_id="n2"))
     leader.run(PutSaved(SavedRow(saved_as, DIGEST, node_id="n2")))
     leader.create_in_state(SandboxState.READY, image=f"snapshot://{snapshot}")
     servicer = ImageTransferServicer(leader.api, leader.copies)

@@ -6,6 +6,7 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
+from prism_contract.downloads import version_name
 from prism_control.api import records
 from prism_control.node.retired_copies import RetiredCopies
 from prism_control.state.catalogue import PutSaved, RemoveSaved, SavedRow
@@ -143,7 +144,17 @@ def test_a_removed_snapshot_does_not_stay_for_an_image_that_is_still_saved() -> 
     leader.store("app:1")
     leader.store("snapshot://old")
     leader.start("other", "snapshot://ready")
+    details = snapshot_pb2.Snapshot(image_digest=DIGEST).SerializeToString()
+    leader.run(PutSaved(SavedRow("snapshot://unstored", "id", details=details)))
     leader.remove("snapshot://old")
     assert leader.sweep() == []
     leader.remove("app:1")
     assert leader.sweep() == ["app:1"]
+
+
+def test_a_fork_keeps_no_recording() -> None:
+    leader = Storing()
+    leader.store(version_name("old", 1))
+    leader.start("other", "snapshot://ready")
+    leader.remove(version_name("old", 1))
+    assert leader.sweep() == []

@@ -93,10 +93,31 @@ async def test_a_retired_copy_is_only_for_sandboxes_of_its_project_that_have_sta
     assert [each.stored.folder for each, _ in found] == ["old"] * is_found
 
 
-def retire(leader: Leader, folder_name: str, reference: str, digest: str = "") -> None:
+@pytest.mark.parametrize(
+    ("other", "is_found"),
+    [("shared//app:2", True), ("snapshot://a.1/ready", True), ("snapshot://b.2/ready", False)],
+)
+async def test_a_fork_loads_its_image_from_a_copy_with_another_name(
+    other: str, is_found: bool
+) -> None:
+    leader, image = Leader(), image_pb2.FindImageResponse(config=b"old")
+    wrong = image_pb2.FindImageResponse(config=b"other")
+    leader.agents["FindImage"] = lambda _, request: image if request.stored_folder else wrong
+    row = SavedRow(other, "id")
+    copy = StoredCopy(Folder("other", "s", other), image_digest=digest_of(image))
+    leader.run(register(labels=((OBJECT_STORE_LABEL, "s"),)), PutSaved(row))
+    leader.run(BeginUpload(copy.folder, row.id), FinishUpload(copy))
+    request = image_pb2.FindImageRequest(image="a.1//app:1", digest=digest_of(image))
+    found = await find_images(leader.api, leader.machine, request, is_read=True)
+    assert [each.stored.folder for each, _ in found] == ["other"] * is_found
+
+
+def retire(
+    leader: Leader, folder_name: str, reference: str, digest: str = "", content_digest: str = ""
+) -> None:
     """Store something and remove it."""
     row = SavedRow(reference, folder_name)
-    copy = StoredCopy(Folder(folder_name, "s", reference), image_digest=digest)
+    copy = StoredCopy(Folder(folder_name, "s", reference), (), (), digest, content_digest)
     leader.run(PutSaved(row), BeginUpload(copy.folder, row.id), FinishUpload(copy))
     leader.run(RemoveSaved(reference, row.id))
 
@@ -154,10 +175,11 @@ async def test_the_image_of_a_removed_snapshot_stays_for_a_sandbox_that_has_star
 async def test_a_snapshot_starts_with_the_retired_copy_of_its_image() -> None:
     leader, image = Leader(), image_pb2.FindImageResponse(config=b"old", content_digest="c")
     other = image_pb2.FindImageResponse(config=b"other")
-    leader.agents["FindImage"] = lambda _, request: image if request.stored_folder else other
+    leader.agents["FindImage"] = lambda _, it: image if it.stored_folder == "old" else other
     row = snapshot_of(digest_of(image), "c")
     leader.run(register(labels=((OBJECT_STORE_LABEL, "s"),)), PutSaved(row))
-    retire(leader, "old", "a.1//app:1", digest_of(image))
+    retire(leader, "with-other-layers", "a.1//app:1", digest_of(image), "d")
+    retire(leader, "old", "a.1//app:1", digest_of(image), "c")
     request = image_pb2.FindImageRequest(image="a.1//app:1", digest=digest_of(image))
     found = await find_images(leader.api, leader.machine, request, snapshot=row.reference)
     assert [each.is_from_store for each, _ in found] == [True]
