@@ -35,6 +35,7 @@ from prism_agent.secrets.channel import (
     OpenLink,
     PutSecret,
     Serve,
+    wait_until_ready,
 )
 from prism_agent.secrets.downloads import DownloadExchange, Site
 from prism_agent.secrets.exchange import CONNECTION_ERRORS, Exchange, HttpStream
@@ -171,6 +172,7 @@ class Proxy:
                         if message.port == HTTPS_PORT:
                             self._forget(message.sandbox_id)
                         listener = tasks.create_task(self._serve(message, file))
+                        _close_after(listener, file)
                         self._listeners.setdefault(message.sandbox_id, []).append(listener)
                     case Forget(sandbox_id):
                         self._forget(sandbox_id)
@@ -197,7 +199,7 @@ class Proxy:
         is_direct = sandbox.mode is Mode.DIRECT
         slots = asyncio.Semaphore(_CONNECTIONS_MAX if is_direct else _DOWNLOADS_MAX)
         crowd = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (2 * _FILES_OF_CONNECTION)
-        loop, own = asyncio.get_running_loop(), set[asyncio.Task[None]]()
+        own = set[asyncio.Task[None]]()
         share_turns()
         with listener:
             async with asyncio.TaskGroup() as connections:
@@ -207,12 +209,13 @@ class Proxy:
                         await asyncio.sleep(_ACCEPT_PAUSE_S)
                     await wait_for_turn()
                     try:
-                        program, _ = await loop.sock_accept(listener)
+                        program = await _next_connection(listener)
                     except OSError:
                         slots.release()
                         await asyncio.sleep(_ACCEPT_PAUSE_S)
                         continue
                     connection = connections.create_task(self._handle(port, program))
+                    _close_after(connection, program)
                     connection.add_done_callback(lambda _: slots.release())
                     for each in (own, self._connections):
                         each.add(connection)
@@ -362,6 +365,22 @@ class Proxy:
         except OSError:
             raise RefusedError(502, f"{host} has ended the TLS connection") from None
         return HttpStream(h11.CLIENT, reader, writer)
+
+
+def _close_after(task: asyncio.Task[None], file: socket.socket) -> None:
+    """Close a socket when its task ends. A task that is cancelled before it starts runs no code."""
+    task.add_done_callback(lambda _: file.close())
+
+
+async def _next_connection(listener: socket.socket) -> socket.socket:
+    """Accept a connection. `sock_accept` of asyncio can leave one open when it is cancelled."""
+    loop = asyncio.get_running_loop()
+    while True:
+        with contextlib.suppress(BlockingIOError):
+            program, _ = listener.accept()
+            program.setblocking(False)
+            return program
+        await wait_until_ready(listener, loop.add_reader, loop.remove_reader)
 
 
 async def _accept(

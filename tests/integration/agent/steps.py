@@ -2,16 +2,19 @@
 
 import asyncio
 import contextlib
+import fcntl
 import os
 import signal
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import grpc.aio
+import psutil
 import pytest
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.linux.libc import syscall
 from prism_agent.linux.mounts import mount_points_below
 from prism_agent.supervisor.processes import find_supervisors
 from prism_contract.rpc.status import RemoteError, from_rpc_error
@@ -23,6 +26,10 @@ PAUSED = agent_pb2.OBSERVED_STATE_PAUSED
 STOPPED = agent_pb2.OBSERVED_STATE_STOPPED
 FAILED = agent_pb2.OBSERVED_STATE_FAILED
 DELETED = agent_pb2.OBSERVED_STATE_DELETED
+
+_PIDFD_GETFD = 438
+#: The `ioctl` request that opens the network namespace of a socket.
+_SIOCGSKNS = 0x894C
 
 
 async def wait_until(condition: Callable[[], bool], timeout_s: float = 60) -> None:
@@ -121,6 +128,35 @@ def open_files(pid: int | str = "self") -> set[str]:
     return found
 
 
+def sandbox_sockets(agent: AgentProcess) -> list[str]:
+    """Return the TCP and UDP sockets that an agent and its children have in networks of sandboxes.
+
+    Each of them keeps a network namespace alive. Only root can find them.
+    """
+    if not agent.alive:
+        return []
+    found = []
+    own = os.readlink(f"/proc/{agent.pid}/ns/net")
+    for pid in (agent.pid, *(each.pid for each in psutil.Process(agent.pid).children())):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+            for name in os.listdir(f"/proc/{pid}/fd"):
+                if (network := _network_of(pid, int(name))) not in ("", own):
+                    found.append(f"descriptor {name} of process {pid} in {network}")
+    return found
+
+
+def _network_of(pid: int, descriptor: int) -> str:
+    """Return the network namespace of a TCP or UDP socket; empty for other and closed files."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        protocol = os.getxattr(f"/proc/{pid}/fd/{descriptor}", "system.sockprotoname")
+        if protocol.startswith((b"TCP", b"UDP")):
+            stack.callback(os.close, process := os.pidfd_open(pid))
+            stack.callback(os.close, copy := syscall("copy", _PIDFD_GETFD, process, descriptor, 0))
+            stack.callback(os.close, network := fcntl.ioctl(copy, _SIOCGSKNS))
+            return os.readlink(f"/proc/self/fd/{network}")
+    return ""
+
+
 def left_of(agent: AgentProcess) -> dict[str, list[str]]:
     """Return all that the host has of an agent's sandboxes, by kind."""
     node_id = agent.node_id
@@ -132,4 +168,5 @@ def left_of(agent: AgentProcess) -> dict[str, list[str]]:
         "cgroups": groups,
         "directories": [str(path) for path in (agent.data_dir / "sandboxes").iterdir()],
         "disks": mounted_disks(agent.data_dir / "sandboxes"),
+        "sockets": sandbox_sockets(agent),
     }

@@ -14,7 +14,7 @@ from prism_agent.secrets.authority import issue, open_authority, read_certificat
 from tests.integration.agent.conftest import why_no_gvisor
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.internet import API, PUBLIC, FakeInternet, InternetAgent, logged
-from tests.integration.agent.steps import kill_and_restart, wait_until
+from tests.integration.agent.steps import kill_and_restart, left_of, wait_until
 from tests.rights import assert_has_no_rights
 
 VALUE = "sk-not-in-the-sandbox"
@@ -145,6 +145,12 @@ async def test_stock_clients_use_a_secret_that_the_sandbox_does_not_have(
     paths = ["/one", "/two", *["/node"] * with_node, "/curl", "/away", "/again"]
     assert received == [[path, f"Bearer {VALUE}"] for path in paths]
     assert VALUE not in agent.log.read_text()
+
+    # The agent and the proxy both have the listener of each sandbox.
+    assert len(left_of(agent)["sockets"]) >= 4
+    for sandbox in ("sb-1", "sb-2"):
+        await control_plane.delete(sandbox, grace_s=0)
+    await wait_until(lambda: not left_of(agent)["sockets"], 20)
 
     if reason := why_no_gvisor():
         pytest.skip(f"gvisor: {reason}")

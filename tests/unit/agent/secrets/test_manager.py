@@ -79,3 +79,11 @@ async def test_a_process_that_sends_garbage_is_replaced(processes: Processes) ->
             (await processes.ends.get()).close()
         running.cancel()
         proxy.remove("sb-1")
+
+
+def test_the_listeners_for_https_and_http_end_with_their_sandbox() -> None:
+    proxy = SecretProxy(SecretStore())
+    with socket.socket() as https, socket.socket() as http:
+        proxy.add("sb-1", https, b"", {}, refuse, Mock(listener=http))
+        proxy.remove("sb-1")
+        assert https.fileno() == http.fileno() == -1

@@ -306,6 +306,18 @@ async def test_the_connections_of_a_sandbox_end_with_it(world: World) -> None:
         await world.connect()
 
 
+@pytest.mark.parametrize("was_used", [True, False])
+async def test_the_listener_of_a_sandbox_ends_with_it(world: World, was_used: bool) -> None:
+    """A proxy that is starting or busy learns of the start and of the end at the same time."""
+    await world.serve(sandbox_id="sb-2")
+    if was_used:
+        (await world.connect())[1].transport.abort()
+    await world.channel.send(Forget("sb-2"))
+    async with asyncio.timeout(10):
+        with pytest.raises(ConnectionError):
+            await world.connect()
+
+
 async def test_an_authority_stays_and_is_valid_for_its_hosts_only(world: World) -> None:
     # The sandbox has its authority already, for other hosts.
     await world.serve("new.example.org")
