@@ -33,6 +33,11 @@ from prism_contract.errors import InvalidArgumentError
         # These contain IPv4 addresses.
         ("::/0", "2606:4700::1", "::ffff:10.0.0.1 64:ff9b::a00:1 2001::1 2002:a00:1::1"),
         ("fd00::/8", "fd12::1", "fd00:ec2::254 fd00:ec2::23 fd20:ce::254 fd00:42::42"),
+        ("fd00::/8", "fd12::1", "fd00:c1::a9fe:a9fe"),
+        # The last address of each range.
+        ("0.0.0.0/0", "172.32.0.0", "10.255.255.255 172.31.255.255 192.168.255.255"),
+        ("0.0.0.0/0", "100.128.0.0", "100.127.255.255 169.254.255.255 198.19.255.255"),
+        ("0.0.0.0/0", "128.0.0.0", "127.255.255.255 239.255.255.255"),
     ],
 )
 def test_special_range_is_allowed_only_by_a_rule_within_it(

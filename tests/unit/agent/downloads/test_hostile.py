@@ -156,6 +156,22 @@ async def test_a_save_is_repeated_after_an_error_of_the_disk(node: Node) -> None
     assert node.cluster.save.call_count == 2
 
 
+async def test_answers_are_saved_while_their_sandbox_runs(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.cluster.save.return_value = VERSIONS
+    node.cluster.find.return_value = pb.FindAnswerResponse(versions=VERSIONS)
+    node.add("one")
+    await node.download("one")
+    loop, passed_s = asyncio.get_running_loop(), 0.0
+    start_s = loop.time()
+    monkeypatch.setattr(loop, "time", lambda: start_s + passed_s)
+    while node.cluster.save.call_count < 2:  # the first save only creates the recording
+        assert passed_s < 35
+        passed_s += 0.1
+        await asyncio.sleep(0)
+
+
 async def test_the_log_tells_of_answers_for_which_there_was_no_room(node: Node) -> None:
     is_full = asyncio.Event()
 

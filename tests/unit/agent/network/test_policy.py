@@ -67,3 +67,30 @@ def test_addresses_of_a_name_are_open_for_six_minutes() -> None:
 def test_the_firewall_limits_dns_queries_to_100_per_second() -> None:
     text = policy.rules(_policy(names=[pb.EgressName(name="a.org")]))
     assert "udp dport 53 limit rate over 100/second" in text
+
+
+@pytest.mark.parametrize(
+    ("protocol", "allowed"),
+    [
+        (pb.TRANSPORT_PROTOCOL_UNSPECIFIED, [443]),
+        (pb.TRANSPORT_PROTOCOL_TCP, [443]),
+        (pb.TRANSPORT_PROTOCOL_UDP, []),
+    ],
+)
+def test_a_cached_answer_needs_a_rule_for_its_tcp_port(protocol: Any, allowed: list[int]) -> None:
+    traffic: dict[str, Any] = {"ports": HTTPS, "protocol": protocol}
+    rule, name = pb.EgressRule(cidr="10.0.0.0/8", **traffic), pb.EgressName(name="a.org", **traffic)
+    found = policy.with_secret_hosts(_policy(rule, names=[name]), ["secret.org"])
+    assert found is not None
+    assert [port for port in (80, 443, 444) if found.may_download("a.org", port)] == allowed
+    assert [port for port in (80, 443, 444) if found.may_reach("10.0.0.1", port)] == allowed
+    assert not found.may_download("secret.org", 443)
+
+
+def test_a_cached_answer_of_the_node_or_a_metadata_service_needs_an_exact_rule() -> None:
+    wide = _policy(pb.EgressRule(cidr="0.0.0.0/0"), pb.EgressRule(cidr="169.254.0.0/16"))
+    for address in (str(PUBLIC), "169.254.169.254"):
+        exact = _policy(pb.EgressRule(cidr=address))
+        assert exact.needs_rule(IPv4Address(address))
+        assert [each.may_reach(address, 80) for each in (exact, wide)] == [True, False]
+    assert not wide.may_reach("no address", 80)

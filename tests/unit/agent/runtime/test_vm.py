@@ -31,7 +31,7 @@ from prism_agent.runtime.namespaces.sandbox_directory import listen
 from prism_agent.runtime.registry import AUTO, candidates, vm_settings
 from prism_agent.runtime.traces import Traces
 from prism_agent.runtime.vm import guest as vm_guest
-from prism_agent.runtime.vm import own_disk, system_calls
+from prism_agent.runtime.vm import own_disk, sizes, system_calls
 from prism_agent.runtime.vm.kernel import load_kernel
 from prism_agent.runtime.vm.qemu import IOCTL_KINDS
 from prism_agent.runtime.vm.runtime import VmRuntime
@@ -70,6 +70,25 @@ def test_machines_are_offered_with_a_kernel_and_emulated_only_on_request() -> No
     assert vm_settings(AUTO, "/kernel", AUTO).accelerators == ("kvm",)
     assert vm_settings("vm", "", AUTO).accelerators == ("kvm", "emulation")
     assert vm_settings(AUTO, "/kernel", "emulation").accelerators == ("emulation",)
+    assert vm_settings("vm", "", "kvm").accelerators == ("kvm",)
+
+
+def test_a_machine_has_a_processor_for_each_core_rounded_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(4)))
+    limits = [sandbox_pb2.Limits(cpu_millicores=each) for each in (100, 1000, 1001, 9000)]
+    assert list(map(sizes.processors, limits)) == [1, 1, 2, 4]
+
+
+def test_a_copy_needs_the_saved_memory_limit_and_a_wake_at_least_that() -> None:
+    saved = Mock(memory_bytes=256 * MIB)
+    less, same, more = (sandbox_pb2.Limits(memory_bytes=each * MIB) for each in (255, 256, 257))
+    for limits, is_copy in ((same, True), (same, False), (more, False)):
+        sizes.check_saved(saved, limits, is_copy=is_copy)
+    for limits, is_copy in ((less, True), (less, False), (more, True)):
+        with pytest.raises(StartError, match="must be 256 MiB"):
+            sizes.check_saved(saved, limits, is_copy=is_copy)
 
 
 def test_modules_of_a_kernel_come_after_those_that_they_need(tmp_path: Path) -> None:

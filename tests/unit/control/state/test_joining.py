@@ -85,6 +85,30 @@ def test_an_invitation_does_not_give_the_name_of_another_node() -> None:
     assert "has a node w already" in refused.message
 
 
+@pytest.mark.parametrize("member", ["", "other", "w"])
+@pytest.mark.parametrize("is_lost", [True, False])
+def test_only_its_own_control_node_gets_the_name_of_a_lost_node(member: str, is_lost: bool) -> None:
+    driver = Driver()
+    join(driver, "first", b"t1")
+    driver.run(certified("first"), PutJoinToken(JoinToken(b"t2", member=member)))
+    if is_lost:
+        driver.run(c.LoseNode("n1", "i1", 0))
+    driver.run(AdmitAgent(Admission("w", "second", b"t2")))
+    assert driver.machine.admits("w", "second") is (is_lost and member == "w")
+
+
+def test_a_new_join_token_removes_expired_ones_and_that_of_the_same_control_node() -> None:
+    table = JoinTable()
+    for token in (
+        JoinToken(b"expired", expire_ms=5),
+        JoinToken(b"old", member="c1"),
+        JoinToken(b"other", member="c2"),
+    ):
+        table.put(PutJoinToken(token), 0)
+    table.put(PutJoinToken(JoinToken(b"new", member="c1")), 5)
+    assert list(table.tokens) == [b"other", b"new"]
+
+
 def test_an_invitation_must_be_for_agents_in_time_and_unused() -> None:
     driver = Driver()
     tokens = (
@@ -111,3 +135,6 @@ def test_a_removed_name_takes_no_certificate_of_an_operator_either() -> None:
 def test_a_certificate_of_a_machine_ends_when_it_leaves_its_group() -> None:
     assert JoinTable().admits("cpu-1", GROUP_ADMISSION, {"cpu-1": Mock(admission="")}, 0)
     assert not JoinTable().admits("cpu-1", GROUP_ADMISSION, {"cpu-2": Mock(admission="")}, 0)
+    later = {"cpu-1": Mock(admission=f"{GROUP_ADMISSION}2")}
+    assert JoinTable().admits("cpu-1", f"{GROUP_ADMISSION}2", later, 0)
+    assert not JoinTable().admits("cpu-1", f"{GROUP_ADMISSION}1", later, 0)

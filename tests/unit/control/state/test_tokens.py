@@ -6,7 +6,7 @@ from prism_control.driver.replica import Replica
 from prism_control.state import commands as c
 from prism_control.state.machine import Machine
 from prism_control.state.results import Applied, Refused
-from prism_control.state.tokens import PutToken, RemoveToken, TokenRow
+from prism_control.state.tokens import PutToken, RemoveToken, TokenRow, TokenTable
 from tests.unit.control.state.builders import Driver, restored
 
 OPERATOR, USER = 4, 2
@@ -60,3 +60,15 @@ def test_snapshots_and_backups_have_the_tokens() -> None:
     assert copy.tokens.rows == replica.machine.tokens.rows != {}
     assert copy.tokens.by_digest == replica.machine.tokens.by_digest
     assert copy.snapshot_view() == replica.machine.snapshot_view()
+
+
+def test_a_removed_project_takes_only_its_own_tokens_with_it() -> None:
+    table = TokenTable()
+    table.put(put("root"), 0)
+    for project in ("a", "b"):
+        table.add_project(project, f"pj-{project}")
+        for role in range(1, OPERATOR):
+            name = f"{project}{role}"
+            table.put(PutToken(TokenRow(name, name, role, project, name.encode())), 0)
+    table.remove_project("a")
+    assert list(table.rows) == ["tk-root", "b1", "b2", "b3"]

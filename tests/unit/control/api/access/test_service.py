@@ -1,12 +1,18 @@
 """AccessServicer: who may manage which token."""
 
 import hashlib
+import time
 from unittest.mock import Mock
 
 import pytest
 from prism.access.v1 import access_pb2 as pb
 
-from prism_contract.errors import NotFoundError, PermissionDeniedError, WrongStateError
+from prism_contract.errors import (
+    InvalidArgumentError,
+    NotFoundError,
+    PermissionDeniedError,
+    WrongStateError,
+)
 from prism_control.api.access.service import AccessServicer
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
@@ -83,3 +89,51 @@ async def test_a_token_of_another_region_is_revoked_here_but_rotated_there() -> 
         await leader.service.RotateToken(pb.RotateTokenRequest(token="far"), CALL)
     await leader.service.RevokeToken(pb.RevokeTokenRequest(token="far"), CALL)
     assert leader.machine.tokens.with_digest(b"w") is None
+
+
+async def test_a_logout_revokes_only_the_token_of_a_login() -> None:
+    leader = Tokens()
+    leader.run(PutToken(TokenRow("tk-3", "ann@example.org#1", Role.USER, "", b"3")))
+    for token_id in ("tk-1", "tk-3"):
+        caller.identity.set(Caller("ann", Role.USER, "", token_id=token_id))
+        await leader.service.EndLogin(pb.EndLoginRequest(), CALL)
+    assert list(leader.machine.tokens.rows) == ["tk-0", "tk-1", "tk-2"]
+
+
+async def test_an_admin_can_give_a_project_500_tokens() -> None:
+    leader = Tokens()
+    rows = (TokenRow(f"tk-e{n}", f"evals/{n}", Role.USER, "evals", b"e%d" % n) for n in range(498))
+    leader.run(*map(PutToken, rows))
+
+    async def create(name: str, role: Role) -> None:
+        caller.identity.set(Caller("me", role, "evals"))
+        await leader.service.CreateToken(pb.CreateTokenRequest(name=name, role=pb.ROLE_ADMIN), CALL)
+
+    await create("last", Role.ADMIN)
+    with pytest.raises(WrongStateError, match="has 500 tokens already"):
+        await create("more", Role.ADMIN)
+    await create("more", Role.OPERATOR)
+
+
+async def test_a_new_and_a_rotated_token_expire_after_their_ttl() -> None:
+    service = Tokens().service
+    for call, request in (
+        (service.CreateToken, pb.CreateTokenRequest(name="ci", role=pb.ROLE_USER)),
+        (service.RotateToken, pb.RotateTokenRequest(token="root")),
+    ):
+        request.ttl.nanos = 1  # as 0 ms, this would mean "never"
+        with pytest.raises(InvalidArgumentError, match="ttl"):
+            await call(request, CALL)
+        request.ttl.seconds = 600
+        token = (await call(request, CALL)).token
+        assert token.expire_time.seconds == pytest.approx(time.time() + 600, abs=30)
+
+
+async def test_a_name_that_two_projects_have_revokes_no_token() -> None:
+    leader = Tokens()
+    leader.run(
+        CreateProject("r2", "web", NO_QUOTA, 1),
+        PutToken(TokenRow("tk-3", "web/bob", Role.USER, "web", b"3")),
+    )
+    with pytest.raises(InvalidArgumentError, match="several tokens"):
+        await leader.service.RevokeToken(pb.RevokeTokenRequest(token="bob"), CALL)

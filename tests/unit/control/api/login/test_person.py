@@ -30,6 +30,7 @@ def test_the_highest_role_of_all_groups_counts() -> None:
     assert choose({"groups": ["ml", "ml-leads", "staff"]}, "ml") == (Role.ADMIN, "ml")
     assert choose({"groups": ["staff", "ml"]}, "ml") == (Role.USER, "ml")
     assert choose({"groups": ["platform"]}, "ml") == (Role.OPERATOR, "")
+    assert choose({"groups": ["staff", "ml"]}, "default") == (Role.VIEWER, "")
     # Without a wish, the default project comes first.
     assert choose({"groups": ["staff", "ml"]}) == (Role.VIEWER, "")
     assert choose({"groups": ["ml"]}) == (Role.USER, "ml")
@@ -62,8 +63,9 @@ def test_an_email_address_counts_only_if_the_provider_has_checked_it() -> None:
     changes = {"roles-claim": "email", "operators": ["root@example.org"]}
     claims = {"email": "root@example.org", "email_verified": True}
     assert choose(claims, **changes)[0] is Role.OPERATOR
-    with pytest.raises(PermissionDeniedError):
-        choose({**claims, "email_verified": False}, **changes)
+    for no in (False, "false"):
+        with pytest.raises(PermissionDeniedError):
+            choose({**claims, "email_verified": no}, **changes)
 
 
 @pytest.mark.parametrize(
@@ -75,6 +77,7 @@ def test_an_email_address_counts_only_if_the_provider_has_checked_it() -> None:
         ({"preferred_username": "root@example.org"}, "root_example.org@login.example.org"),
         # Otherwise the audit log would show the name of a token, or of another project.
         ({"preferred_username": "ci"}, "ci@login.example.org"),
+        ({"email": "ci"}, "ci@login.example.org"),
         ({"email": "a/b#c\n@example.org"}, "a_b_c_@example.org"),
     ],
 )
@@ -93,6 +96,8 @@ def test_a_person_has_an_unmistakable_name(claims: dict[str, Any], name: str) ->
         ({"projects": {"ml": {"operators": ["ml"]}}}, "unknown field `operators`"),
         ({"projects": {"../x": {}}}, "not a valid name"),
         ({"session-minutes": 100_000}, "session-minutes"),
+        ({"session-minutes": 1441}, "session-minutes"),
+        ({"session-minutes": 0}, "session-minutes"),  # such a token would never expire
         ({"loopback-uri": "http://example.org/"}, "own machine"),
     ],
 )

@@ -1,10 +1,12 @@
 """Provider: what it accepts from an identity provider, and what happens if that fails."""
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import jwt
 import pytest
@@ -68,6 +70,7 @@ async def test_a_token_with_a_wrong_claim_is_refused(idp: IdentityProvider, chec
         {"aud": None},
         {"azp": "other", "aud": [CLIENT, "other"]},
         {"exp": 1},
+        {"exp": int(time.time()) - 120},
         {"exp": None},
         {"iat": 4_000_000_000},
         {"sub": None},
@@ -104,6 +107,17 @@ async def test_a_new_key_is_fetched_but_not_for_each_unknown_one(
         await check(idp.sign("n"))
     monkeypatch.setattr(keys, "_REFRESH_INTERVAL_S", 0)
     await check(idp.sign("n"))
+
+
+async def test_a_withdrawn_key_is_refused_after_an_hour(
+    idp: IdentityProvider, check: Check, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = idp.sign("n")
+    await check(token)
+    idp.rotate()
+    monkeypatch.setattr(keys, "time", Mock(monotonic=lambda: time.monotonic() + 3601))
+    with pytest.raises(UnauthenticatedError, match="key"):
+        await check(token)
 
 
 async def test_keys_that_cannot_sign_tokens_are_ignored() -> None:
@@ -200,6 +214,7 @@ async def test_a_person_has_few_logins_and_expired_ones_are_removed(
     leader.run(
         PutToken(TokenRow("tk-0", "root", Role.OPERATOR, "", b"0")),
         PutToken(TokenRow("tk-1", "bob@example.org#1", Role.USER, "", b"1", 0, 1)),
+        PutToken(TokenRow("tk-2", "carol@example.org#1", Role.USER, "", b"2", 0, 2**50)),
     )
     idp.claims["groups"] = ["platform"]
     servicer = LoginServicer(leader.api, LoginConfigFile(write_login_config(idp, tmp_path)))
@@ -208,7 +223,23 @@ async def test_a_person_has_few_logins_and_expired_ones_are_removed(
         return (await servicer.FinishLogin(login_pb2.FinishLoginRequest(**proof), CALL)).token.id
 
     made = [await log_in(refresh_token="refresh") for _ in range(11)]
-    assert list(leader.machine.tokens.rows) == ["tk-0", *made[1:]]
+    assert list(leader.machine.tokens.rows) == ["tk-0", "tk-2", *made[1:]]
     for proof in ({}, {"device_code": "a\nb"}, {"authorization": {"code": "c"}}):
         with pytest.raises(InvalidArgumentError):
             await log_in(**proof)
+
+
+@pytest.mark.parametrize(("line", "minutes"), [("", 480), ("session-minutes = 1440", 1440)])
+async def test_a_login_expires_after_the_minutes_of_a_session(
+    idp: IdentityProvider, tmp_path: Path, line: str, minutes: int
+) -> None:
+    leader, path = Leader(), write_login_config(idp, tmp_path)
+    leader.run(PutToken(TokenRow("tk-0", "root", Role.OPERATOR, "", b"0")))
+    idp.claims["groups"] = ["platform"]
+    servicer = LoginServicer(leader.api, LoginConfigFile(path))
+    request = login_pb2.FinishLoginRequest(refresh_token="refresh")
+    await servicer.FinishLogin(request, CALL)
+    path.write_text(line + path.read_text())
+    token = (await servicer.FinishLogin(request, CALL)).token
+    left_s = leader.machine.tokens.rows[token.id].expire_ms / 1000 - time.time()
+    assert left_s == pytest.approx(60 * minutes, abs=30)

@@ -1,0 +1,44 @@
+"""Which of the addresses that a cluster names get the token of a client."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from prism.region.v1 import region_pb2
+
+from prism_client.aio import connection
+from prism_client.config import ClientConfig
+from prism_client.failures import Deadline
+from prism_contract.rpc.trust import Authorities
+
+
+@pytest.mark.parametrize(
+    ("given", "named", "authority", "is_direct"),
+    [
+        ("east:8008", "west:8008", "", False),
+        ("127.0.0.1:8008", "west:8008", "", False),
+        ("127.0.0.1:8008", "127.0.0.1.example.org:8008", "", False),
+        # This is the loopback address of another machine. Here, any user can listen on it.
+        ("east:8008", "127.0.0.1:8009", "", False),
+        ("127.0.0.1:8008", "127.0.0.1:8009", "", True),
+        ("east:8008", "west:8008", "authority of west", True),
+    ],
+)
+async def test_a_token_goes_to_a_region_on_another_machine_only_with_tls(
+    monkeypatch: pytest.MonkeyPatch, given: str, named: str, authority: str, is_direct: bool
+) -> None:
+    west = region_pb2.Region(is_here=True, api_addresses=[named], authority=authority)
+    call = AsyncMock(return_value=region_pb2.ListRegionsResponse(regions=[west]))
+    open_channel = Mock(return_value=Mock(unary_unary=Mock(return_value=call), close=AsyncMock()))
+    monkeypatch.setattr(connection, "open_channel", open_channel)
+    monkeypatch.setattr(connection, "first_reachable", AsyncMock(return_value=given))
+
+    client = connection.Connection(ClientConfig((given,), token="secret", region="west"))
+    others = asyncio.all_tasks()
+    await client.connect(Deadline(30))
+    await asyncio.wait(asyncio.all_tasks() - others)  # the search for a direct way
+    await client.close()
+
+    trusted = Authorities(authority.encode()) if authority else None
+    opened = [each.args[:2] for each in open_channel.call_args_list[1:]]
+    assert opened == ([(named, trusted)] if is_direct else [])
