@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import os
-import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -39,7 +38,7 @@ from prism_contract.addresses import parse_address
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.names import validate_name
 from prism_contract.rpc.tls import PeerRole
-from prism_daemon_base import listening, log, settings, tracing
+from prism_daemon_base import listening, log, process, settings, tracing
 
 _HELP = """Run sandboxes on this machine for a Prism control plane.
 
@@ -406,7 +405,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
 def main() -> None:
     """Run `prism-agent`."""
     add_missing_calls()
-    sys.exit(settings.run(command))
+    process.end(settings.run(command))
 
 
 if __name__ == "__main__":

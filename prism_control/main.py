@@ -3,7 +3,6 @@
 import gc
 import logging
 import shlex
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +23,7 @@ from prism_control.node.settings import (
     make_settings,
 )
 from prism_control.raft.membership.configuration import VOTERS_MAX
-from prism_daemon_base import listening, log, settings, tracing
-from prism_daemon_base.process import raise_priority
+from prism_daemon_base import listening, log, process, settings, tracing
 
 logger = logging.getLogger(__name__)
 
@@ -259,7 +257,7 @@ def command(
     tracing.configure(flags["traces"], "prismd")
     _warn(node_settings)
     listening.warn_if_expiring()
-    raise_priority()
+    process.raise_priority()
     gc.set_threshold(*_GC_THRESHOLDS)
     # Modules and generated code are never freed, so the collector need not scan them.
     gc.freeze()
@@ -380,7 +378,7 @@ def _warn(node_settings: NodeSettings) -> None:
 
 def main() -> None:
     """Run the command and exit with its status."""
-    sys.exit(settings.run(command))
+    process.end(settings.run(command))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 """What a daemon asks the kernel for: limits, fewer rights, priority, a lock.
 
-Also tells systemd that the daemon is ready.
+Also tells systemd that the daemon is ready, and ends the process.
 """
 
+import atexit
 import contextlib
 import ctypes
 import fcntl
@@ -12,9 +13,11 @@ import resource
 import signal
 import socket
 import struct
+import sys
+import threading
 import time
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 logger = logging.getLogger(__name__)
 
@@ -152,3 +155,22 @@ def raise_priority() -> None:
             _AUTOGROUP.write_text(str(NICENESS))
     except OSError as error:
         logger.debug("the CPU priority stays as it is: %s", error)
+
+
+def end(status: int, *, wait_for_threads: bool = True) -> NoReturn:
+    """Exit like `sys.exit`, but without the shutdown of the interpreter and of C libraries.
+
+    In that shutdown, gRPC waits for two seconds if it has used TLS, and it can wait forever for its
+    threads (grpc/grpc#40620).
+
+    Args:
+        status: The exit status.
+        wait_for_threads: Whether Python's threads finish their work first, except daemon threads.
+    """
+    if wait_for_threads:
+        threading._shutdown()  # type: ignore[attr-defined]  # also ends idle thread pools
+    atexit._run_exitfuncs()  # sends the last traces
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        with contextlib.suppress(OSError):  # the other end of the pipe is closed
+            stream.flush()
+    os._exit(status)

@@ -1,13 +1,9 @@
 """The command `prism-gateway`: its flags."""
 
-import atexit
-import contextlib
 import dataclasses
 import gc
 import logging
-import os
 import re
-import sys
 import time
 from functools import partial
 from typing import Any, Final, NoReturn
@@ -190,17 +186,8 @@ def _find_cluster(api: str | None, *, wait: bool) -> ClientConfig:
 
 
 def main() -> NoReturn:
-    """Run the command and exit with its status.
-
-    All connections are closed then. The shutdown of the interpreter could wait for seconds, or
-    forever, for threads of gRPC (grpc/grpc#40620).
-    """
-    status = settings.run(command)
-    atexit._run_exitfuncs()  # sends the last traces
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError):  # the other end of the pipe is closed
-            stream.flush()
-    os._exit(status)
+    """Run the command and exit with its status. All connections are closed then."""
+    process.end(settings.run(command), wait_for_threads=False)
 
 
 if __name__ == "__main__":

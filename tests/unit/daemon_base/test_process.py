@@ -71,3 +71,23 @@ def test_readiness_is_reported_once(
     # Nobody listens any more.
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "missing"))
     notify_ready()
+
+
+_ENDING = """
+import atexit, ctypes, time
+from concurrent.futures import ThreadPoolExecutor
+from prism_daemon_base import process
+libc = ctypes.CDLL(None)
+libc.__cxa_atexit(libc.pause, None, None)
+atexit.register(print, "traces")
+threads = ThreadPoolExecutor()
+threads.submit(lambda: time.sleep(0.1) or print("work"))
+process.end(3)
+"""
+
+
+def test_daemon_finishes_its_work_at_the_end_but_does_not_wait_for_c_libraries() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", _ENDING], capture_output=True, text=True, check=False, timeout=60
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (3, "work\ntraces\n", "")
