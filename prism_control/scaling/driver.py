@@ -5,6 +5,7 @@ with what the provider has, and continues. So no machine is started twice, and n
 """
 
 import asyncio
+import contextlib
 import logging
 import random
 import re
@@ -30,6 +31,7 @@ from prism_control.state.node_groups import (
 )
 from prism_control.state.only_copies import only_copy_of
 from prism_control.state.results import Result
+from prism_daemon_base.notifier import KeyedNotifier
 
 logger = logging.getLogger(__name__)
 
@@ -75,6 +77,8 @@ class NodeGroups:
         self._failing: set[str] = set()
         #: By machine: how often it was started, and when it may be started again if it vanishes.
         self._starts: dict[str, tuple[int, float]] = {}
+        #: By group: notified when a plan has changed its machines.
+        self._planned = KeyedNotifier()
 
     async def run(self) -> None:
         """Change the groups until cancelled. A provider that hangs delays only its own group."""
@@ -95,6 +99,7 @@ class NodeGroups:
                         plan = replace(plan, waiting=sum(count for _, count in waiting))
                         if is_new or self._has_news(plan.waiting):
                             await self._change(plan)
+                        self._planned.notify_each(each.group for each in plan.changes)
                         noted_s = time.monotonic()
                 for name in groups.keys() - keepers.keys():
                     keepers[name] = tasks.create_task(self._keep(name))
@@ -159,7 +164,9 @@ class NodeGroups:
                     logger.warning("a node group has a problem: %s: %s", name, problem)
                     await asyncio.sleep(backoff_s)
                 backoff_s = min(2 * backoff_s, _BACKOFF_S_MAX) if problem else _BACKOFF_S
-            await asyncio.sleep(_PLAN_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_PLAN_S):
+                    await self._planned.wait(name)
 
     def _must_act(self, group: NodeGroupRow) -> bool:
         """Whether a machine has to be started or stopped, as far as the state knows."""
@@ -223,6 +230,8 @@ class NodeGroups:
         if gone:
             self._warn(lost)
             await self._change(ChangeInstances(gone=tuple(sorted(gone))))
+            # The provider can clean up these machines now, if the change was committed.
+            wanted -= {name for name in lost if machine.instance(name) is None}
         missing = {
             name for name in wanted - existing.names - lost - alive.keys() if self._may_start(name)
         }

@@ -9,6 +9,8 @@ from prism_contract.errors import NotLeaderError
 from prism_control.scaling import driver
 from prism_control.scaling.driver import NodeGroups
 from prism_control.scaling.provider import Existing
+from prism_control.state.commands import SuspectNode
+from prism_control.state.model import SandboxState
 from prism_control.state.node_groups import (
     ChangeInstances,
     InstanceChange,
@@ -30,11 +32,15 @@ def with_group() -> Driver:
     return state
 
 
-async def lead(submit: AsyncMock, *existing: str, state: Driver | None = None) -> Mock:
+async def lead(
+    submit: AsyncMock, *existing: str, state: Driver | None = None, ended: tuple[str, ...] = ()
+) -> Mock:
     """Make 20 plans for a group whose machine runs, and return the provider."""
     state, plans = state or with_group(), asyncio.Queue[None]()
     providers = AsyncMock(cost_max=0)
-    providers.existing.return_value = Existing(frozenset(existing), frozenset(), frozenset(), "")
+    providers.existing.return_value = Existing(
+        frozenset(existing), frozenset(), frozenset(ended), ""
+    )
 
     def waiting() -> tuple[()]:
         plans.put_nowait(None)
@@ -72,3 +78,39 @@ async def test_machines_that_a_recovery_has_forgotten_stay_until_an_operator_sto
         (await lead(submit, NAME, OTHER, state=state)).stop.assert_not_awaited()
     await lead(submit, NAME, state=state)
     assert (await lead(submit, NAME, OTHER, state=state)).stop.await_args.args[1] == {OTHER}
+
+
+async def test_a_machine_that_has_ended_is_cleaned_up_as_soon_as_its_loss_is_committed() -> None:
+    state = with_group()
+    state.run(PutNodeGroup(NodeGroupRow("cpu", "test", 5, idle_ms=60_000), is_new=False))
+    state.create_in_state(SandboxState.READY)
+    state.run(SuspectNode("n1", "i1", 0))
+    replaced = AsyncMock(side_effect=NotLeaderError("this member is not the leader any more"))
+    (await lead(replaced, state=state, ended=(NAME,))).stop.assert_not_awaited()
+    submit = AsyncMock(side_effect=lambda command, _: state.run_one(command))
+    providers = await lead(submit, state=state, ended=(NAME,))
+    providers.existing.assert_awaited_once()
+    assert providers.stop.await_args.args[1] == {NAME}
+
+
+async def test_a_provider_starts_a_machine_as_soon_as_the_plan_is_committed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    state, started = Driver(), asyncio.Event()
+    state.run(PutNodeGroup(NodeGroupRow("cpu", "test", 5), is_new=True))
+
+    def existing(_: NodeGroupRow) -> Existing:
+        # The next plan is due already. After it, nothing happens by the clock.
+        monkeypatch.setattr(driver, "_PLAN_S", 3600)
+        state.run(PutNodeGroup(GROUP, is_new=False))
+        return Existing(frozenset(), frozenset(), frozenset(), "")
+
+    providers = AsyncMock(cost_max=0)
+    providers.existing.side_effect = existing
+    providers.start.side_effect = lambda *_: started.set()
+    submit = AsyncMock(side_effect=lambda command, _: state.run_one(command))
+    groups = NodeGroups(lambda: state.machine, tuple, submit, lambda: state.now_ms, providers)
+    async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(groups.run())
+        await started.wait()
+        running.cancel()
