@@ -1,6 +1,7 @@
 """An S3 server for tests (moto), which can fail in the middle of an answer or send wrong bytes."""
 
 import contextlib
+import functools
 import logging
 import os
 import threading
@@ -40,9 +41,14 @@ class ObjectStore:
     def bucket(self) -> Bucket:
         return Bucket(parse_location(self.url, "url"))
 
+    @functools.cached_property
+    def _whole_bucket(self) -> Bucket:
+        """One client for all lists: tests poll them, and a new client needs much CPU time."""
+        return Bucket(parse_location(self.url.removesuffix("/prism"), "url"))
+
     def objects(self) -> dict[str, int]:
         """Return the sizes of all objects, by FOLDER/NAME."""
-        return Bucket(parse_location(self.url.removesuffix("/prism"), "url")).sizes("prism")
+        return self._whole_bucket.sizes("prism")
 
     def folders(self) -> set[str]:
         return {key.partition("/")[0] for key in self.objects()}

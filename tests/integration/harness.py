@@ -459,12 +459,17 @@ def logs_on_failure(*nodes: ControlNode) -> Iterator[None]:
 
 
 @contextmanager
-def cluster(directory: Path, size: int, *flags: str, start: bool = True) -> Iterator[Cluster]:
+def cluster(
+    directory: Path, size: int, *flags: str, start: bool = True, prelude: str = ""
+) -> Iterator[Cluster]:
     """Run a cluster of `size` nodes for the block.
 
-    With start=False, the block starts the nodes itself.
+    With start=False, the block starts the nodes itself. Each first runs the Python code `prelude`.
     """
     made = Cluster(directory, size, flags)
+    if prelude:
+        for node in made.nodes:
+            node.program = ("-c", f"{prelude}\nfrom prism_control.main import main; main()")
     with logs_on_failure(*made.nodes):
         try:
             yield made.start() if start else made

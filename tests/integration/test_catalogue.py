@@ -33,6 +33,23 @@ pytestmark = pytest.mark.skipif(
 )
 #: No registry has them: nothing listens on port 9.
 BASE, APP = "127.0.0.1:9/base:1", "127.0.0.1:9/app:1"
+#: For agents whose transfers must fail: they make all attempts, but ten times as fast.
+QUICK_RETRIES = """
+from prism_agent.chunks import fetcher
+from prism_agent.copies import cluster_images
+from prism_agent.snapshots import fetch
+cluster_images._RETRY_S /= 10
+fetch._RETRY_S /= 10
+fetcher._FAILED_S /= 10
+"""
+#: For control nodes: a silent node is lost after about this number of seconds.
+_SHORT_LEASE = """
+from functools import partial
+from prism_control.scheduler import liveness
+liveness.LivenessConfig = partial(
+    liveness.LivenessConfig, lease_heartbeats={seconds}, lease_ms_min=0, margin_ms=0
+)
+"""
 
 
 def archive(directory: Path, version: str) -> Path:
@@ -79,9 +96,14 @@ class Cluster:
 
 @asynccontextmanager
 async def start(
-    directory: Path, *names: str, flags: tuple[str, ...] = (), size: int = 1, prelude: str = ""
+    directory: Path,
+    *names: str,
+    flags: tuple[str, ...] = (),
+    size: int = 1,
+    prelude: str = "",
+    control_prelude: str = "",
 ) -> AsyncIterator[Cluster]:
-    with harness.cluster(directory / "control", size, *flags) as made:
+    with harness.cluster(directory / "control", size, *flags, prelude=control_prelude) as made:
         leader, control = made.leader(), (made.followers() or made.nodes)[0]
         async with (
             run_agents(leader, directory, names=names, is_labeled=True, prelude=prelude) as agents,
@@ -91,9 +113,10 @@ async def start(
 
 
 async def test_a_snapshot_and_a_committed_image_survive_the_node_that_made_them(
-    tmp_path: Path,
+    tmp_path: Path, slack: int
 ) -> None:
-    async with start(tmp_path, "one", "two", "three", size=2) as cluster:
+    lease = _SHORT_LEASE.format(seconds=4 * slack)
+    async with start(tmp_path, "one", "two", "three", size=2, control_prelude=lease) as cluster:
         prism = cluster.prism
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE} --node one")
         sandbox = await prism.create(BASE, node_selector={"n": "one"})
@@ -190,7 +213,8 @@ async def test_a_copy_that_was_on_its_way_does_not_bring_a_removed_image_back(
     tmp_path: Path, kind: str
 ) -> None:
     mark = tmp_path / "on-its-way"
-    prelude, shared = _ARRIVES_LATE.format(mark=str(mark)), "--shared" * (kind == "shared")
+    prelude = _ARRIVES_LATE.format(mark=str(mark)) + QUICK_RETRIES
+    shared = "--shared" * (kind == "shared")
     async with start(tmp_path, "one", "two", flags=("--copies=1",), prelude=prelude) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one {shared}")
         digest = cluster.control.call("GetImage", image=APP).digest
@@ -349,7 +373,9 @@ async def test_a_second_snapshot_sends_only_what_has_changed(tmp_path: Path) -> 
 
 
 async def test_no_other_node_can_replace_the_disk_of_a_snapshot(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", "three", flags=("--copies=1",)) as cluster:
+    async with start(
+        tmp_path, "one", "two", "three", flags=("--copies=1",), prelude=QUICK_RETRIES
+    ) as cluster:
         sandbox = await cluster.prism.create(node_selector={"n": "one"})
         await sandbox.exec("echo right-content > /opt/file", check=True)
         await sandbox.snapshot("ready")

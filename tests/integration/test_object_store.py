@@ -15,7 +15,7 @@ from tests.integration.agent.conftest import running, why_no_sandboxes
 from tests.integration.agent.process import AgentProcess
 from tests.integration.conftest import prismctl
 from tests.integration.harness import wait_for
-from tests.integration.test_catalogue import APP, BASE, Cluster, archive
+from tests.integration.test_catalogue import APP, BASE, QUICK_RETRIES, Cluster, archive
 from tests.integration.two_nodes import run_agents
 from tests.object_store import SECRET, ObjectStore, run_object_store
 
@@ -27,6 +27,8 @@ MARK = "the-middle"
 RANDOM = "busybox head -c 10000000 /dev/urandom"
 FILL = f"({RANDOM}; echo {MARK}; {RANDOM}) > /data"
 SUM = "busybox sha1sum /data"
+#: A leader that looks for garbage ten times as often.
+_QUICK_SWEEPS = "from prism_control.node import store_keeper; store_keeper._SWEEP_MIN_S /= 10"
 
 
 @pytest.fixture
@@ -36,15 +38,18 @@ def store() -> Iterator[ObjectStore]:
 
 
 @contextlib.asynccontextmanager
-async def start(directory: Path, store: ObjectStore, *names: str) -> AsyncIterator[Cluster]:
+async def start(
+    directory: Path, store: ObjectStore, *names: str, prelude: str = ""
+) -> AsyncIterator[Cluster]:
     """Run nodes that get no copies from each other. The node `plain` has no object store."""
-    with harness.cluster(directory / "control", 1, "--copies=1") as made:
+    with harness.cluster(directory / "control", 1, "--copies=1", prelude=_QUICK_SWEEPS) as made:
         async with contextlib.AsyncExitStack() as stack:
             control, agents = made.nodes[0], {}
             for name in names:
                 flags = [f"--name={name}", f"--label=n={name}", "--runtime=namespaces"]
                 flags += [f"--object-store={store.url}"] * (name != "plain")
                 agent = AgentProcess(directory / name, control.api, *flags)
+                agent.program = f"{prelude}\n{agent.program}"
                 agents[name] = await stack.enter_async_context(running(agent))
             control.wait_for_nodes(len(names))
             prism = await stack.enter_async_context(AsyncPrism(control.api, request_timeout=90))
@@ -266,7 +271,7 @@ async def test_no_registry_is_asked_for_a_saved_image_if_the_store_fails(
 async def test_programs_never_see_wrong_data_from_the_store(
     tmp_path: Path, store: ObjectStore, fault: str, problem: str
 ) -> None:
-    async with start(tmp_path, store, "one", "two") as cluster:
+    async with start(tmp_path, store, "one", "two", prelude=QUICK_RETRIES) as cluster:
         sandbox, expected = await filled(cluster)
         await sandbox.commit(APP)
         await sandbox.snapshot("ready")
