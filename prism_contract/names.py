@@ -1,7 +1,7 @@
 """Generates names and ids, and validates names, ids, labels and environment variables."""
 
+import os
 import re
-import secrets
 from typing import Final
 
 from prism_contract import limits
@@ -34,14 +34,14 @@ _NOUNS = (
 
 def generate_name(digits: int = 8) -> str:
     """Return a random readable name: cosmic-dragon-3f2a91c7, or cosmic-dragon with 0 digits."""
-    random = secrets.token_bytes(12)
+    random = os.urandom(12)
     pair = f"{_ADJECTIVES[random[-2] % len(_ADJECTIVES)]}-{_NOUNS[random[-1] % len(_NOUNS)]}"
     return f"{pair}-{random.hex()[:digits]}" if digits else pair
 
 
 def generate_id(prefix: str) -> str:
     """Return a random id of 80 bits: the prefix, a dash, and 20 hexadecimal digits."""
-    return f"{prefix}-{secrets.token_hex(10)}"
+    return f"{prefix}-{os.urandom(10).hex()}"
 
 
 def validate_id(value: str, prefix: str, field: str) -> None:

@@ -202,8 +202,13 @@ def write_text(path: Path | str, text: str) -> None:
 def read_text(path: Path | str) -> str:
     """Return the content of a file; empty if it cannot be read."""
     try:
-        with open(path, "rb", buffering=0) as file:
-            return file.readall().decode("ascii")
+        descriptor, data = os.open(path, os.O_RDONLY | os.O_CLOEXEC), b""
+        try:
+            while part := os.read(descriptor, 16384):
+                data += part
+        finally:
+            os.close(descriptor)
+        return data.decode("ascii")
     except OSError:
         return ""
 

@@ -4,7 +4,6 @@ import asyncio
 import os
 import select
 import signal
-from pathlib import Path
 
 
 class Process:
@@ -103,9 +102,10 @@ def process_start_ticks(pid: int) -> int:
         ProcessLookupError: The process has ended.
     """
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
+        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+            stat = file.readall()
     except FileNotFoundError:
         raise ProcessLookupError(pid) from None
     # The process name is in parentheses and can contain any character, also a parenthesis. All
     # fields after the last parenthesis are numbers.
-    return int(stat.rpartition(")")[2].split()[19])
+    return int(stat.rpartition(b")")[2].split()[19])

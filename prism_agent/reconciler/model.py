@@ -1,6 +1,7 @@
 """The reconciler's view of a sandbox: the desired state and the current phase."""
 
 from enum import StrEnum
+from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -118,14 +119,15 @@ class RecordedState(msgspec.Struct):
 
     def update(self, new: "RecordedState") -> bool:
         """Copy the state from another object; return whether anything has changed."""
-        changed = [
-            name
-            for name in RecordedState.__struct_fields__
-            if getattr(self, name) != getattr(new, name)
-        ]
-        for name in changed:
-            setattr(self, name, getattr(new, name))
-        return bool(changed)
+        values = _recorded_values(new)
+        if values == _recorded_values(self):
+            return False
+        for name, value in zip(RecordedState.__struct_fields__, values, strict=True):
+            setattr(self, name, value)
+        return True
+
+
+_recorded_values = attrgetter(*RecordedState.__struct_fields__)
 
 
 class Sandbox(RecordedState):

@@ -38,10 +38,11 @@ class SandboxDisks:
     @property
     def may_fill(self) -> bool:
         """Whether the start may copy files of the image, which can take minutes."""
-        copied = any(not each.no_copy for each in self.volumes) or any(
+        if not self.image.digest:
+            return False
+        return any(not each.no_copy for each in self.volumes) or any(
             not each.no_copy and not each.file for each in self.mounts
         )
-        return copied and bool(self.image.digest)
 
     @property
     def start_timeout_s(self) -> float:

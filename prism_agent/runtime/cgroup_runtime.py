@@ -284,11 +284,12 @@ class CgroupRuntime(Runtime):
     def _remove_files(self, record: Record) -> None:
         """Remove the contents of the sandbox's directory. Nothing may be mounted there."""
         directory = self._journal.directory(record.sandbox_id)
-        for entry in list(directory.iterdir()) if directory.is_dir() else []:
-            if entry.is_dir() and not entry.is_symlink():
-                remove_tree(entry)
+        for entry in list(os.scandir(directory)) if directory.is_dir() else []:
+            if entry.is_dir(follow_symlinks=False):
+                remove_tree(directory / entry.name)
             else:
-                entry.unlink(missing_ok=True)
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(entry)
 
 
 async def run_smoke_test(runtime: Runtime, journal: Journal, image: Image) -> None:

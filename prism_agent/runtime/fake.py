@@ -22,6 +22,7 @@ from prism_agent.runtime.guest import ROOT, ExecChannel, Footprint, Guest, Guest
 from prism_agent.storage.record import Record
 from prism_agent.supervisor.link import SupervisorLink
 from prism_contract.errors import NotServedError
+from prism_contract.image_names import SNAPSHOT
 from prism_daemon_base.capabilities import Capability, can_resume
 
 MESSAGE: Final = "runs nothing: for benchmarks of the control plane only"
@@ -131,8 +132,9 @@ class FakeRuntime:
         self, record: Record, spec: sandbox_pb2.SandboxSpec, disks: SandboxDisks, devices: Edits
     ) -> Guest:
         """Return a guest without processes."""
-        del spec, devices
-        if saved := find_saved(disks.own):
+        del devices
+        is_new = record.start_count == 1 and not spec.image.startswith(SNAPSHOT)
+        if saved := (None if is_new and not record.wanted.resumes else find_saved(disks.own)):
             if not disks.may_resume or not can_resume(self.machine, saved.machine):
                 raise StartError(f"the saved machine ({saved.machine}) cannot go on here")
             forget_memory(disks.own)

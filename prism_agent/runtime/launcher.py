@@ -86,7 +86,7 @@ class Launcher:
         Raises:
             OSError: The launcher has ended.
         """
-        packet = b"".join(os.fsencode(each) + b"\0" for each in arguments)
+        packet = os.fsencode("\0".join((*arguments, "")))
         with self._socket:
             socket.send_fds(self._socket, [packet], descriptors.all)
 

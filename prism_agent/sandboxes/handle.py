@@ -77,6 +77,8 @@ class SandboxHandle:
     running: RunningSandbox | None = None
     #: Whether it has processes. They are killed after `running` is cleared.
     has_processes: bool = False
+    #: False if this agent has started its programs, and has never paused them.
+    may_be_frozen: bool = True
     #: Whether the limits or the network rules of `spec` may not be in force yet.
     is_resizing: bool = False
     #: The journal must be synced up to this position before the sandbox is reported as READY.

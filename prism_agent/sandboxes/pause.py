@@ -37,6 +37,7 @@ class PauseHandler:
         async with handle.disk, handle.guest_lock:
             if not self._has_phase(handle, Phase.PAUSING) or handle.running is None:
                 return
+            handle.may_be_frozen = True
             failure = await _error_of(handle.running.guest.freeze())
             if failure:
                 await self._connect(handle)
@@ -83,7 +84,8 @@ class PauseHandler:
         """
         self._leases.extend(handle)
         with contextlib.suppress(OSError, SandboxGoneError):
-            await running.guest.thaw()
+            if handle.may_be_frozen:
+                await running.guest.thaw()
             if not handle.execs.link.connected:
                 await handle.execs.connect(running, time.time())
 

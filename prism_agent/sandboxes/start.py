@@ -102,21 +102,23 @@ class StartHandler:
         runtime = self._choose_runtime(handle)
         record.runtime = runtime.name
         directory = state.journal.directory(record.sandbox_id)
+        disk = directory / DISK
         # The sandbox needs a snapshot only until it has a copy of its disk.
-        is_copy = handle.spec.image.startswith(SNAPSHOT) and not (directory / DISK).exists()
+        is_copy = handle.spec.image.startswith(SNAPSHOT) and not disk.exists()
         image = self._choose_image(handle, is_copy)
         if image is None:
             return False
         # Calls that read its files while it was stopped.
         await handle.connections.close("the sandbox was started during the call; repeat it")
-        async with self._writers.admit(handle), handle.disk:
-            if is_copy and not await self._copy_disk(handle, image, directory / DISK):
+        writing = self._writers.admit(handle) if handle.spec.volumes else nullcontext()
+        async with writing, handle.disk:
+            if is_copy and not await self._copy_disk(handle, image, disk):
                 return False
-            if await _check_memory(handle, directory / DISK):
+            if await _check_memory(handle, disk):
                 # The runtime writes the record before it uses the programs up.
                 record.resuming_start = record.start_count
                 at_end.callback(self._give_way_later(record.sandbox_id).cancel)
-            running = handle.running = await self._launch(handle, runtime, image)
+            running = handle.running = await self._launch(handle, runtime, image, disk)
         if running.guest.execs is not None:
             is_resumed = running.guest.memory is not None and running.guest.memory.is_resumed
             if is_resumed:
@@ -174,14 +176,13 @@ class StartHandler:
         return True
 
     async def _launch(
-        self, handle: SandboxHandle, runtime: Runtime, image: Image
+        self, handle: SandboxHandle, runtime: Runtime, image: Image, own: Path
     ) -> RunningSandbox:
         """Let the runtime start a sandbox with its secrets and devices."""
         record, spec, secrets = handle.record, handle.spec, self._supplies.secrets
         await secrets.wait(spec)
         record.devices = self._choose_devices(handle)
         devices = self._supplies.devices.edits(record.devices)
-        own = self._state.journal.directory(record.sandbox_id) / DISK
         disks = SandboxDisks(
             image, own, spec.volumes, secrets.files(spec), spec.mounts, may_resume=True
         )
@@ -190,6 +191,7 @@ class StartHandler:
             async with self._filling(handle, runtime) if disks.may_fill else nullcontext():
                 guest = await runtime.start(record, spec, disks, devices)
         handle.has_processes = True
+        handle.may_be_frozen = guest.memory is not None  # a save or a resume can leave it frozen
         can_save = guest.memory is not None and not guest.memory.obstacle
         record.memory_format = runtime.machine if can_save else ""
         record.mounted_s = time.time() if record.image else 0.0

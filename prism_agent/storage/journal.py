@@ -92,9 +92,7 @@ class Journal:
         Raises:
             ValueError: The ID is not safe to use as a file name.
         """
-        if not is_safe_id(sandbox_id):
-            raise ValueError(f"not a sandbox id: {sandbox_id!r}")
-        return self.path / sandbox_id
+        return _directory(self.path, sandbox_id)
 
     # ── writing ──
 
@@ -323,6 +321,14 @@ class Journal:
         )
 
 
+# The life of a sandbox asks a dozen times, and `pathlib` is slow.
+@functools.lru_cache(maxsize=256)
+def _directory(parent: Path, sandbox_id: str) -> Path:
+    if not is_safe_id(sandbox_id):
+        raise ValueError(f"not a sandbox id: {sandbox_id!r}")
+    return parent / sandbox_id
+
+
 def commit(
     connection: sqlite3.Connection, records: Sequence[tuple[str, bytes]], forgotten: Sequence[str]
 ) -> None:
@@ -335,7 +341,8 @@ def commit(
     try:
         with connection:
             connection.executemany(_REPLACE, rows)
-            connection.executemany(_DELETE, [(key,) for key in forgotten])
+            if forgotten:
+                connection.executemany(_DELETE, [(key,) for key in forgotten])
     except sqlite3.Error as error:
         if error.sqlite_errorcode == sqlite3.SQLITE_FULL:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from None

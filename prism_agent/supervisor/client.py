@@ -95,7 +95,7 @@ class SupervisorClient:
             connection.close()
             raise SandboxGoneError(f"the sandbox does not answer: {error}") from None
         self._socket = connection
-        loop.add_reader(connection, self._receive)
+        loop.add_reader(connection.fileno(), self._receive)
         self._hello = loop.create_future()
         self.send(Message(Request.HELLO, 0, protocol.VERSION))
         on_open()
@@ -134,8 +134,9 @@ class SupervisorClient:
             self._pause.cancel()
             self._pause = None
         loop = asyncio.get_running_loop()
-        loop.remove_reader(connection)
-        loop.remove_writer(connection)
+        # With numbers: for a socket that it does not watch, asyncio builds a costly error message.
+        loop.remove_reader(connection.fileno())
+        loop.remove_writer(connection.fileno())
         connection.close()
         self._end_ports_question()
         gone = SandboxGoneError("the sandbox ended")

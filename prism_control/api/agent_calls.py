@@ -78,8 +78,31 @@ def open_call(
     """
     kind = method_kind(method)
     timeout_s = time_left_s(context) if kind == "unary_unary" else context.time_remaining()
-    call = getattr(channel, kind)(method, request_serializer=encode)
-    return start_call(channel, requests, lambda: call(requests, **call_options(timeout_s)))
+    start = getattr(channel, kind)(method, request_serializer=encode)
+    return _start(channel, requests, functools.partial(start, **call_options(timeout_s)))
+
+
+def _start(
+    channel: grpc.aio.Channel,
+    requests: Message | AsyncIterator[Message | bytes],
+    start: Callable[[Any], Any],
+) -> Any:
+    """Start a call with the messages of a client.
+
+    Most execs end while the client could still send. gRPC would format a traceback for each.
+    """
+
+    async def until_end(messages: AsyncIterator[Any]) -> AsyncIterator[Any]:
+        try:
+            async for message in messages:
+                yield message
+        except asyncio.CancelledError:
+            if not call.done():  # the server must not think that it has all messages
+                raise
+
+    sent = until_end(requests) if isinstance(requests, AsyncIterator) else requests
+    call = start_call(channel, requests, lambda: start(sent))
+    return call
 
 
 async def call_leader(
@@ -94,9 +117,7 @@ async def call_leader(
     """
     start = getattr(leader, method_kind(method))(method, request_serializer=encode)
     metadata, timeout_s = forwarded_metadata(caller.metadata.get()), context.time_remaining()
-    call = start_call(
-        leader, requests, lambda: start(requests, timeout=timeout_s, metadata=metadata)
-    )
+    call = _start(leader, requests, functools.partial(start, timeout=timeout_s, metadata=metadata))
     try:
         async with contextlib.aclosing(pass_on(call, "")) as responses:
             async for response in responses:

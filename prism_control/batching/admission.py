@@ -71,6 +71,10 @@ class Admission:
         #: Loop time at which the last refused call is to come back.
         self._retry_s = 0.0
 
+    def has_waiting_creates(self) -> bool:
+        """Return whether creates have arrived that will begin in the next iterations."""
+        return bool(self._clients)
+
     async def admit_creates(self, count: int, project: str, client: str) -> None:
         """Wait until a call that creates some sandboxes may begin.
 

@@ -71,6 +71,11 @@ _LINGER_MAX_S: Final = 0.03
 _LINGER_MAX_RATE: Final = 2500.0
 #: Wait of placements and reports. Each stands for many sandboxes, and one commit serves them all.
 _LINGER_OTHER_S: Final = 0.01
+#: Admission lets a burst in a few creates at a time. An entry for each few would multiply the
+#: messages to followers and agents. So while more are coming, all queues wait until so many creates
+#: are here, but at most for this time.
+_BURST_ITEMS: Final = 128
+_LINGER_BURST_S: Final = 0.1
 #: Interval at which the batcher checks whether waiting requests are due.
 _TICK_S: Final = 0.0025
 #: Requests of one queue that may be proposed without a result yet: one batch that is replicated and
@@ -180,6 +185,7 @@ class Batcher:
         has_free_space: Returns whether the leader's disk has enough free space for new entries.
         check: Raises a PrismError if a command must not be proposed now.
         machine: Returns the replicated state, which has the weights of the projects.
+        are_more_coming: Returns whether creates wait for their admission, and will be here soon.
     """
 
     def __init__(
@@ -190,7 +196,9 @@ class Batcher:
         has_free_space: Callable[[], bool],
         check: Callable[[Command], None],
         machine: Callable[[], Machine],
+        are_more_coming: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._are_more_coming = are_more_coming
         self._machine = machine
         self._check = check
         self._metrics = metrics
@@ -389,7 +397,9 @@ class Batcher:
         busy_rate = _BUSY_RATE_OTHER if queue is self._others else _BUSY_RATE
         if rate <= busy_rate or len(queue.items) >= _BATCH_ITEMS_MAX:
             return True
-        if queue is self._others:
+        if self._are_more_coming() and not self._is_prompt:
+            linger_s = _LINGER_BURST_S if len(self._creates.items) < _BURST_ITEMS else 0.0
+        elif queue is self._others:
             linger_s = _LINGER_OTHER_S
         elif len(self._creates.items) + len(self._deletes.items) >= queue.batch_target:
             # Both queues count: a client that waits for its delete sends no create meanwhile.

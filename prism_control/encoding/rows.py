@@ -232,12 +232,12 @@ def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.A
     )
     if spec is not None:
         # Clients see names without the project, but agents must tell the projects apart.
-        proto.spec.image = start_image(row)
-        proto.spec.downloads = spec.downloads
+        sent = proto.spec  # each access to a message field creates an object
+        sent.image, sent.downloads = start_image(row), spec.downloads
         if spec.private is not None:
-            proto.spec.network.private.name = spec.private.name
-        for secret, use in zip(proto.spec.secrets, spec.secrets, strict=True):
-            secret.name = use.name
+            sent.network.private.name = spec.private.name
+        for number, use in enumerate(spec.secrets):
+            sent.secrets[number].name = use.name
     return proto
 
 

@@ -132,6 +132,7 @@ class ControlNode:
         batcher = Batcher(
             settings.batching, self._metrics.batcher, self._wake_driver, directory.has_free_space,
             self._create_rates.check, lambda: self._replica.machine,
+            self._admission.has_waiting_creates,
         )  # fmt: skip
         dispatcher = Dispatcher(self._metrics.leader, self._cipher, self._admission)
         authority = Authority(

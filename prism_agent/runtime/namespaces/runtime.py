@@ -25,7 +25,7 @@ from prism_agent.devices.cdi import Edits
 from prism_agent.devices.pool import launcher_settings
 from prism_agent.errors import StartError
 from prism_agent.linux import ioctls, seccomp
-from prism_agent.linux.cgroups import Cgroups
+from prism_agent.linux.cgroups import Cgroups, read_text
 from prism_agent.linux.mounts import change_option, mount_points_below, unmount
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.linux.process import Process
@@ -420,7 +420,7 @@ def open_files_max() -> int:
 
     The supervisor needs it to give each exec the limit of the sandbox.
     """
-    return int(Path("/proc/sys/fs/nr_open").read_text(encoding="ascii"))
+    return int(read_text("/proc/sys/fs/nr_open"))
 
 
 def _read_open_files_max(pid: int) -> int:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -379,6 +380,8 @@ class Authority:
             self._open_file.unlink(missing_ok=True)
 
 
+# Many thousand calls share a few tokens. A changed token is another row.
+@functools.lru_cache(maxsize=256)
 def _identity_of(row: TokenRow, project: str) -> Caller:
     """Return the identity of a token in the project of a call.
 

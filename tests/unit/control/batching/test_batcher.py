@@ -1,6 +1,7 @@
 """Batcher: when requests share a log entry, in which order they leave, and which are refused."""
 
 import asyncio
+import statistics
 from itertools import pairwise
 
 import pytest
@@ -145,6 +146,26 @@ async def test_batch_leaves_at_once_when_a_third_of_the_requests_wait(clock: Clo
     assert [len(batch) for batch in names(batches)] == [45]
     bench.commit(batches)
     await asyncio.gather(*few, *most)
+
+
+@pytest.mark.parametrize(("iteration_s", "least", "most"), [(0.002, 100, 150), (0.015, 50, 90)])
+async def test_burst_that_is_admitted_a_few_at_a_time_shares_entries_but_does_not_wait_for_long(
+    clock: Clock, iteration_s: float, least: int, most: int
+) -> None:
+    bench, sizes = Bench(BatchingSettings()), list[int]()
+
+    async def call(number: int) -> None:
+        await bench.admission.admit_creates(1, "", "")
+        await bench.batcher.submit(create(f"s{number}"))
+
+    calls = asyncio.gather(*map(call, range(2000)))
+    while not calls.done():
+        await asyncio.sleep(0)
+        clock.now += iteration_s
+        batches = bench.batcher.take()
+        sizes += map(len, names(batches))
+        bench.commit(batches)
+    assert least <= statistics.median(sizes) <= max(sizes) <= most
 
 
 async def test_create_of_a_quiet_project_does_not_wait_for_a_full_batch(clock: Clock) -> None:
