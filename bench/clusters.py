@@ -1,4 +1,7 @@
-"""Clusters on this machine that the benchmarks start, with simulated or real sandboxes."""
+"""Clusters on this machine that the benchmarks start, with simulated or real sandboxes.
+
+Their calls need a token, as those of users do.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,9 @@ class LocalTarget(Target):
     def __init__(self, cluster: harness.Cluster, agents: SimulatedAgents | None = None) -> None:
         self.cluster = cluster
         self.agents = agents
-        super().__init__(load_config(cluster.leader().api, CALL_TIMEOUT_S))
+        leader = cluster.leader()
+        config = load_config(leader.api, CALL_TIMEOUT_S)
+        super().__init__(replace(config, token=leader.token) if leader.is_closed else config)
 
     def connect_to_all(self) -> None:
         """Use all control nodes, the leader first, as clients should. Other workloads use one."""
@@ -117,13 +122,13 @@ class SimulatedAgents:
 
     def nodes(self) -> list[node_pb2.Node]:
         """Return the nodes of these agents, as the leader sees them."""
-        request, found = node_pb2.ListNodesRequest(page_size=1000), []
+        token, found = "", []
         while True:
-            page = self._cluster.leader().nodes.ListNodes(request, timeout=harness.WAIT_S)
+            page = self._cluster.leader().call("ListNodes", page_size=1000, page_token=token)
             found += [node for node in page.nodes if node.name.startswith(f"{self.prefix}-")]
             if not page.next_page_token:
                 return found
-            request.page_token = page.next_page_token
+            token = page.next_page_token
 
     def close(self) -> None:
         """Kill the process, also if it is stopped, and remove its data."""
@@ -139,7 +144,7 @@ def simulated(
     """Run control nodes and simulated agents until the block ends."""
     with (
         tempfile.TemporaryDirectory() as directory,
-        harness.cluster(Path(directory), members) as cluster,
+        harness.cluster(Path(directory), members, harness.CLOSED) as cluster,
         contextlib.closing(SimulatedAgents(cluster, size.limit(agents), thin=thin)) as started,
     ):
         started.wait_connected()
@@ -156,7 +161,7 @@ def real(_: Size) -> Iterator[LocalTarget]:
     """
     with (
         tempfile.TemporaryDirectory() as directory,
-        harness.cluster(Path(directory, "control"), 3) as cluster,
+        harness.cluster(Path(directory, "control"), 3, harness.CLOSED) as cluster,
         disk(Path(directory)) as data,
     ):
         api = ",".join(node.api for node in cluster.nodes)

@@ -4,6 +4,7 @@ Each side runs its own benchmarks with its own SDK, so their APIs need not fit e
 the Python packages of this checkout.
 """
 
+import contextlib
 import json
 import os
 import statistics
@@ -23,6 +24,25 @@ from prism_cli.bench.report import rows
 from prism_cli.terminal.output import console
 
 
+@contextlib.contextmanager
+def checkout(commit: str) -> Iterator[Path]:
+    """Return a temporary directory with the files of a commit, and its compiled C code."""
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        sys.exit(f"AGAINST: git does not know the commit {commit}; see git log")
+    with tempfile.TemporaryDirectory(prefix="prism-bench-") as name:
+        os.chmod(name, 0o755)  # some processes of an agent run as other users
+        subprocess.run(["tar", "-x", "-C", name], input=archive.stdout, check=True)
+        subprocess.run([sys.executable, "hatch_build.py"], cwd=name, check=True)
+        # Those processes cannot write byte code, so they would compile modules at each start.
+        packages = [
+            each for code in (Path(name), ROOT) for each in code.glob("prism_*/__init__.py")
+        ]
+        compile_all = [sys.executable, "-m", "compileall", "-q", "-j0"]
+        subprocess.run([*compile_all, *(each.parent for each in packages)], check=True)
+        yield Path(name)
+
+
 def compare(commit: str, arguments: Sequence[str], rounds: int, json_file: Path) -> None:
     """Run the rounds on both sides, print a table, and write the results of this side as JSON.
 
@@ -37,17 +57,12 @@ def compare(commit: str, arguments: Sequence[str], rounds: int, json_file: Path)
     """
     other: dict[str, Any] = {}
     this: dict[str, Any] = {}
-    with tempfile.TemporaryDirectory(prefix="prism-bench-") as name:
-        checkout = Path(name)
-        checkout.chmod(0o755)  # some processes of an agent run as other users
-        archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
-        subprocess.run(["tar", "-x", "-C", name], input=archive, check=True)
-        subprocess.run([sys.executable, "hatch_build.py"], cwd=name, check=True)  # the parts in C
-        sides = [(commit, checkout, other), ("this checkout", ROOT, this)]
+    with checkout(commit) as directory:
+        sides = [(commit, directory, other), ("this checkout", ROOT, this)]
         for _ in range(rounds):
             for label, code, results in sides:
                 sys.stderr.write(f"{label}:\n")
-                add_round(results, _run_round(code, arguments, checkout / "round.json"))
+                add_round(results, _run_round(code, arguments, directory / "round.json"))
             json_file.write_text(json.dumps(this, indent=2) + "\n")
             sides.reverse()  # a machine that becomes slower must not favour one side
     table = Table("WORKLOAD", "FIGURE", commit, "THIS CHECKOUT", "RATIO", box=None)

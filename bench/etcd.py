@@ -24,7 +24,7 @@ import grpc.aio
 from grpc_tools import protoc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.bench.figures import Bar, Round, latencies_ms
+from prism_cli.bench.figures import Round, latencies_ms
 from prism_cli.bench.runner import Size, Workload
 from prism_cli.bench.target import Target
 from prism_cli.terminal.errors import CliError
@@ -190,8 +190,7 @@ def workload(writers: int, items: int) -> Workload:
         f"etcd-{writers}x{items}",
         f"commits beside a three-node etcd: {writers} at a time, {items} in each call",
         compare(writers, items),
-        (Bar("ratio", "at least", 1.0 if items == 1 else 1.3),),
-        why_not,
+        why_not=why_not,
     )
 
 

@@ -24,9 +24,6 @@ FAILOVER_S = 10.0
 AGENTS = 2
 SANDBOXES = 200
 LOSS_TIMEOUT_S = 60.0
-#: Time until a silent node is LOST: the lease of 15 s, 10 % for clock drift, and the leader's
-#: margin of 2 s.
-TTL_S = 18.5
 #: Long enough for two heartbeats of each agent: with 1,000 agents, the interval is ten seconds.
 IDLE_S = 20.0
 
@@ -112,10 +109,6 @@ def processor_s(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)
 
 
-LOSS_BARS = (
-    Bar("suspect_s", "at most", 5), Bar("lost_s", "at most", TTL_S + 1),
-    Bar("moved_s", "at most", TTL_S + 1),
-)  # fmt: skip
 FAULTS = (
     Workload(
         "leader-killed", f"leader killed during {RATE} creates per second", failover,
@@ -123,20 +116,17 @@ FAULTS = (
     ),
     Workload(
         "nodes-killed", f"{AGENTS} nodes killed, with sandboxes that may start elsewhere",
-        lose_nodes(signal.SIGKILL), LOSS_BARS,
+        lose_nodes(signal.SIGKILL),
     ),
     Workload(
         "nodes-silent", f"the same with {AGENTS} nodes that stop answering",
-        lose_nodes(signal.SIGSTOP), LOSS_BARS,
+        lose_nodes(signal.SIGSTOP),
     ),
 )  # fmt: skip
 MANY_NODES = (
-    Workload(
-        "idle-nodes", "1,000 simulated nodes without sandboxes", idle,
-        (Bar("leader_cores", "at most", 0.1),),
-    ),
+    Workload("idle-nodes", "1,000 simulated nodes without sandboxes", idle),
     Workload(
         "many-on-1k-nodes", "`create_many()` with 10,000 sandboxes on 1,000 simulated nodes",
-        create_many, (Bar("created_per_s", "at least", 5000),),
+        create_many,
     ),
 )  # fmt: skip

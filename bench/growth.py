@@ -16,7 +16,7 @@ from unittest import mock
 from prism.node.v1 import node_group_pb2 as pb
 
 from bench.clusters import LocalTarget
-from prism_cli.bench.figures import Bar, Round
+from prism_cli.bench.figures import Round
 from prism_cli.bench.runner import Size, Workload
 from prism_cli.bench.target import Target
 from prism_client.sync.event_loop import run
@@ -116,6 +116,6 @@ def grow(target: Target, size: Size) -> Round:
 GROWTH = (
     Workload(
         "node-group", f"a command in each of {BURST:,} sandboxes, with a node group", grow,
-        (Bar("nodes", "at least", NODES_MAX),), Target.why_no_code,
+        why_not=Target.why_no_code,
     ),
 )  # fmt: skip

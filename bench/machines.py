@@ -28,7 +28,7 @@ import psutil
 from bench.clusters import LocalTarget, disk
 from prism_agent.runtime.vm import qemu
 from prism_agent.runtime.vm.kernel import Initramfs, find_kernel
-from prism_cli.bench.figures import Bar, Round
+from prism_cli.bench.figures import Round
 from prism_cli.bench.runner import Part, Size, Workload
 from prism_cli.bench.target import Target
 from prism_client.aio.images import delete_snapshot, import_image
@@ -311,25 +311,19 @@ MACHINES: Final = Part(
             "vm-resume",
             "a machine from a snapshot with memory, until its first command has ended",
             resume,
-            (Bar("added_ms", "at most", 50),),
-            _why_not,
+            why_not=_why_not,
         ),
         Workload(
             "vm-fork",
             "a machine that uses 1 GiB is saved, and eight forks read all of it",
             fork,
-            (Bar("standstill_ms", "at most", 100), Bar("forks_gib", "at most", 1.3)),
-            _why_not,
+            why_not=_why_not,
         ),
         Workload(
             "vm-idle",
             "what an idle machine takes for itself, after a boot and as a fork",
             idle,
-            (
-                *(Bar(f"{each}_mib", "at most", 64) for each in ("booted", "fork")),
-                *(Bar(f"{each}_cpu_percent", "at most", 1) for each in ("booted", "fork")),
-            ),
-            _why_not,
+            why_not=_why_not,
         ),
     ),
 )

@@ -25,7 +25,7 @@ ROOT: Final = Path(__file__).parents[1]
 RESULTS: Final = ROOT / "bench" / "results.json"
 PAGE: Final = ROOT / "docs" / "benchmarks.md"
 _GENERATED: Final = re.compile(r"(<!-- make bench: ([\w ]+) -->\n).*?(<!-- end -->)", re.S)
-_MET, _MISSED, _NOT_MEASURED = "met", "**missed**", "not measured"
+_MET, _MISSED, _INVALID = "met", "**missed**", "**invalid**"
 
 
 class Run(msgspec.Struct, frozen=True):
@@ -104,7 +104,7 @@ def fill(page: str, runs: Sequence[Run]) -> str:
     parts["runs"] = _table_of_runs(runs)
     parts["summary"] = (
         f"The workloads below have {verdicts.total()} targets: {verdicts[_MET]} met, "
-        f"{verdicts[_MISSED]} missed, {verdicts[_NOT_MEASURED]} not measured."
+        f"{verdicts[_MISSED]} missed."
     )
     if missing := parts.keys() - {found[2] for found in _GENERATED.finditer(page)}:
         raise ValueError(f"{PAGE.name} needs the line <!-- make bench: {min(missing)} -->")
@@ -118,11 +118,13 @@ def _table(workloads: Sequence[Workload], runs: Sequence[Run], verdicts: Counter
         for number, run in enumerate(runs, 1):
             if workload.name in run.workloads:
                 outcome.rounds, origin = run.workloads[workload.name], f"[{number}](#the-runs)"
+        if not origin:
+            continue
         judged = [(format_target(bar), _judge(bar, outcome)) for bar in workload.bars]
         verdicts.update(verdict for _, verdict in judged)
         measured = "; ".join(f"{row.figure} {row.value}" for row in rows(outcome))
-        targets = "; ".join(f"{bar}: {verdict}" if origin else bar for bar, verdict in judged)
-        cells = (f"`{workload.name}`: {workload.summary}", measured or _NOT_MEASURED, targets)
+        targets = "; ".join(f"{bar}: {verdict}" for bar, verdict in judged)
+        cells = (f"`{workload.name}`: {workload.summary}", measured, targets)
         lines.append(f"| {' | '.join((*cells, origin))} |")
     return "\n".join(lines)
 
@@ -131,7 +133,7 @@ def _judge(bar: Bar, outcome: Outcome) -> str:
     """Return whether the median meets a target. A workload with errors meets none."""
     values = outcome.values_of(bar.figure)
     if not values or not outcome.is_valid:
-        return _NOT_MEASURED
+        return _INVALID
     return _MET if bar.holds(statistics.median(values)) and not outcome.errors else _MISSED
 
 

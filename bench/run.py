@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import gc
 import json
+import os
+import tempfile
 from pathlib import Path
 from typing import Annotated
 
@@ -65,4 +67,6 @@ def main(
 
 if __name__ == "__main__":
     gc.set_threshold(100_000)  # as in prismctl; pauses would count as latency of the cluster
-    typer.run(main)
+    with tempfile.TemporaryDirectory(prefix="prism-bench-") as settings_directory:
+        os.environ["XDG_CONFIG_HOME"] = settings_directory  # control nodes link their tokens there
+        typer.run(main)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import statistics
 import time
 from collections.abc import Awaitable, Callable
@@ -24,7 +25,7 @@ SANDBOXES_PER_IMAGE: Final = 3
 _AT_ONCE: Final = 8
 _STARTS: Final = 30
 #: The snapshot has this many files of 10 MiB.
-_SNAPSHOT_FILES: Final = 200
+_SNAPSHOT_FILES: Final = 125
 _READ_ALL: Final = ("sh", "-c", "tar -c /usr | wc -c")
 
 
@@ -160,6 +161,7 @@ async def present(lab: Lab, size: Size) -> Figures:
             "command_ms": await _median_ms(partial(sandbox.exec, COMMAND, check=True), count),
             "first_read_s": await _time_s(sandbox.exec(_READ_ALL, check=True)),
             "read_again_ms": await _median_ms(partial(sandbox.exec, _READ_ALL, check=True), 3),
+            "plain_read_s": await lab.run_unpacked(content.ordinary(), _READ_ALL),
         }
 
 
@@ -183,20 +185,38 @@ async def present_podman(lab: Lab, size: Size) -> Figures:
 
 
 async def snapshot(lab: Lab, size: Size) -> Figures:
-    """Take a snapshot of 2 GiB, and read one of its files in a sandbox on another node."""
-    reference, files = lab.publish(content.suite()[0]), size.limit(_SNAPSHOT_FILES)
-    fill = f"for n in $(seq {files}); do head -c 10M /dev/urandom >/srv/$n; done"
-    check = "head -c 1M /srv/1 | cksum"
-    async with lab.cluster(2) as (prism, (first, second)):
+    """Save a large sandbox again after it has written one byte, and start from that snapshot."""
+    reference, files = lab.publish(content.ordinary()), size.limit(_SNAPSHOT_FILES)
+    fill = f"for n in $(seq {files}); do head -c 10M /dev/urandom >/srv/$n; done; sync"
+    check = "head -c 1M /srv/1 /srv/step | cksum"
+    # Without replicas, the second node has nothing of the snapshot until it needs it.
+    async with lab.cluster(2, control_flags=("--copies=1",)) as (prism, (first, second)):
         sandbox = await _first_command(prism, first, reference)
         await (await _first_command(prism, second, reference)).delete()
-        expected = (await sandbox.exec(f"{fill}; sync; {check}", check=True)).stdout
-        figures = {"snapshot_s": await _time_s(sandbox.snapshot("large"))}
-        began_s, before_bytes = time.monotonic(), second.machine.traffic()[0]
-        copy = await prism.create(
-            snapshot="large", node_selector=second.selector, start_timeout=TIMEOUT_S
-        )
-        assert (await copy.exec(check, check=True)).stdout == expected, "the file has changed"
-        figures["start_s"] = time.monotonic() - began_s
+        await sandbox.exec(fill, check=True)
+        figures = {"first_snapshot_s": await _time_s(sandbox.snapshot("before"))}
+        expected = (await sandbox.exec(f"echo >/srv/step; {check}", check=True)).stdout
+
+        async def used_mib() -> float:
+            await asyncio.to_thread(os.sync)
+            return shutil.disk_usage(lab.directory).used / 2**20
+
+        async def start_new() -> None:
+            new = await prism.create(reference, node_selector=first.selector)
+            await new.exec("head -c 1M /usr/bin/git | cksum", check=True)
+
+        async def start_copy(node: Node) -> None:
+            copy = await prism.create(
+                snapshot="after", node_selector=node.selector, start_timeout=TIMEOUT_S
+            )
+            assert (await copy.exec(check, check=True)).stdout == expected, "a file has changed"
+
+        before_mib = await used_mib()
+        figures["snapshot_ms"] = 1000 * await _time_s(sandbox.snapshot("after"))
+        figures["space_mib"] = await used_mib() - before_mib
+        figures["new_ms"] = await _median_ms(start_new, 3)
+        figures["same_node_ms"] = 1000 * await _time_s(start_copy(first))
+        before_bytes = second.machine.traffic()[0]
+        figures["other_node_s"] = await _time_s(start_copy(second))
         figures["received_mb"] = (second.machine.traffic()[0] - before_bytes) / 1e6
     return figures

@@ -118,14 +118,16 @@ class Lab:
 
     @contextlib.asynccontextmanager
     async def cluster(
-        self, count: int, *flags: str
+        self, count: int, *flags: str, control_flags: Sequence[str] = ()
     ) -> AsyncIterator[tuple[AsyncPrism, list[Node]]]:
         """Run a new control node, and agents with empty disks and some flags."""
         directory = Path(tempfile.mkdtemp(dir=self.directory))
         settings = directory / "registries.toml"
         settings.write_text(f'[registry."{self.registry.address}"]\ninsecure = true\n')
         async with contextlib.AsyncExitStack() as stack:
-            cluster = stack.enter_context(harness.cluster(directory, 1, start=False))
+            cluster = stack.enter_context(
+                harness.cluster(directory, 1, *control_flags, start=False)
+            )
             (control,) = cluster.nodes
             control.api = f"{network.CLIENTS}:8008"
             cluster.start()
@@ -155,6 +157,16 @@ class Lab:
             os.sync()
             yield prism, nodes
             await asyncio.gather(*(node.agent.end() for node in nodes))
+
+    async def run_unpacked(self, image: Image, command: Sequence[str]) -> float:
+        """Return the time of a command in a plain directory with the files of an image."""
+        directory = tempfile.mkdtemp(dir=self.directory)
+        for digest in image.layers:
+            await _run("tar", "-xzf", str(image.blob(digest)), "-C", directory)
+        await asyncio.to_thread(os.sync)
+        began_s = time.monotonic()
+        await _run("chroot", directory, *command)
+        return time.monotonic() - began_s
 
     async def download(self, images: Sequence[Image]) -> float:
         """Return the time to download, hash and inflate the layers of images, all at once."""

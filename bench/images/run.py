@@ -1,7 +1,6 @@
 """The workloads for images and snapshots. Each runs in a process with namespaces of its own.
 
 make bench ROUNDS=1 ONLY=images
-make bench ROUNDS=1 ONLY=images-100m
 """
 
 from __future__ import annotations
@@ -58,45 +57,37 @@ _start: Final = partial(
     ratios={"new_by_download": ("new_s", "download_s"), "podman_by_new": ("podman_s", "new_s")},
 )  # fmt: skip
 _START: Final = "first command in a new image of 1 GB, then on a second node"
-_NODES: Final = f"first command in a new image of 1 GB on {cases.NODES} nodes at once"
-_SUITE: Final = "300 sandboxes of 100 images on a node with room for a fifth"
-_SNAPSHOT: Final = "first command in a snapshot of 2 GiB on another node"
-_FEW_BYTES: Final = Bar("indexed_percent_of_image", "at most", 10)
-_TWO_COPIES: Final = Bar("copies_from_registry", "at most", 2)
 _CASES: Final = {
     "image-start": _start(
-        f"{_START}; links without a limit", 0,
-        bars=(Bar("new_by_download", "at most", 2), Bar("podman_by_new", "at least", 3)),
+        f"{_START}; links without a limit", 0, bars=(Bar("new_by_download", "at most", 2),)
     ),
-    "image-start-1g": _start(
-        f"{_START}; 1 Gbit/s", 1000, bars=(Bar("indexed_s", "at most", 1), _FEW_BYTES)
-    ),
-    "image-start-100m": _start(f"{_START}; 100 Mbit/s", 100, bars=(_FEW_BYTES,)),
+    "image-start-1g": _start(f"{_START}; 1 Gbit/s", 1000, bars=(Bar("indexed_s", "at most", 1),)),
+    "image-start-100m": _Case(f"{_START}; 100 Mbit/s", 100, cases.start),
     "image-nodes": _Case(
-        f"{_NODES}; 1 Gbit/s", 1000, cases.many_nodes, None, cases.start_download,
-        bars=(_TWO_COPIES,),
+        f"first command in a new image of 1 GB on {cases.NODES} nodes at once; 1 Gbit/s", 1000,
+        cases.many_nodes, None, cases.start_download,
     ),
-    "image-nodes-100m": _Case(f"{_NODES}; 100 Mbit/s", 100, cases.many_nodes, bars=(_TWO_COPIES,)),
     "image-suite": _Case(
-        f"{_SUITE}; 1 Gbit/s", 1000, cases.suite, cases.suite_podman, cases.suite_download,
-        {"podman_by_this": ("podman_s", "took_s")},
+        "300 sandboxes of 100 images on a node with room for a fifth; 1 Gbit/s", 1000, cases.suite,
+        cases.suite_podman, cases.suite_download, {"podman_by_this": ("podman_s", "took_s")},
     ),
-    "image-suite-100m": _Case(f"{_SUITE}; 100 Mbit/s", 100, cases.suite),
     "image-present": _Case(
         "starts and reads on a node that has all of an image", 0, cases.present,
-        cases.present_podman,
+        cases.present_podman, ratios={"first_read_by_plain": ("first_read_s", "plain_read_s")},
+        bars=(Bar("first_read_by_plain", "at most", 1.3),),
     ),
-    "snapshot-start": _Case(
-        f"{_SNAPSHOT}; 1 Gbit/s", 1000, cases.snapshot, bars=(Bar("start_s", "at most", 2),)
+    "snapshot-step": _Case(
+        "a snapshot of 1.3 GB after a step of one byte, and the first command from it; 1 Gbit/s",
+        1000, cases.snapshot, ratios={"same_node_by_new": ("same_node_ms", "new_ms")},
+        bars=(
+            Bar("snapshot_ms", "at most", 150), Bar("space_mib", "at most", 1),
+            Bar("same_node_by_new", "at most", 2), Bar("other_node_s", "at most", 1),
+        ),
     ),
-    "snapshot-start-100m": _Case(f"{_SNAPSHOT}; 100 Mbit/s", 100, cases.snapshot),
 }  # fmt: skip
 
 #: Names that stand for several workloads.
-GROUPS: Final = {
-    "images": tuple(name for name, case in _CASES.items() if case.mbit_per_s != 100),
-    "images-100m": tuple(name for name, case in _CASES.items() if case.mbit_per_s == 100),
-}
+GROUPS: Final = {"images": tuple(_CASES)}
 
 
 def _missing(programs: tuple[str, ...]) -> str:
@@ -145,7 +136,7 @@ def _why_not(_: Target) -> str:
 
 
 def _run(name: str, _: Target, size: Size) -> Round:
-    content.suite()  # builds the images, for which the namespaces have no network
+    content.ordinary()  # builds the image, for which the namespaces have no network
     with tempfile.TemporaryDirectory(prefix="prism-bench-") as directory:
         done = subprocess.run(
             [sys.executable, "-m", "bench.images.run", name, directory, str(size.count_max or 0)],

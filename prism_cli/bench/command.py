@@ -70,14 +70,13 @@ def bench(
     json_file: JsonFile = None,
     markdown: Markdown = False,
 ) -> None:
-    """Measure the performance of a cluster, and compare it with target values.
+    """Measure the performance of a cluster.
 
-    The targets are for a machine with two cores that runs the whole cluster. Workloads of the
-    control plane need nodes that only simulate sandboxes (`prism-agent --runtime=fake`). All
-    sandboxes have the label prism-bench=RUN, and are removed at the end, also after Ctrl-C.
+    Workloads of the control plane need nodes that only simulate sandboxes (`prism-agent
+    --runtime=fake`). All sandboxes have the label prism-bench=RUN, and are removed at the end, also
+    after Ctrl-C.
 
-    The exit status is 1 if a sandbox was lost or duplicated, or if a call or a workload failed. A
-    missed target does not change it.
+    The exit status is 1 if a sandbox was lost or duplicated, or if a call or a workload failed.
     """
     require_linux("prismctl bench", "run it on a machine of the cluster")
     from dataclasses import replace

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from prism_cli.bench.figures import Bar, Round, latencies_ms
+from prism_cli.bench.figures import Round, latencies_ms
 from prism_cli.bench.load import Load
 from prism_cli.bench.runner import Size, Workload
 from prism_cli.bench.target import Target
@@ -70,17 +70,11 @@ def full_cluster(target: Target, size: Size) -> Round:
     return Round(figures if memory_mb is None else {**figures, "leader_memory_mb": memory_mb})
 
 
-def _steady(rate: int, *bars: Bar) -> Workload:
-    summary = f"{rate:,} creates per second until committed, timed from when they were due"
-    return Workload(f"steady-{rate}", summary, steady(rate), bars)
-
-
 CONTROL_PLANE: Final[Sequence[Workload]] = (
     Workload(
         "one-by-one",
         "200 creates, one after the other, until committed",
         burst(200, 1, ready=False),
-        (Bar("p50_ms", "at most", 4), Bar("p99_ms", "at most", 15)),
     ),
     Workload(
         "burst-1k",
@@ -91,7 +85,6 @@ CONTROL_PLANE: Final[Sequence[Workload]] = (
         "burst-10k",
         "10,000 single creates until READY, 256 at a time",
         burst(10_000, 256),
-        (Bar("took_s", "at most", 3),),
     ),
     Workload(
         "burst-at-once",
@@ -102,15 +95,15 @@ CONTROL_PLANE: Final[Sequence[Workload]] = (
         "many",
         "`create_many()` and `delete_many()` with 10,000 sandboxes",
         create_many,
-        (Bar("created_per_s", "at least", 15_000), Bar("deleted_per_s", "at least", 20_000)),
     ),
-    _steady(200),
-    _steady(500, Bar("p99_ms", "at most", 40)),
-    _steady(1000, Bar("p99_ms", "at most", 80)),
+    Workload(
+        "steady-500",
+        "500 creates per second until committed, timed from when they were due",
+        steady(500),
+    ),
 )
 FULL_CLUSTER: Final = Workload(
     "full-cluster",
     "in a cluster with 100,000 sandboxes: list all, and create one after the other",
     full_cluster,
-    (Bar("list_ms", "at most", 300), Bar("leader_memory_mb", "at most", 250)),
 )

@@ -37,10 +37,7 @@ def rows(outcome: Outcome) -> list[Row]:
     found = []
     for name in dict.fromkeys(name for one in outcome.rounds for name in one.figures):
         values = outcome.values_of(name)
-        label, unit = _label_and_unit(name)
-        value = f"{format_number(statistics.median(values))}{unit}"
-        if values[0] != values[-1]:
-            value += f" [{format_number(values[0])}–{format_number(values[-1])}]"
+        label, value = format_figure(name, values)
         target = _describe(bars[name], statistics.median(values)) if name in bars else ""
         found.append(Row(label, value, target, name))
     if not outcome.is_valid:
@@ -53,6 +50,15 @@ def rows(outcome: Outcome) -> list[Row]:
             Row("skipped" if outcome.skipped else "failed", outcome.skipped or outcome.error, "")
         )
     return found
+
+
+def format_figure(name: str, values: Sequence[float]) -> tuple[str, str]:
+    """Return the label of a figure, and its median with its range: `p50` and `4 ms [3–7]`."""
+    label, unit = _label_and_unit(name)
+    value = f"{format_number(statistics.median(values))}{unit}"
+    if min(values) != max(values):
+        value += f" [{format_number(min(values))}–{format_number(max(values))}]"
+    return label, value
 
 
 def _describe(bar: Bar, value: float) -> str:
@@ -93,7 +99,8 @@ def write_table(machine: Mapping[str, str], outcomes: Sequence[Outcome]) -> None
     out = console()
     for key, value in machine.items():
         out.print(f"{key}: {value}")
-    table = Table("WORKLOAD", "FIGURE", "MEDIAN [MIN–MAX]", "TARGET", box=None)
+    targets = "TARGET" if any(outcome.bars for outcome in outcomes) else ""
+    table = Table("WORKLOAD", "FIGURE", "MEDIAN [MIN–MAX]", targets, box=None)
     for outcome in outcomes:
         for number, row in enumerate(rows(outcome)):
             table.add_row("" if number else outcome.name, row.figure, row.value, row.target)

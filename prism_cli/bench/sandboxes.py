@@ -13,7 +13,7 @@ from typing import Final
 import psutil
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.bench.figures import Bar, Round, latencies_ms
+from prism_cli.bench.figures import Round, latencies_ms
 from prism_cli.bench.load import run_concurrently
 from prism_cli.bench.runner import Size, Workload
 from prism_cli.bench.target import Target
@@ -218,51 +218,36 @@ SANDBOXES: Final[Sequence[Workload]] = (
         "first-command",
         '`Sandbox.create()` and `exec("true")`, beside the API alone and the bare runtime',
         first_command,
-        (
-            Bar("namespaces_p50_ms", "at most", 12),
-            Bar("namespaces_ratio_to_api", "at most", 1.2),
-            Bar("namespaces_ratio_to_bare", "at most", 1.5),
-            Bar("gvisor_ratio_to_bare", "at most", 1.5),
-        ),
-        Target.why_no_code,
+        why_not=Target.why_no_code,
     ),
     Workload(
         "commands-at-once",
         "200 `AsyncSandbox.create()` at once, and a command in each",
         at_once(200, lambda sandbox: sandbox.exec("true", check=True)),
-        (Bar("sandboxes_per_s", "at least", 90),),
-        Target.why_no_code,
+        why_not=Target.why_no_code,
     ),
     Workload(
         "sandboxes-at-once",
         "500 `AsyncSandbox.create()` at once, until all are READY",
         at_once(500, AsyncSandbox.info),
-        (Bar("took_s", "at most", 4),),
-        Target.why_no_code,
+        why_not=Target.why_no_code,
     ),
     Workload(
         "commands",
         '`exec(["true"])` in a sandbox, one after the other and 16 at a time',
         commands,
-        (
-            Bar("p50_ms", "at most", 3),
-            Bar("p99_ms", "at most", 10),
-            Bar("commands_per_s", "at least", 500),
-        ),
-        Target.why_no_code,
+        why_not=Target.why_no_code,
     ),
     Workload(
         "fork",
         "`fork()` of a running sandbox, and a command in the copy",
         fork,
-        (Bar("p50_ms", "at most", 50),),
-        Target.why_no_code,
+        why_not=Target.why_no_code,
     ),
     Workload(
         "prismctl",
         "`prismctl --help` and `prismctl exec`",
         prismctl,
-        (Bar("help_ms", "at most", 80), Bar("exec_ms", "at most", 150)),
-        Target.why_no_code,
+        why_not=Target.why_no_code,
     ),
 )

@@ -24,7 +24,8 @@ def bench(target: LocalTarget, *arguments: str) -> subprocess.CompletedProcess[s
     return subprocess.run(
         [sys.executable, "-m", "prism_cli", "bench", f"--api={target.cluster.leader().api}",
          *arguments],
-        env=harness.environment(), capture_output=True, text=True, timeout=120, check=False,
+        env=harness.environment() | {"PRISM_TOKEN": target.config.token},
+        capture_output=True, text=True, timeout=120, check=False,
     )  # fmt: skip
 
 
@@ -33,7 +34,7 @@ def test_bench_writes_results_and_deletes_its_sandboxes(
 ) -> None:
     file = tmp_path / "result.json"
     done = bench(
-        target, "one-by-one", "burst-1k", "many", "steady-200", "full-cluster", "commands",
+        target, "one-by-one", "burst-1k", "many", "steady-500", "full-cluster", "commands",
         "--count=50", "--seconds=0.5", f"--json={file}",
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
@@ -44,7 +45,7 @@ def test_bench_writes_results_and_deletes_its_sandboxes(
         (one,) = workload["rounds"]
         assert not any(one["errors"].values())
         assert all(value > 0 for value in one["figures"].values())
-    assert target.cluster.leader().list_all() == []
+    assert not target.cluster.leader().call("ListSandboxes").sandboxes
 
 
 def test_no_sandbox_is_lost_or_duplicated_if_the_leader_is_killed(target: LocalTarget) -> None:

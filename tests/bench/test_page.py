@@ -30,7 +30,8 @@ def test_the_page_shows_the_recorded_results() -> None:
 
 def test_each_workload_has_one_row_and_each_result_a_workload() -> None:
     assert sorted(workload.name for table in TABLES.values() for workload in table) == NAMES
-    assert {name for run in page.read_runs() for name in run.workloads} <= set(NAMES)
+    assert {name for run in page.read_runs() for name in run.workloads} == set(NAMES)
+    assert "**invalid**" not in TEXT, "a target has no valid figure: measure its workload again"
     with pytest.raises(ValueError, match="make bench: faults"):
         page.fill(TEXT.replace("make bench: faults", ""), [])
 
@@ -39,9 +40,9 @@ def test_a_partial_run_replaces_only_the_rows_that_it_has_measured() -> None:
     first = results(fork=[Round({"p50_ms": 70})], commands=[Round({"p50_ms": 2})])
     second = results(fork=[Round({"p50_ms": 40.123456})], commands=[])  # such as a skipped one
     runs = page.add_run([page.make_run(first, "aaaa")], page.make_run(second, "bbbb"))
-    assert cells(runs, "fork") == ["p50 40.1 ms", "p50 ≤ 50 ms: met", "[2](#the-runs)"]
+    assert cells(runs, "fork") == ["p50 40.1 ms", "", "[2](#the-runs)"]
     assert cells(runs, "commands")[::2] == ["p50 2 ms", "[1](#the-runs)"]
-    assert cells(runs, "prismctl")[::2] == ["not measured", ""]
+    assert "| `prismctl`:" not in page.fill(TEXT, runs)
     runs = page.add_run(runs, page.make_run(results(commands=[Round({"p50_ms": 1})]), "cccc"))
     assert [run.commit for run in runs] == ["bbbb", "cccc"]
 
@@ -49,16 +50,16 @@ def test_a_partial_run_replaces_only_the_rows_that_it_has_measured() -> None:
 @pytest.mark.parametrize(
     ("rounds", "verdict"),
     [
-        ([Round({"p50_ms": value}) for value in (10, 50, 900)], "met"),
-        ([Round({"p50_ms": value}) for value in (10, 51, 52)], "**missed**"),
-        ([Round({"p50_ms": 10}, {"LOST": 1})], "**missed**"),
-        ([Round({"p50_ms": 10}, client_cpu=0.95)], "not measured"),
-        ([Round({"p99_ms": 10})], "not measured"),
+        ([Round({"gap_s": value}) for value in (0.1, 0.3, 9)], "met"),
+        ([Round({"gap_s": value}) for value in (0.1, 0.31, 0.32)], "**missed**"),
+        ([Round({"gap_s": 0.1}, {"LOST": 1})], "**missed**"),
+        ([Round({"gap_s": 0.1}, client_cpu=0.95)], "**invalid**"),
+        ([Round({"p99_ms": 10})], "**invalid**"),
     ],
 )
 def test_a_target_is_met_by_the_median_of_valid_rounds(rounds: list[Round], verdict: str) -> None:
-    run = page.make_run(results(fork=rounds), "aaaa")
-    assert cells([run], "fork")[1] == f"p50 ≤ 50 ms: {verdict}"
+    run = page.make_run(results(**{"leader-killed": rounds}), "aaaa")
+    assert cells([run], "leader-killed")[1] == f"gap ≤ 0.30 s: {verdict}"
 
 
 def test_a_comparison_has_both_medians_and_their_ratio() -> None:

@@ -1,0 +1,231 @@
+"""One round of the headline workloads, for `bench/quick.py`.
+
+This file measures both commits of a comparison: its imports come from the checkout in PYTHONPATH.
+So it must use only names that the other commit has too.
+
+The two sides take turns. After each turn, the program prints its figures as a line of JSON, and
+waits for a line on standard input. Most workloads have several short turns, because the speed of a
+shared machine changes within seconds. Lower figures are better.
+"""
+
+import contextlib
+import gc
+import json
+import os
+import statistics
+import sys
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from bench.clusters import CALL_TIMEOUT_S, SimulatedAgents
+from bench.faults import processor_s
+from prism_cli.bench.load import Load
+from prism_cli.bench.runner import Size
+from prism_cli.bench.target import Target
+from prism_client.config import load_config
+from prism_client.sync.event_loop import run
+from tests.integration import harness
+from tests.integration.agent.process import AgentProcess
+
+Figures = dict[str, float]
+#: Yields the figures of each turn by workload; none if the turn has only prepared the next one.
+Steps = Iterator[dict[str, Figures]]
+
+_BURST: Final = 10_000
+_IN_FLIGHT: Final = 256
+_SIMULATED_AGENTS: Final = 20
+_TURNS: Final = 5
+#: In each turn.
+_LIVES: Final = 10
+_COMMANDS: Final = 40
+#: What a sandbox has written before its snapshots and forks.
+_WRITTEN_MIB: Final = 64
+
+
+class _Cluster:
+    """Three control nodes that demand tokens, their agents, and a client."""
+
+    def __init__(self, control: harness.Cluster, agent_pid: int) -> None:
+        self.leader = control.leader()
+        self.agent_pids = [agent_pid]
+        self._control = control
+        self.token = self.leader.call("CreateToken", name="bench", role="ROLE_OPERATOR").secret
+        assert self.leader.reason("ListNodes"), "a call without a token was served"
+        config = load_config(self.leader.api, CALL_TIMEOUT_S)
+        self.target = Target(replace(config, token=self.token))
+
+    def _cpu_s(self) -> Figures:
+        """Return the CPU time so far. Helper processes of agents count only for the machine."""
+        pids = (*(node.process.pid for node in self._control.nodes), *self.agent_pids)
+        return {
+            "leader": processor_s(self.leader.process.pid),
+            "daemons": sum(map(processor_s, pids)),
+            "machine": _machine_cpu_s(),
+        }
+
+    @contextlib.contextmanager
+    def counting_cpu(self, operations: int, *whose: str) -> Iterator[Figures]:
+        """Return figures, to which the end of the block adds the CPU time of each operation."""
+        figures, before_s = Figures(), self._cpu_s()
+        yield figures
+        after_s = self._cpu_s()
+        for each in ("daemons", *whose):
+            figures[f"{each}_cpu_ms"] = 1e3 * (after_s[each] - before_s[each]) / operations
+
+    def repeat(self, count: int, operation: Callable[[], object]) -> Figures:
+        """Return the median time and the CPU time of an operation."""
+        with self.counting_cpu(count) as figures:
+            figures["p50_ms"] = 1e3 * statistics.median(_time_s(operation) for _ in range(count))
+        return figures
+
+
+def _machine_cpu_s() -> float:
+    """Return the CPU time of the machine, up to a constant.
+
+    The kernel measures the idle time, but only samples the busy time at each tick.
+    """
+    times = psutil.cpu_times()
+    return time.monotonic() * psutil.cpu_count() - times.idle - times.iowait - times.steal
+
+
+def _time_s(operation: Callable[[], object]) -> float:
+    began_s = time.perf_counter()
+    operation()
+    return time.perf_counter() - began_s
+
+
+def _exec(sandbox: Any, command: str = "true") -> None:
+    # In commit 0e617eb4, to which a target refers, the method is called `run`.
+    (sandbox.exec if hasattr(sandbox, "exec") else sandbox.run)(command, check=True)
+
+
+def _addresses(control: harness.Cluster) -> str:
+    return ",".join(node.api for node in control.nodes)
+
+
+def _simulated(control: harness.Cluster, size: Size) -> Steps:
+    count = size.limit(_BURST // _TURNS)
+    with contextlib.closing(SimulatedAgents(control, size.limit(_SIMULATED_AGENTS))) as agents:
+        agents.wait_connected()
+        cluster = _Cluster(control, agents.process.pid)
+        target = cluster.target
+        yield {}
+        for _ in range(_TURNS):
+            load = Load(target, ready=True)
+            with cluster.counting_cpu(count, "leader") as figures:
+                run(load.burst(count, _IN_FLIGHT))
+            assert not load.errors, f"creates have failed: {load.errors}"
+            yield {"single-creates": {"took_s": _TURNS * load.successes[-1][0], **figures}}
+        assert len(target.list_ids()) == _TURNS * count, "sandboxes are lost or duplicated"
+        target.remove_run()
+        yield {}
+        for _ in range(_TURNS):
+            with cluster.counting_cpu(count, "leader") as figures:
+                took_s = _time_s(lambda: target.prism.create_many(count, **target.options("fake")))
+            yield {"batch-creates": {"took_s": _TURNS * took_s, **figures}}
+        assert len(target.list_ids()) == _TURNS * count, "sandboxes are lost or duplicated"
+
+
+@contextlib.contextmanager
+def _agent(directory: Path, control: harness.Cluster) -> Iterator[AgentProcess]:
+    agent = AgentProcess(
+        directory, _addresses(control), f"--name={directory.name}",
+        f"--label=name={directory.name}", "--runtime=namespaces", "--on-exit=delete",
+    )  # fmt: skip
+    run(agent.start())
+    try:
+        yield agent
+        run(agent.end())
+    finally:
+        run(agent.clear())
+
+
+def _lives(cluster: _Cluster, count: int) -> Figures:
+    """Create sandboxes one after the other, run a command in each, and delete it."""
+    target, took_s = cluster.target, []
+    with cluster.counting_cpu(count, "machine") as figures:
+        for _ in range(count):
+            began_s = time.perf_counter()
+            with target.prism.create(labels=target.labels) as sandbox:
+                _exec(sandbox)
+                took_s.append(time.perf_counter() - began_s)
+        target.remove_run()  # a node removes a sandbox after the delete has returned
+        figures["p50_ms"] = 1e3 * statistics.median(took_s)
+    return figures
+
+
+def _one_node(cluster: _Cluster, size: Size) -> Steps:
+    _lives(cluster, 3)  # the first sandboxes load code
+    yield {}
+    for _ in range(_TURNS):
+        yield {"first-command": _lives(cluster, size.limit(_LIVES))}
+    prism = cluster.target.prism
+    sandbox = prism.create(labels=cluster.target.labels)
+    _exec(sandbox)
+    for _ in range(_TURNS):
+        yield {"exec": cluster.repeat(size.limit(_COMMANDS), lambda: _exec(sandbox))}
+    _exec(sandbox, f"head -c {size.limit(_WRITTEN_MIB)}M /dev/urandom >/opt/data")
+    snapshots = [sandbox.snapshot()]
+
+    def step() -> None:
+        _exec(sandbox, "echo >>/opt/steps")
+        snapshots.append(sandbox.snapshot())
+
+    yield {}
+    for _ in range(_TURNS):
+        yield {"snapshot": cluster.repeat(1, step)}
+    labels = cluster.target.labels
+    for _ in range(_TURNS):
+        yield {"fork": cluster.repeat(1, lambda: _exec(sandbox.fork(labels=labels)[0]))}
+    cluster.target.remove_run()
+    for each in snapshots:  # or the second node would get replicas while it is measured
+        prism.snapshots.delete(each)
+
+
+def _real(control: harness.Cluster, directory: Path, image: str, size: Size) -> Steps:
+    with _agent(directory / "first", control) as first:
+        control.leader().wait_for_nodes(1)
+        cluster = _Cluster(control, first.pid)
+        yield from _one_node(cluster, size)
+
+        def first_command(image: str, node: str) -> None:
+            options = {"node_selector": {"name": node}, "wait_for_node": True}
+            _exec(cluster.target.prism.create(image, **options), "python3 -c 'import re'")
+
+        with _agent(directory / "second", control) as second:
+            cluster.agent_pids.append(second.pid)
+            first_command(image, "first")
+            first_command("host", "second")
+            yield {}
+            with cluster.counting_cpu(1, "machine") as figures:
+                figures["took_ms"] = 1e3 * _time_s(lambda: first_command(image, "second"))
+            yield {"image-of-another-node": figures}
+
+
+def _all(directory: Path, image: str, size: Size) -> Steps:
+    with harness.cluster(directory / "simulated", 3) as control:
+        yield from _simulated(control, size)
+    with harness.cluster(directory / "real", 3) as control:
+        yield from _real(control, directory, image, size)
+
+
+def main() -> None:
+    """Take an empty directory, the name of an image, and a limit for all counts or 0."""
+    directory, image, count_max = sys.argv[1:]
+    gc.set_threshold(100_000)  # as in prismctl; pauses would count as latency of the cluster
+    size = Size(count_max=int(count_max) or None)
+    with contextlib.closing(_all(Path(directory), image, size)) as steps:
+        for results in steps:
+            os.sync()  # the next turn must not pay for these writes
+            print(json.dumps(results), flush=True)
+            if not sys.stdin.readline():
+                return
+
+
+if __name__ == "__main__":
+    main()
