@@ -6,7 +6,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 SEEDS ?= 300
 # Tests wait for processes a sixth of the time, so three workers use two cores better than two.
-WORKERS ?= 3
+# With more than twelve, the longest file decides the time.
+WORKERS ?= $(shell n=$$((($$(nproc) * 3 + 1) / 2)); echo $$((n < 12 ? n : 12)))
 SECONDS ?= 60
 ROUNDS ?= 5
 KILLS ?= 100
@@ -16,7 +17,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 # With this variable, every new process compiles its code again: a third of the test time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: downloads regions help up down status test test-all check lint format runtimes vm vm-programs vm-kernel suite cgroup2 proto sync docs site site-test console providers compare-builds compare-compose clouds sim mutants fuzz nemesis chaos kills attack bench gvisor install install-dev deb package-test image release constraints clean arm64 upgrade-test install-test recording
+.PHONY: downloads regions help up down status test test-full test-all test-status check lint format runtimes vm vm-programs vm-kernel suite cgroup2 proto sync docs site site-test console providers compare-builds compare-compose clouds sim mutants fuzz nemesis chaos kills attack bench bench-quick gvisor install install-dev deb package-test image release constraints clean arm64 upgrade-test install-test recording
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -44,12 +45,21 @@ build/tools/%: deploy/%/requirements.txt | install
 	mv $@.new $@
 
 # A worker that crashes is not replaced: with a new one, pytest can hang at its end.
-test: install-dev ## Run lint and all tests, like CI.
-	@$(BIN)/python -m tests.prepare & $(MAKE) --no-print-directory lint; status=$$?; wait; exit $$status
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0
+PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0 --durations=10
 
-test-all: install-dev ## Run all kinds of tests that this machine can run, and print one table: make test-all KINDS="chaos fuzz".
+test: ## Run all quick tests, and a real path through each feature: about five minutes.
+	@deploy/install.sh test
+	$(PYTEST) --part=quick
+
+test-full: install-dev ## Run the tests that `make test` leaves out. CI runs lint, test and test-full.
+	@$(BIN)/python -m tests.prepare
+	$(PYTEST) --part=full
+
+test-all: install-dev ## Run all kinds of tests that have not passed for this commit, or some: make test-all KINDS="chaos fuzz".
 	@$(BIN)/python -m tests.everything $(KINDS)
+
+test-status: install ## Print the table of `make test-all`, also while it runs.
+	@$(BIN)/python -m tests.everything --status
 
 check: install-dev ## Check style, types and imports, and run the unit tests of what you changed: under a minute.
 	$(BIN)/ruff check .
@@ -58,7 +68,8 @@ check: install-dev ## Check style, types and imports, and run the unit tests of 
 	@output=$$($(BIN)/lint-imports) || { echo "$$output"; exit 1; }
 	$(BIN)/python -m pytest -q -n $(WORKERS) $$($(BIN)/python -m tests.affected)
 
-lint: install-dev ## Check style, types, imports, protos and generated code.
+lint: ## Check style, types, imports, protos and generated code.
+	@deploy/install.sh lint
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
@@ -159,6 +170,9 @@ bench: install-dev ## Measure temporary clusters, and update docs/benchmarks.md:
 	$(if $(if $(ONLY),$(filter overload large-cluster,$(ONLY)),all),$(BIN)/pip install --quiet matplotlib)
 	PYTHONPATH=.:proto $(BIN)/python bench/run.py --rounds $(ROUNDS) --seconds $(SECONDS) \
 	  $(if $(COUNT),--count $(COUNT),--record) $(if $(AGAINST),--against $(AGAINST)) $(ONLY)
+
+bench-quick: install-dev ## Compare the headline figures with another commit, as root: make bench-quick AGAINST=HEAD~5 MINUTES=5.
+	@$(BIN)/python -m bench.quick $(or $(AGAINST),$(error name the other commit: AGAINST=…)) $(if $(MINUTES),--minutes $(MINUTES))
 
 gvisor: install ## Install gVisor's runsc from Debian 13, and test it.
 	@deploy/fetch_gvisor.sh

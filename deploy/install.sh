@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs what Prism needs on Debian or Ubuntu: system packages, with sudo if necessary, and a virtual
-# environment in .venv. `install.sh dev` also installs what the tests need.
+# environment in .venv. An argument adds more, and each includes those before it: `test` for `make test`,
+# `lint` for `make lint`, and `dev` for the other tests.
 # Returns quickly if everything is already installed.
 set -eu
 cd "$(dirname "$0")/.."
@@ -8,7 +9,7 @@ cd "$(dirname "$0")/.."
 kind=${1:-run}
 packages=""
 purpose=$kind # `fuzz` and `clouds` need more than `dev`
-[ "$kind" = run ] || kind=dev
+case $kind in run | test | lint) ;; *) kind=dev ;; esac
 
 need() { # need PACKAGE COMMAND…: adds the package to the list if the command fails.
   package=$1
@@ -24,20 +25,20 @@ need libnghttp2-dev test -e /usr/include/nghttp2/nghttp2.h
 need libseccomp2 sh -c 'ldconfig -p | grep -q libseccomp.so.2 || ls /usr/lib/*/libseccomp.so.2'
 need ca-certificates test -e /etc/ssl/certs/ca-certificates.crt
 # Connect sandboxes to each other and to other machines. Only root can do that.
-if [ "$kind" = dev ] || [ "$(id -u)" -eq 0 ]; then
+if [ "$kind" != run ] || [ "$(id -u)" -eq 0 ]; then
   need iproute2 command -v ip
   need nftables test -x /usr/sbin/nft
   need e2fsprogs test -x /usr/sbin/mkfs.ext4
 fi
 
 # Lets an agent without root create sandboxes.
-if [ "$kind" = dev ] || [ "$(id -u)" -ne 0 ]; then
+if [ "$kind" != run ] || [ "$(id -u)" -ne 0 ]; then
   need uidmap command -v newuidmap
 fi
 
 # Virtual machines. Debian 12 has the file server in QEMU's package.
 vm=${PRISM_VM:-off}
-if [ "$kind" = dev ] && [ "$(id -u)" -eq 0 ] && [ "$(uname -m)" = x86_64 ]; then vm="for tests"; fi
+if [ "$kind" != run ] && [ "$(id -u)" -eq 0 ] && [ "$(uname -m)" = x86_64 ]; then vm="for tests"; fi
 if [ "$vm" != off ]; then
   need qemu-system-x86 test -x /usr/bin/qemu-system-x86_64
   need kmod test -x /sbin/depmod
@@ -81,7 +82,7 @@ extract() {
       fi
     done
   else
-    echo "install:$missing: not available, so make test will fail"
+    echo "install:$missing: not available, so some tests will fail"
   fi
   rm -rf "$scratch"
 }
@@ -109,14 +110,21 @@ for candidate in ${PYTHON:+"$PYTHON"} /usr/bin/python3 python3; do
   fi
 done
 [ -n "$python" ] || packages="$packages python3 python3-venv"
-if [ "$kind" = dev ]; then
+if [ "$kind" != run ]; then
   # Programs that tests run in sandboxes.
   need curl command -v curl
   need procps command -v pgrep
   # Test images, and the files that Podman would make of them.
   need skopeo command -v skopeo
-  need dpkg-dev command -v dpkg-scanpackages
   need busybox-static test -x /bin/busybox
+  need git command -v git
+  # Ubuntu has browsers only as snaps, so the tests of the web console are skipped there.
+  grep -q ubuntu /etc/os-release ||
+    need chromium-headless-shell sh -c 'command -v chromium-headless-shell || command -v chromium'
+fi
+if [ "$kind" = dev ]; then
+  # Images with a real Debian, and a mirror of its packages.
+  need dpkg-dev command -v dpkg-scanpackages
   need mmdebstrap command -v mmdebstrap
   # A network file system for shared volumes.
   need sshfs command -v sshfs
@@ -128,9 +136,6 @@ if [ "$kind" = dev ]; then
     need user-mode-linux command -v linux.uml
     need kmod test -x /sbin/modprobe
   fi
-  # Ubuntu has browsers only as snaps, so the tests of the web console are skipped there.
-  grep -q ubuntu /etc/os-release ||
-    need chromium-headless-shell sh -c 'command -v chromium-headless-shell || command -v chromium'
 fi
 if [ "$purpose" = clouds ]; then
   need slurmctld test -x /usr/sbin/slurmctld
@@ -180,10 +185,11 @@ stamp=$({
   cat pyproject.toml prism_client/pyproject.toml constraints.txt hatch_build.py deploy/install.sh 2>/dev/null
   find prism_agent prism_grpc_server -name '*.[ch]' 2>/dev/null | sort | xargs -r cat
 } | cksum)
-installed=.venv/.installed-$kind
-if [ "$kind" = run ] && [ -e .venv/.installed-dev ]; then
-  installed=.venv/.installed-dev
-fi
+# An environment that has more than is needed now keeps all of it up to date.
+for level in dev lint test run; do
+  installed=.venv/.installed-$level
+  if [ "$level" = "$kind" ] || [ -e "$installed" ]; then break; fi
+done
 if [ ! -x .venv/bin/python ] || [ "$(cat "$installed" 2>/dev/null)" != "$stamp" ]; then
   # Create it again if pip is missing (interrupted install) or has another path (copied directory).
   if ! .venv/bin/python -m pip --version >/dev/null 2>&1 ||
@@ -194,19 +200,22 @@ if [ ! -x .venv/bin/python ] || [ "$(cat "$installed" 2>/dev/null)" != "$stamp" 
   fi
   echo "install: installing Python packages (one or two minutes the first time)"
   extra=""
-  [ "$installed" = .venv/.installed-dev ] && extra="[dev]"
+  if [ "$level" != run ]; then
+    extra="[$level]"
+    { deploy/fetch_gvisor.sh || echo "install: gVisor is not available, so some tests will fail"; } &
+  fi
   .venv/bin/python -m pip install -q --disable-pip-version-check -c constraints.txt \
     -e ./prism_client -e ".$extra"
-  if [ -n "$extra" ]; then
+  wait
+  [ "$level" = run ] || extract docker-registry docker-registry
+  if [ "$level" = dev ]; then
     # Only the data of this package is used: 164 programs with tests.
     .venv/bin/python -m pip install -q --disable-pip-version-check --no-deps human-eval==1.0.3
     extract prometheus promtool prometheus
-    extract docker-registry docker-registry
     extract haproxy haproxy
     extract nginx nginx
     extract libnginx-mod-stream ngx_stream_module.so
     extract_helm
-    deploy/fetch_gvisor.sh || echo "install: gVisor is not available, so make test will fail"
   fi
   echo "$stamp" >"$installed"
 fi

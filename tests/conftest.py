@@ -18,10 +18,10 @@ import hypothesis
 import pytest
 from _pytest.runner import runtestprotocol
 
-from tests import forks
+from tests import forks, parts
 from tests.registry import Registry, run_registry, write_settings
 
-#: These need programs that `make test` does not install. They run if they are named.
+#: These need programs that `make test-full` does not install. They run if they are named.
 collect_ignore = ["providers", "kubernetes", "clouds", "downloads", "release", "site"]
 
 os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
@@ -43,6 +43,22 @@ hypothesis.settings.register_profile(
     "busy", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("busy")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--part", choices=("quick", "full"), help="one part of tests/parts.toml")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    # The other files may import packages that `make test` does not install.
+    if config.getoption("part") == "quick" and collection_path.match("test_*.py"):
+        return not parts.has_quick(str(collection_path.relative_to(config.rootpath))) or None
+    return None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if part := config.getoption("part"):
+        items[:] = [each for each in items if parts.is_quick(each.nodeid) == (part == "quick")]
 
 
 def pytest_collection_finish() -> None:
