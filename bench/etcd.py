@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
-from grpc_tools import protoc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.bench.figures import Round, latencies_ms
@@ -47,6 +46,8 @@ Write = Callable[[int], Awaitable[None]]
 def load_stubs(directory: Path) -> tuple[Any, Any]:
     """Generate and import the gRPC code of etcd's API."""
     if "etcd_pb2" not in sys.modules:
+        from grpc_tools import protoc  # `make test` imports this module, and lacks that package
+
         arguments = (f"-I{Path(__file__).parent}", f"--python_out={directory}")
         if protoc.main(["", *arguments, f"--grpc_python_out={directory}", "etcd.proto"]):
             raise CliError("etcd.proto cannot be compiled")

@@ -1,4 +1,4 @@
-"""Programs that `make test` installs. Without them tests fail: nobody would notice a skip."""
+"""Programs that `deploy/install.sh` adds. Without them tests fail: nobody would notice a skip."""
 
 import shutil
 

@@ -136,7 +136,8 @@ def _why_not(_: Target) -> str:
 
 
 def _run(name: str, _: Target, size: Size) -> Round:
-    content.ordinary()  # builds the image, for which the namespaces have no network
+    # This builds the images, for which the namespaces have no network.
+    (content.suite if _CASES[name].prism is cases.suite else content.ordinary)()
     with tempfile.TemporaryDirectory(prefix="prism-bench-") as directory:
         done = subprocess.run(
             [sys.executable, "-m", "bench.images.run", name, directory, str(size.count_max or 0)],

@@ -1,7 +1,7 @@
 """Draws the samples of `bench.scale.cluster` or `bench.scale.regions`.
 
 pip install matplotlib
-python bench/scale/plot.py regions.json docs/images/scale-regions.svg
+python bench/scale/plot.py regions.json regions.svg
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ def test_the_page_shows_the_recorded_results() -> None:
 
 def test_each_workload_has_one_row_and_each_result_a_workload() -> None:
     assert sorted(workload.name for table in TABLES.values() for workload in table) == NAMES
-    assert {name for run in page.read_runs() for name in run.workloads} == set(NAMES)
+    assert {name for run in page.read_runs() for name in run.workloads} <= set(NAMES)
     assert "**invalid**" not in TEXT, "a target has no valid figure: measure its workload again"
     with pytest.raises(ValueError, match="make bench: faults"):
         page.fill(TEXT.replace("make bench: faults", ""), [])

@@ -78,7 +78,7 @@ def copy_dependencies(requirements: list[str], target: Path) -> None:
 @pytest.fixture(scope="module")
 def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the interpreter of an environment that has only the SDK and its dependencies."""
-    pytest.importorskip("hatchling", reason="hatchling is missing; `make test` installs it")
+    pytest.importorskip("hatchling", reason="hatchling is missing; `make test-full` installs it")
     root = tmp_path_factory.mktemp("sdk")
     build = (sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", root)
     run(*build, cwd=ROOT / "prism_client")

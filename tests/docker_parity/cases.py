@@ -4,7 +4,7 @@ A case in `cases/*.txt` begins with a line `=== NAME`, after which options can f
 `target:STAGE`, `ignore:PATTERN` for .dockerignore, and `differs` if the documentation lists the
 difference. A Dockerfile without FROM gets `FROM base`.
 
-After a line `---`, Docker's result follows, and `make test` checks the case without Docker. To
+After a line `---`, Docker's result follows, and CI checks the case without Docker. To
 record one, write `?` there: `make compare-builds` prints it.
 """
 

@@ -1,4 +1,4 @@
-/* Runs a target once for each file, with any C compiler: `make test` has no libFuzzer. */
+/* Runs a target once for each file, with any C compiler: CI has no libFuzzer. */
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>

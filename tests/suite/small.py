@@ -1,4 +1,4 @@
-"""The part of the suite that `make test` runs: our own tasks on Prism, without Harbor.
+"""The part of the suite that CI runs: our own tasks on Prism, without Harbor.
 
 Harbor needs a newer Python than Prism, and takes minutes to install. So this module does the steps
 of a trial itself. Start it with `network.ISOLATED`; it prints its results as JSON.
