@@ -117,6 +117,7 @@ if [ "$kind" != run ]; then
   # Test images, and the files that Podman would make of them.
   need skopeo command -v skopeo
   need busybox-static test -x /bin/busybox
+  need openssh-client command -v ssh
   need git command -v git
   # Ubuntu has browsers only as snaps, so the tests of the web console are skipped there.
   grep -q ubuntu /etc/os-release ||
@@ -200,14 +201,13 @@ if [ ! -x .venv/bin/python ] || [ "$(cat "$installed" 2>/dev/null)" != "$stamp" 
   fi
   echo "install: installing Python packages (one or two minutes the first time)"
   extra=""
-  if [ "$level" != run ]; then
-    extra="[$level]"
-    { deploy/fetch_gvisor.sh || echo "install: gVisor is not available, so some tests will fail"; } &
-  fi
+  [ "$level" = run ] || extra="[$level]"
   .venv/bin/python -m pip install -q --disable-pip-version-check -c constraints.txt \
     -e ./prism_client -e ".$extra"
-  wait
-  [ "$level" = run ] || extract docker-registry docker-registry
+  if [ "$level" != run ]; then
+    extract docker-registry docker-registry
+    deploy/fetch_gvisor.sh || echo "install: gVisor is not available, so some tests will fail"
+  fi
   if [ "$level" = dev ]; then
     # Only the data of this package is used: 164 programs with tests.
     .venv/bin/python -m pip install -q --disable-pip-version-check --no-deps human-eval==1.0.3

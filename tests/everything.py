@@ -97,6 +97,14 @@ def version_of(root: Path) -> str:
     return f"{commit}-changed-{hashlib.sha256(changes).hexdigest()[:8]}" if changes else commit
 
 
+def _release_id() -> str:
+    """Return a hash of the paths and times of the files in RELEASE."""
+    directory = os.environ.get("RELEASE")
+    files = sorted(Path(directory).resolve().glob("*")) if directory else ()
+    listing = "".join(f"{each} {each.lstat().st_mtime_ns}\n" for each in files)
+    return hashlib.sha256(listing.encode()).hexdigest()[:8]
+
+
 class Results:
     """The results and logs of all kinds for the present version of a checkout."""
 
@@ -107,9 +115,13 @@ class Results:
         self.directory.mkdir(parents=True, exist_ok=True)
 
     def file(self, kind: Kind, suffix: str) -> Path:
-        """Return the path of a kind's log or result. Each tested release has its own."""
-        release = Path(os.environ.get("RELEASE", "")).name if kind.needs_release else ""
-        return self.directory / ".".join(filter(None, (kind.target, release, suffix)))
+        """Return the path of a kind's log or result.
+
+        Each tested release has its own. So has a run without root, which skips many tests.
+        """
+        release = _release_id() if kind.needs_release else ""
+        user = "rootless" if os.geteuid() else ""
+        return self.directory / ".".join(filter(None, (kind.target, release, user, suffix)))
 
     def get(self, kind: Kind) -> tuple[str, str]:
         """Return the result of a kind, and a remark."""
@@ -166,7 +178,8 @@ def _make(kind: Kind, root: Path, output: IO[bytes]) -> int:
         return process.wait()
     finally:
         process.send_signal(signal.SIGINT)
-        process.wait()
+        with contextlib.suppress(KeyboardInterrupt):  # the second one ends the cleanup
+            process.wait()
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
 
@@ -197,6 +210,8 @@ def main(arguments: Sequence[str], kinds: Sequence[Kind] = KINDS, root: Path = R
     chosen = named or [each for each in kinds if results.get(each)[0] != PASSED]
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
+        signal.signal(signal.SIGHUP, signal.default_int_handler)
     try:
         _run_all(results, chosen)
     except KeyboardInterrupt:

@@ -73,7 +73,7 @@ class Admission:
 
     def has_waiting_creates(self) -> bool:
         """Return whether creates have arrived that will begin in the next iterations."""
-        return bool(self._clients)
+        return bool(self._clients) and not (self._registrations or self._assignments)
 
     async def admit_creates(self, count: int, project: str, client: str) -> None:
         """Wait until a call that creates some sandboxes may begin.

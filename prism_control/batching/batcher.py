@@ -76,6 +76,9 @@ _LINGER_OTHER_S: Final = 0.01
 #: are here, but at most for this time.
 _BURST_ITEMS: Final = 128
 _LINGER_BURST_S: Final = 0.1
+#: After a request of a quiet project, or one such as a stop, that wait is off for this time. The
+#: caller also waits for the report of an agent.
+_BYSTANDER_S: Final = 0.5
 #: Interval at which the batcher checks whether waiting requests are due.
 _TICK_S: Final = 0.0025
 #: Requests of one queue that may be proposed without a result yet: one batch that is replicated and
@@ -230,6 +233,8 @@ class Batcher:
         self._projects = QuietOwners()
         #: Whether a create or delete waits that should not wait for others.
         self._is_prompt = False
+        #: When the last request of a user arrived that was no part of a burst.
+        self._bystander_s = -math.inf
         for queue in self._queues:
             metrics.rejected.labels(queue.op)
             metrics.batch_size.labels(queue.op)
@@ -306,7 +311,9 @@ class Batcher:
             is_internal = kind in commands.INTERNAL
             project = _INTERNAL if is_internal else getattr(requests[0].command, "project", "")
             if queue is not self._others and self._projects.record(project, now):
-                self._is_prompt = True
+                self._is_prompt, self._bystander_s = True, now
+            elif queue is self._others and not is_internal:
+                self._bystander_s = now
             for rejected in queue.put(requests, now, node_id or client, project):
                 self._metrics.rejected.labels(queue.op).inc()
                 rejected.set_exception(queue.full_error())
@@ -397,7 +404,7 @@ class Batcher:
         busy_rate = _BUSY_RATE_OTHER if queue is self._others else _BUSY_RATE
         if rate <= busy_rate or len(queue.items) >= _BATCH_ITEMS_MAX:
             return True
-        if self._are_more_coming() and not self._is_prompt:
+        if self._are_more_coming() and now > self._bystander_s + _BYSTANDER_S:
             linger_s = _LINGER_BURST_S if len(self._creates.items) < _BURST_ITEMS else 0.0
         elif queue is self._others:
             linger_s = _LINGER_OTHER_S

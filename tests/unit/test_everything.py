@@ -66,7 +66,10 @@ def has_ended(pid: int) -> bool:
         return True
 
 
-def test_a_run_continues_where_the_last_one_was_interrupted(repository: Repository) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_a_run_continues_where_the_last_one_was_interrupted(
+    repository: Repository, number: int
+) -> None:
     (repository.build / "one.sh").write_text("exit 1")
     (repository.build / "two.sh").write_text(HANG)
     with repository.start() as first:
@@ -75,7 +78,7 @@ def test_a_run_continues_where_the_last_one_was_interrupted(repository: Reposito
             assert repository.run("--status")[2] == ["FAILED", "running", "not run", "skipped"]
             assert repository.run() == (1, [], [])  # not two runs at a time
         finally:
-            first.send_signal(signal.SIGTERM)
+            first.send_signal(number)
             output = first.communicate()[0]
     assert first.returncode == 1
     assert "two              interrupted" in output

@@ -22,7 +22,7 @@ def test_each_entry_names_a_test_that_exists() -> None:
 
 def test_each_test_is_in_exactly_one_part() -> None:
     def collect(*options: str) -> list[str]:
-        command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *options]
+        command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", *options]
         output = subprocess.check_output(command, cwd=ROOT, text=True)
         return sorted(line for line in output.splitlines() if line.startswith("tests/"))
 

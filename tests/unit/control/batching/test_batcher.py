@@ -168,6 +168,28 @@ async def test_burst_that_is_admitted_a_few_at_a_time_shares_entries_but_does_no
     assert least <= statistics.median(sizes) <= max(sizes) <= most
 
 
+@pytest.mark.parametrize(
+    "request_",
+    [replace(create("other"), project=OTHER_PROJECT.name), commands.PauseSandbox("", b"", "old")],
+    ids=["create", "pause"],
+)
+async def test_report_for_another_user_does_not_wait_for_a_burst(
+    clock: Clock, request_: commands.Command
+) -> None:
+    bench = Bench(BatchingSettings(threshold=0))
+    waiting = asyncio.gather(*(bench.admission.admit_creates(1, "", "") for _ in range(2000)))
+    report = commands.ReportSandboxes("nd-1", "1", ())
+    for group in ([create(f"s{n}") for n in range(200)], [request_], [report]):
+        call = bench.submit_all(*group)
+        await settle()
+        clock.now += 0.011
+        assert bench.admission.has_waiting_creates()
+        bench.commit(batches := bench.batcher.take())
+        assert batches, group[0]
+        await call
+    await waiting
+
+
 async def test_create_of_a_quiet_project_does_not_wait_for_a_full_batch(clock: Clock) -> None:
     bench = Bench(BatchingSettings(threshold=0))
     bench.machine.apply(1, commands.encode(commands.Proposal(0, (OTHER_PROJECT,))))
