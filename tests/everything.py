@@ -155,7 +155,7 @@ class Results:
         print(f"\nResults for {self.version}; logs in {self.directory.relative_to(self.root)}")
         for kind in kinds:
             result, remark = self.get(kind)
-            print(f"{kind.target:<17}{result:<13}{remark}".rstrip(), flush=True)
+            print(f"{kind.target:<17}{result:<13}{remark}".rstrip())
 
 
 def _try_lock(file: IO[str], mode: int) -> bool:
