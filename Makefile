@@ -27,7 +27,7 @@ up: install ## Start a cluster on this machine, and run code in a sandbox.
 
 # This does not need $(VENV), because the cluster can still run after the directory was deleted.
 down: ## Stop the cluster, and delete its data.
-	@if [ -e "$${PRISM_RUN_DIR:-.run}" ]; then python3 -I prism_cli/local/cluster.py; else echo "No cluster is running."; fi
+	@if [ -e "$${PRISM_RUN_DIR:-.run}" ] || [ -n "$(filter /usr/%,$(CURDIR))" ]; then python3 -I prism_cli/local/cluster.py; else echo "No cluster is running."; fi
 
 status: install ## Show the processes of the cluster.
 	@$(BIN)/prismctl status

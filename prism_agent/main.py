@@ -384,6 +384,8 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     # The agent runs tools such as mkfs.ext4. PATH often lacks their directories, also for root.
     os.environ["PATH"] = f"{os.environ.get('PATH') or os.defpath}:/usr/sbin:/sbin"
     should_purge, should_probe = flags.pop("purge"), flags.pop("probe")
+    if not (should_purge or should_probe):
+        settings.check_private_paths()
     settings.hide_join_secrets()
     tls_files = settings.configure_tls(flags, PeerRole.AGENT)
     audit, traces = settings.open_audit_log(flags), flags.pop("traces")

@@ -246,6 +246,7 @@ def command(
     if click.get_current_context().invoked_subcommand is not None:
         log.configure(log_level, log_format, log_file)
         return 0
+    settings.check_private_paths()
     settings.hide_join_secrets()
     settings.configure_tls(flags, PeerRole.CONTROL)
     # The agent logs in the same way.
@@ -301,6 +302,7 @@ def restore(backup: str, name: str, data_dir: str, raft: str, api: str) -> int:
     Start this control node first; then others can join it. To move an agent of the old cluster
     to the new one, start it with a new --data-dir.
     """
+    settings.check_private_paths()
     made = restoring.restore(
         Path(backup),
         Path(data_dir),

@@ -20,11 +20,19 @@ from prism_contract.rpc import tls
 from prism_contract.tokens import split_token
 from prism_daemon_base import log, process, tokens
 from prism_daemon_base.audit import AuditLog
+from prism_daemon_base.exposure import check_private
 
 ENV_PREFIX: Final = "PRISM"
 
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
+
+#: The flags of all daemons that name files or directories with secrets, or with data of projects.
+_PRIVATE_PATHS: Final = (
+    "audit_log", "data_dir", "join_token_file", "log_file", "login_config", "operator_token_file",
+    "registry_auth", "secret_file", "secrets_key", "shared_volumes", "tls_ca_key", "tls_key",
+)  # fmt: skip
+_JOIN_SECRETS: Final = ("join_token", "join_secret")
 
 
 def boolean_option(name: str, default: bool, help_text: str) -> Callable[[Any], Any]:
@@ -64,6 +72,8 @@ def _read_config(context: click.Context, parameter: click.Parameter, value: str 
             defaults[name] = tuple(_as_flag(item, where) for item in items)
         else:
             defaults[name] = _as_flag(setting, where)
+    if any(defaults.get(name) for name in _JOIN_SECRETS):
+        check_private(value, "--config")
     context.default_map = defaults
 
 
@@ -187,10 +197,22 @@ def configure_tls(flags: dict[str, Any], role: tls.PeerRole) -> tls.CertificateF
     return files
 
 
+def check_private_paths() -> None:
+    """Check that sandboxes cannot read the secrets that the flags of this command name.
+
+    Raises:
+        InvalidArgumentError: They could.
+    """
+    flags = click.get_current_context().params
+    for name in _PRIVATE_PATHS:
+        if flags.get(name) not in (None, "", "-"):
+            check_private(flags[name], f"--{name.replace('_', '-')}")
+
+
 def hide_join_secrets() -> None:
     """Keep the variables that admit machines from the programs that this daemon starts."""
-    for name in ("JOIN_TOKEN", "JOIN_SECRET"):
-        os.environ.pop(f"{ENV_PREFIX}_{name}", None)
+    for name in _JOIN_SECRETS:
+        os.environ.pop(f"{ENV_PREFIX}_{name.upper()}", None)
 
 
 def check_join_token(text: str) -> str:

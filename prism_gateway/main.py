@@ -136,6 +136,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     # Imported here, because the documentation of the flags needs no server.
     from prism_gateway.server import GatewaySettings, read_secret, serve
 
+    settings.check_private_paths()
     listen = parse_address(flags["listen"], "--listen", _PORT)
     if not listen.is_loopback:
         if not flags["insecure"]:

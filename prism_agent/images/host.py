@@ -19,10 +19,8 @@ from prism_agent.images.packaged_files import find_packaged_files
 from prism_agent.linux.mounts import is_overlay
 from prism_agent.linux.user_namespace import owner_in_sandboxes
 from prism_contract.names import HOST_IMAGE
+from prism_daemon_base.exposure import SYSTEM_DIRECTORIES
 
-#: The node's directories in the image. Symbolic links stay links (on Debian, /bin links to
-#: usr/bin).
-SYSTEM_DIRECTORIES: Final = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32")
 #: The node's record of installed packages, so that package managers work in the sandbox.
 _PACKAGES: Final = Path("/var/lib/dpkg")
 #: Id of the user `sandbox`, who has no rights over the system's files.
@@ -100,7 +98,7 @@ def load_host_image(cache: Path) -> Image:
     directories, links = {}, dict(_LINKS)
     for name in SYSTEM_DIRECTORIES:
         path = Path(name)
-        if path.is_symlink():
+        if path.is_symlink():  # on Debian, /bin links to usr/bin
             links[name.lstrip("/")] = str(path.readlink())
         elif path.is_dir():
             directories[name] = path

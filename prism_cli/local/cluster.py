@@ -29,9 +29,11 @@ IS_CHECKOUT = (ROOT / "deploy" / "install.sh").exists()
 #: What users type before `up` and `down`.
 RUNNER = "make" if IS_CHECKOUT else "prismctl"
 _STATE = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
+#: Sandboxes can read /usr, so the daemons refuse to keep their data there.
+_IN_CHECKOUT = IS_CHECKOUT and not ROOT.is_relative_to("/usr")
 #: Data, logs and process records. Set PRISM_RUN_DIR to run a second cluster.
 RUN = Path(
-    os.environ.get("PRISM_RUN_DIR") or (ROOT / ".run" if IS_CHECKOUT else _STATE / "prism-cluster")
+    os.environ.get("PRISM_RUN_DIR") or (ROOT / ".run" if _IN_CHECKOUT else _STATE / "prism-cluster")
 ).absolute()
 #: The programs of Prism. They are beside `prismctl`, of which users may call a symbolic link.
 BIN = Path(sys.argv[0]).resolve().parent

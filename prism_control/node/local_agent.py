@@ -19,7 +19,7 @@ from prism_contract.addresses import Address, parse_address
 from prism_control.node.machine_tokens import AGENT_TOKEN_FILE
 from prism_control.node.settings import API_PORT, NodeSettings
 from prism_control.raft.types import Member
-from prism_daemon_base.settings import ENV_PREFIX
+from prism_daemon_base.exposure import agent_environment
 
 logger = logging.getLogger(__name__)
 
@@ -96,8 +96,8 @@ class LocalAgent:
         )
 
     def _start(self) -> None:
-        # The two programs have flags of the same names, and so the same variables.
-        environment = {k: v for k, v in os.environ.items() if not k.startswith(f"{ENV_PREFIX}_")}
+        has_store = any(each.startswith("--object-store") for each in self._command)
+        environment = agent_environment(has_object_store=has_store)
         # In a session of its own, Ctrl-C does not reach it before the control node.
         self._child = child = subprocess.Popen(  # noqa: S603
             self._command, stdin=subprocess.DEVNULL, env=environment, start_new_session=True

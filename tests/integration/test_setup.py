@@ -57,7 +57,7 @@ def authorities(group: Iterable[Machine]) -> set[str]:
 def test_one_command_makes_a_closed_cluster_that_runs_sandboxes(tmp_path: Path) -> None:
     with machines(tmp_path, ["dev-node", "stranger"]) as (dev, stranger):
         line = "prismd --bootstrap --name=dev-node"
-        prismd = dev.start(line)
+        prismd = dev.start(f"AWS_SECRET_ACCESS_KEY=for-node-groups {line}")
         dev.wait_ready()
         dev.run("prismctl sandbox create web")
         assert dev.run("prismctl --api=dev-node:8008 exec web echo hello") == "hello"
@@ -69,6 +69,8 @@ def test_one_command_makes_a_closed_cluster_that_runs_sandboxes(tmp_path: Path) 
         # The agent outlives a crash of its control node, and the next one takes it over.
         (agent,) = psutil.Process(prismd.pid).children()
         assert agent.nice() >= 0
+        assert "for-node-groups" in psutil.Process(prismd.pid).environ().values()
+        assert "for-node-groups" not in agent.environ().values()
         prismd.kill()
         prismd.wait()
         prismd = dev.start(line)

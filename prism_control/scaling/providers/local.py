@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from prism_control.scaling.clouds.options import check_options
+from prism_daemon_base.exposure import agent_environment
 
 _DIRECTORY: Final = "LOCAL_NODES_DIRECTORY"
 _OPTIONS: Final = ("boot_s", "cpu", "disk", "label", "max_starts", "memory", "runtime", "slots")
@@ -59,10 +60,14 @@ def _start(directory: Path, given: dict[str, Any]) -> None:
         *(f"--{key.replace('_', '-')}={value}" for key, value in options.items()),
     )  # fmt: skip
     script = ("sh", "-c", 'sleep "$0"; exec "$@"', str(boot_s), *agent)
+    flags = {name: value for name, value in os.environ.items() if name.startswith("PRISM_")}
+    flags.pop("PRISM_TOKEN", None)
+    environment = agent_environment(has_object_store="PRISM_OBJECT_STORE" in flags) | flags
     with (directory / "log").open("ab") as log:
         process = subprocess.Popen(  # noqa: S603
-            script, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
-        )
+            script, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment,
+            start_new_session=True,
+        )  # fmt: skip
     (directory / "pid").write_text(str(process.pid), encoding="ascii")
 
 
