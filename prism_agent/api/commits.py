@@ -6,7 +6,6 @@ import tempfile
 from collections.abc import Generator, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from prism_agent.disks.disk import (
     Disks,
@@ -26,9 +25,6 @@ from prism_agent.secrets.store import TRUST_DIRECTORY
 from prism_agent.snapshots.snapshot import SourceDisk
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_daemon_base.capabilities import Capability
-
-#: The directory with all changes in the root directory, on the disk of a sandbox.
-_UPPER: Final = "0/upper"
 
 
 class Committer:
@@ -107,10 +103,10 @@ class Committer:
         with contextlib.ExitStack() as stack:
             left_out = [*exclude, TRUST_DIRECTORY]
             if disk.guest is not None and disk.is_of_guest:
-                inside = read_changes(Path(_UPPER), left_out)
+                inside = read_changes(Path(), left_out)
                 parts = disk.guest.read_own_disk(inside, disk.stop.is_set)
             else:
-                parts = read_changes(self._open(disk, stack) / _UPPER, left_out)
+                parts = read_changes(self._open(disk, stack), left_out)
             for data in stack.enter_context(contextlib.closing(parts)):
                 if disk.stop.is_set():
                     raise SandboxGoneError("the sandbox was stopped meanwhile")

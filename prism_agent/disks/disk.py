@@ -59,7 +59,11 @@ _INODES_OFFSET: Final = BLOCK_BYTES + 8
 #: Blocks to read ahead at each of two places.
 _BLOCKS_AHEAD: Final = 40
 #: `noinit_itable`: otherwise the kernel would write all empty inode tables, 160 MB for 10 GiB.
-OPTIONS: Final = {"noinit_itable": None, "discard": None}
+#: `errors`: otherwise the disk decides, and one from another node could ask for a kernel panic.
+OPTIONS: Final = {"noinit_itable": None, "discard": None, "errors": "continue"}
+#: Fields of the superblock: the magic number, the device with the journal, and mount options.
+_OUTSIDE: Final = struct.Struct("<56xH170xI280x64s")
+_EXT4_MAGIC: Final = 0xEF53
 #: Errors of the kernel if it cannot mount a damaged file system.
 _DAMAGE: Final = frozenset({errno.EINVAL, errno.EIO, errno.EUCLEAN, errno.EBADMSG})
 #: Stops all writes of a file system. The flag omits to flush its journal first.
@@ -282,6 +286,7 @@ def _mount(path: Path) -> tuple[int, int]:
     if is_guest_disk(path):
         text = "this is the disk of a virtual machine: create the sandbox with --runtime vm"
         raise OSError(errno.EMEDIUMTYPE, text)
+    _check_superblock(path)
     device = loop_device.attach(path)
     try:
         mount = create_mount("ext4", loop_device.device_path(device), OPTIONS)
@@ -292,6 +297,16 @@ def _mount(path: Path) -> tuple[int, int]:
             raise
     finally:
         os.close(device)
+
+
+def _check_superblock(path: Path) -> None:
+    """Raise an OSError if a disk could make the kernel open a path or a device of the node."""
+    with path.open("rb", buffering=0) as file:
+        data = os.pread(file.fileno(), _OUTSIDE.size, _SUPERBLOCK_OFFSET)
+    magic, journal, options = _OUTSIDE.unpack(data.ljust(_OUTSIDE.size, b"\0"))
+    if magic == _EXT4_MAGIC and (journal or any(options)):
+        text = "the disk has its own mount options or an external journal, so Prism did not make it"
+        raise OSError(errno.EMEDIUMTYPE, text)
 
 
 def _read_ahead(device: int) -> int:

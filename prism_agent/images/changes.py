@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from prism_agent.images.errors import ImageError
+from prism_agent.linux.open_inside import open_below
 from prism_agent.linux.user_namespace import owner_in_sandboxes
 from prism_contract.archive.attributes import read_attributes
 from prism_contract.archive.directories import DirectoryWalk
@@ -25,6 +26,8 @@ from prism_contract.archive.system import system
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_contract.names import shorten
 
+#: The directory with all changes in the root directory, on the disk of a sandbox.
+_UPPER: Final = "0/upper"
 _REMOVED: Final = b".wh."
 _REPLACED: Final = b".wh..wh..opq"
 #: Without root on the node, overlays use attributes with the second prefix.
@@ -170,20 +173,26 @@ class _Changes:
         yield padding(entry.size)
 
 
-def read_changes(upper: Path, exclude: Iterable[str] = ()) -> Generator[bytes, None, None]:
-    """Yield the upper directory of an overlay, which must not change, as an archive. Blocking.
+def read_changes(disk: Path, exclude: Iterable[str] = ()) -> Generator[bytes, None, None]:
+    """Yield the changes on the disk of a sandbox, which must not change, as an archive. Blocking.
 
     Sockets and pipes are left out.
 
     Args:
-        upper: The directory.
+        disk: The top directory of the disk. All below it is hostile.
         exclude: Absolute paths in the sandbox whose changes are left out.
 
     Raises:
         ImageError: A file cannot be read.
         OSError: The directory cannot be opened.
     """
-    root = system.open(upper, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    top = system.open(disk, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        root = open_below(top, _UPPER, os.O_RDONLY | os.O_DIRECTORY)
+    except OSError as error:
+        raise ImageError(f"the sandbox's disk is damaged: {error.strerror}") from None
+    finally:
+        system.close(top)
     changes = _Changes(root, frozenset(os.fsencode(path.strip("/")) for path in exclude))
     try:
         yield from changes.archive()

@@ -1,12 +1,15 @@
 """The system calls for files that `os` lacks. Like `system`, a thread can be given others."""
 
+import contextlib
 import ctypes
 import select
 import struct
 import threading
+from collections.abc import Iterator
 from typing import Final
 
 from prism_agent.linux.libc import check, libc
+from prism_contract.archive.system import redirected
 
 OPENAT2: Final = 437
 #: `struct open_how`: flags, mode, and how the path is resolved.
@@ -58,3 +61,14 @@ class _Current(threading.local):
 
 
 current: Final = _Current()
+
+
+@contextlib.contextmanager
+def calling(system: object, kernel: Kernel) -> Iterator[None]:
+    """Give this thread another `system` and another `current.kernel` during a block."""
+    before, current.kernel = current.kernel, kernel
+    try:
+        with redirected(system):
+            yield
+    finally:
+        current.kernel = before

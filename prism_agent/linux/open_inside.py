@@ -1,4 +1,4 @@
-"""Opens files below a directory, as if that directory were the root directory."""
+"""Opens files below a directory whose content is hostile, and never leaves that directory."""
 
 import errno
 import os
@@ -11,15 +11,19 @@ _RESOLVE_BENEATH, _RESOLVE_IN_ROOT = 0x08, 0x10
 _ATTEMPTS = 1024
 
 
-def open_inside(
-    root: int,
-    path: str,
-    flags: int,
-    one_mount: bool = False,
-    *,
-    never_up: bool = False,
-    no_links: bool = False,
-) -> int:
+def open_below(directory: int, path: str | bytes, flags: int) -> int:
+    """Return a descriptor of a file below a directory, without following any link.
+
+    All paths on a disk are opened with this function: another node may have written the disk
+    (docs/adr/0172).
+
+    Raises:
+        OSError: The file cannot be opened. ELOOP: The path has a link. EXDEV: It leads outside.
+    """
+    return _open(directory, path, flags, _RESOLVE_BENEATH | _RESOLVE_NO_SYMLINKS)
+
+
+def open_inside(root: int, path: str, flags: int, one_mount: bool = False) -> int:
     """Return a descriptor of a file. Neither `..` nor a link leads out of the root directory.
 
     Args:
@@ -27,16 +31,16 @@ def open_inside(
         path: The path.
         flags: Flags for open, such as os.O_RDONLY.
         one_mount: Refuse files of other mounts, such as /proc, with EXDEV.
-        never_up: Refuse a path that would lead out of a directory that is not the root, with EXDEV.
-        no_links: Refuse to follow a link, with ELOOP.
 
     Raises:
         OSError: The file cannot be opened. EAGAIN: Files are being moved all the time.
             ENOSYS: The kernel is older than 5.6.
     """
     resolve = _RESOLVE_NO_MAGICLINKS | (_RESOLVE_NO_XDEV if one_mount else 0)
-    resolve |= _RESOLVE_BENEATH if never_up else _RESOLVE_IN_ROOT
-    resolve |= _RESOLVE_NO_SYMLINKS if no_links else 0
+    return _open(root, path, flags, resolve | _RESOLVE_IN_ROOT)
+
+
+def _open(root: int, path: str | bytes, flags: int, resolve: int) -> int:
     attempts = 0
     while True:
         try:

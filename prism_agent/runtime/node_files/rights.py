@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import Final
 
 from prism_agent import limits
-from prism_agent.linux.open_inside import open_inside
+from prism_agent.linux.open_inside import open_below, open_inside
 from prism_agent.runtime.node_files.description import place_of, refuse_kernel_files
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.user import has_capabilities, without_capabilities
@@ -135,7 +135,7 @@ class FileRights:
 def _refuse_protected_link(directory: int, name: str) -> None:
     """Raise PermissionError if `fs.protected_symlinks` forbids to follow a link, as in /tmp."""
     try:
-        system.close(open_inside(directory, name, os.O_PATH, no_links=True))
+        system.close(open_below(directory, name, os.O_PATH))
     except OSError as error:
         if error.errno != errno.ELOOP:
             raise

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Generator
 from typing import Final
 
+from prism_agent.linux.kernel import calling
 from prism_agent.runtime.vm.system_calls import GuestSystem
-from prism_contract.archive.system import redirected
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB
 
@@ -87,7 +87,7 @@ def read_own_disk(
             while True:
                 system.begin_step()
                 # Only during each step: the thread also does other work.
-                with redirected(system):
+                with calling(system, system):
                     data = next(parts, None)
                 if data is None:
                     return
@@ -97,6 +97,6 @@ def read_own_disk(
                 raise WrongStateError("the sandbox takes too long to send its files") from None
             raise
         finally:
-            with redirected(system):
+            with calling(system, system):
                 parts.close()
             system.thaw(disk)

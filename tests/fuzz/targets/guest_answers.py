@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import cast
 
 from prism_agent.images.changes import read_changes
-from prism_agent.linux.kernel import current
+from prism_agent.linux.kernel import calling
 from prism_agent.runtime.node_files import archives
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
@@ -19,7 +19,6 @@ from prism_agent.runtime.node_files.watch import DirectoryWatch
 from prism_agent.runtime.node_files.writing import PendingFile
 from prism_agent.runtime.vm.system_calls import ROOT_DESCRIPTOR, GuestSystem
 from prism_contract.archive.entry import END, Entry, Kind, encode, padding
-from prism_contract.archive.system import redirected
 from prism_contract.errors import PrismError
 
 #: The beginning of `struct call` in supervisor/src/vm/agent.h.
@@ -114,7 +113,7 @@ _CALLS: tuple[Callable[[SandboxFiles], object], ...] = (
     _read_archive,
     _write_archive,
     _watch,
-    lambda _: deque(read_changes(Path("0/upper")), maxlen=0),
+    lambda _: deque(read_changes(Path()), maxlen=0),
 )
 
 
@@ -124,12 +123,8 @@ def run(data: bytes) -> None:
         return
     system = GuestSystem(cast("socket.socket", _Guest(data[1:])), lambda: False)
     files = SandboxFiles(ROOT_DESCRIPTOR, lambda: False, _IDS)
-    kernel, current.kernel = current.kernel, system
-    try:
-        with redirected(system):
-            with contextlib.suppress(PrismError, OSError):
-                _CALLS[data[0] % len(_CALLS)](files)
-            with contextlib.suppress(PrismError, OSError):
-                files.close()
-    finally:
-        current.kernel = kernel
+    with calling(system, system):
+        with contextlib.suppress(PrismError, OSError):
+            _CALLS[data[0] % len(_CALLS)](files)
+        with contextlib.suppress(PrismError, OSError):
+            files.close()

@@ -2,8 +2,11 @@
 #ifndef PRISM_INSIDE_H
 #define PRISM_INSIDE_H
 
-/* Open a file in a directory. No link is followed, and ".." does not lead out of the directory. */
+/* Open a path below a directory. No link is followed, and ".." does not lead out of the directory.
+ * All paths on a disk are opened with this function: another node may have written it (docs/adr/0172). */
 int open_below(int directory, const char *name, int flags);
+/* Do the same for a directory with a single name, and create it if it is missing. */
+int open_or_make(int parent, const char *name);
 
 /* Open a path below `root`, the descriptor of a sandbox's root directory. Links and ".." of the sandbox
  * end at this directory, also if code changes the path at the same time. Links of /proc, which lead to

@@ -44,6 +44,11 @@ int clone_mount(const char *path)
     return open_tree(AT_FDCWD, path, OPEN_TREE_CLONE | OPEN_TREE_CLOEXEC | AT_SYMLINK_NOFOLLOW);
 }
 
+int clone_opened(int fd)
+{
+    return open_tree(fd, "", OPEN_TREE_CLONE | OPEN_TREE_CLOEXEC | AT_EMPTY_PATH);
+}
+
 int add_layer(int mount_fd)
 {
     if (mount_fd < 0)
@@ -100,16 +105,25 @@ int open_mount_point(const char *path)
     return found;
 }
 
-/* Mount the overlay of one tree. With `xino`, all its files have the same device number, also if its layers
- * are on different file systems: otherwise `tar` and `du` take them for other file systems. Only the host's
- * root can use the attributes with which an overlay normally marks its files. */
+int open_on_disk(const char *path)
+{
+    int disk = open(STAGE "/disk", O_PATH | O_DIRECTORY | O_CLOEXEC);
+    int found = open_below(disk, path, O_PATH | O_DIRECTORY);
+    close(disk);
+    return found;
+}
+
+/* Only the host's root can use the attributes with which an overlay normally marks its files. */
 static const char *attributes = "";
 
-static int mount_tree(const struct tree *tree, int number)
+/* Mount the overlay of one tree. With `xino`, all its files have the same device number, also if its layers
+ * are on different file systems: otherwise `tar` and `du` take them for other file systems. Some kernels
+ * have `metacopy` and `index` by default. Then attributes on the disk would choose the data of a file. */
+static int mount_overlay(const struct tree *tree, int upper, int work)
 {
     char options[OPTIONS_MAX], path[64];
-    int length = snprintf(options, sizeof options, "upperdir=" STAGE "/disk/%d/upper,workdir=" STAGE
-                          "/disk/%d/work,xino=on%s,lowerdir=", number, number, attributes);
+    int length = snprintf(options, sizeof options, "upperdir=/proc/self/fd/%d,workdir=/proc/self/fd/%d,"
+                          "xino=on,metacopy=off,index=off%s,lowerdir=", upper, work, attributes);
     for (int i = 0; i < tree->layer_count && length < OPTIONS_MAX; i++)
         length += snprintf(options + length, OPTIONS_MAX - (size_t)length, "%s" STAGE "/%d",
                            i ? ":" : "", tree->first_layer + i);
@@ -119,7 +133,7 @@ static int mount_tree(const struct tree *tree, int number)
     int target = open_mount_point(tree->path);
     if (target < 0)
         /* Root in the sandbox has removed the directory above. */
-        return number == 0 ? -1 : 0;
+        return tree == trees ? -1 : 0;
     snprintf(path, sizeof path, "/proc/self/fd/%d", target);
     int result = mount("overlay", path, "overlay", MS_NODEV, options);
     close(target);
@@ -129,27 +143,34 @@ static int mount_tree(const struct tree *tree, int number)
 /* Create or remove the spare files of the disk, which keep some inodes free. */
 static void set_spare_files(bool present)
 {
-    char path[64];
-    for (int i = 0; i < SPARE_FILES; i++) {
-        snprintf(path, sizeof path, STAGE "/disk/spare/%d", i);
-        if ((present ? mknod(path, S_IFREG | 0600, 0) : unlink(path)) != 0 && errno != EEXIST)
-            return;
-    }
+    int spare = open_on_disk("spare");
+    for (char name[] = "0"; name[0] < '0' + SPARE_FILES; name[0]++)
+        if ((present ? mknodat(spare, name, S_IFREG | 0600, 0) : unlinkat(spare, name, 0)) != 0 && errno != EEXIST)
+            break;
+    close(spare);
 }
 
 /* Mount the overlay of one tree, also if code of an earlier run has used up all inodes: the kernel
- * creates some files when it mounts an overlay. */
-static int mount_tree_on_full_disk(const struct tree *tree, int number)
+ * creates some files when it mounts an overlay. Returns 0 or an exit status. */
+static int mount_tree(int number)
 {
-    if (mount_tree(tree, number) == 0)
-        return 0;
-    if (errno != ENOSPC)
-        return -1;
-    set_spare_files(false);
-    int result = mount_tree(tree, number), error = errno;
-    set_spare_files(true);
+    char upper_path[32], work_path[32];
+    int upper, work;
+    snprintf(upper_path, sizeof upper_path, "%d/upper", number);
+    snprintf(work_path, sizeof work_path, "%d/work", number);
+    if ((upper = open_on_disk(upper_path)) < 0 || (work = open_on_disk(work_path)) < 0)
+        return launch_failed("the sandbox's disk is damaged");
+    int result = mount_overlay(&trees[number], upper, work), error = errno;
+    if (result != 0 && error == ENOSPC) {
+        set_spare_files(false);
+        result = mount_overlay(&trees[number], upper, work);
+        error = errno;
+        set_spare_files(true);
+    }
+    close(upper);
+    close(work);
     errno = error;
-    return result;
+    return result != 0 ? launch_failed("mount the root file system (overlay; Linux 5.19 or later)") : 0;
 }
 
 int make_directory(const char *path)
@@ -194,7 +215,7 @@ int mount_root(int users, uid_t owner, int disk)
     if (use_files_as(owner) != 0)
         return launch_failed("change the user for files");
     for (int i = 0; i < tree_count; i++)
-        if (mount_tree_on_full_disk(&trees[i], i) != 0)
-            return launch_failed("mount the root file system (overlay; Linux 5.19 or later)");
+        if (mount_tree(i) != 0)
+            return 1;
     return 0;
 }

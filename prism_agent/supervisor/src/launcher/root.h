@@ -23,12 +23,17 @@ int add_layer(int mount_fd);
  * or an exit status. From then on the process accesses files as `owner`. */
 int mount_root(int users, uid_t owner, int disk);
 
+/* Open a directory on the disk of mount_root() with open_below(), or return -1. */
+int open_on_disk(const char *path);
+
 /* Open the directory at a path of the sandbox on which a file system can be mounted, or return -1. If
  * there is anything else, such as a link, an empty directory takes its place. */
 int open_mount_point(const char *path);
 
 /* Return a copy of the mount at a path, or -1. It is not attached to any path. */
 int clone_mount(const char *path);
+/* Do the same for an open file or directory. */
+int clone_opened(int fd);
 /* Do the same for a path in the lowest layer of the root file system, which is not the image's. */
 int clone_lowest(const char *path);
 /* Attach a mount of clone_mount() at a path below `directory`, and close the descriptor: paths in the

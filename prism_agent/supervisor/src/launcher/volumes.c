@@ -83,19 +83,6 @@ int set_volume_path(const char *path, bool is_filled)
     return 0;
 }
 
-/* Open a directory in another one, and create it if it is missing. The disk can be from a snapshot that
- * another node has sent, so no link is followed. */
-static int open_or_make(int parent, const char *name)
-{
-    bool is_there = mkdirat(parent, name, MODE_NEW) == 0 || errno == EEXIST;
-    return is_there ? open_below(parent, name, O_PATH | O_DIRECTORY) : -1;
-}
-
-static int clone_opened(int fd)
-{
-    return open_tree(fd, "", OPEN_TREE_CLONE | OPEN_TREE_CLOEXEC | AT_EMPTY_PATH);
-}
-
 int open_own_directories(void)
 {
     char name[NAME_MAX];
@@ -103,7 +90,7 @@ int open_own_directories(void)
         if (!volume->own)
             continue;
         if (own_directories < 0) {
-            int disk = open(STAGE "/disk", O_PATH | O_DIRECTORY | O_CLOEXEC);
+            int disk = open_on_disk(".");
             if ((own_directories = open_or_make(disk, "mounts")) < 0)
                 return launch_failed(volume->path);
             close(disk);

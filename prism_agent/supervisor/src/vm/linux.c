@@ -17,6 +17,7 @@
 #include <unistd.h>
 
 #include "../launcher/fill.h"
+#include "../launcher/inside.h"
 #include "../launcher/launch.h"
 #include "../launcher/root.h"
 #include "boot.h"
@@ -119,9 +120,9 @@ static void mount_storage(const char *path)
 {
     char name[64];
     snprintf(name, sizeof name, "storage-%s", basename(path));
-    int covered = open_in_overlay(path), own = -1;
-    if (covered >= 0 && (mkdirat(own_disk_fd, name, 0755) == 0 || errno == EEXIST))
-        own = open_tree(own_disk_fd, name, OPEN_TREE_CLONE | OPEN_TREE_CLOEXEC);
+    int covered = open_in_overlay(path), directory = covered < 0 ? -1 : open_or_make(own_disk_fd, name);
+    int own = clone_opened(directory);
+    close(directory);
     if (own >= 0 && (fill_volume(own, covered, IDS_AS_THEY_ARE, -1) != 0 || attach(own, covered, "") != 0)) {
         launch_failed(path);
         close(own);

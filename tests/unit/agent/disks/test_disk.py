@@ -1,6 +1,7 @@
 """The disks of sandboxes: small on the node's disk, limited, and never mounted twice."""
 
 import os
+import subprocess
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from prism_agent.disks.disk import (
     wait_until_discarded,
     wait_until_released,
 )
+from prism_agent.linux import loop_device
 from prism_contract.limits import GIB, MIB
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a disk")
@@ -91,3 +93,28 @@ def test_deleted_disk_that_another_sandbox_keeps_open_loses_its_data(tmp_path: P
     assert disk.stat().st_blocks == 0
     os.close(kept)
     wait_until_discarded(disk)
+
+
+def _with_superblock(directory: Path, setting: str) -> Path:
+    disk = directory / "disk"
+    Disks(directory / "templates").create(disk, 16 * MIB)
+    subprocess.run(["debugfs", "-w", "-R", f"ssv {setting}", disk], check=True)
+    return disk
+
+
+@needs_root
+def test_disk_cannot_ask_for_a_kernel_panic(tmp_path: Path) -> None:
+    disk = _with_superblock(tmp_path, "errors 3")
+    mount = Disks.mount(disk)
+    try:
+        options = Path("/proc/fs/ext4", Path(loop_device.find(disk) or "").name, "options")
+        assert "errors=continue" in options.read_text().split()
+    finally:
+        os.close(mount)
+
+
+@needs_root
+@pytest.mark.parametrize("setting", ["mount_opts journal_path=/dev/null", "journal_dev 259"])
+def test_disk_cannot_name_a_device_of_the_node(tmp_path: Path, setting: str) -> None:
+    with pytest.raises(OSError, match="Prism did not make it"):
+        os.close(Disks(tmp_path).open(_with_superblock(tmp_path, setting), 16 * MIB))

@@ -13,11 +13,11 @@ from tests.integration.agent.steps import open_files
 
 
 def test_files_that_each_sandbox_gets_anew_are_left_out(tmp_path: Path) -> None:
-    etc = tmp_path / "upper/etc"
+    etc = tmp_path / "0/upper/etc"
     etc.mkdir(parents=True)
     for name in ("hosts", "hostname", "resolv.conf", "excluded", "motd"):
         (etc / name).write_text("changed")
-    data = b"".join(read_changes(etc.parent, ["/etc/excluded"]))
+    data = b"".join(read_changes(tmp_path, ["/etc/excluded"]))
     with tarfile.open(fileobj=io.BytesIO(data)) as archive:
         assert archive.getnames() == ["etc", "etc/motd"]
 
@@ -25,8 +25,8 @@ def test_files_that_each_sandbox_gets_anew_are_left_out(tmp_path: Path) -> None:
 def test_error_names_the_file_that_cannot_be_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    upper, open_file = tmp_path / "upper", os.open
-    upper.mkdir()
+    upper, open_file = tmp_path / "0/upper", os.open
+    upper.mkdir(parents=True)
     for number in range(300):
         (upper / str(number)).write_text(str(number))
 
@@ -37,7 +37,7 @@ def test_error_names_the_file_that_cannot_be_read(
 
     monkeypatch.setattr(os, "open", refuse)
     with pytest.raises(ImageError, match="file '/250' cannot be copied: Input/output error"):
-        list(read_changes(upper))
+        list(read_changes(tmp_path))
     assert not [each for each in open_files() if each.startswith(f"{upper}/")], (
         "files are still open"
     )
