@@ -54,7 +54,8 @@ class Node:
 
     def data(self) -> Iterator[tuple[int, int, int]]:
         """Yield the parts of a file that are no holes: offset, position in the archive, size."""
-        areas, position = self.areas or (0, self.size), self.position
+        areas = (0, self.size) if self.areas is None else self.areas
+        position = self.position
         for at in range(0, len(areas), 2):
             if size := areas[at + 1]:
                 yield areas[at], position, size

@@ -15,6 +15,7 @@ import stat
 import struct
 import subprocess
 import tarfile
+from array import array
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -23,6 +24,7 @@ import pytest
 
 from prism_agent.images.store import ImageStore
 from prism_agent.linux.mounts import unmount_below
+from prism_contract.archive.entry import Entry, Kind, encode
 from tests.image_builder import Member, debian_image, digest, directory, file, layer, link, member
 from tests.registry import Registry
 from tests.unit.agent.images.conftest import import_layout, mounted, refused, small_image
@@ -123,6 +125,9 @@ ODD: Final[dict[str, Callable[[Path], bytes]]] = {
     "prefixes of ustar": lambda _: in_format(tarfile.USTAR_FORMAT, file(f"{'p' * 150}/{'n' * 90}")),
     "no end": lambda _: layer([file("a", "x" * 512)])[:1024],
     "holes": with_holes,
+    "only a hole": lambda _: (
+        encode(Entry(b"hole", Kind.FILE, size=2000, areas=array("q"))) + layer([file("next", "x")])
+    ),
 }  # fmt: skip
 
 
