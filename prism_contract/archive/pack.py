@@ -225,7 +225,9 @@ class Packer(PartBuilder):
         try:
             entry.attributes = self._attributes(descriptor, path)
             size = status.st_size
-            if self.keeps_holes and size >= _SPARSE_MIN and status.st_blocks * 512 < size:
+            # EROFS, which has the files of images, counts holes in `st_blocks`.
+            may_have_holes = status.st_blocks * 512 < size or size > CHUNK_BYTES_MAX
+            if self.keeps_holes and size >= _SPARSE_MIN and may_have_holes:
                 entry.areas = _find_areas(descriptor, size)
             if size <= CHUNK_BYTES_MAX and entry.areas is None:
                 # The file is read before its header is written: its size may have changed.

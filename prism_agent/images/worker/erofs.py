@@ -1,8 +1,11 @@
 """Writes the metadata of an EROFS file system whose data stays in the archive of a layer.
 
-The format is that of fs/erofs/erofs_fs.h in Linux 5.4, without compression: blocks of 4 KiB, and
+The format is that of fs/erofs/erofs_fs.h in Linux 5.15, without compression: blocks of 4 KiB, and
 extended inodes. The device has the superblock, the inodes, the directories that are too large to
 be behind their inodes, and then the data of each file from the beginning of a block.
+
+A file with holes has a block map behind its inode. So the kernel knows its holes, and overlayfs
+leaves them out when it copies the file (Linux 6.13 and later).
 """
 
 import hashlib
@@ -12,19 +15,25 @@ from array import array
 from collections import Counter
 from typing import Final, NamedTuple
 
-from prism_agent.images.worker.tree import LayerError, Node, Tree
+from prism_agent.images.worker.tree import HOLE_BYTES, LayerError, Node, Tree
 
 _BLOCK: Final = 4096
 #: Inodes begin at multiples of this. Their number is their position divided by it.
 _SLOT: Final = 32
 _MAGIC: Final = 0xE0F5E1E2
 _SUPERBLOCK_AT: Final = 1024
-#: Magic, bits of a block, root inode, inodes, blocks, UUID.
-_SUPERBLOCK: Final = struct.Struct("<I8xBxHQ12xI8x16s64x")
+#: Magic, bits of a block, root inode, inodes, blocks, UUID, required features.
+_SUPERBLOCK: Final = struct.Struct("<I8xBxHQ12xI8x16s16xI44x")
+_FEATURE_BLOCK_MAPS: Final = 4
 #: Format, size of attributes, mode, size, block or device, number, owner, group, time, links.
 _INODE: Final = struct.Struct("<HHH2xQIIIIqII16x")
-#: Formats of extended inodes: with the data in blocks, or behind the inode.
-_IN_BLOCKS, _INLINE = 1, 1 | 2 << 1
+#: Formats of extended inodes: with the data in blocks, behind the inode, or where a block map says.
+_IN_BLOCKS, _INLINE, _MAPPED = 1, 1 | 2 << 1, 1 | 4 << 1
+#: The entry of a block map for a hole. Other entries are the first block of a part of the file.
+_HOLE: Final = 0xFFFF_FFFF
+#: Entries for the holes of all files in a layer, about. Holes take no space in an archive, but
+#: their entries do. If more were needed, an entry stands for a larger part.
+_HOLE_ENTRIES_MAX: Final = 128 * 1024
 #: Inode, position of the name in the block, type.
 _DIRECTORY_ENTRY: Final = struct.Struct("<QHBx")
 _FILE_TYPES: Final = {
@@ -62,7 +71,8 @@ def build(tree: Tree, archive_bytes: int) -> FileSystem:
             links[node] += 1
             links[directory] += 1
             parents[node] = directory
-    positions, outside, end = _place(links)
+    units = _map_units(links)
+    positions, outside, end = _place(links, units)
     block = -(-end // _BLOCK)
     data_block = block + sum(-(-size // _BLOCK) for size in outside.values())
     metadata = bytearray(data_block * _BLOCK)
@@ -77,6 +87,13 @@ def build(tree: Tree, archive_bytes: int) -> FileSystem:
                 raise LayerError("its files have more than 16 TiB")
             for offset, in_archive, area_bytes in node.data():
                 extents.extend((where * _BLOCK + offset, in_archive, area_bytes))
+            if unit := units.get(node):
+                content, at = (
+                    _block_map(node, unit, where),
+                    position + _INODE.size + len(attributes),
+                )
+                metadata[at : at + len(content)] = content
+                layout, where = _MAPPED, (unit // _BLOCK).bit_length() - 1
         elif kind in (stat.S_IFDIR, stat.S_IFLNK):
             content = node.target if kind == stat.S_IFLNK else _list(node, parents[node], positions)
             size, at = len(content), position + _INODE.size + len(attributes)
@@ -99,11 +116,34 @@ def build(tree: Tree, archive_bytes: int) -> FileSystem:
     # overlayfs tells its layers apart by their UUIDs.
     uuid = hashlib.sha256(metadata).digest()[:16]
     root = positions[tree.root] // _SLOT
-    _SUPERBLOCK.pack_into(metadata, _SUPERBLOCK_AT, _MAGIC, 12, root, len(links), data_block, uuid)
+    features = _FEATURE_BLOCK_MAPS if units else 0
+    _SUPERBLOCK.pack_into(
+        metadata, _SUPERBLOCK_AT, _MAGIC, 12, root, len(links), data_block, uuid, features
+    )
     return FileSystem(metadata, data_block * _BLOCK, extents.tobytes())
 
 
-def _place(nodes: Counter[Node]) -> tuple[dict[Node, int], dict[Node, int], int]:
+def _map_units(nodes: Counter[Node]) -> dict[Node, int]:
+    """Return the files that get a block map, each with the bytes for which an entry stands."""
+    holes = {each: each.size - sum(each.areas[1::2]) for each in nodes if each.areas is not None}
+    units = {node: HOLE_BYTES for node, size in holes.items() if size >= HOLE_BYTES}
+    for node in units:
+        while holes[node] // units[node] > max(1, _HOLE_ENTRIES_MAX // len(units)):
+            units[node] *= 2
+    return units
+
+
+def _block_map(file: Node, unit_bytes: int, first_block: int) -> bytes:
+    entries = array("I", [_HOLE]) * -(-file.size // unit_bytes)
+    for offset, _, size in file.data():
+        for number in range(offset // unit_bytes, -(-(offset + size) // unit_bytes)):
+            entries[number] = first_block + number * unit_bytes // _BLOCK
+    return entries.tobytes()
+
+
+def _place(
+    nodes: Counter[Node], units: dict[Node, int]
+) -> tuple[dict[Node, int], dict[Node, int], int]:
     """Return the position of each inode, the sizes of contents that need blocks, and the end."""
     positions, outside, position = {}, {}, _SUPERBLOCK_AT + _SUPERBLOCK.size
     for node in nodes:
@@ -118,6 +158,8 @@ def _place(nodes: Counter[Node]) -> tuple[dict[Node, int], dict[Node, int], int]
         if size <= _BLOCK < position % _BLOCK + size:
             position += -position % _BLOCK
         positions[node] = position
+        if node in units:  # a block map can continue in the next blocks
+            size += 4 * -(-node.size // units[node])
         position += size + -size % _SLOT
     return positions, outside, position
 

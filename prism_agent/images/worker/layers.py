@@ -4,6 +4,7 @@ import bz2
 import io
 import lzma
 import struct
+from array import array
 from collections import deque
 from collections.abc import Iterator
 from typing import IO, Any, Final
@@ -15,16 +16,19 @@ from isal import igzip, isal_zlib
 from prism_agent.chunks.blob import CHUNK_BYTES
 from prism_agent.images.worker import erofs
 from prism_agent.images.worker.protocol import FRAME, ListedFile, UnreadableError
-from prism_agent.images.worker.tree import LayerError, Tree
+from prism_agent.images.worker.tree import HOLE_BYTES, LayerError, Node, Tree
 from prism_contract.archive.compressed import XzFile
 from prism_contract.archive.entry import BLOCK, Entry
-from prism_contract.archive.reader import ArchiveError, ArchiveReader
+from prism_contract.archive.reader import AREAS_MAX, ArchiveError, ArchiveReader
 
 #: The data of a file of this size gets chunks of its own, so it is stored once however many layers
 #: have it. Smaller files share chunks with their neighbours, which programs often read too.
 _OWN_CHUNKS_BYTES: Final = 64 * 1024
 #: Small enough for the cache of a processor.
 _PART_BYTES: Final = 256 * 1024
+#: Smaller files are not searched for zeros: overlayfs copies this much at once, with its holes.
+_SEARCHED_BYTES_MIN: Final = 1024 * 1024
+_ZEROS: Final = bytes(HOLE_BYTES)
 _START_BYTES: Final = 6
 _DAMAGED: Final[Any] = (
     ArchiveError, LayerError, OSError, EOFError, ValueError, isal_zlib.error, lzma.LZMAError,
@@ -73,6 +77,32 @@ def decompress(file: IO[bytes]) -> Iterator[bytes]:
         raise UnreadableError(str(error)) from None
 
 
+class _HoleFinder:
+    """Turns the long runs of zeros in a file into holes. Docker and commits store holes as zeros.
+
+    The result does not depend on the parts in which the data arrives.
+    """
+
+    def __init__(self, file: Node) -> None:
+        self._areas = file.areas = array("q")
+        file.has_zeros = True
+        self._size = file.size
+        #: How much has arrived, and where the last area ends.
+        self._offset = self._end = 0
+
+    def write(self, data: memoryview) -> None:
+        while data:
+            start = self._offset - self._offset % HOLE_BYTES
+            end = min(start + HOLE_BYTES, self._size)
+            part, data = data[: end - self._offset], data[end - self._offset :]
+            self._offset += len(part)
+            if _ZEROS.startswith(part):
+                continue
+            if not self._areas or (start > self._end and len(self._areas) < 2 * AREAS_MAX):
+                self._areas.extend((start, 0))
+            self._areas[-1], self._end = end - self._areas[-2], end
+
+
 class _Layer:
     """Reads the archive of a layer, and decides where its chunks end."""
 
@@ -84,6 +114,7 @@ class _Layer:
         self._reader = ArchiveReader(self)
         #: The end of the last entry's data.
         self._end = 0
+        self._holes: _HoleFinder | None = None
 
     def read(self, file: IO[bytes]) -> Iterator[bytes]:
         """Yield the archive, each part after its entries were added to the tree."""
@@ -101,16 +132,19 @@ class _Layer:
 
     def begin(self, entry: Entry) -> None:
         position, size = self._reader.position, entry.data_bytes
-        self.tree.add(entry, position)
+        file = self.tree.add(entry, position)
+        if file and size >= _SEARCHED_BYTES_MIN and file.size == size:
+            self._holes = _HoleFinder(file)
         self._end = position + size
         if size >= _OWN_CHUNKS_BYTES:
             self.cuts += (position, self._end)
 
     def write(self, data: memoryview) -> None:
-        """Do nothing: the data stays in the archive."""
+        if self._holes:
+            self._holes.write(data)
 
     def end(self) -> None:
-        """Do nothing."""
+        self._holes = None
 
 
 def index_layer(file: IO[bytes]) -> Iterator[bytes | memoryview]:

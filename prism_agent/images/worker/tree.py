@@ -16,6 +16,8 @@ from prism_contract.names import shorten
 OPAQUE: Final = b"trusted.overlay.opaque"
 #: Files of a layer. Each takes about 400 bytes of the worker's memory.
 FILES_MAX: Final = 1_500_000
+#: Holes are kept in units of this size.
+HOLE_BYTES: Final = 64 * 1024
 _REMOVED: Final = b".wh."
 _REPLACED: Final = b".wh..wh..opq"
 #: The limits of the kernel.
@@ -36,18 +38,20 @@ class Node:
         device: Major and minor number of a device.
         position: Where the data of a file begins in the archive.
         areas: As in `Entry`.
+        has_zeros: Whether the archive has zeros in place of the holes between the areas.
         children: Of a directory, by name; None: it is none.
     """
 
     __slots__ = (
-        "areas", "attributes", "children", "device", "gid", "mode", "modified_ns", "position",
-        "size", "target", "uid",
+        "areas", "attributes", "children", "device", "gid", "has_zeros", "mode", "modified_ns",
+        "position", "size", "target", "uid",
     )  # fmt: skip
 
     def __init__(self, mode: int, entry: Entry, position: int = 0) -> None:
         self.mode = mode
         self.uid, self.gid, self.modified_ns = entry.uid, entry.gid, entry.modified_ns
         self.size, self.areas, self.position = entry.size, entry.areas, position
+        self.has_zeros = False
         self.target, self.device = entry.target, entry.device
         self.attributes = entry.attributes or None
         self.children: dict[bytes, Node] | None = {} if stat.S_ISDIR(mode) else None
@@ -58,7 +62,7 @@ class Node:
         position = self.position
         for at in range(0, len(areas), 2):
             if size := areas[at + 1]:
-                yield areas[at], position, size
+                yield areas[at], self.position + areas[at] if self.has_zeros else position, size
                 position += size
 
 
@@ -74,8 +78,8 @@ class Tree:
         #: The directory of the last entry. Most entries follow another one of the same directory.
         self._last = (b"", self.root)
 
-    def add(self, entry: Entry, position: int) -> None:
-        """Add an entry, whose data begins at a position of the archive.
+    def add(self, entry: Entry, position: int) -> Node | None:
+        """Add an entry, whose data begins at a position of the archive. Return its new file.
 
         Raises:
             LayerError: It cannot be unpacked.
@@ -86,7 +90,7 @@ class Tree:
         if not path:
             if entry.kind is Kind.DIRECTORY:
                 self._update(self.root, entry)
-            return
+            return None
         above, _, name = path.rpartition(b"/")
         if above != self._last[0]:
             self._last = (above, self._directory(above, entry))
@@ -94,9 +98,9 @@ class Tree:
         children = _children(directory)
         if name == _REPLACED:
             directory.attributes = {**(directory.attributes or {}), OPAQUE: b"y"}
-            return
+            return None
         if name.startswith(_REMOVED * 2):
-            return  # of AUFS
+            return None  # of AUFS
         if name.startswith(_REMOVED):
             name = name.removeprefix(_REMOVED)
             node = Node(stat.S_IFCHR, Entry(b"", Kind.OTHER, 0, entry.uid, entry.gid))
@@ -104,12 +108,13 @@ class Tree:
             entry.kind is Kind.DIRECTORY and (old := children.get(name)) and stat.S_ISDIR(old.mode)
         ):
             self._update(old, entry)
-            return
+            return None
         else:
             node = self._node(entry, position)
         if name in children:
             self._last = (b"", self.root)  # the path may have led through the old one
         self._insert(children, name, node, entry)
+        return node
 
     def _insert(self, children: dict[bytes, Node], name: bytes, node: Node, entry: Entry) -> None:
         if name in (b"", b".", b"..") or len(name) > _NAME_BYTES_MAX:

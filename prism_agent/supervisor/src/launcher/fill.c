@@ -101,13 +101,22 @@ static void copy_attributes(int source)
             lsetxattr(path, names + at, value, (size_t)size, 0);
 }
 
-static int copy_data(int source)
+/* Copy the content of a file to `path`. Holes stay holes. */
+static int copy_data(int source, off_t size)
 {
     int target = open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
-    ssize_t done = target;
-    while (target >= 0 && (done = sendfile(target, source, NULL, 1 << 30)) > 0)
-        ;
-    return done < 0 ? -1 : close(target);
+    off_t at = 0, end = 0;
+    if (target < 0)
+        return -1;
+    while (end < size && (at = lseek(source, end, SEEK_DATA)) >= 0) {
+        if ((end = lseek(source, at, SEEK_HOLE)) < 0 || lseek(target, at, SEEK_SET) < 0)
+            return -1;
+        while (at < end)
+            if (errno = EIO, sendfile(target, source, &at, (size_t)(end - at)) <= 0)
+                return -1;
+    }
+    /* ENXIO: only a hole follows. */
+    return at < 0 && (errno != ENXIO || ftruncate(target, size) != 0) ? -1 : close(target);
 }
 
 static int copy_entries(DIR *entries, unsigned long long mount_id);
@@ -135,7 +144,7 @@ static int copy_entry(int directory, const char *name, unsigned long long mount_
         return link(earlier, path);
     } else if (S_ISREG(mode)) {
         source = openat(directory, name, O_RDONLY | O_NOFOLLOW | O_CLOEXEC);
-        if (source < 0 || copy_data(source) != 0)
+        if (source < 0 || copy_data(source, (off_t)status.stx_size) != 0)
             return -1;
     } else if (S_ISLNK(mode)) {
         ssize_t length = readlinkat(directory, name, text, sizeof text - 1);

@@ -1,18 +1,24 @@
 """Sandboxes with images from a registry, on a real agent with each runtime."""
 
+import os
+import re
 import tarfile
+from array import array
 from pathlib import Path
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.images import store as image_store
+from prism_contract.archive.entry import Entry, Kind, encode
+from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability
 from tests.image_builder import busybox_image, file, layer, member
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
 from tests.integration.agent.steps import kill_and_restart
+from tests.integration.agent.suite import needs
 from tests.registry import Registry
 
 pytestmark = [
@@ -74,3 +80,38 @@ async def test_devices_and_whiteouts_of_an_image(
     is_refused = b"can't open disk: Permission denied" in result.stderr
     assert is_refused == (Capability.PRIVILEGED not in capabilities)
     assert b"bin/sed: No such file" in result.stderr
+
+
+@needs(Capability.DISK)
+async def test_holes_of_an_image_take_no_space_on_the_disk(
+    agent: AgentProcess,
+    control_plane: FakeControlPlane,
+    registry: Registry,
+    runtime: str,
+    tmp_path: Path,
+) -> None:
+    release = os.uname().release
+    if runtime == "vm":
+        await control_plane.create("sb-kernel")
+        release = await agent.sh("sb-kernel", "uname -r")
+    if [int(each) for each in re.findall(r"\d+", release)[:2]] < [6, 13]:
+        pytest.skip("EROFS reports holes from Linux 6.13 on")
+    areas = array("q", (200 * MIB, 512))
+    sparse = (
+        Entry(each, Kind.FILE, 0o644, size=400 * MIB, areas=areas)
+        for each in (b"holes", b"own/holes")
+    )
+    content = b"".join(encode(each) + b"x" * 512 for each in sparse)
+    # Docker stores holes like this.
+    content += layer([file("zeros", bytes(20 * MIB) + b"z")])
+    image = registry.push(busybox_image(tmp_path / "layout", layers=[content]), "agent/holes:1")
+    small = sandbox_pb2.SandboxSpec(image=image, mounts=[sandbox_pb2.Mount(path="/own")])
+    small.limits.disk_bytes = 16 * MIB
+    await control_plane.create("sb-holes", spec=small)
+    request = sandbox_pb2.ReadArchiveRequest(sandbox="sb-holes", path="/holes")
+    assert sum([len(each.data) async for each in agent.stub.ReadArchive(request)]) < MIB
+    for path in ("/holes", "/own/holes"):
+        read = f"dd if={path} bs=1 skip={200 * MIB - 1} count=2 2>/dev/null"
+        shown = await agent.sh("sb-holes", f"echo y >> {path}; stat -c %s {path}; {read}")
+        assert shown == f"{400 * MIB + 2}\n\0x"
+    assert await agent.sh("sb-holes", "echo y >> /zeros; tail -c 4 /zeros") == "\0zy"

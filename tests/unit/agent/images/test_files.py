@@ -68,6 +68,14 @@ def with_holes(path: Path) -> bytes:
     return subprocess.check_output(["tar", "-cS", "--format=pax", "-C", path, "holes"])
 
 
+def with_zeros() -> Iterator[Member]:
+    """Yield files whose runs of zeros begin and end near the multiples of 64 KiB."""
+    for number, edge in enumerate((0, 1, 65_535, 65_536, 65_537)):
+        content = b"a" * edge + bytes(1 << 20) + b"b" * number + bytes(200_000) + b"c" * edge
+        yield changed(file(str(number), content), {"user.a": b"v" * (1 + 900 * number)})
+    yield hard_link("link", "1")
+
+
 def at_the_ends_of_blocks() -> Iterator[Member]:
     """Yield directories whose lists end near the end of a block, with and without attributes."""
     for size in range(100):
@@ -125,6 +133,7 @@ ODD: Final[dict[str, Callable[[Path], bytes]]] = {
     "prefixes of ustar": lambda _: in_format(tarfile.USTAR_FORMAT, file(f"{'p' * 150}/{'n' * 90}")),
     "no end": lambda _: layer([file("a", "x" * 512)])[:1024],
     "holes": with_holes,
+    "zeros": lambda _: layer(with_zeros()),
     "only a hole": lambda _: (
         encode(Entry(b"hole", Kind.FILE, size=2000, areas=array("q"))) + layer([file("next", "x")])
     ),
@@ -241,6 +250,19 @@ async def test_debian_has_the_files_that_podman_has(store: ImageStore, tmp_path:
         listed = set(describe(found, set()))
         assert len(listed) > 5000
         assert describe(found, listed) == describe(expected, listed)
+
+
+async def test_huge_holes_need_little_metadata(store: ImageStore, tmp_path: Path) -> None:
+    at = 1 << 40
+    entries = (
+        Entry(b"%d" % n, Kind.FILE, size=2 * at, areas=array("q", (at - 256, 512)))
+        for n in range(4)
+    )
+    content = b"".join(encode(each) + b"x" * 512 for each in entries)
+    made = await import_layout(store, small_image(tmp_path / "layout", content), "huge:1")
+    assert made.size_bytes < 1 << 20
+    with mounted(made.image) as (files,), (files / "3").open("rb") as opened:
+        assert os.pread(opened.fileno(), 514, at - 257) == b"\0" + b"x" * 512 + b"\0"
 
 
 async def test_mapped_file_has_zeros_after_its_end(store: ImageStore, tmp_path: Path) -> None:
