@@ -16,7 +16,7 @@ from prism_agent.disks.disk import (
 from prism_agent.disks.freeze import thaw
 from prism_agent.images import imports
 from prism_agent.images.changes import read_changes
-from prism_agent.images.image import OwnedName, StoredImage
+from prism_agent.images.image import Image, OwnedName, StoredImage
 from prism_agent.images.store import ImageStore
 from prism_agent.images.worker.process import configure
 from prism_agent.runtime.guest import Guest
@@ -90,11 +90,13 @@ class Committer:
                     name.owner, configure, store.read_config(base).decode(), changes, settings
                 )
                 transfer.size_bytes_max = size_bytes_max
-                read = partial(self._read, disk, exclude)
+                read = partial(self._read, disk, base, exclude)
                 layer = await store.transfers.store(transfer, read, is_of_guest=disk.is_of_guest)
             return await imports.commit(store, transfer, base, config, layer)
 
-    def _read(self, disk: SourceDisk, exclude: Sequence[str]) -> Generator[bytes, None, None]:
+    def _read(
+        self, disk: SourceDisk, base: Image, exclude: Sequence[str]
+    ) -> Generator[bytes, None, None]:
         """Yield the archive with the changes in a sandbox.
 
         If the file system can share blocks, its processes do not wait. On others they cannot write
@@ -103,10 +105,10 @@ class Committer:
         with contextlib.ExitStack() as stack:
             left_out = [*exclude, TRUST_DIRECTORY]
             if disk.guest is not None and disk.is_of_guest:
-                inside = read_changes(Path(), left_out)
+                inside = read_changes(Path(), base.layers, left_out)
                 parts = disk.guest.read_own_disk(inside, disk.stop.is_set)
             else:
-                parts = read_changes(self._open(disk, stack), left_out)
+                parts = read_changes(self._open(disk, stack), base.layers, left_out)
             for data in stack.enter_context(contextlib.closing(parts)):
                 if disk.stop.is_set():
                     raise SandboxGoneError("the sandbox was stopped meanwhile")

@@ -4,6 +4,9 @@ The upper directory of an overlay has all new and changed files. It marks remove
 character devices, and replaced directories with attributes. The archive has files with the prefix
 `.wh.` instead.
 
+A renamed directory of the image has only its old path in an attribute. An archive cannot say that,
+so it gets all files of the directory, which the node reads from the layers of the image.
+
 The system calls may be made in a virtual machine. Then each of their results is hostile.
 """
 
@@ -12,11 +15,14 @@ import errno
 import os
 import stat
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from prism_agent.images.errors import ImageError
+from prism_agent.images.image import MountedLayer
+from prism_agent.images.merged import MergedLayers, find_origin
+from prism_agent.linux.kernel import Kernel, calling, current
 from prism_agent.linux.open_inside import open_below
 from prism_agent.linux.user_namespace import owner_in_sandboxes
 from prism_contract.archive.attributes import read_attributes
@@ -30,8 +36,6 @@ from prism_contract.names import shorten
 _UPPER: Final = "0/upper"
 _REMOVED: Final = b".wh."
 _REPLACED: Final = b".wh..wh..opq"
-#: Without root on the node, overlays use attributes with the second prefix.
-_PREFIXES: Final = ("trusted.overlay.", "user.overlay.")
 #: What the launcher writes for each sandbox (supervisor/src/launcher/create.c), as Docker does. The
 #: next sandbox or container has other values.
 _OF_THE_SANDBOX: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/resolv.conf"})
@@ -49,6 +53,18 @@ _NAMES_BYTES_MAX: Final = 128 * MIB
 _BYTES_PER_NAME: Final = 128
 _OLD: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 _SECOND_NS: Final = 10**9
+_NODE: Final = Kernel()
+
+
+class _Level(NamedTuple):
+    """An upper directory on the way to the current one."""
+
+    #: As `find_origin` returns it.
+    origin: bytes | None
+    #: Whether the new layer hides all that the image has at its path.
+    is_replaced: bool
+    #: Its directories that are still to visit.
+    waiting: list[bytes]
 
 
 class _Changes:
@@ -56,15 +72,17 @@ class _Changes:
 
     Args:
         root: Descriptor of the directory.
+        image: The layers below it.
         exclude: Paths whose changes are left out.
     """
 
-    def __init__(self, root: int, exclude: frozenset[bytes]) -> None:
+    def __init__(self, root: int, image: MergedLayers, exclude: frozenset[bytes]) -> None:
         self._root = root
+        self._image = image
         self._exclude = exclude
         self._shift = owner_in_sandboxes(0)
         #: The first name of each file that has several, and how many are still to come.
-        self._linked: dict[int, tuple[bytes, int]] = {}
+        self._linked: dict[tuple[Kernel, int, int], tuple[bytes, int]] = {}
         self._names_bytes = 0
         #: What is being read, for errors.
         self.path = b""
@@ -76,21 +94,56 @@ class _Changes:
             OSError: A file cannot be read: `path`.
         """
         with contextlib.closing(DirectoryWalk(self._root, os.O_RDONLY)) as walk:
-            _refuse_redirect(self._root)
-            #: For each directory on the way to the current one: directories still to visit.
-            waiting = [(yield from self._files(self._root, b""))]
-            while waiting:
-                if waiting[-1]:
-                    name = waiting[-1].pop()
-                    self._count(name, -1)
-                    self.path = path = b"/".join([*walk.names, name])
-                    yield self._directory(walk.enter(name), walk.descriptor, path)
-                    waiting.append((yield from self._files(walk.descriptor, path + b"/")))
+            way = [_Level(b"", False, (yield from self._files(self._root, b"", None)))]
+            while way:
+                if way[-1].waiting:
+                    way.append((yield from self._enter(walk, way[-1])))
                     continue
-                waiting.pop()
-                if waiting:
+                way.pop()
+                if way:
                     walk.leave()
         yield END
+
+    def _enter(self, walk: DirectoryWalk, parent: _Level) -> Generator[bytes, None, _Level]:
+        """Go to the next directory, and yield it with all but the upper directories in it."""
+        name = parent.waiting.pop()
+        self._count(name, -1)
+        self.path = path = b"/".join([*walk.names, name])
+        yield self._directory(walk.enter(name), walk.descriptor, path)
+        origin = find_origin(walk.descriptor, name, parent.origin)
+        if origin and len(origin) > _PATH_BYTES_MAX:
+            origin = None  # no layer has such a path
+        is_replaced = parent.is_replaced or origin != path
+        if is_replaced and not parent.is_replaced:
+            yield encode(Entry(path + b"/" + _REPLACED, Kind.FILE))
+        seen = set[bytes]() if origin and is_replaced else None
+        waiting = yield from self._files(walk.descriptor, path + b"/", seen)
+        if origin and seen is not None:
+            yield from _on_node(self._from_image(origin, path, seen))
+        return _Level(origin, is_replaced, waiting)
+
+    def _from_image(
+        self, origin: bytes, top: bytes, seen: set[bytes]
+    ) -> Generator[bytes, None, None]:
+        """Yield all below the image's directory `origin` at the path `top`, except names `seen`."""
+        waiting = [top]
+        self._count(top, 1)
+        while waiting:
+            self.path = path = waiting.pop()
+            self._count(path, -1)
+            for number, directory in enumerate(self._image.directories(origin + path[len(top) :])):
+                try:
+                    if number == 0 and path != top:
+                        yield self._directory(os.fstat(directory), directory, path)
+                    names = yield from self._files(directory, path + b"/", seen)
+                finally:
+                    os.close(directory)
+                for name in names:
+                    waiting.append(path + b"/" + name)
+                    self._count(name, -1)
+                    self._count(waiting[-1], 1)
+            while seen:
+                self._count(seen.pop(), -1)
 
     def _count(self, name: bytes, sign: int) -> None:
         """Count a name that is kept, or with -1 one that is not kept any more."""
@@ -105,17 +158,20 @@ class _Changes:
         return Entry(path, kind, stat.S_IMODE(status.st_mode), *owner, modified_ns, target=target)
 
     def _directory(self, status: os.stat_result, directory: int, path: bytes) -> bytes:
-        _refuse_redirect(directory)
         entry = self._entry(path, Kind.DIRECTORY, status)
         entry.attributes = read_attributes(directory, lambda number: number - self._shift)
-        if _overlay_attribute(directory, "opaque") != b"y":
-            return encode(entry)
-        return encode(entry) + encode(Entry(path + b"/" + _REPLACED, Kind.FILE))
+        return encode(entry)
 
-    def _files(self, directory: int, prefix: bytes) -> Generator[bytes, None, list[bytes]]:
-        """Yield what is in a directory, except its directories, and return their names."""
+    def _files(
+        self, directory: int, prefix: bytes, seen: set[bytes] | None
+    ) -> Generator[bytes, None, list[bytes]]:
+        """Yield what is in a directory, except its directories, and return their names.
+
+        If the directories of several layers are merged, `seen` collects their names. A name hides
+        the same one in lower layers, so the archive needs no whiteout.
+        """
         directories = []
-        opened = _open_ahead(directory, self._entries(directory, prefix))
+        opened = _open_ahead(directory, self._entries(directory, prefix, seen))
         with contextlib.closing(opened):
             for found, source in opened:
                 name = os.fsencode(found.name)
@@ -131,11 +187,13 @@ class _Changes:
                     if stat.S_ISLNK(status.st_mode):
                         target = system.readlink(name, dir_fd=directory)
                         yield encode(self._entry(path, Kind.SYMLINK, status, target))
-                    elif stat.S_ISCHR(status.st_mode) and status.st_rdev == 0:
+                    elif stat.S_ISCHR(status.st_mode) and status.st_rdev == 0 and seen is None:
                         yield encode(Entry(prefix + _REMOVED + name, Kind.FILE))
         return directories
 
-    def _entries(self, directory: int, prefix: bytes) -> Iterator["os.DirEntry[str]"]:
+    def _entries(
+        self, directory: int, prefix: bytes, seen: set[bytes] | None
+    ) -> Iterator["os.DirEntry[str]"]:
         """Yield what is in a directory and belongs to the image."""
         with system.scandir(directory) as entries:
             for found in entries:
@@ -144,6 +202,11 @@ class _Changes:
                 # A name with the prefix would remove another file.
                 if path in _OF_THE_SANDBOX or path in self._exclude or name.startswith(_REMOVED):
                     continue
+                if seen is not None:
+                    if name in seen:
+                        continue
+                    self._count(name, 1)
+                    seen.add(name)
                 if len(path) > _PATH_BYTES_MAX:
                     raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
                 yield found
@@ -154,10 +217,12 @@ class _Changes:
             return  # it was replaced meanwhile, which is possible without root on the node
         entry = self._entry(path, Kind.FILE, status)
         if status.st_nlink > 1:
-            first, left = self._linked.pop(status.st_ino, (path, status.st_nlink))
+            # A guest and the node can have devices with the same number.
+            key = (current.kernel, status.st_dev, status.st_ino)
+            first, left = self._linked.pop(key, (path, status.st_nlink))
             self._count(first, (left > 1) - (first is not path))
             if left > 1:
-                self._linked[status.st_ino] = (first, left - 1)
+                self._linked[key] = (first, left - 1)
             if first is not path:
                 entry.kind, entry.target = Kind.HARD_LINK, first
                 yield encode(entry)
@@ -173,13 +238,16 @@ class _Changes:
         yield padding(entry.size)
 
 
-def read_changes(disk: Path, exclude: Iterable[str] = ()) -> Generator[bytes, None, None]:
+def read_changes(
+    disk: Path, layers: Sequence[Path | MountedLayer], exclude: Iterable[str] = ()
+) -> Generator[bytes, None, None]:
     """Yield the changes on the disk of a sandbox, which must not change, as an archive. Blocking.
 
     Sockets and pipes are left out.
 
     Args:
         disk: The top directory of the disk. All below it is hostile.
+        layers: The layers of its image, topmost first.
         exclude: Absolute paths in the sandbox whose changes are left out.
 
     Raises:
@@ -193,7 +261,8 @@ def read_changes(disk: Path, exclude: Iterable[str] = ()) -> Generator[bytes, No
         raise ImageError(f"the sandbox's disk is damaged: {error.strerror}") from None
     finally:
         system.close(top)
-    changes = _Changes(root, frozenset(os.fsencode(path.strip("/")) for path in exclude))
+    image = MergedLayers(layers)
+    changes = _Changes(root, image, frozenset(os.fsencode(path.strip("/")) for path in exclude))
     try:
         yield from changes.archive()
     except OSError as error:
@@ -205,7 +274,22 @@ def read_changes(disk: Path, exclude: Iterable[str] = ()) -> Generator[bytes, No
             ) from None
         raise ImageError(f"the sandbox's file {path} cannot be copied: {error.strerror}") from None
     finally:
+        image.close()
         system.close(root)
+
+
+def _on_node(parts: Generator[bytes, None, None]) -> Iterator[bytes]:
+    """Yield parts whose system calls are made on the node, also while a guest's disk is read."""
+    try:
+        while True:
+            with calling(os, _NODE):
+                data = next(parts, None)
+            if data is None:
+                return
+            yield data
+    finally:
+        with calling(os, _NODE):
+            parts.close()
 
 
 def _open_ahead(
@@ -240,19 +324,3 @@ def _open_ahead(
 def _close(descriptor: int) -> None:
     if descriptor >= 0:
         system.close(descriptor)
-
-
-def _refuse_redirect(directory: int) -> None:
-    if _overlay_attribute(directory, "redirect"):
-        raise OSError(errno.ENOTSUP, "it was moved, and overlays of this node use redirect_dir")
-
-
-def _overlay_attribute(directory: int, name: str) -> bytes:
-    """Return the value of an attribute of overlayfs; empty if the directory does not have it."""
-    for prefix in _PREFIXES:
-        try:
-            return system.getxattr(directory, prefix + name)
-        except OSError as error:
-            if error.errno not in (errno.ENODATA, errno.ENOTSUP):
-                raise
-    return b""

@@ -183,7 +183,7 @@ class _Mounts:
         except PrismError as error:
             if error.reason != "FILE_EXDEV":
                 raise
-            # A directory of the image below cannot be renamed, only copied.
+            # On an agent without root, a directory of the image can only be copied.
             done = await sandbox.exec(["mv", source, target], cwd="/", user="0")
             if done.exit_code:
                 raise ClientError(f"--mount: {target} cannot be replaced: {done.stderr}") from None

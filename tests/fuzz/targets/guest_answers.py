@@ -113,7 +113,7 @@ _CALLS: tuple[Callable[[SandboxFiles], object], ...] = (
     _read_archive,
     _write_archive,
     _watch,
-    lambda _: deque(read_changes(Path()), maxlen=0),
+    lambda _: deque(read_changes(Path(), ()), maxlen=0),
 )
 
 

@@ -113,8 +113,9 @@ int open_on_disk(const char *path)
     return found;
 }
 
-/* Only the host's root can use the attributes with which an overlay normally marks its files. */
-static const char *attributes = "";
+/* Only the host's root can use the attributes with which an overlay normally marks its files. Only with
+ * these does the kernel rename a directory of a layer: it notes the old path (images/changes.py). */
+static const char *attributes = ",redirect_dir=on";
 
 /* Mount the overlay of one tree. With `xino`, all its files have the same device number, also if its layers
  * are on different file systems: otherwise `tar` and `du` take them for other file systems. Some kernels

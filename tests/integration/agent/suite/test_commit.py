@@ -1,5 +1,6 @@
 """Images of the files of sandboxes, on a real agent."""
 
+import tarfile
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,8 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.images import store as image_store
 from prism_daemon_base.capabilities import Capability
-from tests.image_builder import busybox_image, directory, file, layer
+from tests.image_builder import busybox_image, directory, file, layer, link, member
+from tests.integration.agent import file_calls
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP, one_runtime_or_vm
@@ -95,3 +97,33 @@ async def test_stopped_sandbox_becomes_an_image_with_all_layers(
     await agent.images.DeleteImage(pb.DeleteImageRequest(image=target), timeout=60)
     await start(control_plane, "sb-3", target)
     assert (await agent.run("sb-3", ["ls", "/srv"])).stdout == b"two\n"
+
+
+async def test_renamed_directories_of_the_image_keep_their_files(
+    control_plane: FakeControlPlane, agent: AgentProcess, registry: Registry, tmp_path: Path
+) -> None:
+    names = ("a/kept", "a/gone", "a/old", "a/sub/deep/file", "a/out/file", "b/hidden")
+    below = layer([*(file(f"t/{each}", each) for each in names), file("t/back/big", b"x" * 10**6)])
+    above = layer([
+        file("t/a/.wh.old"), directory("t/a/sub", 0o750, 7), link("t/a/link", "kept"),
+        file("t/a/one", "1", 0o4755, 9), member("t/a/two", tarfile.LNKTYPE, target="t/a/one"),
+        file("t/a/holes", b"a" + bytes(1 << 20) + b"z"),
+    ])  # fmt: skip
+    layout = busybox_image(tmp_path / "layout", layers=[below, above])
+    await start(control_plane, "sb-moved", registry.push(layout, "commit/moved:1"))
+    unchanged = await commit(agent, "sb-moved", "unchanged:1")
+    assert await agent.sh("sb-moved", "rm -r /t/b /t/a/gone; echo new > /t/a/new") == ""
+    # Unlike `mv`, this call does not copy what it cannot rename.
+    for source, target in (("a", "b"), ("b/out", "out"), ("back", "b/away")):
+        await file_calls.move(agent, "sb-moved", f"/t/{source}", f"/t/{target}")
+    assert await agent.sh("sb-moved", "mv /t/b/away /t/back") == ""
+    look = """cd /t; for f in $(busybox find . | sort); do
+        stat -c '%N %A %u' $f; test -d $f || echo $(stat -c %h $f) $(tr -d '\\0x' < $f); done"""
+    expected = await agent.sh("sb-moved", look)
+    assert "./b/sub/deep/file" in expected
+    assert "\n1 az\n" in expected
+    made = await commit(agent, "sb-moved", "moved:1")
+    # It has `holes` again, but not the directory that is at its old path.
+    assert made.size_bytes - unchanged.size_bytes < 1_500_000
+    await start(control_plane, "sb-made", "moved:1")
+    assert await agent.sh("sb-made", look) == expected

@@ -17,7 +17,7 @@ def test_files_that_each_sandbox_gets_anew_are_left_out(tmp_path: Path) -> None:
     etc.mkdir(parents=True)
     for name in ("hosts", "hostname", "resolv.conf", "excluded", "motd"):
         (etc / name).write_text("changed")
-    data = b"".join(read_changes(tmp_path, ["/etc/excluded"]))
+    data = b"".join(read_changes(tmp_path, (), ["/etc/excluded"]))
     with tarfile.open(fileobj=io.BytesIO(data)) as archive:
         assert archive.getnames() == ["etc", "etc/motd"]
 
@@ -37,7 +37,7 @@ def test_error_names_the_file_that_cannot_be_read(
 
     monkeypatch.setattr(os, "open", refuse)
     with pytest.raises(ImageError, match="file '/250' cannot be copied: Input/output error"):
-        list(read_changes(tmp_path))
+        list(read_changes(tmp_path, ()))
     assert not [each for each in open_files() if each.startswith(f"{upper}/")], (
         "files are still open"
     )
