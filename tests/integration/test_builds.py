@@ -131,6 +131,23 @@ async def test_failed_build_names_the_line_and_leaves_no_sandbox(
     assert {each.state for each in await prism.sandboxes()} <= {"DELETING"}
 
 
+async def test_renamed_directories_and_holes_pass_through_stages(
+    prism: AsyncPrism, directory: Path
+) -> None:
+    dockerfile = """
+FROM busybox:1 AS first
+RUN mkdir -p /a/b && echo 1 | dd of=/a/b/holes bs=1 seek=3000000
+FROM first AS second
+RUN mv /a /c
+FROM second
+COPY --from=second /c /d
+"""
+    await run_build(prism, directory, dockerfile)
+    async with prism.create("built:1") as sandbox:
+        found = await sandbox.exec("ls -d /?; cat /?/b/holes | wc -c; tail -qc 2 /?/b/holes")
+    assert found.stdout.split() == ["/c", "/d", "6000004", "1", "1"]
+
+
 async def test_mounts_are_there_only_during_the_command(prism: AsyncPrism, directory: Path) -> None:
     dockerfile = """
 FROM busybox:1
