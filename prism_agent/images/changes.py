@@ -134,10 +134,10 @@ class _Changes:
             for number, directory in enumerate(self._image.directories(origin + path[len(top) :])):
                 try:
                     if number == 0 and path != top:
-                        yield self._directory(os.fstat(directory), directory, path)
+                        yield self._directory(system.fstat(directory), directory, path)
                     names = yield from self._files(directory, path + b"/", seen)
                 finally:
-                    os.close(directory)
+                    system.close(directory)
                 for name in names:
                     waiting.append(path + b"/" + name)
                     self._count(name, -1)

@@ -108,7 +108,7 @@ async def test_holes_of_an_image_take_no_space_on_the_disk(
     small = sandbox_pb2.SandboxSpec(image=image, mounts=[sandbox_pb2.Mount(path="/own")])
     small.limits.disk_bytes = 16 * MIB
     await control_plane.create("sb-holes", spec=small)
-    request = sandbox_pb2.ReadArchiveRequest(sandbox="sb-holes", path=b"/holes")
+    request = sandbox_pb2.ReadArchiveRequest(sandbox="sb-holes", path=b"/holes", name=b"holes")
     assert sum([len(each.data) async for each in agent.stub.ReadArchive(request)]) < MIB
     for path in ("/holes", "/own/holes"):
         read = f"dd if={path} bs=1 skip={200 * MIB - 1} count=2 2>/dev/null"

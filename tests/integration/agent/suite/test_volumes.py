@@ -33,7 +33,7 @@ SEEDED = layer(
         directory("app/lib"), file("app/lib/tool", b"tool", mode=0o4755, owner=70),
         member("app/lib/twin", tarfile.LNKTYPE, mode=0o4755, owner=70, target="app/lib/tool"),
         file("etc/app.conf"),
-        directory("large"), file("large/a"), file("large/zeros", bytes(2 * SIZE)),
+        directory("large"), file("large/a"), file("large/data", b"x" * 2 * SIZE),
     ]
 )  # fmt: skip
 
