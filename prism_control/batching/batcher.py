@@ -362,6 +362,8 @@ class Batcher:
                 on_done = partial(self._on_entry_done, queue, len(items))
                 if queue is self._creates and self.placements is not None:
                     items += self.placements.place_new(items)
+                elif queue is self._others and self.placements is not None:
+                    self.placements.protect_kept_room(items)
                 batches.append(self._make_entry(items, on_done))
         for queue in self._queues:
             self._schedule_take(queue, now)

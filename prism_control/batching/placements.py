@@ -17,7 +17,7 @@ from prism_control.batching.clock import monotonic_ms
 from prism_control.batching.request_queue import PendingRequest, pause_after
 from prism_control.metrics import LeaderMetrics
 from prism_control.scheduler.core import Scheduler
-from prism_control.state.commands import AssignSandboxes, Command, CreateSandbox
+from prism_control.state.commands import AssignSandboxes, Command, CreateSandbox, TakesRoom
 from prism_control.state.results import Assigned, Result
 from prism_daemon_base.notifier import Notifier
 
@@ -55,6 +55,15 @@ class Placements:
         if not command.placements and not unplaced:
             return ()
         return (PendingRequest(command, _COMMAND_BYTES, _Outcome(self, command, unplaced)),)
+
+    def protect_kept_room(self, requests: Sequence[PendingRequest]) -> None:
+        """Tell the commands that take room without a placement which room is kept for others."""
+        asking = {each: each.command for each in requests if isinstance(each.command, TakesRoom)}
+        if asking:
+            told = self.scheduler.with_kept_room(list(asking.values()), monotonic_ms())
+            for request, command in zip(asking, told, strict=True):
+                request.command = command
+            self.wake()  # a turn may have ended, or a private network may have given way
 
     async def place_pending(self) -> None:
         """Place waiting sandboxes, with one proposal at a time, until cancelled."""

@@ -139,11 +139,11 @@ class ClusterView:
             view.allocate(held, sign)
             self.priorities[row.spec.priority] += sign
             self.shares.allocate(row.project, held, sign)
-            if row.spec.private is not None or row.spec.gang is not None:
+            if row.spec.gang is not None:
                 if sign > 0:
-                    self._bind(row.id, shape_of(row.spec, row.project), row.node_id)
+                    self.gangs.add(row.id, shape_of(row.spec, row.project), row.node_id)
                 else:
-                    self._unbind(row.id)
+                    self.gangs.remove(row.id)
             if sign < 0:
                 self.capacity_freed(view)
 
@@ -152,7 +152,8 @@ class ClusterView:
         node_id, held, shape, _ = reservation
         self.nodes[node_id].allocate(held, 1)
         self.shares.allocate(shape.project, held, 1)
-        self._bind(sandbox_id, shape, node_id)
+        if not shape.is_queued:
+            self._bind(sandbox_id, shape, node_id)
         self.volumes.reserve(shape, node_id)
 
     def confirm(self, row: SandboxRow, reservation: Reservation) -> None:
@@ -163,22 +164,20 @@ class ClusterView:
     def release(self, sandbox_id: str, reservation: Reservation) -> None:
         """Undo `reserve`."""
         node_id, held, shape, _ = reservation
-        self.shares.allocate(shape.project, held, -1)
-        self._unbind(sandbox_id)
-        self.volumes.release(shape)
         view = self.nodes.get(node_id)
         if view is not None:
             view.allocate(held, -1)
             self.capacity_freed(view)
+        self.shares.allocate(shape.project, held, -1)
+        if not shape.is_queued:
+            self.private_networks.remove(sandbox_id, held)
+            self.gangs.remove(sandbox_id)
+        self.volumes.release(shape)
 
     def _bind(self, sandbox_id: str, shape: Shape, node_id: str) -> None:
         """Record the node of a sandbox, if the places of others depend on it."""
         self.private_networks.add(sandbox_id, shape, node_id)
         self.gangs.add(sandbox_id, shape, node_id)
-
-    def _unbind(self, sandbox_id: str) -> None:
-        self.private_networks.remove(sandbox_id)
-        self.gangs.remove(sandbox_id)
 
     # ── Choosing ─────────────────────────────────────────────────────────────────────────────
 

@@ -13,6 +13,7 @@ from typing import Final
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.explanations import Explainer, need_for_nodes
 from prism_control.scheduler.holds import Holds
+from prism_control.scheduler.kept_room import with_kept_room
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.placement import (
     Uniform,
@@ -32,6 +33,7 @@ from prism_control.state.commands import (
     AssignSandboxes,
     CreateSandbox,
     Placement,
+    TakesRoom,
 )
 from prism_control.state.events import (
     Event,
@@ -70,7 +72,7 @@ class Scheduler:
     """Places sandboxes on nodes. Each new leader creates a new one.
 
     Args:
-        machine: The replicated state. Later, only preemptions read it; all else comes from events.
+        machine: The replicated state. The view of the nodes follows its events.
         uniform: Returns random numbers x with 0 ≤ x < 1, such as `random.Random(seed).random`.
         now_ms: The time, as for `decide`.
         leader_host: Host of the leading control node. A node on this host gets a lower score.
@@ -80,6 +82,7 @@ class Scheduler:
     def __init__(
         self, machine: Machine, uniform: Uniform, *, now_ms: int = 0, leader_host: str = ""
     ) -> None:
+        self._machine = machine
         #: The leader tells it what nodes report outside the log.
         self.cluster = ClusterView(machine, uniform, leader_host)
         #: Decisions that are not confirmed by an event yet, by sandbox id.
@@ -112,6 +115,8 @@ class Scheduler:
         for event in events:
             if isinstance(event, SandboxChanged):
                 self._sandbox_changed(event.row, event.previous)
+                if event.row.spec.private is not None:
+                    self.cluster.private_networks.update(event.row, event.previous)
             elif isinstance(event, NodeChanged):
                 self.cluster.update_node(event.row)
             elif isinstance(event, NodeRemoved):
@@ -367,6 +372,10 @@ class Scheduler:
     def finish_creates(self, unplaced: int) -> None:
         """Record the end of a log entry of creates, `unplaced` of which had found no node."""
         self._unplaced -= unplaced
+
+    def with_kept_room(self, commands: Sequence[TakesRoom], now_ms: int) -> list[TakesRoom]:
+        """Return commands that are about to be proposed, with the room that they must not take."""
+        return with_kept_room(commands, self._machine, self.cluster, self._holds, now_ms)
 
     def _has_earlier_requests(self) -> bool:
         """Whether other sandboxes may have priority for the free capacity."""

@@ -34,7 +34,7 @@ def need_for_nodes(cluster: ClusterView, queue: ShapeQueue) -> tuple[Shape, int]
     None: the sandboxes can only use a node that exists.
     """
     shape, count = queue.shape, queue.members
-    if shape.memory_format and not shape.disk_bytes and not shape.returns:
+    if shape.memory_format and shape.is_queued and not shape.returns:
         # Saved programs move to any node. The last label is that of the node where they wait.
         shape = shape._replace(node_selector=shape.node_selector[:-1])
     if shape.returns or NODE_LABEL in dict(shape.node_selector) or cluster.volumes.nodes_of(shape):

@@ -20,7 +20,7 @@ from typing import Final
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.views import NodeView
-from prism_control.state.model import ResourceAmounts
+from prism_control.state.model import NO_RESOURCES, ResourceAmounts, SandboxRow
 
 #: Nodes on which capacity is held at the same time, each for one sandbox. With one node, a project
 #: that has less than others would get only what becomes free there.
@@ -130,6 +130,16 @@ class Holds:
             for view, held in kept:
                 view.allocate(held, -1)
                 self._cluster.forget_candidates()
+
+    def kept_from(self, row: SandboxRow, view: NodeView) -> ResourceAmounts:
+        """Return what a sandbox must leave on a node, also of room that is not free yet."""
+        turn = self._turn
+        if turn is None or not turn.queue.members:
+            return NO_RESOURCES
+        priority = -self._pending.first_parked(turn.queue)[0]
+        if row.project == turn.project and row.spec.priority > priority:
+            return NO_RESOURCES
+        return _times(turn.queue.held, sum(count for each, count in turn.places if each is view))
 
     def _end(self, turn: _Turn, now_ms: int) -> None:
         self._turn = None

@@ -6,6 +6,9 @@ that the others occupy. The binding ends with the last sandbox.
 
 Kept room counts towards the share of its project. If another project needs it, a network gives it
 up: at once if its project has more than its share, and otherwise after a while.
+
+A network gets room only with a placement, and from its own sandboxes. Otherwise any change of a
+sandbox would let it take free room that is kept for a turn.
 """
 
 from __future__ import annotations
@@ -15,14 +18,18 @@ from typing import Final
 
 from prism_control.scheduler.placement import Candidates, Uniform
 from prism_control.scheduler.shares import ProjectShares
-from prism_control.scheduler.views import NodeView, Shape
+from prism_control.scheduler.views import NodeView, Shape, shape_of
 from prism_control.state.model import (
     NO_NODE_CAN_RUN,
     NO_RESOURCES,
     PlacementRefusal,
     ResourceAmounts,
+    SandboxRow,
+    held_resources,
+    is_placed,
     plain_name,
 )
+from prism_control.state.placed import minus, plus
 
 #: For so long, a network can keep room that another project needs.
 _KEPT_MS: Final = 120_000
@@ -42,6 +49,8 @@ class _Network:
         self.has_given_way = False
         #: Shapes of the placed sandboxes, by id.
         self.members: dict[str, Shape] = {}
+        #: Their nodes. These differ while the events of a move arrive.
+        self.nodes: dict[str, str] = {}
         #: What is allocated on the node for sandboxes that do not exist yet.
         self.kept = NO_RESOURCES
 
@@ -69,28 +78,52 @@ class PrivateNetworks:
 
     def add(self, sandbox_id: str, shape: Shape, node_id: str) -> None:
         """Record the placement of a sandbox. One without a private network is ignored."""
-        if shape.private is None:
-            return
-        self.remove(sandbox_id)
-        name = shape.private.name
-        network = self._networks.setdefault(name, _Network(node_id, shape.project))
-        network.members[sandbox_id] = shape
-        self._of_sandbox[sandbox_id] = name
-        self._keep(network)
+        if shape.private is not None:
+            self._put(sandbox_id, shape, node_id, shape.private.name, shape.private.needed)
 
-    def remove(self, sandbox_id: str) -> None:
-        """Record that a sandbox is not placed any more. An unknown id is ignored."""
+    def update(self, row: SandboxRow, previous: SandboxRow | None) -> None:
+        """Record a change of a sandbox, after the view of its node has got it."""
+        before = NO_RESOURCES if previous is None else held_resources(previous)
+        if is_placed(row) and row.spec.private is not None:
+            shape, freed = shape_of(row.spec, row.project), minus(before, held_resources(row))
+            self._put(row.id, shape, row.node_id, row.spec.private.name, freed)
+        elif previous is not None and is_placed(previous):
+            self.remove(row.id, before)
+
+    def _put(
+        self, sandbox_id: str, shape: Shape, node_id: str, name: str, more: ResourceAmounts
+    ) -> None:
+        network = self._networks.setdefault(name, _Network(node_id, shape.project))
+        network.members[sandbox_id], network.nodes[sandbox_id] = shape, node_id
+        self._of_sandbox[sandbox_id] = name
+        self._follow(network, more)
+
+    def remove(self, sandbox_id: str, freed: ResourceAmounts) -> None:
+        """Record that a sandbox has left its node, and what it held. An unknown id is ignored."""
         name = self._of_sandbox.pop(sandbox_id, None)
         if name is None:
             return
         network = self._networks[name]
-        del network.members[sandbox_id]
-        self._keep(network)
+        del network.members[sandbox_id], network.nodes[sandbox_id]
+        self._follow(network, freed)
         if not network.members:
             del self._networks[name]
 
-    def _keep(self, network: _Network) -> None:
-        """Keep as much capacity as the missing sandboxes of a network need."""
+    def kept_for(self, row: SandboxRow, view: NodeView) -> ResourceAmounts:
+        """Return what the own network of a sandbox keeps on a node."""
+        network = self._networks.get(self._of_sandbox.get(row.id, ""))
+        return network.kept if network and network.node_id == view.row.id else NO_RESOURCES
+
+    def _follow(self, network: _Network, more: ResourceAmounts) -> None:
+        """Adapt a network to its sandboxes. It may keep up to `more` than before."""
+        if network.node_id in network.nodes.values():
+            self._keep(network, plus(network.kept, more))
+        else:
+            self._keep(network, NO_RESOURCES)
+            network.node_id = next(iter(network.nodes.values()), "")
+
+    def _keep(self, network: _Network, limit: ResourceAmounts) -> None:
+        """Keep as much capacity as the missing sandboxes of a network need, up to a limit."""
         view = self._nodes.get(network.node_id)
         self._shares.allocate(network.project, network.kept, -1)
         if view is not None:
@@ -98,7 +131,8 @@ class PrivateNetworks:
         network.kept = NO_RESOURCES
         if view is not None and not network.has_given_way:
             # Only what the first sandbox has asked for is known to fit.
-            network.kept = view.free_part(_missing(network.members.values()))
+            missing = _missing(network.members.values())
+            network.kept = view.free_part(minus(missing, minus(missing, limit)))
             view.allocate(network.kept, 1)
             self._shares.allocate(network.project, network.kept, 1)
         keeping = self._keeping.setdefault(network.node_id, {})
@@ -130,7 +164,7 @@ class PrivateNetworks:
             for network in reversed(due):  # the youngest first
                 if not view.fits(whole) and self._must_give_way(network, shape.project, now_ms):
                     network.has_given_way = True
-                    self._keep(network)
+                    self._keep(network, NO_RESOURCES)
             if due:
                 return view
         return None

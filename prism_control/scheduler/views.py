@@ -29,6 +29,7 @@ from prism_control.state.model import (
     SandboxRow,
     SandboxState,
     Spec,
+    counts,
     gang_of,
     needed_resources,
     start_image,
@@ -75,6 +76,11 @@ class Shape(NamedTuple):
     capabilities: tuple[Capability, ...] = ()
     #: The kind of machine on which its programs were saved; empty: it starts without any.
     memory_format: str = ""
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether the sandbox has its disk on a node already, and only waits to start there."""
+        return not self.disk_bytes
 
     @property
     def needs(self) -> ResourceAmounts:
@@ -281,6 +287,18 @@ class NodeView:
             if need
         ]
         return min(self.slots_free, *rooms)
+
+    @property
+    def allocated(self) -> ResourceAmounts:
+        """What sandboxes hold, and what the scheduler has set aside for others."""
+        total = self.capacity
+        return ResourceAmounts(
+            total.cpu_millicores - self.cpu_free,
+            total.memory_bytes - self.memory_free,
+            total.disk_bytes - self.disk_free,
+            total.slots - self.slots_free,
+            counts({kind: count - self.devices_free[kind] for kind, count in total.devices}),
+        )
 
     def free_part(self, wanted: ResourceAmounts) -> ResourceAmounts:
         """Return the part of some CPU, memory, disk and slots that is free."""

@@ -23,6 +23,7 @@ from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinToke
 from prism_control.state.model import (
     NO_ORIGINALS,
     Egress,
+    KeptRoom,
     ObservedState,
     Originals,
     Pairs,
@@ -136,6 +137,7 @@ class StartSandbox(Struct, frozen=True, array_like=True, gc=False, tag=4):
     fingerprint: bytes
     sandbox: str
     project: str = ""
+    kept: KeptRoom | None = None
 
 
 class Placement(Struct, frozen=True, array_like=True, gc=False):
@@ -315,6 +317,7 @@ class UpdateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=13):
     egress: Egress | None = None
     reserved_cpu_millicores: int = 0
     reserved_memory_bytes: int = 0
+    kept: KeptRoom | None = None
 
     @property
     def has_limits(self) -> bool:
@@ -346,6 +349,7 @@ class ResumeSandbox(Struct, frozen=True, array_like=True, gc=False, tag=15):
     fingerprint: bytes
     sandbox: str
     project: str = ""
+    kept: KeptRoom | None = None
 
 
 class DrainNode(Struct, frozen=True, array_like=True, gc=False, tag=16):
@@ -480,6 +484,9 @@ Command: TypeAlias = (
     | RemoveJoinTokens
     | AdmitAgent
 )
+
+#: Commands that can take room on a node without a placement. The leader fills in their `kept`.
+TakesRoom: TypeAlias = StartSandbox | ResumeSandbox | UpdateSandbox | BeginMove | FinishMove
 
 #: Commands of the leader and the agents, not of users. They are small, and most important when
 #: something goes wrong.

@@ -121,6 +121,17 @@ class ResourceAmounts(Struct, frozen=True, array_like=True, gc=False):
 NO_RESOURCES: Final = ResourceAmounts()
 
 
+class KeptRoom(Struct, frozen=True, array_like=True, gc=False):
+    """What the scheduler keeps on a node for other sandboxes (docs/adr/0124).
+
+    The leader adds it to each command that takes room without a placement. Such a command gets no
+    room on any other node, because the scheduler was not asked about that one.
+    """
+
+    node_id: str = ""
+    amounts: ResourceAmounts = NO_RESOURCES
+
+
 class EgressRow(Struct, frozen=True, array_like=True, gc=False):
     """A permitted destination; see prism.sandbox.v1.EgressRule and EgressName.
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from prism_control.state.model import NodeState, SandboxRow, SandboxState
+from prism_control.state.model import KeptRoom, NodeState, SandboxRow, SandboxState
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow, is_at_rest
 from prism_control.state.only_copies import is_build_cache
 from prism_control.state.results import Applied, RefusalKind, Refused
@@ -77,7 +77,7 @@ def begin(tables: Tables, command: BeginMove) -> Applied | Refused:
         shared = {*other.sandbox_ids} & {*move.sandbox_ids} or {*other.volumes} & {*move.volumes}
         if shared or other.id == move.id:
             return Refused(RefusalKind.WRONG_STATE, "the data is being moved already")
-    if problem := _check(tables, move):
+    if problem := _check(tables, move, command.kept):
         return Refused(RefusalKind.WRONG_STATE, problem)
     tables.put_move(move)
     return Applied()
@@ -88,7 +88,7 @@ def finish(tables: Tables, command: FinishMove) -> Applied | Refused:
     move = tables.moves.get(command.move_id)
     if move is None:
         return Refused(RefusalKind.WRONG_STATE, "the move was cancelled")
-    problem = _check(tables, move)
+    problem = _check(tables, move, command.kept)
     tables.drop_move(move, is_done=not problem)
     if problem:
         return Refused(RefusalKind.WRONG_STATE, problem)
@@ -117,7 +117,7 @@ def cancel(tables: Tables, command: CancelMove) -> Applied:
     return Applied()
 
 
-def _check(tables: Tables, move: MoveRow) -> str:
+def _check(tables: Tables, move: MoveRow, kept: KeptRoom | None) -> str:
     """Return why a move is not possible now; empty if it is."""
     source, target = tables.nodes.get(move.source_id), tables.nodes.get(move.target_id)
     if source is None or target is None or source is target:
@@ -136,8 +136,7 @@ def _check(tables: Tables, move: MoveRow) -> str:
     saved = (row for row in bundle.sandboxes if row.saved is not None)
     if not all(can_resume(kinds.get(row.runtime, ""), row.memory_format) for row in saved):
         return "it cannot run the saved programs"
-    free_bytes = target.capacity.disk_bytes - tables.placed.allocated(target.id).disk_bytes
-    if bundle.disk_bytes > max(free_bytes, 0):
+    if bundle.disk_bytes > tables.placed.free(target, kept).disk_bytes:
         return "it has no room for the disks"
     if not apart_gangs(bundle.sandboxes).isdisjoint(apart_gangs(tables.placed_on(target.id))):
         return "it has another sandbox of the same gang"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from prism_control.state.model import NodeRow, OnNodeLoss, SandboxRow, SandboxState
+from prism_control.state.model import KeptRoom, NodeRow, OnNodeLoss, SandboxRow, SandboxState
 
 
 class MoveRow(Struct, frozen=True, array_like=True, gc=False):
@@ -39,6 +39,7 @@ class BeginMove(Struct, frozen=True, array_like=True, gc=False, tag=100):
     """Adds a move. Result: Applied, or Refused (WRONG_STATE)."""
 
     move: MoveRow
+    kept: KeptRoom | None = None
 
 
 class FinishMove(Struct, frozen=True, array_like=True, gc=False, tag=101):
@@ -48,6 +49,7 @@ class FinishMove(Struct, frozen=True, array_like=True, gc=False, tag=101):
     """
 
     move_id: str
+    kept: KeptRoom | None = None
 
 
 class CancelMove(Struct, frozen=True, array_like=True, gc=False, tag=102):

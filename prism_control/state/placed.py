@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 
-from prism_control.state.model import Counts, ResourceAmounts, SandboxRow, counts, held_resources
+from prism_control.state.model import (
+    NO_RESOURCES,
+    Counts,
+    KeptRoom,
+    NodeRow,
+    ResourceAmounts,
+    SandboxRow,
+    counts,
+    held_resources,
+)
 
 
 class PlacedSandboxes:
@@ -24,6 +33,13 @@ class PlacedSandboxes:
         """Return the resources that are allocated to the sandboxes of a node."""
         devices = self._held_devices.get(node_id)
         return to_amounts(self._held.get(node_id, [0, 0, 0, 0]), counts(devices) if devices else ())
+
+    def free(self, node: NodeRow, kept: KeptRoom | None = None) -> ResourceAmounts:
+        """Return the room on a node that a command may take."""
+        free = minus(node.capacity, self.allocated(node.id))
+        if kept is None:
+            return free
+        return minus(free, kept.amounts) if kept.node_id == node.id else NO_RESOURCES
 
     def add(self, row: SandboxRow) -> None:
         """Add a sandbox."""
@@ -58,6 +74,28 @@ def add(total: list[int], amounts: ResourceAmounts, sign: int) -> None:
     total[1] += sign * amounts.memory_bytes
     total[2] += sign * amounts.disk_bytes
     total[3] += sign * amounts.slots
+
+
+def plus(one: ResourceAmounts, other: ResourceAmounts) -> ResourceAmounts:
+    """Return the sum of two amounts."""
+    return ResourceAmounts(
+        one.cpu_millicores + other.cpu_millicores,
+        one.memory_bytes + other.memory_bytes,
+        one.disk_bytes + other.disk_bytes,
+        one.slots + other.slots,
+        counts(Counter(dict(one.devices)) + Counter(dict(other.devices))),
+    )
+
+
+def minus(one: ResourceAmounts, other: ResourceAmounts) -> ResourceAmounts:
+    """Return the difference of two amounts. No resource in it is below 0."""
+    return ResourceAmounts(
+        max(0, one.cpu_millicores - other.cpu_millicores),
+        max(0, one.memory_bytes - other.memory_bytes),
+        max(0, one.disk_bytes - other.disk_bytes),
+        max(0, one.slots - other.slots),
+        counts(Counter(dict(one.devices)) - Counter(dict(other.devices))) if one.devices else (),
+    )
 
 
 def to_amounts(total: list[int], devices: Counts = ()) -> ResourceAmounts:

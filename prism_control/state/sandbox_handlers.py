@@ -24,8 +24,10 @@ from prism_control.state.commands import (
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
     HOLDS_ALL_RESOURCES,
+    NO_RESOURCES,
     PAUSE_FAILURES,
     DesiredState,
+    KeptRoom,
     NodeRow,
     ResourceAmounts,
     SandboxRow,
@@ -41,6 +43,7 @@ from prism_control.state.model import (
     pairs,
     will_return,
 )
+from prism_control.state.placed import minus
 from prism_control.state.project_handlers import (
     check_isolation,
     check_more,
@@ -162,10 +165,10 @@ def start(tables: Tables, command: StartSandbox) -> Ok | Refused:
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
         return _not_found(command.sandbox)
-    return _start(tables, row)
+    return _start(tables, row, command.kept)
 
 
-def _start(tables: Tables, row: SandboxRow) -> Ok | Refused:
+def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refused:
     state = next_state(row.state, Cause.START)
     if state is None:
         return _wrong_state(row, "started")
@@ -185,7 +188,7 @@ def _start(tables: Tables, row: SandboxRow) -> Ok | Refused:
             return refused
     # On a node that is drained, it would be deleted as soon as it runs.
     is_drained = tables.nodes[row.node_id].drain_ms > 0
-    if is_drained or not can_start_again(tables, row):
+    if is_drained or not can_start_again(tables, row, kept):
         text = f"waits until its node {row.node_name!r} has room"
         if is_drained:
             text = f"waits until it has left its node {row.node_name!r}, which is drained"
@@ -218,11 +221,13 @@ def _check_counted(tables: Tables, row: SandboxRow, *, is_saved: bool) -> Refuse
     return check_more(quota, tables.used_everywhere(row.project), row.project, more)
 
 
-def can_start_again(tables: Tables, row: SandboxRow) -> bool:
+def can_start_again(tables: Tables, row: SandboxRow, kept: KeptRoom | None = None) -> bool:
     """Return whether the node of a sandbox without processes has room for them."""
     node = tables.nodes.get(row.node_id)
     need = replace(needed_resources(row.spec), disk_bytes=0)  # it holds its disk already
-    return node is not None and has_room(tables, node, need)
+    if node is None or not has_room(tables, node, need):
+        return False
+    return minus(need, tables.placed.free(node, kept)) == NO_RESOURCES
 
 
 def has_room(tables: Tables, node: NodeRow, need: ResourceAmounts) -> bool:
@@ -257,11 +262,11 @@ def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
     expire_ms = tables.now_ms + command.ttl_ms if command.ttl_ms else row.expire_ms
     spec = replace(row.spec, labels=kept)
     if command.has_limits:
-        spec = _resized(spec, command)
+        spec = resized(spec, command)
         index = tables.project_indexes[row.project]
         refused = (
             _reservation_refusal(row, spec)
-            or _limits_refusal(tables, row, spec)
+            or _limits_refusal(tables, row, spec, command.kept)
             or check_quota(
                 index.quota, tables.used_everywhere(row.project), row.project, spec, row.spec
             )
@@ -279,7 +284,8 @@ def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
     return refused or Ok(tables.update_sandbox(row, spec=tables.intern(spec), expire_ms=expire_ms))
 
 
-def _resized(spec: Spec, command: UpdateSandbox) -> Spec:
+def resized(spec: Spec, command: UpdateSandbox) -> Spec:
+    """Return a spec with the limits of an update."""
     return replace(
         spec,
         cpu_millicores=command.cpu_millicores or spec.cpu_millicores,
@@ -314,7 +320,9 @@ def _reservation_refusal(row: SandboxRow, spec: Spec) -> Refused | None:
     return None
 
 
-def _limits_refusal(tables: Tables, row: SandboxRow, spec: Spec) -> Refused | None:
+def _limits_refusal(
+    tables: Tables, row: SandboxRow, spec: Spec, kept: KeptRoom | None
+) -> Refused | None:
     """Return why a sandbox cannot get the limits of `spec`; None if it can.
 
     The limits of a sandbox that waits for a place cannot change, because the scheduler may be
@@ -324,26 +332,21 @@ def _limits_refusal(tables: Tables, row: SandboxRow, spec: Spec) -> Refused | No
     may_change = HOLDS_ALL_RESOURCES[row.state] or row.state is SandboxState.STOPPED
     if not may_change or node is None or row.saved is not None or is_saving(row):
         return _wrong_state(row, "given other limits")
-    held, capacity = tables.placed.allocated(node.id), node.capacity
-    old, new = needed_resources(row.spec), needed_resources(spec)
-    for what, added, used, total in (
-        (
-            "CPU",
-            new.cpu_millicores - old.cpu_millicores,
-            held.cpu_millicores,
-            capacity.cpu_millicores,
-        ),
-        ("memory", new.memory_bytes - old.memory_bytes, held.memory_bytes, capacity.memory_bytes),
-        ("disk", new.disk_bytes - old.disk_bytes, held.disk_bytes, capacity.disk_bytes),
+    # Only limits that increase count: the node may have returned with less than is allocated.
+    more = minus(needed_resources(spec), needed_resources(row.spec))
+    unused, free = tables.placed.free(node), tables.placed.free(node, kept)
+    if row.state is SandboxState.STOPPED:  # it takes the rest when it starts
+        free = replace(unused, disk_bytes=free.disk_bytes)
+    for what, added, left, with_kept in (
+        ("CPU", more.cpu_millicores, free.cpu_millicores, unused.cpu_millicores),
+        ("memory", more.memory_bytes, free.memory_bytes, unused.memory_bytes),
+        ("disk", more.disk_bytes, free.disk_bytes, unused.disk_bytes),
     ):
-        # Check only limits that increase: the node may have returned with less capacity than is
-        # allocated.
-        if added > 0 and used + added > total:
-            return Refused(
-                RefusalKind.NO_CAPACITY,
-                f"node {node.name!r} has no room for {_amount(what, added)} more of {what}: "
-                f"{_amount(what, max(0, total - used))} is free",
-            )
+        if added > left:
+            text = f"{_amount(what, added)} more of {what}: {_amount(what, left)} is free"
+            if added <= with_kept:
+                text += ", and the rest is kept for other sandboxes: try again in a few minutes"
+            return Refused(RefusalKind.NO_CAPACITY, f"node {node.name!r} has no room for {text}")
     return None
 
 
@@ -392,7 +395,7 @@ def resume(tables: Tables, command: ResumeSandbox) -> Ok | Refused:
     if row is not None and is_saving(row):
         return Ok(row if row.wakes else tables.update_sandbox(row, wakes=True))
     if row is not None and row.state is SandboxState.SAVED:
-        return _start(tables, row)
+        return _start(tables, row, command.kept)
     if row is not None and has_saved_memory(row):  # it is about to go on
         return Ok(row)
     return _set_desired(tables, command, Cause.RESUME, DesiredState.RUNNING, "resumed")

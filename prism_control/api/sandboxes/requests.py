@@ -232,6 +232,7 @@ def update_command(request: sandbox_pb2.UpdateSandboxRequest) -> commands.Update
         ttl_ms=specs.parse_new_ttl_ms(request),
         project=current_project(),
         egress=specs.parse_new_network(request),
+        kept=None,  # the batcher adds it
         **specs.parse_new_limits(request.limits),
     )
 

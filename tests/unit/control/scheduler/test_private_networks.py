@@ -9,6 +9,7 @@ from prism_control.state.model import (
     ResourceAmounts,
     SandboxState,
 )
+from prism_control.state.moves import BeginMove, FinishMove, MoveRow
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.state.builders import MIB, create, register
 
@@ -69,3 +70,14 @@ def test_state_machine_refuses_another_node_while_a_sandbox_exists():
     run(c.DeleteSandbox("", b"f", "web"))
     leader.driver.report(c.ObservedState.DELETED, "web")
     assert run(c.AssignSandboxes((c.Placement("db", 1, "n1"),)))[0].refused == ()
+
+
+def test_a_network_follows_its_sandboxes_to_another_node():
+    leader = Leader()
+    leader.run(*nodes(1), member("db"), member("web"))
+    for key in leader.placed():
+        leader.report(c.ObservedState.STOPPED, key)
+    move = MoveRow("m", "n0", "n1", ("db", "web"))
+    leader.run(nodes(2)[1], BeginMove(move), FinishMove(move.id), member("cache"))
+    assert leader.placed() == {"cache": "n1"}
+    leader.check()
