@@ -13,6 +13,8 @@ _LABEL_PREFIX = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
 #: Names of users and groups as `useradd` accepts them, or numbers.
 _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,63})?")
 _ENV_KEY = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+#: In a node selector, asks for one node by its name or id.
+NODE_LABEL: Final = "prism/node"
 #: Secrets are files of a file system in memory, which is mounted here.
 SECRETS_DIRECTORY: Final = "/run/secrets"
 _SECRET_PATH: Final = re.compile(rf"{SECRETS_DIRECTORY}/(?!\.\.?$)[A-Za-z0-9._-]{{1,128}}")

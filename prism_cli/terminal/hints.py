@@ -25,6 +25,8 @@ _FLAG_OF_FIELD: Final = {
     "spec.volumes": "--volume",
     "spec.secrets": "--secret",
     "spec.devices": "--device",
+    "spread": "--spread",
+    "near": "--near",
     "limits.cpu_millicores": "--cpu",
     "limits.memory_bytes": "--memory",
     "limits.disk_bytes": "--disk",

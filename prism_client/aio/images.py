@@ -232,16 +232,18 @@ async def delete_snapshot(connection: Connection, name: str) -> snapshot_pb2.Del
     return response
 
 
-def apply_snapshot(snapshot: snapshot_pb2.Snapshot, spec: sandbox_pb2.SandboxSpec) -> None:
+def apply_snapshot(
+    snapshot: snapshot_pb2.Snapshot, request: sandbox_pb2.CreateSandboxRequest
+) -> None:
     """Let a sandbox start from a snapshot, with the properties of the original sandbox.
 
     Args:
         snapshot: The snapshot.
-        spec: What is to be different from the original, as for `inherit`. This function fills in
-            the rest.
+        request: Its spec has what is to be different from the original, as for `inherit`. This
+            function fills in the rest.
     """
-    spec.CopyFrom(inherit(snapshot.spec, spec))
-    spec.image = snapshot.spec.image
+    request.spec.CopyFrom(inherit(snapshot.spec, request.spec, is_near=bool(request.near)))
+    request.spec.image = snapshot.spec.image
 
 
 async def new_request(
@@ -257,5 +259,5 @@ async def new_request(
     if name := options.get("snapshot", ""):
         if image != "host":
             raise InvalidArgumentError("snapshot: it has an image already", field="snapshot")
-        apply_snapshot(await get_snapshot(connection, name), request.spec)
+        apply_snapshot(await get_snapshot(connection, name), request)
     return request

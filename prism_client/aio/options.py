@@ -18,6 +18,7 @@ from prism_client.quantities import (
 )
 from prism_client.spec_texts import parse_mounts, parse_network, parse_own_mount, parse_secret
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.names import NODE_LABEL
 
 _Value = TypeVar("_Value")
 
@@ -64,6 +65,7 @@ class StageOptions(TypedDict, total=False):
     volumes: Mapping[str, str]
     mounts: Sequence[str]
     node_selector: Mapping[str, str]
+    node: str
     near: str
     priority: int | Literal["interactive", "normal", "batch"]
     on_preemption: Literal["keep", "requeue", "delete"]
@@ -129,6 +131,7 @@ class SandboxOptions(StageOptions, total=False):
         devices: Devices that the sandbox gets for itself: the number of each kind, such as
             {"nvidia.com/gpu": 1}.
         node_selector: Labels that the node must have.
+        node: Name or id of the only node on which it may run.
         near: Name of another sandbox, on whose node this one is placed.
         priority: "interactive" (100), "normal" (0, the default), "batch" (−100), or −1000 to 1000.
             If the cluster is full, a sandbox takes the place of those with a lower priority.
@@ -344,6 +347,8 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         if start_command is not False
         else None,
     )
+    if node := options.get("node"):
+        spec.node_selector[NODE_LABEL] = node
     return pb.CreateSandboxRequest(
         request_id=new_request_id(),
         name=options.get("name", ""),
@@ -365,7 +370,7 @@ def _check_types(options: SandboxOptions) -> None:
         value = options.get(name)
         if isinstance(value, str) or not isinstance(value, Iterable | bool | None):
             raise TypeError(f"{name}: {value!r} must be in a list: [{value!r}]")
-    for name in ("name", "snapshot", "runtime", "downloads"):
+    for name in ("name", "snapshot", "runtime", "downloads", "node"):
         check_text(name, options.get(name) or "")
     for name, words, default in (
         ("on_node_loss", _ON_NODE_LOSS, "lost"),

@@ -181,17 +181,22 @@ class ClusterView:
 
     # ── Choosing ─────────────────────────────────────────────────────────────────────────────
 
-    def choose(self, shape: Shape) -> NodeView | None:
-        """Return the node for a sandbox; None if no node has room for it."""
+    def choose(self, shape: Shape, count: int = 1) -> NodeView | None:
+        """Return the node for a sandbox; None if no node has room for it.
+
+        `count` sandboxes of its gang are still to be placed. A volume ties them to one node.
+        """
         suitable, with_image = self._eligible_nodes(shape)
-        if shape.volumes and (required := self.volumes.nodes_of(shape)):
-            suitable, with_image = [one for one in suitable if required == {one.row.id}], []
-            if shape.private is None:
-                return suitable[0] if suitable and suitable[0].fits(shape) else None
+        is_apart = shape.gang is not None and shape.gang.apart
+        if shape.volumes or is_apart:
+            suitable, with_image = self.allowed(shape, suitable), self.allowed(shape, with_image)
         if shape.private is not None:
             return self.private_networks.choose(shape, suitable, with_image)
-        if shape.gang is not None and shape.gang.apart:
-            return choose_best(self.gangs.others(shape, suitable), shape, self._uniform)
+        if shape.volumes and count > 1:
+            roomy = [view for view in suitable if view.room_for(shape) >= count]
+            return choose_best(roomy, shape, self._uniform)
+        if is_apart:
+            return choose_best(suitable, shape, self._uniform)
         view = self._choose_from(suitable, shape)
         if view is None or not with_image:
             return view
@@ -226,10 +231,18 @@ class ClusterView:
             self.capacity_freed(view)
 
     def usable(self, shape: Shape) -> Sequence[NodeView]:
-        """Return the suitable nodes, and of these only the one that has the volumes, if any."""
-        suitable = self._eligible_nodes(shape)[0]
-        required = self.volumes.nodes_of(shape) if shape.volumes else set()
-        return [one for one in suitable if required == {one.row.id}] if required else suitable
+        """Return the nodes that could take a sandbox now if they had room."""
+        return self.allowed(shape, self._eligible_nodes(shape)[0])
+
+    def allowed(self, shape: Shape, nodes: list[NodeView]) -> list[NodeView]:
+        """Return the nodes that the volumes, the private network and the gang of a shape allow."""
+        if tied := self.tied_to(shape):
+            nodes = [view for view in nodes if tied == {view.row.id}]
+        return nodes if shape.gang is None or shape.returns else self.gangs.others(shape, nodes)
+
+    def tied_to(self, shape: Shape) -> set[str]:
+        """Return the ids of the nodes that have volumes or the private network of a shape."""
+        return self.volumes.nodes_of(shape) | self.private_networks.nodes_of(shape)
 
     def _choose_from(self, suitable: list[NodeView], shape: Shape) -> NodeView | None:
         view, certain = choose_from_sample(suitable, shape, self._uniform)

@@ -284,7 +284,7 @@ class Scheduler:
                 home = self.cluster.members.of(shape.gang.id)[entry[3]].node_id
                 view = self.cluster.nodes.get(home)
             else:
-                view = self.cluster.choose(shape)
+                view = self.cluster.choose(shape, queue.members if queue.is_gang else 1)
             if view is None:
                 break
             self._pending.pop_parked(queue)

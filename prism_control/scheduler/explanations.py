@@ -37,10 +37,10 @@ def need_for_nodes(cluster: ClusterView, queue: ShapeQueue) -> tuple[Shape, int]
     if shape.memory_format and shape.is_queued and not shape.returns:
         # Saved programs move to any node. The last label is that of the node where they wait.
         shape = shape._replace(node_selector=shape.node_selector[:-1])
-    if shape.returns or NODE_LABEL in dict(shape.node_selector) or cluster.volumes.nodes_of(shape):
+    if shape.returns or NODE_LABEL in dict(shape.node_selector) or cluster.tied_to(shape):
         return None
     if shape.private is not None:
-        return None if cluster.private_networks.is_bound(shape) else (whole_shape(shape), 1)
+        return whole_shape(shape), 1
     if not shape.volumes:
         return shape, count
     # The first sandbox decides the node of the volume, so further nodes would be of no use.
@@ -115,21 +115,16 @@ class Explainer:
             )
         if queue.kept_out:
             return f"{KEPT_MESSAGE}; {coming}" if coming else KEPT_MESSAGE, ()
-        if shape.volumes and (found := self._cluster.volumes.explain(shape, self._nodes)):
+        if found := self._explain_tie(queue):
             return found
         if not self._nodes:
             return coming or "no node has registered yet: start prism-agent on a machine", ()
-        if shape.private is not None:
-            bound = self._cluster.private_networks.explain(shape)
-            if bound is not None:
-                return bound
-            shape = whole_shape(shape)
-        if coming and not any(view.could_run(shape) for view in self._nodes.values()):
+        shape = whole_shape(shape)
+        able = [view for view in self._nodes.values() if view.could_run(shape)]
+        if coming and not able:
             return coming, ()
         closed, unsuitable, full = [], [], []
-        if shape.gang is not None and (
-            why := self._cluster.gangs.explain(shape, self._nodes, count)
-        ):
+        if shape.gang and able and (why := self._cluster.gangs.explain(shape, able, count)):
             if coming and not why.startswith(NO_NODE_CAN_RUN):
                 return f"{why}; {coming}", ()
             return coming or why, ()
@@ -158,6 +153,24 @@ class Explainer:
         counts = counts or "their room is kept for older sandboxes"
         text = f"{beginning}: {len(self._nodes)} checked, {counts}"
         return f"{text}; {coming}" if coming else text, refusals
+
+    def _explain_tie(self, queue: ShapeQueue) -> tuple[str, tuple[PlacementRefusal, ...]] | None:
+        """Explain a shape whose volumes or private network have a node; None for any other."""
+        cluster, shape = self._cluster, queue.shape
+        tied = [self._nodes[key] for key in cluster.tied_to(shape) if key in self._nodes]
+        has_network = cluster.private_networks.is_bound(shape)
+        if len(tied) > 1 and has_network:
+            names = " and ".join(sorted(view.row.name for view in tied))
+            text = f"its private network and its volumes are on different nodes: {names}"
+            return f"{NO_NODE_CAN_RUN}: {text}", ()
+        if queue.is_gang and len(tied) == 1 and tied[0].could_run(shape):
+            why = cluster.gangs.explain(shape, tied, queue.members)
+            if why.startswith(NO_NODE_CAN_RUN) or not tied[0].refusal(shape):
+                return why, ()
+        needed = shape if has_network else whole_shape(shape)
+        return cluster.volumes.explain(needed, self._nodes) or cluster.private_networks.explain(
+            shape
+        )
 
 
 def _nearest_first(view: NodeView) -> tuple[float, str]:

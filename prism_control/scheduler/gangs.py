@@ -57,17 +57,18 @@ class GangNodes:
         """Return how many sandboxes of a gang some nodes could run if they were empty."""
         return _sum(shape, (view.capacity_for(shape) for view in self.others(shape, nodes)))
 
-    def explain(self, shape: Shape, nodes: Mapping[str, NodeView], count: int) -> str:
+    def explain(self, shape: Shape, nodes: Iterable[NodeView], count: int) -> str:
         """Return why some sandboxes wait because of their gang; empty: not because of that."""
-        others = self.others(shape, nodes.values())
+        others = self.others(shape, nodes)
         places = self.places_for(shape, others)
         if shape.gang is None or not shape.gang.together:
             return "" if places else f"{NO_NODE_CAN_RUN}: each has another sandbox of its gang"
+        gang = f"its gang of {count}" + (" on the node of its volumes" if shape.volumes else "")
         if places < count:
-            return f"{NO_NODE_CAN_RUN} with its gang of {count}: there are places for {places}"
+            return f"{NO_NODE_CAN_RUN} with {gang}: there are places for {places}"
         suitable = (view for view in others if view.is_schedulable and view.matches(shape))
         room = _sum(shape, (view.room_for(shape) for view in suitable))
-        return f"waiting for room for its gang of {count}: there is room for {room}"
+        return f"waiting for room for {gang}: there is room for {room}"
 
 
 class GangMembers:
@@ -109,4 +110,5 @@ class GangMembers:
 
 def _sum(shape: Shape, rooms: Iterable[int]) -> int:
     apart = shape.gang is not None and shape.gang.apart
-    return sum(min(room, 1) if apart else room for room in rooms)
+    rooms = (min(room, 1) if apart else room for room in rooms)
+    return max(rooms, default=0) if shape.volumes else sum(rooms)  # a volume is on one node

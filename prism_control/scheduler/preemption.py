@@ -95,6 +95,11 @@ class Claims:
             self._by_gang.setdefault(shape.gang.id, {})[entry[3]] = None
         self._nodes[node_id].allocate(shape.needs, 1)
 
+    def nodes_with(self, volumes: Iterable[str]) -> set[str]:
+        """Return the nodes of the claims with one of these volumes, which will be there."""
+        names = set(volumes)
+        return {it.node_id for it in self._claims.values() if names.intersection(it.shape.volumes)}
+
     def drop(self, sandbox_id: str) -> Claim | None:
         """Release a claim; return None if there is none."""
         claim = self._forget(sandbox_id)
@@ -470,12 +475,14 @@ class Preemptor:
         """Return a place for the next sandbox of a shape, or for each one of a gang."""
         shape = queue.shape
         nodes = self._cluster.usable(shape)
+        if shape.volumes and (claimed := self._claims.nodes_with(shape.volumes)):
+            nodes = [view for view in nodes if claimed == {view.row.id}]
         if not queue.is_gang:
             choice = finder.choose(queue.held, priority, shape.project, nodes)
             return [] if choice is None else [choice]
         if shape.volumes and not self._cluster.volumes.nodes_of(shape):
             return []  # the node of the first one would become the only one for the others
-        return finder.choose_all(queue, priority, self._cluster.gangs.others(shape, nodes))
+        return finder.choose_all(queue, priority, nodes)
 
     def _claim(self, queue: ShapeQueue, choice: Choice, now_ms: int) -> Preemption:
         """Give a place to the next sandbox of a shape."""

@@ -215,6 +215,11 @@ class PrivateNetworks:
             (PlacementRefusal(view.row.id, view.row.name, reason),) if reason else (),
         )
 
+    def nodes_of(self, shape: Shape) -> set[str]:
+        """Return the id of the node of a sandbox's network, if it has one."""
+        network = self._network(shape)
+        return set() if network is None else {network.node_id}
+
     def is_bound(self, shape: Shape) -> bool:
         """Whether the network of a sandbox has a node, so that no other one can run it."""
         return self._network(shape) is not None

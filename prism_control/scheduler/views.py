@@ -433,7 +433,7 @@ class NodeView:
         if shape.image and not (self.gets_image(shape.image) or self.has_image(shape.image)):
             return "cannot get snapshots: its agent does not run as root"
         if dict(shape.node_selector).get(NODE_LABEL, self.row.id) != self.row.id:
-            return "is not the node that has what the sandbox needs"
+            return "is not the node on which the sandbox must run"
         wanted = (f"{k}={v}" for k, v in shape.node_selector if self.labels.get(k) != v)
         return f"lacks the label {', '.join(wanted)[:200]}"
 

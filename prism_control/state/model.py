@@ -16,6 +16,7 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct
 
+from prism_contract import names
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.isolation import overhead_bytes
 
@@ -166,9 +167,8 @@ PULLS_IMAGES_LABEL: Final = "prism/pulls-images"
 SNAPSHOTS_LABEL: Final = "prism/snapshots"
 #: Node label: the object store that the agent has, as BUCKET[/PREFIX].
 OBJECT_STORE_LABEL: Final = "prism/object-store"
-#: Label with which a sandbox can ask for one node. Its value is the id of the node. The scheduler
-#: adds it to the labels of each node.
-NODE_LABEL: Final = "prism/node"
+#: In a stored spec, its value is the id of a node. The scheduler adds it to the labels of nodes.
+NODE_LABEL: Final = names.NODE_LABEL
 #: Node label: the agent can connect sandboxes by private networks.
 PRIVATE_NETWORKS_LABEL: Final = "prism/private-networks"
 #: Node label: the id of the directory with shared volumes that the node has.

@@ -146,7 +146,13 @@ def test_options_of_a_new_sandbox_have_the_same_names() -> None:
     of_api = fields(pb.CreateSandboxRequest.DESCRIPTOR)
     of_api |= fields(pb.BatchCreateSandboxesRequest.DESCRIPTOR)
     # These become an image or labels; the client waits for the start.
-    assert of_sdk - of_api == {"snapshot", "public_port", "wake_on_request", "start_timeout"}
+    assert of_sdk - of_api == {
+        "node",
+        "snapshot",
+        "public_port",
+        "wake_on_request",
+        "start_timeout",
+    }
     of_cli = flags("sandbox create")
     assert of_sdk - of_cli == {"start_timeout"}
     assert of_cli - of_sdk - of_api == {"count", "file", "compose", "profile", "wait"}

@@ -9,6 +9,7 @@ import pytest_asyncio
 from prism_client import AsyncPrism
 from prism_contract.errors import PrismError
 from tests.integration import harness
+from tests.integration.conftest import prismctl
 from tests.integration.two_nodes import run_agents
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -58,3 +59,20 @@ async def test_sandboxes_are_placed_apart_and_near(prism: AsyncPrism) -> None:
     with pytest.raises(PrismError, match="near: no sandbox is called 'nobody'"):
         await prism.create(near="nobody")
     assert await prism.sandboxes() == []
+
+
+async def test_a_sandbox_asks_for_a_node_by_name(
+    prism: AsyncPrism, cluster: harness.Cluster
+) -> None:
+    def create(flags: str) -> str:
+        return prismctl(cluster.nodes[0].api, "create", *flags.split()).stderr
+
+    async with prism.create(node="two"):
+        # Without the flag, it would get the empty node.
+        await asyncio.to_thread(create, "probe --node two")
+        assert [each.node for each in await prism.sandboxes()] == ["two", "two"]
+        await asyncio.to_thread(prismctl, cluster.nodes[0].api, "rm", "-f", "probe")
+    with pytest.raises(PrismError, match="no node is called 'three'"):
+        await prism.create(node="three")
+    refusal = await asyncio.to_thread(create, "--count 2 --spread node -v data:/d")
+    assert "--spread: each sandbox needs another node, but the volume 'data'" in refusal

@@ -12,12 +12,12 @@ import typer
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.completion import complete_image, complete_sandbox, complete_secret, complete_volume
-from prism_cli.option_kinds import cpu_option, size_option, time_option
+from prism_cli.option_kinds import cpu_option, node_option, size_option, time_option
 from prism_cli.sandbox import options
 from prism_cli.terminal import quantities
 from prism_client.ports import WAKE, public_labels
 from prism_client.spec_texts import parse_mount, parse_own_mount, parse_secret
-from prism_contract.names import shorten
+from prism_contract.names import NODE_LABEL, shorten
 
 
 @dataclass(frozen=True, slots=True)
@@ -357,6 +357,13 @@ FLAGS: Final = (
             ),
         ],
         convert=_pairs("--node-selector", "disk=ssd"),
+    ),
+    Flag(
+        "node",
+        "spec.node_selector",
+        Annotated[str, node_option("Place the sandbox on this node: its exact name, or its id.")],
+        default="",
+        convert=lambda node: {NODE_LABEL: node},
     ),
     Flag(
         "near",

@@ -152,7 +152,7 @@ def start_from_snapshots(
             if name and name not in found:
                 found[name] = run(get_snapshot(client.connection, name))
             if name:
-                apply_snapshot(found[name], request.spec)
+                apply_snapshot(found[name], request)
 
 
 def numbered_requests(

@@ -19,6 +19,7 @@ from prism_client.aio.volumes import AsyncVolumes, list_volumes
 from prism_contract.errors import PrismError
 from prism_contract.image_names import BUILD_CACHE_VOLUME
 from prism_contract.limits import GIB
+from prism_contract.names import NODE_LABEL
 
 #: Limits for each project and node. Dockerfiles choose the number of caches, and what is in them.
 _VOLUMES_MAX: Final = 8
@@ -27,8 +28,6 @@ _SIZE_BYTES: Final = 4 * GIB
 _FULL_PERCENT: Final = 90
 #: If the node has no room for the copy, the build continues without the volumes.
 _START_TIMEOUT_S: Final = 30.0
-#: Label of each node with its id.
-_NODE_LABEL: Final = "prism/node"
 #: Prints a line when it has the lock, and keeps it until its input ends.
 _LOCK: Final = ("sh", "-c", "echo && exec cat")
 
@@ -86,7 +85,7 @@ class CacheVolumes:
             await self._replace(
                 {
                     "volumes": {name: f"{path}:nocopy" for name, path in paths.items()},
-                    "node_selector": {_NODE_LABEL: sandbox.node_id},
+                    "node_selector": {NODE_LABEL: sandbox.node_id},
                     "start_timeout": _START_TIMEOUT_S,
                 }
             )

@@ -40,12 +40,11 @@ from prism_contract.limits import (
     NAME_LENGTH_MAX,
     RESERVED_MEMORY_DIVISOR,
 )
+from prism_contract.names import NODE_LABEL
 
 #: Labels of all sandboxes of a project.
 PROJECT_LABEL: Final = "compose"
 SERVICE_LABEL: Final = "compose-service"
-#: Node label that chooses a node by its id.
-_NODE_LABEL: Final = "prism/node"
 _SHARED: Final = frozenset({"labels", "ttl", "idle_timeout", "start_timeout"})
 
 
@@ -181,9 +180,9 @@ class _Start:
             PROJECT_LABEL: self._project.name,
             SERVICE_LABEL: service.name,
         }
-        if self._node_id:
-            selector = service.options.get("node_selector", {})
-            options["node_selector"] = {**selector, _NODE_LABEL: self._node_id}
+        if self._node_id and not options.get("near"):
+            selector = options.get("node_selector", {})
+            options["node_selector"] = {**selector, NODE_LABEL: self._node_id}
         return options
 
     async def find_volumes(self) -> None:
@@ -218,7 +217,7 @@ class _Start:
             options: Any = {key: service.options[key] for key in keys if key in service.options}
             if self._node_id:
                 selector = options.get("node_selector", {})
-                options["node_selector"] = {**selector, _NODE_LABEL: self._node_id}
+                options["node_selector"] = {**selector, NODE_LABEL: self._node_id}
             await build_image(
                 self._connection,
                 build.directory,

@@ -27,7 +27,7 @@ from prism_control.batching.admission import Admission
 from prism_control.encoding.row_bytes import encode_results
 from prism_control.state.commands import Command, CreateGang, CreateSandbox, Member
 from prism_control.state.machine import Machine
-from prism_control.state.model import Gang, SandboxRow
+from prism_control.state.model import Gang, SandboxRow, Spec, plain_name
 from prism_control.state.results import GangOk, Refused
 from prism_daemon_base import caller, tracing
 
@@ -161,6 +161,8 @@ class BatchHandler:
                 "private network",
                 field="requests",
             )
+        if request.spread and len(creates) > 1:
+            _check_spread(first.spec)
         members = [
             Member(each.request_id, each.fingerprint, each.sandbox_id, each.name)
             for each in creates
@@ -203,6 +205,21 @@ class BatchHandler:
             except PrismError as error:
                 outcomes.append(error)
         return outcomes
+
+
+def _check_spread(spec: Spec) -> None:
+    """Raise an InvalidArgumentError if all sandboxes with a spec must be on the same node."""
+    if spec.volumes:
+        name = plain_name(spec.volumes[0].name)
+        why = f"the volume {name!r} is on one node at a time"
+    elif names.NODE_LABEL in dict(spec.node_selector):
+        why = "the options node and near ask for one node"
+    else:
+        return
+    raise InvalidArgumentError(
+        f"spread: each sandbox needs another node, but {why}: leave out one of the two options",
+        field="spread",
+    )
 
 
 def _create_commands(

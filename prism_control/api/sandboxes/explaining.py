@@ -150,7 +150,7 @@ def _explain_node(machine: Machine, row: SandboxRow) -> Iterator[str]:
         yield f"All sandboxes of the private network {name} are on {row.node_name}."
         return
     if dict(spec.node_selector).get(NODE_LABEL):
-        yield f"It was created near another sandbox, which was on {row.node_name}."
+        yield f"It was created for the node {row.node_name}, or near a sandbox that was there."
         return
     views = [NodeView(node, NO_RESOURCES, "") for node in machine.nodes()]
     suitable = [view for view in views if view.could_run(shape)]

@@ -101,7 +101,7 @@ class ForkHandler:
         name = with_owner(image_owner(machine), plain)
         reference = f"{SNAPSHOT}{name}"
         inherited = pb.SandboxSpec() if request.only_disk else spec_proto(original.spec)
-        spec = inherit(inherited, request.spec)
+        spec = inherit(inherited, request.spec, is_near=bool(request.near))
         spec.image = f"{SNAPSHOT}{plain}"
         creates, size = self._commands(request, spec)  # before the copy, which can take long
         deadline_s = asyncio.get_running_loop().time() + time_left_s(context)

@@ -28,7 +28,7 @@ from prism_control.encoding.rows import MEMORY_FORMAT_LENGTH_MAX, agent_text
 from prism_control.state import commands
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
-from prism_control.state.model import NODE_LABEL, SandboxRow, Spec, is_placed, pairs
+from prism_control.state.model import NODE_LABEL, OnNodeLoss, SandboxRow, Spec, is_placed, pairs
 from prism_control.state.results import Ok, Refused, Result
 from prism_daemon_base.isolation import ISOLATIONS
 
@@ -94,7 +94,9 @@ def create_command(
         snapshot = snapshot_pb2.Snapshot.FromString(saved.details if saved else b"")
         spec = with_memory_of(spec, snapshot, machine)
     if request.near:
-        spec = _place_near(spec, request.near, project, machine)
+        validation.check_reference(request.near, "near")
+    if machine is not None and (request.near or spec.node_selector):
+        spec = _with_node(spec, request.near, project, machine)
     command = commands.CreateSandbox(
         request.request_id, fingerprint, sandbox_id, name, spec, project
     )
@@ -140,19 +142,46 @@ def _with_downloads(spec: Spec, project: str, machine: Machine) -> Spec:
     return replace(spec, downloads=add_owner(owner, text))
 
 
-def _place_near(spec: Spec, reference: str, project: str, machine: Machine | None) -> Spec:
-    """Return a spec for the node of another sandbox."""
-    validation.check_reference(reference, "near")
-    other = None if machine is None else machine.sandbox(reference, project)
-    if machine is not None and other is None:
+def _with_node(spec: Spec, near: str, project: str, machine: Machine) -> Spec:
+    """Return a spec with the id of the one node that the request asks for, if it does."""
+    selector = dict(spec.node_selector)
+    node_id = selector.get(NODE_LABEL)
+    if node_id is not None:
+        if (node := machine.node(node_id)) is not None:
+            node_id = node.id
+        elif not node_id.startswith("nd-"):  # the scheduler says what was on a node that is gone
+            raise NotFoundError(f"no node is called {node_id!r}", field="node")
+    if near:
+        other = _find_neighbour(near, project, machine)
+        if node_id not in (None, other.node_id):
+            raise InvalidArgumentError(
+                f"near: sandbox {other.name} is on node {other.node_name}, but the request asks "
+                f"for node {selector[NODE_LABEL]}: leave out one of the two options",
+                field="near",
+            )
+        node_id = other.node_id
+    if node_id is None:
+        return spec
+    # With volumes, their kind decides what happens if the node is lost.
+    if spec.on_node_loss is OnNodeLoss.RESCHEDULE and not spec.volumes:
+        raise InvalidArgumentError(
+            "spec.on_node_loss: the options node and near ask for one node, so the sandbox cannot "
+            "be started on another one: leave out one of the two options",
+            field="spec.on_node_loss",
+        )
+    return replace(spec, node_selector=pairs({**selector, NODE_LABEL: node_id}))
+
+
+def _find_neighbour(reference: str, project: str, machine: Machine) -> SandboxRow:
+    other = machine.sandbox(reference, project)
+    if other is None:
         raise NotFoundError(f"near: no sandbox is called {reference!r}", field="near")
-    if other is not None and not is_placed(other):
+    if not is_placed(other):
         raise WrongStateError(
             f"near: sandbox {other.name} is {other.state.name}, and has no node",
             metadata={"sandbox": other.name, "state": other.state.name},
         )
-    node_id = "" if other is None else other.node_id
-    return replace(spec, node_selector=pairs({**dict(spec.node_selector), NODE_LABEL: node_id}))
+    return other
 
 
 @functools.lru_cache(maxsize=_SPECS_MAX)

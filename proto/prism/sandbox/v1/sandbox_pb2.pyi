@@ -1095,7 +1095,7 @@ class SandboxSpec(_message.Message):
 
     @_builtins.property
     def node_selector(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Labels that the node must have."""
+        """Labels that the node must have. The key "prism/node" asks for one node by its name or id."""
 
     @_builtins.property
     def network(self) -> Global___Network:
@@ -1563,7 +1563,7 @@ class BatchCreateSandboxesRequest(_message.Message):
     """
     spread: _builtins.str
     """"node": place each on another node. Then too, all or none are created, and all must have the same
-    spec, without a private network. Empty: anywhere.
+    spec, without a private network, a volume, `near` or "prism/node". Empty: anywhere.
     """
     @_builtins.property
     def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___CreateSandboxRequest]:

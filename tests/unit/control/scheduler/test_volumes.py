@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from prism_control.state import commands as c
-from prism_control.state.model import SHARED_VOLUMES_LABEL, VolumeMount
+from prism_control.state.model import NODE_LABEL, SHARED_VOLUMES_LABEL, VolumeMount
 from prism_control.state.volumes import CreateVolume
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.state.builders import WITH_VOLUMES, create, register
@@ -85,3 +85,13 @@ def test_shared_volumes_are_used_where_their_directory_is_and_wait_for_its_last_
     other = {"n1": "n2", "n2": "n1"}[node]
     assert leader.placed() == dict.fromkeys(("s0", "s1", "s2"), other)
     leader.check()
+
+
+def test_sandboxes_with_the_same_new_volume_take_places_on_one_node():
+    leader = leader_with_nodes(2)
+    for number in range(4):  # the two least important ones are on different nodes
+        node = ((NODE_LABEL, f"n{number % 2}"),)
+        leader.run(create(f"old{number}", cpu_millicores=2000, priority=number, node_selector=node))
+    assert len(leader.placed()) == 4
+    leader.run(*(create_with(key, "data", cpu_millicores=2000, priority=9) for key in "ab"))
+    assert [each.node_id for each in leader.step().preemptions] == ["n0", "n0"]
