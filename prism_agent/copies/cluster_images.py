@@ -203,7 +203,8 @@ class ClusterImages:
         except PrismError as error:
             if error.reason in _REFUSED or isinstance(error, NotLeaderError):
                 raise
-            if failure is not None and (note := error.metadata.get("regions")):
+            note = "; ".join(filter(None, map(error.metadata.get, ("similar", "regions"))))
+            if failure is not None and note:
                 raise type(failure)(f"{failure.message}; {note}", reason=failure.reason) from None
             # The name belongs to an image of the cluster. In a registry, anybody could own it.
             if error.reason == "IMAGE_NODE_LOST" and (failure is not None or not wanted.digest):

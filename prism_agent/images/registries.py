@@ -23,7 +23,7 @@ from typing import Final
 
 import msgspec
 
-from prism_agent.images.errors import ImageDeniedError, closed_address
+from prism_agent.images.errors import ImageDeniedError, ImageNotFoundError, closed_address
 from prism_contract.egress import PORT_MAX, parse_cidr
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.image_names import ImageName
@@ -70,6 +70,21 @@ class Registries(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         names = {*self.registry, *(mirror.split("/")[0] for mirror in mirrors)}
         return {name: self.registry.get(name, RegistrySettings()) for name in sorted(names)}
 
+    def check_pull(self, name: ImageName) -> None:
+        """Raise an error if no registry may be asked for an image.
+
+        Raises:
+            ImageNotFoundError: The name begins with `localhost/`. That stands for no registry,
+                unless the file names one there.
+            ImageDeniedError: See `check_allowed`.
+        """
+        if name.registry == "localhost" and not self._names(name.registry):
+            raise ImageNotFoundError(f"image {name}: there is no such image in the cluster")
+        self.check_allowed(name)
+
+    def _names(self, registry: str) -> bool:
+        return split_registry(registry) in map(split_registry, self.named())
+
     def check_allowed(self, name: ImageName) -> None:
         """Raise an error if images of this name may not be used.
 
@@ -87,7 +102,7 @@ class Registries(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 reason="REGISTRY_NOT_ALLOWED",
             )
         host, port = split_registry(name.registry)
-        if is_loopback(host) and (host, port) not in map(split_registry, self.named()):
+        if is_loopback(host) and not self._names(name.registry):
             written = name.registry.removesuffix(f":{port}")
             raise closed_address(f"image {name}", written, port)
 

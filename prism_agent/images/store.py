@@ -311,7 +311,7 @@ class ImageStore:
                 "it: use NAME@sha256:…",
                 reason="IMAGE_NOT_FOUND",
             )
-        self.settings.registries.check_allowed(parse_image(name.name))
+        self.settings.registries.check_pull(parse_image(name.name))
         pull = self._pulls.get(name)
         if pull is None:
             pull = self._pulls[name] = Pull(name)

@@ -145,6 +145,19 @@ async def test_a_snapshot_and_a_committed_image_survive_the_node_that_made_them(
         wait_for("none is missing", lambda: cluster.leader.metric("prism_copies_missing") == 0)
 
 
+async def test_a_missing_local_image_is_not_blamed_on_a_registry(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        cluster.run(f"image import {archive(tmp_path, 'v1')} localhost/shop:v1")
+        text = "there is no such image in the cluster; did you mean localhost/shop:v1?"
+        with pytest.raises(PrismError, match=re.escape(text)) as caught:
+            await cluster.prism.create("localhost/shop")
+        assert caught.value.reason == "IMAGE_NOT_FOUND"
+        assert text in cluster.run("image pull localhost/shop", status=1)
+        (tmp_path / "build").mkdir()
+        (tmp_path / "build/Dockerfile").write_text("FROM localhost/shop\nRUN true\n")
+        assert text in cluster.run(f"image build {tmp_path / 'build'} --tag new", status=1)
+
+
 async def test_lists_show_what_is_on_a_node_that_is_away(tmp_path: Path) -> None:
     async with start(tmp_path, "one") as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")

@@ -27,6 +27,7 @@ from prism_control.api.copies.regions import Sender
 from prism_control.api.copies.table import Copy, CopyTable
 from prism_control.api.forward import Context
 from prism_control.api.images.first_pulls import FirstPulls
+from prism_control.api.images.references import nearest_name
 from prism_control.api.images.search import (
     FoundImages,
     digest_of,
@@ -254,7 +255,11 @@ class ImageTransferServicer(
         if search.found is not None:
             return await self._begin_copy(need, *search.found)
         if near is None:
-            raise not_found(machine, request.image, search.note)
+            error = not_found(machine, request.image, search.note)
+            is_final = not (request.local_only or request.digest)
+            if is_final and (similar := nearest_name(machine, need.name)):
+                error.metadata["similar"] = f"did you mean {similar}?"
+            raise error
         return near
 
     async def _check_complete(self, need: _Need, copy: Copy | None) -> None:

@@ -57,8 +57,9 @@ class Pulls:
             await self._check_latest(machine, owner, snapshot)
         row = machine.catalogue.rows.get(short_name(reference))
         has_regions = bool(self._copies.regions.to_ask(machine, owner))
+        has_no_registry = bool(snapshot) or request.image.startswith("localhost/")
         wanted = pb.PullImageRequest(
-            image=reference, ask_leader=not row.is_pulled if row else bool(snapshot) or has_regions
+            image=reference, ask_leader=not row.is_pulled if row else has_no_registry or has_regions
         )
         wanted.accept_cached = request.accept_cached and not request.shared
         if request.shared:

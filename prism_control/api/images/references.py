@@ -1,16 +1,34 @@
 """The references of images: which ones a project sees, and what the catalogue says about them."""
 
+from bisect import bisect
 from collections.abc import Iterable
+from difflib import SequenceMatcher
+from typing import Final
 
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
-from prism_contract.image_names import SHARED, add_owner, parse_image, short_name, split_owner
+from prism_contract.image_names import (
+    SHARED,
+    SNAPSHOT,
+    add_owner,
+    parse_image,
+    short_name,
+    split_owner,
+)
 from prism_control.api import records
 from prism_control.api.context import ApiContext
 from prism_control.encoding.rows import timestamp
 from prism_control.state.catalogue import SavedRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState
+
+#: The leader compares a missing name with so many neighbours on each side, in alphabetical order
+#: from the front and from the end, and only so many characters. A comparison takes quadratic time.
+_NEIGHBOURS_MAX, _COMPARED_LENGTH_MAX = 8, 64
+#: How equal two repositories must be, from 0 to 1.
+_SIMILARITY_MIN: Final = 0.6
+#: Begins the names of images that Prism makes for itself.
+_INTERNAL: Final = "localhost/prism/"
 
 
 def show(image: image_pb2.Image, owner: str) -> bool:
@@ -56,6 +74,41 @@ def rows_named(machine: Machine, owner: str, image: str) -> list[SavedRow]:
         return [row for row in machine.catalogue.of_owner(owner) if row.id == image]
     row = machine.catalogue.rows.get(short_name(add_owner(owner, image)))
     return [] if row is None else [row]
+
+
+def nearest_name(machine: Machine, reference: str) -> str:
+    """Return the saved image whose name is most like a short reference with its owner, or "".
+
+    Only the images of this owner and the shared ones count.
+    """
+    owner, wanted = split_owner(reference)
+    rows = (row for each in {owner, SHARED} for row in machine.catalogue.of_owner(each))
+    plain = {split_owner(it.reference)[1] for it in rows if not it.reference.startswith(SNAPSHOT)}
+    names = [name for name in plain - {wanted} if not name.startswith(_INTERNAL)]
+    near = set(_neighbours(names, wanted))
+    near.update(it[::-1] for it in _neighbours((name[::-1] for name in names), wanted[::-1]))
+    similarity, _, name = max(
+        (
+            (_similarity(_repository(wanted), _repository(it)), _similarity(wanted, it), it)
+            for it in near
+        ),
+        default=(0.0, 0.0, ""),
+    )
+    return name if similarity >= _SIMILARITY_MIN else ""
+
+
+def _neighbours(names: Iterable[str], wanted: str) -> list[str]:
+    ordered = sorted(names)
+    position = bisect(ordered, wanted)
+    return ordered[max(0, position - _NEIGHBOURS_MAX) : position + _NEIGHBOURS_MAX]
+
+
+def _repository(name: str) -> str:
+    return parse_image(name).repository.removeprefix("library/")
+
+
+def _similarity(one: str, other: str) -> float:
+    return SequenceMatcher(None, one[-_COMPARED_LENGTH_MAX:], other[-_COMPARED_LENGTH_MAX:]).ratio()
 
 
 def from_rows(machine: Machine, rows: Iterable[SavedRow], owner: str) -> list[image_pb2.Image]:

@@ -130,6 +130,8 @@ async def test_node_gets_only_images_for_its_architecture(
 async def test_failed_pull_says_why(registry: Registry, store: ImageStore) -> None:
     for name, reason in (
         (f"{registry.address}/missing:1", "IMAGE_NOT_FOUND"),
+        ("localhost/missing:1", "IMAGE_NOT_FOUND"),
+        ("localhost:1/a:1", "REGISTRY_CLOSED"),
         ("127.0.0.1:1/a:1", "REGISTRY_CLOSED"),
         ("registry.invalid/a:1", "REGISTRY_UNREACHABLE"),
     ):

@@ -111,6 +111,30 @@ async def test_a_node_reads_only_the_images_that_its_sandboxes_need(leader: Lead
     assert await find("secret:1", DIGEST) == IMAGE
 
 
+@pytest.mark.parametrize(
+    ("missing", "similar"),
+    [
+        ("localhost/shop:latest", "localhost/shop:v1"),
+        ("localhost/shpo:v1", "localhost/shop:v1"),
+        ("shop:v1", "localhost/shop:v1"),
+        ("localhost/base:2", "localhost/base:1"),
+        ("localhost/secret:2", ""),
+        ("localhost/its:v1", ""),
+    ],
+)
+async def test_a_missing_image_names_a_similar_one_of_its_project(
+    leader: Leader, missing: str, similar: str
+) -> None:
+    names = ["localhost/shop:v1", "shared//localhost/base:1", "b.2//localhost/secret:1"]
+    names += (f"localhost/task:{number}" for number in range(40))
+    leader.run(*(PutSaved(SavedRow(name, DIGEST, node_id="n2")) for name in names))
+    leader.create_in_state(SandboxState.SCHEDULED, image=missing)
+    request = pb.FindImageRequest(image=missing, node_id="n1")
+    with pytest.raises(NotFoundError) as caught:
+        await ImageTransferServicer(leader.api, leader.copies).FindImage(request, CALL)
+    assert caught.value.metadata.get("similar", "") == (similar and f"did you mean {similar}?")
+
+
 async def test_a_digest_cannot_name_the_image_of_another_project(leader: Leader) -> None:
     leader.run(PutSaved(SavedRow("b.2//secret:1", DIGEST, node_id="n2")))
     leader.create_in_state(SandboxState.SCHEDULED, image="app:1")
