@@ -73,6 +73,12 @@ def oldest_python(provider: str) -> tuple[int, ...]:
     return tuple(map(int, match[1].split("."))) if match else (3, 0)
 
 
+def missing_python(provider: str) -> str:
+    """Return the message for a machine that has no Python for a provider."""
+    version = ".".join(map(str, oldest_python(provider)))
+    return f"{provider} needs Python {version} or later in PATH; get it with uv or pyenv"
+
+
 def find_python(oldest: tuple[int, ...]) -> str | None:
     """Return an interpreter with at least this version: this one, or one in PATH that runs.
 
@@ -139,8 +145,7 @@ def main() -> int:
         if found := find_python(oldest):
             bases[provider] = found
         else:
-            version = ".".join(map(str, oldest))
-            print(f"skipped: {provider} needs Python {version} or later in PATH", flush=True)
+            print(f"skipped: {missing_python(provider)}", flush=True)
     if not bases:
         return 1
     # Stop the cluster also when this program is asked to end.

@@ -38,7 +38,7 @@ def install() -> None:
     oldest = providers.oldest_python("harbor")
     python = providers.find_python(oldest)
     if python is None:
-        raise SystemExit(f"Harbor needs Python 3.{oldest} or later in PATH")
+        raise SystemExit(providers.missing_python("harbor"))
     with tempfile.TemporaryDirectory(prefix="prism-wheel-") as folder:
         providers.install("harbor", providers.build_wheel(Path(folder)), python)
 

@@ -92,6 +92,8 @@ def describe(jobs: Mapping[str, Job]) -> Iterator[str]:
             f"| {job.wall_s:.0f} s | {job.cpu_s:.0f} s "
             f"| {megabytes:.0f} MB, {len(job.requests)} requests |"
         )
+    tasks = sorted({trial.task for job in jobs.values() for trial in job.trials})
+    yield f"\nTasks ({len(tasks)}): {', '.join(tasks)}."
     if {"docker-solved", "prism-solved"} <= jobs.keys():
         docker, prism = jobs["docker-solved"], jobs["prism-solved"]
         yield f"\nPrism needs {prism.wall_s / docker.wall_s:.0%} of Docker's wall time.\n"

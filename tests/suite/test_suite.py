@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.suite import network, packages
+from tests.suite import harbor, network, packages
 from tests.suite.cluster import ROOT
 from tests.suite.harbor import Trial
 from tests.suite.needs import Needs, find_needs
-from tests.suite.report import Job, differences
+from tests.suite.report import Job, describe, differences
 from tests.suite.run import OWN_TASKS
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
@@ -88,3 +88,15 @@ def test_each_wrong_or_missing_score_is_reported() -> None:
         "prism-unsolved: lost got error",
         "prism-unsolved: once got 1",
     ]
+
+
+def test_the_report_names_its_tasks() -> None:
+    trials = [Trial(task, 1, {}) for task in ("b", "a", "b")]
+    job = Job(trials, wall_s=1, cpu_s=1, requests=[], killed=[])
+    assert "\nTasks (2): a, b." in describe({"prism-solved": job})
+
+
+def test_a_missing_python_is_named_with_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.providers.run.find_python", lambda _: None)
+    with pytest.raises(SystemExit, match=r"needs Python 3\.\d+ or later"):
+        harbor.install()
