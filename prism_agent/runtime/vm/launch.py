@@ -152,7 +152,7 @@ class Launch:
 
     def resume_settings(self) -> bytes:
         """Return the settings for a guest that goes on (`supervisor/src/vm/resuming.h`)."""
-        keys = ("hostname=", "resolv=", "processes=", "address=", "member=")
+        keys = ("sandbox=", "hostname=", "resolv=", "processes=", "address=", "member=")
         settings = [each for each in self.inside if each.startswith(keys)]
         settings.append(f"network6={qemu.NETWORK6}")
         return b"".join(os.fsencode(each) + b"\0" for each in settings) + self._secrets

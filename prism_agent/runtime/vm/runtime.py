@@ -374,6 +374,7 @@ class VmRuntime(CgroupRuntime):
             directory = self._journal.directory(record.sandbox_id)
             launch.add_private_network(namespace_path(directory), record.address)
         launch.inside += (
+            f"sandbox={record.sandbox_id}",
             f"hostname={record.wanted.name or record.sandbox_id}",
             f"shm={shared_memory_bytes(limits)}",
             f"processes={limits.processes_max}",

@@ -38,7 +38,7 @@
 int own_disk_fd = -1;
 uint32_t own_address = INADDR_NONE, member_address;
 static int modules = -1;
-static const char *hostname = "", *resolv = "", *shm_bytes = "", *processes = "max", *gateway = "";
+static const char *sandbox_id = "", *hostname = "", *resolv = "", *shm_bytes = "", *processes = "max", *gateway = "";
 
 static _Noreturn void fail(const char *what)
 {
@@ -175,6 +175,8 @@ static int apply(const char *key, const char *value, int *disk)
         return modules = clone_mount(MODULES);
     } else if (strcmp(key, "hostname") == 0)
         hostname = value;
+    else if (strcmp(key, "sandbox") == 0)
+        sandbox_id = value;
     else if (strcmp(key, "resolv") == 0)
         resolv = value;
     else if (strcmp(key, "shm") == 0)
@@ -276,7 +278,7 @@ void boot_machine(void)
     int disk = apply_settings();
     set_up_kernel();
     open_channel();
-    prepare_resuming(hostname, resolv);
+    prepare_resuming(sandbox_id, hostname, resolv);
     must(unshare(CLONE_NEWPID), "create a PID namespace");
     pid_t pid = fork();
     must(pid, "fork");

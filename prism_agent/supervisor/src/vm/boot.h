@@ -10,6 +10,7 @@
  *   disk=DEVICE       the sandbox's own disk
  *   tree=PATH, layer=SOURCE, volume=SOURCE, read-only-volume=SOURCE, volume-at=PATH, filled-at=PATH,
  *   own=NAME, sealed=NAME, sealed-file=NAME, hostname=NAME, resolv=TEXT, shm=BYTES
+ *   sandbox=ID        by which a saved machine finds out that it is a copy (resuming.h)
  *   processes=N       limit for the processes of all programs
  *   open-files=N      limit for each of them
  *   address=ADDRESS   the IPv4 address of eth0, in a network with 24 bits

@@ -5,6 +5,7 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <glob.h>
 #include <linux/fs.h>
 #include <linux/inet_diag.h>
 #include <linux/netlink.h>
@@ -12,27 +13,37 @@
 #include <linux/sock_diag.h>
 #include <netinet/tcp.h>
 #include <poll.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
+#include <sys/mount.h>
 #include <unistd.h>
 
 #include "../epoll.h"
 #include "../launcher/create.h"
+#include "../launcher/root.h"
 #include "boot.h"
 #include "guest.h"
 #include "linux.h"
 #include "streams.h"
 
-static int random_fd = -1, secrets_fd = -1;
+#define BOOT_ID "/proc/sys/kernel/random/boot_id"
+/* Podman keeps the boot ID there. Since release 5, all its commands fail if the machine has another one. */
+#define PODMAN_STATE "{/run/libpod,/run/user/*/libpod/tmp,/tmp/*-run-*/libpod/tmp}/alive"
+
+static int random_fd = -1, secrets_fd = -1, boot_id_fd = -1;
+static char sandbox_id[128];
 static const char *hostname, *resolv;
 static bool is_held, has_frozen_disk;
 
-void prepare_resuming(const char *first_hostname, const char *first_resolv)
+void prepare_resuming(const char *first_id, const char *first_hostname, const char *first_resolv)
 {
+    snprintf(sandbox_id, sizeof sandbox_id, "%s", first_id);
     hostname = first_hostname;
     resolv = first_resolv;
     random_fd = open("/dev/urandom", O_WRONLY | O_CLOEXEC);
+    boot_id_fd = open("/boot_id", O_WRONLY | O_CREAT | O_CLOEXEC, 0444);
     secrets_fd = open("/secrets", O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 }
 
@@ -86,6 +97,26 @@ static int reseed(const char *seed)
     } entropy = {8 * SEED_BYTES, SEED_BYTES, ""};
     memcpy(entropy.seed, seed, SEED_BYTES);
     return ioctl(random_fd, RNDADDENTROPY, &entropy) || ioctl(random_fd, RNDRESEEDCRNG) ? errno : 0;
+}
+
+/* The kernel cannot change its boot ID, so a file covers it. The /proc of an init system stays as it is: journalctl
+ * finds entries by the ID that journald has read. A copy must go on whatever root has made of /proc. */
+static void renew_boot_id(void)
+{
+    glob_t found;
+    if (glob(PODMAN_STATE, GLOB_BRACE, NULL, &found) == 0) {
+        globfree(&found);
+        return;
+    }
+    char id[37];
+    int source = open("/proc/sys/kernel/random/uuid", O_RDONLY | O_CLOEXEC);
+    if (read(source, id, sizeof id) == sizeof id && pwrite(boot_id_fd, id, sizeof id, 0) == sizeof id) {
+        umount2(BOOT_ID, MNT_DETACH); /* in the copy of a copy */
+        int cover = open_tree(boot_id_fd, "", AT_EMPTY_PATH | OPEN_TREE_CLONE | OPEN_TREE_CLOEXEC);
+        if (attach(cover, AT_FDCWD, BOOT_ID) != 0)
+            close_fd(&cover);
+    }
+    close_fd(&source);
 }
 
 static void remove_secrets(void)
@@ -148,7 +179,10 @@ static int apply_settings(char *text, const char *end)
     for (char *key = text, *value, *next; !error && key < end && (value = strchr(key, '=')); key = next) {
         *value++ = 0;
         next = value + strlen(value) + 1;
-        if (strcmp(key, "hostname") == 0 && strcmp(value, hostname) != 0)
+        if (strcmp(key, "sandbox") == 0 && strcmp(value, sandbox_id) != 0) {
+            snprintf(sandbox_id, sizeof sandbox_id, "%s", value);
+            renew_boot_id();
+        } else if (strcmp(key, "hostname") == 0 && strcmp(value, hostname) != 0)
             new_hostname = strdup(value);
         else if (strcmp(key, "resolv") == 0 && strcmp(value, resolv) != 0)
             new_resolv = strdup(value);

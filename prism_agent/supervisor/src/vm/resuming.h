@@ -3,7 +3,7 @@
  * A machine is saved with frozen programs. The next frame tells it whether it is the original, or goes on
  * from the saved state. Then the spec before FRAME_RESUME has settings like those of boot.h:
  *
- *   hostname=NAME, resolv=TEXT, processes=N, member=ADDRESS
+ *   sandbox=ID, hostname=NAME, resolv=TEXT, processes=N, member=ADDRESS
  *   address=ADDRESS, network6=ADDRESS   connections from there, or from these 64 bits, lead to the outside
  *   secret=BYTES NAME                   a file with a secret. Its content follows the NUL byte */
 #ifndef PRISM_VM_RESUMING_H
@@ -12,7 +12,7 @@
 #include "channel.h"
 
 /* Open what is needed later, while the first root directory is in reach. The names are those of the boot. */
-void prepare_resuming(const char *hostname, const char *resolv);
+void prepare_resuming(const char *sandbox_id, const char *hostname, const char *resolv);
 /* Call this for each frame of the bridge, before it is handled. */
 void thaw_unless_resumed(const struct frame *frame);
 void hold_machine(uint64_t number);

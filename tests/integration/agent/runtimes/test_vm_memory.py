@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
+from uuid import UUID
 
 import psutil
 import pytest
@@ -20,7 +21,7 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_agent.chunks.blob import CHUNK_BYTES
 from prism_agent.disks.saved_machine import find_saved
 from prism_contract.limits import MIB
-from tests.image_builder import busybox_image
+from tests.image_builder import busybox_image, debian_image
 from tests.integration.agent.conftest import usable
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.network.test_private_networks import member
@@ -59,6 +60,16 @@ _DICE = (
     "cd /proc/sys/kernel; while read name <hostname; read number <random/uuid; do "
     "echo $name $number; [ $name = $0 ] || break; done >/dev/shm/dice"
 )
+#: For each line, prints a random number of OpenSSL, and another one after the documented remedy.
+_OPENSSL = """
+import os, ssl, sys
+ssl.RAND_bytes(8)
+print("up", flush=True)
+for _ in sys.stdin:
+    first = ssl.RAND_bytes(8).hex()
+    ssl.RAND_add(os.urandom(32), 32)
+    print(first, ssl.RAND_bytes(8).hex(), "done", flush=True)
+"""
 
 
 @dataclass(frozen=True)
@@ -193,6 +204,44 @@ async def test_each_copy_has_other_random_numbers_before_a_program_runs(
         assert abs(len(rolled[0]) - len(rolled[1])) <= 1
         saved_lines = max(0, min(map(len, rolled)) - 2)
         assert rolled[0][:saved_lines] == rolled[1][:saved_lines]
+
+
+async def test_a_copy_gets_a_new_boot_id_and_a_machine_that_wakes_keeps_its_own(
+    agent: AgentProcess, control_plane: FakeControlPlane, base: Base
+) -> None:
+    path = "/proc/sys/kernel/random/boot_id"
+
+    async def copy(name: str, spec: pb.SandboxSpec) -> UUID:
+        await control_plane.create(name, spec=spec)
+        return UUID(await agent.sh(name, f"cat {path}"))
+
+    first, second = await copy("first", base.spec()), await copy("second", base.spec())
+    third = await copy("third", (await save(agent, "first", "of-first")).spec)
+    assert len({first, second, third}) == 3
+    await pause_to_disk(control_plane, "first")
+    await wake(control_plane, "first", base.spec())
+    assert await agent.sh("first", f"cat {path}") == str(first)
+    # Linux refuses this, which rootless containers need, if each /proc has a covered file.
+    assert await agent.sh("third", "unshare -rmpf mount -t proc proc /tmp && echo yes") == "yes"
+    await agent.sh("third", f"mkdir -p /run/libpod; cat {path} >/run/libpod/alive")
+    assert await copy("podman", (await save(agent, "third", "of-third")).spec) == third
+
+
+async def test_openssl_repeats_its_random_numbers_in_copies_until_the_program_reseeds_it(
+    agent: AgentProcess, control_plane: FakeControlPlane, registry: Registry
+) -> None:
+    image = registry.push(await asyncio.to_thread(debian_image), "agent/openssl:1")
+    limits = pb.Limits(memory_bytes=256 * MIB, disk_bytes=64 * MIB)
+    await control_plane.create("ssl", spec=pb.SandboxSpec(image=image, limits=limits))
+    program = agent.start_exec("ssl", ["python3", "-c", _OPENSSL], stdin=True)
+    exec_id = (await program.read_until(b"up")).exec_id
+    saved, numbers = await save(agent, "ssl", "ssl"), []
+    for name in ("ssl-left", "ssl-right"):
+        await control_plane.create(name, spec=saved.spec)
+        attached = agent.attach(name, exec_id)
+        await attached.send(stdin=b"\n")
+        numbers.append((await attached.read_until(b"done")).stdout.split()[1:3])
+    assert [left == right for left, right in zip(*numbers, strict=True)] == [True, False]
 
 
 async def test_copies_share_the_saved_memory_and_a_new_snapshot_differs_only_by_the_changes(
