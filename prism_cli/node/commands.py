@@ -53,9 +53,9 @@ Node = Annotated[
 def ls(settings: Settings) -> None:
     """List the nodes with their state, resources and runtimes.
 
-    For CPU, memory and disk, the list shows what the node keeps for its sandboxes, and what it
-    offers. That is less than their limits, because most sandboxes use far less. `(16x)` means that
-    the node offers 16 times what it has. For the real usage: prismctl node top
+    CPU, MEMORY and DISK show what each machine uses, and what it has. RESERVED names the resource
+    of which sandboxes have reserved the largest share. A node can offer more than it has, because
+    most sandboxes use far less than their limits. For all reservations: prismctl node info
     """
     with Client(settings.client_config()) as client:
         nodes = list_nodes(client)

@@ -19,8 +19,11 @@ from prism_client.failures import Deadline
 _MEASURE_TIMEOUT_S: Final = 5.0
 #: Limit of concurrent calls on the one connection.
 _IN_FLIGHT_MAX: Final = 64
-#: Smaller factors are shown as if the node offered what it has.
-_OVERCOMMIT_SHOWN: Final = 1.5
+_SHOW: Final[dict[str, Callable[[int], str]]] = {
+    "cpu_millicores": lambda millicores: f"{round(millicores / 1000, 2):g}",
+    "memory_bytes": format_bytes,
+    "disk_bytes": format_bytes,
+}
 
 
 def state_of(node: pb.Node) -> str:
@@ -31,28 +34,29 @@ def state_of(node: pb.Node) -> str:
     return f"{state},CORDONED" if node.cordoned else state
 
 
-def _allocated(kind: str, show: Callable[[int], str]) -> Callable[[pb.Node], str]:
-    """Return a function for what a node keeps for its sandboxes, and what it offers.
-
-    If it offers more than it has, the text says how many times as much: `2/128 (64x)`.
-    """
-
-    def value(node: pb.Node) -> str:
-        offered, total = getattr(node.capacity, kind), getattr(node.total, kind)
-        text = f"{show(getattr(node.allocated, kind))}/{show(offered)}"
-        factor = offered / total if total else 1.0
-        return f"{text} ({factor:.0f}x)" if factor >= _OVERCOMMIT_SHOWN else text
-
-    return value
+def _part(kind: str, part: pb.ResourceAmounts, whole: pb.ResourceAmounts) -> str:
+    return "/".join(_SHOW[kind](getattr(each, kind)) for each in (part, whole))
 
 
-def _offered(kind: str, show: Callable[[int], str], unit: str = "") -> Callable[[pb.Node], str]:
-    def value(node: pb.Node) -> str:
-        offered, total = getattr(node.capacity, kind), getattr(node.total, kind)
-        text = f"{show(getattr(node.allocated, kind))}/{show(offered)}{unit} allocated"
-        return f"{text}; the machine has {show(total)}" if total else text
+def _in_use(node: pb.Node, kind: str) -> str:
+    """Return what a machine uses and what it has; empty if its agent has not reported that."""
+    return _part(kind, node.used, node.total) if node.HasField("used") else ""
 
-    return value
+
+def _most_reserved(node: pb.Node) -> str:
+    """Return the resource that has the least room for new sandboxes, such as `75% memory`."""
+    shares = {
+        kind.partition("_")[0]: getattr(node.allocated, kind) / max(1, getattr(node.capacity, kind))
+        for kind in (*_SHOW, "slots")
+    }
+    name = max(shares, key=lambda each: shares[each])
+    return f"{shares[name]:.0%} {name}" if shares[name] else "0%"
+
+
+def _resource(node: pb.Node, kind: str, unit: str = "") -> str:
+    reserved = f"{_part(kind, node.allocated, node.capacity)} reserved"
+    used = _in_use(node, kind)
+    return f"{used}{unit} in use; {reserved}" if used else reserved
 
 
 def _runtimes(node: pb.Node) -> str:
@@ -63,9 +67,10 @@ COLUMNS: Final = (
     Column("NAME", lambda node: node.name),
     Column("STATE", state_of),
     Column("SANDBOXES", lambda node: str(node.sandboxes)),
-    Column("CPU", _allocated("cpu_millicores", format_cpu)),
-    Column("MEMORY", _allocated("memory_bytes", format_bytes)),
-    Column("DISK", _allocated("disk_bytes", format_bytes)),
+    Column("CPU", lambda node: _in_use(node, "cpu_millicores")),
+    Column("MEMORY", lambda node: _in_use(node, "memory_bytes")),
+    Column("DISK", lambda node: _in_use(node, "disk_bytes")),
+    Column("RESERVED", _most_reserved),
     Column("RUNTIMES", _runtimes, is_minor=True),
     Column("SEEN", lambda node: format_age(node.last_seen_time)),
     Column("VERSION", lambda node: node.version, is_minor=True),
@@ -93,9 +98,9 @@ def facts(node: pb.Node) -> list[tuple[str, str]]:
         ("Version", node.version),
         ("Registered", format_time(node.create_time)),
         ("Sandboxes", f"{node.sandboxes} of {node.capacity.slots}"),
-        ("CPU", _offered("cpu_millicores", format_cpu, " cores")(node)),
-        ("Memory", _offered("memory_bytes", format_bytes)(node)),
-        ("Disk", _offered("disk_bytes", format_bytes)(node)),
+        ("CPU", _resource(node, "cpu_millicores", " cores")),
+        ("Memory", _resource(node, "memory_bytes")),
+        ("Disk", _resource(node, "disk_bytes")),
     ]
     allocated, devices = node.allocated.devices, node.capacity.devices
     for position, kind in enumerate(sorted({*allocated, *devices})):

@@ -148,7 +148,11 @@ def update(
 
 @command("ls", examples=["prismctl project ls", "prismctl project ls -o json"])
 def ls(settings: Settings) -> None:
-    """List the projects with what they use of their limits."""
+    """List the projects with what they use of their limits.
+
+    CPU, MEMORY and DISK add up the limits of a project's sandboxes, because these count for its
+    quota. For what the sandboxes have really used: prismctl project usage
+    """
     request = project_pb2.ListProjectsRequest()
     with Client(settings.client_config()) as client:
         pages = client.pages(lambda stubs: stubs.projects.ListProjects, request)

@@ -26,18 +26,20 @@ export function ClusterWatch({ children }: { children: ComponentChildren }) {
 export const useCluster = (): Watching<Cluster> => useContext(ClusterContext);
 
 /** How often the page asks what the nodes report. All else comes by itself. */
-const REPORT_MS = 60_000;
+const REPORT_MS = 5000;
+/** The list of a large cluster costs the leader more, so the page asks less often. */
+const REPORT_MS_PER_NODE = 100;
 
 /**
- * Returns `total` and `shortage` of each node, by its id. Only the leader knows them, but any control node serves
+ * Returns `total`, `used` and `shortage` of each node, by its id. Only the leader knows them, but any control node serves
  * the watch.
  */
-function useReports(): Map<string, Pick<Node, "total" | "shortage">> {
+function useReports(): Map<string, Pick<Node, "total" | "used" | "shortage">> {
   const { data, reload } = useData(
     (signal) => getAll<{ nodes?: Node[] }>("/v1/nodes", "nodes", signal), "reports",
   );
-  useInterval(reload, REPORT_MS);
-  return new Map((data?.nodes ?? []).map(({ id, total, shortage }) => [id, { total, shortage }]));
+  useInterval(reload, Math.max(REPORT_MS, REPORT_MS_PER_NODE * (data?.nodes?.length ?? 0)));
+  return new Map((data?.nodes ?? []).map(({ id, total, used, shortage }) => [id, { total, used, shortage }]));
 }
 
 /** Returns all nodes in the order of their names. */

@@ -105,6 +105,8 @@ export interface Node {
   staying?: string[];
   /** What the machine has. The node offers more than that. */
   total?: Amounts;
+  /** What all processes of the machine use. */
+  used?: Amounts;
   /** Why the node takes no new sandboxes now. */
   shortage?: string;
 }

@@ -177,6 +177,8 @@ class Dispatcher:
         if session is not None:
             node.shortage = session.shortage
             node.total.CopyFrom(session.total)
+            if session.used is not None:
+                node.used.CopyFrom(session.used)
 
     # ── One session ──────────────────────────────────────────────────────────────────────────
 
@@ -283,7 +285,8 @@ class Dispatcher:
         reported = {report.sandbox_id for report in register.sandboxes}
         agent = AgentDispatch(node_id, rows, reported, weight_of=context.machine.weight)
         logins = context.machine.logins_by_project()
-        session = Session(agent, register.name, register.incarnation, register.total, logins)
+        total = _measured(register.total)
+        session = Session(agent, register.name, register.incarnation, total, logins)
         self._sessions[node_id] = session
         self._dispatch.open(session.agent)
         logger.info(
@@ -519,6 +522,7 @@ class Dispatcher:
             )
             return
         session.shortage = agent_text(heartbeat.shortage, _SHORTAGE_LENGTH_MAX)
+        session.used = _measured(heartbeat.used)
         # A negative load would attract all sandboxes. NaN is not >= 0 either.
         load = heartbeat.load_per_core if heartbeat.load_per_core >= 0 else 1.0
         context.record_load(node_id, load, session.shortage)
@@ -580,6 +584,15 @@ class Dispatcher:
             session.end(error)
         finally:
             slots.release()
+
+
+def _measured(amounts: node_pb2.ResourceAmounts) -> node_pb2.ResourceAmounts:
+    """Return only CPU, memory and disk. With other fields, an agent could make lists too large."""
+    return node_pb2.ResourceAmounts(
+        cpu_millicores=max(0, amounts.cpu_millicores),
+        memory_bytes=max(0, amounts.memory_bytes),
+        disk_bytes=max(0, amounts.disk_bytes),
+    )
 
 
 def _of_concern(

@@ -104,6 +104,8 @@ class Session:
         self.control_addresses: Sequence[str] = ()
         #: What the machine has.
         self.total = total
+        #: What its processes use; None before the first heartbeat.
+        self.used: node_pb2.ResourceAmounts | None = None
         #: Why the node takes no new sandboxes now; empty: it takes them.
         self.shortage = ""
         #: What the agent has reported last, and whether that is not proposed yet.

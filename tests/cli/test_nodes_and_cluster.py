@@ -27,6 +27,7 @@ def node(fake: FakePrism) -> node_pb2.Node:
         name="agent-1",
         state=node_pb2.NODE_STATE_READY,
         total={"cpu_millicores": 1000},
+        used={"cpu_millicores": 900},
         capacity={"cpu_millicores": 4000},
         allocated={"cpu_millicores": 1500},
         runtimes=[{"name": "fake", "ready": True}, {"name": "gvisor", "message": "no runsc"}],
@@ -38,10 +39,12 @@ def node(fake: FakePrism) -> node_pb2.Node:
 @pytest.mark.usefixtures("node")
 def test_nodes_show_their_resources_and_problems(inline: Run, fake: FakePrism) -> None:
     line = inline("node", "ls").stdout.decode().splitlines()[1]
-    for text in ("1.5/4 (4x)", "fake (runs nothing)", "takes no new sandboxes: it has a slow disk"):
+    assert line.split()[3:8] == ["0.9/1", "0/0", "0/0", "38%", "cpu"]
+    for text in ("fake (runs nothing)", "takes no new sandboxes: it has a slow disk"):
         assert text in line
     fake.fail("GetHealth", errors.WrongStateError("it does not answer"))
     shown = inline("node", "info", "agent-1").stdout
+    assert b"0.9/1 cores in use; 1.5/4 reserved" in shown
     assert b"gvisor not ready: no runsc" in shown
     assert b"unknown: it does not answer" in shown
     fake.fail("GetResources", errors.NodeUnreachableError("no answer"))

@@ -1,4 +1,4 @@
-// The first page: whether the cluster is well, and what fills it.
+// The first page: whether the cluster is healthy, and what fills it.
 import { useEffect, useRef, useState } from "preact/hooks";
 import { get, link, post } from "../api";
 import { useCluster, useNodes } from "../cluster";
@@ -7,7 +7,7 @@ import { attempt, tell } from "../notices";
 import { Regions, useRegions } from "../regions";
 import { useRole } from "../roles";
 import { useClock, useData } from "../state";
-import type { Cluster, Node, ControlNode } from "../types";
+import type { Amounts, Cluster, Node, ControlNode } from "../types";
 import { Dialog, Empty, Field, Heading, Loading, Menu, Meter, Problem, State } from "../ui";
 import { Events } from "./events";
 import { NodeGroups } from "./node_groups";
@@ -76,7 +76,7 @@ function Health({ cluster, nodes }: Overview) {
   const leader = cluster.controlNodes?.find((each) => each.id === cluster.leaderId);
   return (
     <section class={`health ${problems.length ? "warn" : "good"}`} aria-live="polite">
-      <strong>{problems.length ? "The cluster needs attention" : "The cluster is well"}</strong>
+      <strong>{problems.length ? "The cluster needs attention" : "The cluster is healthy"}</strong>
       {problems.length ? (
         <ul>{problems.map((text) => <li key={text}>{text}</li>)}</ul>
       ) : (
@@ -116,7 +116,6 @@ function Nodes({ nodes }: { nodes: Node[] }) {
   return (
     <div class="cards">
       {nodes.map((node) => {
-        const { capacity = {}, allocated = {}, total } = node;
         const broken = node.runtimes?.length && !node.runtimes.some((each) => each.ready);
         return (
           <article class="card" key={node.id}>
@@ -132,28 +131,7 @@ function Nodes({ nodes }: { nodes: Node[] }) {
                 </Menu>
               )}
             </header>
-            <Meter
-              label="CPU" used={Number(allocated.cpuMillicores ?? 0)} total={Number(capacity.cpuMillicores ?? 0)}
-              text={`${parseFloat(cores(allocated.cpuMillicores))} of ${cores(capacity.cpuMillicores)}`}
-            />
-            <Meter
-              label="Memory" used={Number(allocated.memoryBytes ?? 0)} total={Number(capacity.memoryBytes ?? 0)}
-              text={`${bytes(allocated.memoryBytes)} of ${bytes(capacity.memoryBytes)}`}
-            />
-            <Meter
-              label="Disk" used={Number(allocated.diskBytes ?? 0)} total={Number(capacity.diskBytes ?? 0)}
-              text={`${bytes(allocated.diskBytes)} of ${bytes(capacity.diskBytes)}`}
-            />
-            <Meter
-              label="Sandboxes" used={Number(node.sandboxes ?? 0)} total={Number(capacity.slots ?? 0)}
-              text={`${count(node.sandboxes)} of ${count(capacity.slots)}`}
-            />
-            {total && (
-              <p class="machine">
-                The machine has {cores(total.cpuMillicores)}, {bytes(total.memoryBytes)} of memory and{" "}
-                {bytes(total.diskBytes)} of disk.
-              </p>
-            )}
+            <Resources node={node} />
             {node.state !== "NODE_STATE_READY" && <Silence node={node} />}
             {node.drainTime && <Drain node={node} until={node.drainTime} />}
             {node.cordoned && !node.drainTime && <p class="note">Accepts no new sandboxes.</p>}
@@ -181,6 +159,40 @@ function Nodes({ nodes }: { nodes: Node[] }) {
         </Dialog>
       )}
     </div>
+  );
+}
+
+const RESOURCES = [["CPU", "cpuMillicores"], ["Memory", "memoryBytes"], ["Disk", "diskBytes"]] as const;
+
+/** Shows what a machine uses, and below it how much of its offer sandboxes have reserved. */
+function Resources({ node }: { node: Node }) {
+  const { capacity = {}, allocated = {}, total = {} } = node;
+  const used = node.state === "NODE_STATE_READY" ? node.used : undefined;
+  const text = (kind: (typeof RESOURCES)[number][1], part: Amounts, whole: Amounts) => kind === "cpuMillicores"
+    ? `${parseFloat(cores(part[kind]))} of ${cores(whole[kind])}`
+    : `${bytes(part[kind])} of ${bytes(whole[kind])}`;
+  return (
+    <>
+      {RESOURCES.map(([label, kind]) => (
+        <Meter
+          key={kind} label={label} used={Number(used?.[kind] ?? 0)} total={Number(total[kind] ?? 0)}
+          text={used ? text(kind, used, total) : "unknown"}
+        />
+      ))}
+      <Meter
+        label="Sandboxes" used={Number(node.sandboxes ?? 0)} total={Number(capacity.slots ?? 0)}
+        text={`${count(node.sandboxes)} of ${count(capacity.slots)}`}
+      />
+      <p class="machine">
+        Reserved:{" "}
+        {RESOURCES.map(([label, kind], index) => (
+          <span key={kind} title={`${text(kind, allocated, capacity)} that the node offers`}>
+            {index > 0 && " · "}
+            {label} {Math.round((100 * Number(allocated[kind] ?? 0)) / (Number(capacity[kind] ?? 0) || 1))}%
+          </span>
+        ))}
+      </p>
+    </>
   );
 }
 

@@ -71,6 +71,9 @@ export function ProjectsPage() {
           </tbody>
         </table>
       )}
+      {projects.length > 0 && (
+        <p class="machine">CPU, memory and disk add up the limits of a project's sandboxes, not what they use now.</p>
+      )}
       <Incomplete list={data} command="prismctl project ls" />
       {isAlone && isOperator && (
         <Empty title="Everybody works in one project" line="prismctl project create research --sandboxes 100">

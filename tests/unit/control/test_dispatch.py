@@ -6,6 +6,7 @@ import math
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 from prism.agent.v1 import agent_pb2
+from prism.node.v1 import node_pb2
 
 from prism_contract import limits
 from prism_contract.errors import (
@@ -263,8 +264,11 @@ async def test_what_cannot_be_true_in_a_heartbeat_is_left_out(
     await agent.get("assignments")
     usage = {"totals": [{"project": name, "starts": 1} for name in ("", "invented")]}
     beat = {"load_per_core": load, "shortage": "\x1b[2Jfull", "usage": usage}
+    beat["used"] = {"cpu_millicores": 700, "disk_bytes": -1, "devices": {"x" * 1000: 1}}
     agent.send(agent_pb2.SessionRequest(heartbeat=beat))
     await agent.get("heartbeat_ack")
+    control.dispatcher.add_reported(node := node_pb2.Node(id=NODE_ID))
+    assert node.used == node_pb2.ResourceAmounts(cpu_millicores=700)
     assert control.loads[NODE_ID] == (1.0, " [2Jfull")
     assert [each.project for each in control.usage.take()] == [""]
 

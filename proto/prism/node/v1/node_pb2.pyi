@@ -290,6 +290,7 @@ class Node(_message.Message):
     ONLY_COPIES_FIELD_NUMBER: _builtins.int
     MOVING_FIELD_NUMBER: _builtins.int
     STAYING_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id. The agent creates it at its first start and stores it in its data directory."""
     name: _builtins.str
@@ -375,6 +376,12 @@ class Node(_message.Message):
         five of them, the last item counts the others. Only where `only_copies` is.
         """
 
+    @_builtins.property
+    def used(self) -> Global___ResourceAmounts:
+        """CPU, memory and disk that all processes of the machine used at its last heartbeat. Only set where
+        `total` is. A watch sends no message when this changes.
+        """
+
     def __init__(
         self,
         *,
@@ -401,10 +408,11 @@ class Node(_message.Message):
         only_copies: _abc.Iterable[_builtins.str] | None = ...,
         moving: _builtins.int = ...,
         staying: _abc.Iterable[_builtins.str] | None = ...,
+        used: Global___ResourceAmounts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "last_seen_time", b"last_seen_time", "total", b"total"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "last_seen_time", b"last_seen_time", "total", b"total", "used", b"used"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "moving", b"moving", "name", b"name", "only_copies", b"only_copies", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "staying", b"staying", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "moving", b"moving", "name", b"name", "only_copies", b"only_copies", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "staying", b"staying", "total", b"total", "used", b"used", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import signal
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -22,8 +23,7 @@ from tests.integration.gateway.console.conftest import (
 
 def test_open_page_shows_what_happens_and_does_not_ask_for_it(page: Page, served: Gateway) -> None:
     page.goto("/")
-    page.get_by_text("The cluster is well").wait_for()
-    page.get_by_text(re.compile(r"^The machine has \d+ cores?, [\d.]+ GiB of memory")).wait_for()
+    page.get_by_text("The cluster is healthy").wait_for()
     ready = page.locator(".tile").filter(has_text="Ready")
     ready.filter(has_text="0").wait_for()
     asked: list[str] = []
@@ -33,8 +33,19 @@ def test_open_page_shows_what_happens_and_does_not_ask_for_it(page: Page, served
     ready.filter(has_text="1").wait_for()
     served.call("DELETE", "sandboxes/event?force=true")
     row(page, "event").filter(has_text="Deleted").wait_for()
-    # Once a minute, it asks the leader what the nodes report.
+    # It only asks the leader what the nodes report.
     assert {*asked} <= {"/v1/nodes"}
+
+
+def test_bars_of_a_node_show_what_its_machine_uses(page: Page, tmp_path: Path) -> None:
+    page.goto("/")
+    expect(page.get_by_role("meter", name="Memory")).to_have_attribute(
+        "aria-valuetext", re.compile(r"^[1-9].* of ")
+    )
+    disk = shutil.disk_usage(tmp_path)
+    percent = page.get_by_role("meter", name="Disk").get_attribute("aria-valuenow")
+    assert abs(int(percent or "") - 100 * disk.used / disk.total) < 3
+    page.get_by_text("Reserved: CPU 0% · Memory 0% · Disk 0%").wait_for()
 
 
 def test_form_names_a_wrong_field_and_sends_the_priority_and_the_devices(
@@ -127,7 +138,7 @@ def test_open_pages_continue_when_the_leader_dies(
     listed.goto("/")
     listed.get_by_text(f"The control node {leader.name} does not answer.").wait_for()
     leader.start()
-    listed.get_by_text("The cluster is well").wait_for()
+    listed.get_by_text("The cluster is healthy").wait_for()
 
 
 def test_files_can_be_changed(page: Page, served: Gateway, sandbox: Sandbox) -> None:
@@ -320,7 +331,7 @@ def test_people_sign_in_and_see_what_they_may_do(page: Page, served: Gateway) ->
     page.get_by_role("button", name="Sign in as me").wait_for()
     page.reload()
     click(page, "Sign in as me")
-    page.get_by_text("The cluster is well").wait_for()
+    page.get_by_text("The cluster is healthy").wait_for()
     assert token not in page.url
 
     click(page, "Tokens", "link")
@@ -334,7 +345,7 @@ def test_people_sign_in_and_see_what_they_may_do(page: Page, served: Gateway) ->
     page.get_by_role("heading", name="Sign in as reader?").wait_for()
     assert page.request.get("/session").json()["caller"]["name"] == "me"
     click(page, "Stay signed in as me")
-    page.get_by_text("The cluster is well").wait_for()
+    page.get_by_text("The cluster is healthy").wait_for()
     with page.expect_event("load"):
         click(page, "Sign out")
 
@@ -360,6 +371,6 @@ def test_people_sign_in_and_see_what_they_may_do(page: Page, served: Gateway) ->
     page.get_by_text("Your session has ended").wait_for()
     click(page, "Sign in with Example", "link")
     page.get_by_text("alice@example.org").wait_for()
-    page.get_by_text("The cluster is well").wait_for()
+    page.get_by_text("The cluster is healthy").wait_for()
     # Somebody else has signed in.
     assert not page.evaluate('"draft of reader" in sessionStorage')
