@@ -65,7 +65,7 @@ class RefusedError(PrismError):
 
 
 class DisconnectedError(Exception):
-    """The client has disconnected before its request was complete."""
+    """The client has disconnected, or a program has dropped it. It gets nothing more."""
 
 
 def grpc_code(error: PrismError) -> grpc.StatusCode:

@@ -25,6 +25,7 @@ from prism_gateway.answers import (
 )
 from prism_gateway.cluster import Cluster
 from prism_gateway.e2b.api.service import SandboxApi
+from prism_gateway.e2b.envd import connect
 from prism_gateway.e2b.envd.service import Envd
 from prism_gateway.e2b.guard import Guard
 from prism_gateway.e2b.interpreter import start as interpreter
@@ -50,6 +51,12 @@ _E2B: Final = "/e2b"
 _OWN: Final = frozenset({"gateway", "console", "none"})
 #: Services whose clients have an API key.
 _WITH_KEYS: Final = frozenset({"e2b", "mcp"})
+_CONNECT_STREAM: Final = (b"content-type", connect.STREAM_TYPE.encode())
+#: Time for the error at the end of a stream. A client that reads nothing must not keep its request.
+_END_TIMEOUT_S: Final = 1.0
+#: RFC 6455: the close code for a failure of the server, and the room for its reason.
+_SERVER_ERROR: Final = 1011
+_REASON_BYTES_MAX: Final = 123
 
 
 class GatewayApp:
@@ -108,15 +115,16 @@ class GatewayApp:
         name, span = "none", None
         began_s, status = time.monotonic(), 0
         request_id = _begin_request(scope)
+        first: Message = {}
 
         async def watched_send(message: Message) -> None:
-            nonlocal status
+            nonlocal status, first
             has_begun = bool(status)
             if scope["type"] == "websocket" and message["type"].startswith("http."):
                 # This refuses a WebSocket before it is accepted.
                 message = {**message, "type": f"websocket.{message['type']}"}
             if not status and not message["type"].endswith("http.response.body"):
-                status = message.get("status", 101)
+                status, first = message.get("status", 101), message
                 self.metrics.first_byte.labels(name).observe(time.monotonic() - began_s)
                 _add_request_id(message, request_id)
             try:
@@ -141,18 +149,23 @@ class GatewayApp:
             pass
         except PrismError as error:
             if status:
-                # The connection is closed, so that the client sees that the answer is incomplete.
                 logger.info("%s %s: %s", name, scope["path"], error.message)
+                await _end_stream(send, name, first, error)
             elif name == "port" and is_page(scope):
                 await send_port_problem(watched_send, error)
             else:
                 await _answer_error(watched_send, error)
+        except asyncio.CancelledError:
+            stopping = RefusedError(503, "the gateway is shutting down; connect again")
+            await _end_stream(send, name, first, stopping)
+            raise
         except Exception:
             logger.exception("%s: a request failed", name)
-            if not status:
-                text = f"internal error: give an operator the request id {request_id}"
-                internal = RefusedError(500, text)
-                await _answer_error(watched_send, internal)
+            text = f"internal error: give an operator the request id {request_id}"
+            if status:
+                await _end_stream(send, name, first, RefusedError(500, text))
+            else:
+                await _answer_error(watched_send, RefusedError(500, text))
         finally:
             if span is not None:
                 span.end("OK" if 0 < status < 500 else str(status))
@@ -252,3 +265,22 @@ async def _refuse_unknown(scope: Scope, receive: Receive, send: Send) -> None:
 async def _answer_error(send: Send, error: PrismError) -> None:
     with suppress(DisconnectedError):
         await send_error(send, error)
+
+
+async def _end_stream(send: Send, service: str, first: Message, error: PrismError) -> None:
+    """End an answer that began with the message `first` with an error, if its protocol has one.
+
+    Other answers are cut. Only so does the client see that a file or the answer of a program is
+    incomplete, and a client of server-sent events then resumes.
+    """
+    last: Message
+    if first.get("type") == "websocket.accept":
+        reason = error.message.encode()[:_REASON_BYTES_MAX].decode(errors="ignore")
+        last = {"type": "websocket.close", "code": _SERVER_ERROR, "reason": reason}
+    elif service == "envd" and _CONNECT_STREAM in first.get("headers", ()):
+        last = {"type": "http.response.body", "body": connect.frame_error(error)}
+    else:
+        return
+    with suppress(OSError, RuntimeError):  # the time is up, or the answer has ended already
+        async with asyncio.timeout(_END_TIMEOUT_S):
+            await send(last)

@@ -5,7 +5,6 @@ from contextlib import suppress
 from typing import Final
 
 from wsproto import ConnectionType, WSConnection
-from wsproto.connection import Connection
 from wsproto.events import (
     AcceptConnection,
     BytesMessage,
@@ -19,7 +18,14 @@ from wsproto.events import (
 from wsproto.utilities import LocalProtocolError, RemoteProtocolError
 
 from prism_contract.limits import MIB
-from prism_gateway.answers import Receive, RefusedError, Scope, Send, run_until_first_ends
+from prism_gateway.answers import (
+    DisconnectedError,
+    Receive,
+    RefusedError,
+    Scope,
+    Send,
+    run_until_first_ends,
+)
 from prism_gateway.ports import headers
 from prism_gateway.ports.entry import NEW_HOST
 from prism_gateway.ports.tunnel import Tunnel
@@ -46,6 +52,8 @@ async def forward_websocket(tunnel: Tunnel, scope: Scope, receive: Receive, send
 
     Raises:
         RefusedError: The program does not accept WebSockets there.
+        DisconnectedError: The program has dropped the connection.
+        PrismError: The sandbox has ended, or cannot be reached any more.
     """
     await receive()  # the client's request
     program = await _open(tunnel, scope, send)
@@ -144,10 +152,20 @@ async def _send_to_client(program: TurnSocket, tunnel: Tunnel, send: Send) -> No
         if program.is_interrupted:
             await asyncio.sleep(PAUSE_S)
         else:
-            await _receive(program, tunnel)
+            program.receive_data(await _read_frames(tunnel))
 
 
-async def _receive(program: WSConnection | Connection, tunnel: Tunnel) -> None:
+async def _read_frames(tunnel: Tunnel) -> bytes:
+    with suppress(RefusedError):  # the connection was reset
+        if data := await tunnel.read():
+            return data
+    if await tunnel.is_running():
+        # Some clients reconnect only after a cut, so it must not become an orderly close.
+        raise DisconnectedError
+    raise RefusedError(502, "the sandbox does not run any more")
+
+
+async def _receive(program: WSConnection, tunnel: Tunnel) -> None:
     data = await tunnel.read()
     try:
         program.receive_data(data or None)

@@ -21,6 +21,8 @@ _CODE: Final = {
     413: "INVALID_ARGUMENT",
     429: "RESOURCE_EXHAUSTED",
     500: "INTERNAL",
+    502: "UNAVAILABLE",
+    503: "UNAVAILABLE",
 }
 
 

@@ -27,8 +27,13 @@ _PREFIX: Final = struct.Struct(">BI")
 _CODES_OF_HTTP: Final = {
     400: "invalid_argument",
     401: "unauthenticated",
+    403: "permission_denied",
+    408: "deadline_exceeded",
     413: "resource_exhausted",
+    429: "resource_exhausted",
+    500: "internal",
     502: "unavailable",
+    503: "unavailable",
 }
 Item = TypeVar("Item")
 #: E2B's SDKs ask for a message every 50 seconds.
@@ -88,13 +93,18 @@ def frame(message: Mapping[str, Any], flags: int = 0) -> bytes:
 
 async def frame_all(messages: AsyncIterator[Mapping[str, Any]]) -> AsyncIterator[bytes]:
     """Yield the messages of an answer with their prefixes, and how the stream ended."""
-    end: dict[str, Any] = {}
     try:
         async for message in messages:
             yield frame(message)
     except PrismError as error:
-        end = {"error": {"code": error_code(error), "message": error.message}}
-    yield frame(end, _END)
+        yield frame_error(error)
+    else:
+        yield frame({}, _END)
+
+
+def frame_error(error: PrismError) -> bytes:
+    """Return the last message of a stream that has failed."""
+    return frame({"error": {"code": error_code(error), "message": error.message}}, _END)
 
 
 # ── Fields of messages ───────────────────────────────────────────────────────────────────────────

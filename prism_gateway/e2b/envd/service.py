@@ -13,7 +13,6 @@ from prism_client.aio.connection import Connection
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.names import validate_user
 from prism_gateway.answers import (
-    DisconnectedError,
     Receive,
     RefusedError,
     Scope,
@@ -61,6 +60,8 @@ _STREAMS: Final[dict[str, Callable[[SandboxCall, _Message], AsyncIterator[_Messa
 }
 _CONNECT_TYPES: Final = ("application/json", connect.STREAM_TYPE)
 _STREAM_INPUT: Final = "/process.Process/StreamInput"
+#: Programs know these words from E2B's SDKs.
+_KILLED: Final = "the sandbox was killed or reached its end of life"
 
 
 class Envd:
@@ -194,10 +195,9 @@ class Envd:
                     yield message
             except PrismError as error:
                 if gone := await _find_end(call.connection, call.sandbox, error):
-                    if has_begun and not gone.retry:  # otherwise the client must get the cause
-                        # The connection is cut off. E2B's SDKs then ask for the sandbox's health.
-                        raise DisconnectedError from None
-                    raise RefusedError(502, gone.message) from None
+                    was_ended = has_begun and not gone.retry  # otherwise the cluster is the cause
+                    text = f"{_KILLED}: {gone.message}" if was_ended else gone.message
+                    raise RefusedError(502, text) from None
                 raise
 
         headers = [(b"content-type", connect.STREAM_TYPE.encode())]

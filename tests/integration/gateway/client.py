@@ -4,6 +4,8 @@ import base64
 import http.client
 import json
 import struct
+from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -85,16 +87,18 @@ class E2BSandbox:
 
     def stream(self, method: str, **message: Any) -> list[dict[str, Any]]:
         """Make a call with many answers; the last one says how the stream ended."""
+        return list(self.follow(method, **message))
+
+    def follow(self, method: str, **message: Any) -> Iterator[dict[str, Any]]:
+        """Like `stream`, but yield the answers as they arrive."""
         data = json.dumps(message).encode()
         headers = {**self.headers(), "Content-Type": "application/connect+json"}
         framed = struct.pack(">BI", 0, len(data)) + data
-        rest = self.gateway.request("POST", f"/{method}", framed, headers).body
-        messages = []
-        while rest:
-            (size,) = struct.unpack_from(">I", rest, 1)
-            messages.append(json.loads(rest[5 : 5 + size]))
-            rest = rest[5 + size :]
-        return messages
+        with closing(http.client.HTTPConnection(self.gateway.address, timeout=60)) as connection:
+            connection.request("POST", f"/{method}", framed, headers)
+            reply = connection.getresponse()
+            while prefix := reply.read(5):
+                yield json.loads(reply.read(int.from_bytes(prefix[1:])))
 
     def run(self, command: str, **fields: Any) -> tuple[int, str]:
         """Run a shell command, and return its exit status and output."""

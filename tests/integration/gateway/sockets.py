@@ -25,6 +25,7 @@ class SocketClient:
         first = self._next()
         self.status = getattr(first, "status_code", 101)
         self.close_code: int | None = None
+        self.close_reason = ""
 
     def __enter__(self) -> Self:
         return self
@@ -44,7 +45,7 @@ class SocketClient:
         while True:
             event = self._next()
             if isinstance(event, events.CloseConnection):
-                self.close_code = int(event.code)
+                self.close_code, self.close_reason = int(event.code), event.reason or ""
                 return None
             data = event.data if data is None else data + event.data
             if event.message_finished:

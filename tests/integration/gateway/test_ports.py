@@ -26,8 +26,9 @@ from prism_client.config import load_config
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
 from tests.integration.control.tokens import access, bearer, create
-from tests.integration.gateway.client import Answer, GatewayClient
+from tests.integration.gateway.client import Answer, E2BSandbox, GatewayClient
 from tests.integration.gateway.conftest import run_gateway
+from tests.integration.gateway.test_stream_ends import check_ends, open_streams
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -330,6 +331,7 @@ async def test_open_streams_end_with_their_token_in_all_doors(setup: Setup, slac
         "E2B port": ("POST", "/", {**port, "E2b-Traffic-Access-Token": made["trafficAccessToken"]}),
         "port": ("POST", "/", {**port, "Prism-Token": secret}),
     }
+    streams = open_streams(E2BSandbox(gateway, made["sandboxID"], made["envdAccessToken"]))
     revoked = threading.Event()
     began = threading.Barrier(len(uploads) + 2)
 
@@ -371,6 +373,7 @@ async def test_open_streams_end_with_their_token_in_all_doors(setup: Setup, slac
         finally:
             revoked.set()
     assert [door for door, each in results.items() if not each.result()] == []
+    check_ends(streams, "unauthenticated", "revoked")
     assert not {"grpc", "rest"} & set((await setup.sandbox.exec("ls /tmp")).stdout.split())
     assert "e2b" not in (await other.exec("ls /tmp")).stdout.split()
     await other.delete()

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 from e2b import AsyncSandbox, CommandExitException, SandboxNotFoundException
+from e2b.exceptions import SandboxNotRunningException
 from e2b.sandbox.filesystem.filesystem import WriteEntry
 from e2b.sandbox.filesystem.watch_handle import FilesystemEvent
 from e2b_code_interpreter import Sandbox
@@ -32,6 +33,13 @@ def test_input_reaches_a_command_in_the_background(sandbox: Sandbox) -> None:
     sandbox.commands.send_stdin(command.pid, "two")
     command.close_stdin()
     assert command.wait().stdout == "one two"
+
+
+def test_a_command_says_that_its_sandbox_was_killed() -> None:
+    with Sandbox.create() as sandbox:
+        command = sandbox.commands.run("sleep 600", background=True)
+    with pytest.raises(SandboxNotRunningException, match=r"^the sandbox was killed"):
+        command.wait()
 
 
 def test_files(sandbox: Sandbox) -> None:
