@@ -194,7 +194,9 @@ clouds: ## Test the providers of node groups with simulated clouds, and with a r
 package-test: deb ## Install the package in a container with systemd, and use it, as root (5 minutes).
 	tests/package/run.sh "$$(ls -t dist/*.deb | head -1)"
 
-image: deb ## Build a container image with podman or docker.
+image: ## Build a container image with podman or docker.
+	@deploy/container/build.sh --check
+	@$(MAKE) --no-print-directory deb
 	deploy/container/build.sh "$$(ls -t dist/*.deb | head -1)" localhost/prism
 
 release: install-dev build/tools/site build/tools/release ## Build all files of a release from the last commit, in dist/. Uploads nothing.

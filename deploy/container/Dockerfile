@@ -2,12 +2,15 @@
 # package in dist/. BASE is Debian 12 or 13, or Ubuntu 24.04. If it already contains what the package
 # depends on, the build needs no network.
 ARG BASE=docker.io/library/debian:bookworm-slim
-FROM ${BASE}
+FROM ${BASE} AS base
 
 # A fixed id, so that volumes can be prepared for it. The package would choose one.
 RUN groupadd --system --gid 8008 prism \
  && useradd --system --uid 8008 --gid prism --home-dir /var/lib/prism --shell /usr/sbin/nologin prism \
  && install -d -o prism -g prism -m 700 /var/lib/prism
+
+# `build.sh --check` builds only the stage above, which needs no package.
+FROM base
 
 # The package has compiled libraries for several versions of Python. The image needs one of them. And it creates a key,
 # which must be another one for each cluster.

@@ -58,7 +58,8 @@ class Released:
         self.root = root
         self.proto = root / "proto/a.proto"
         shutil.copytree(ROOT / "proto/third_party", root / "proto/third_party")
-        for name in ("proto/buf.yaml", "deploy/check_compatibility.sh", "deploy/release/build.sh"):
+        scripts = ("check_compatibility.sh", "release/build.sh", "container/build.sh")
+        for name in ("proto/buf.yaml", *(f"deploy/{each}" for each in scripts)):
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, root / name)
         self.proto.write_text(PROTO)
@@ -97,3 +98,27 @@ def test_no_release_is_built_from_a_checkout_with_changes(tmp_path: Path) -> Non
     (tmp_path / "forgotten").touch()
     done = released.run("deploy/release/build.sh")
     assert (done.returncode, "the checkout has changes" in done.stderr) == (1, True)
+
+
+def test_a_builder_that_does_not_work_is_noticed_before_anything_is_built(tmp_path: Path) -> None:
+    done = Released(tmp_path).run("BUILDER=false deploy/release/build.sh")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "cannot get the base image" in done.stderr
+
+
+def test_a_release_that_fails_keeps_its_files_and_goes_on_with_them(tmp_path: Path) -> None:
+    released = Released(tmp_path)
+    (tmp_path / ".git/info/exclude").write_text("build\n")
+    kept = tmp_path / "build/release" / released.run("git rev-parse HEAD").stdout.strip()
+    steps = ("documents", "clients", "amd64", "arm64")
+    names = {step: f"prism-sandboxes_{__version__}_{step}.deb" for step in steps}
+    for step, name in names.items():
+        (kept / step).mkdir(parents=True)
+        (kept / step / name).touch()
+    (tmp_path / "build/cannot-save").write_text('[ "$1" != save ]')
+    failed = released.run(f"BUILDER='sh {tmp_path}/build/cannot-save' deploy/release/build.sh")
+    assert (failed.returncode, "release: image" in failed.stdout) == (1, True), failed.stderr
+    assert not (tmp_path / "dist").exists()
+    assert released.run("BUILDER=echo deploy/release/build.sh").returncode == 0
+    sums = (tmp_path / f"dist/prism-{__version__}/SHA256SUMS").read_text().split()
+    assert {*sums[1::2]} == {*names.values(), f"prism-{__version__}-image-amd64.tar.gz"}
