@@ -1,6 +1,7 @@
 """The sandbox of a container: created when it is first needed, and stopped with the command."""
 
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, Final
 
@@ -96,6 +97,17 @@ class Box:
         )
         await stream.open()
         return stream
+
+    async def read_archive(self, path: str, name: str) -> AsyncIterator[bytes]:
+        """Yield a tar archive in which a path has a name; without one, a directory's contents."""
+        request = pb.ReadArchiveRequest(
+            sandbox=self.sandbox.id, path=path.encode(), name=name.encode()
+        )
+        async for part in self.connection.stream(lambda it: it.sandboxes.ReadArchive, request):
+            if part.is_damaged or not all(each.is_warning for each in part.problems):
+                why = "; ".join(each.message for each in part.problems)
+                raise ClientError(f"{path} cannot be read completely: {why}")
+            yield part.data
 
     async def wake(self) -> None:
         """Let a sandbox that was stopped accept commands and files again."""

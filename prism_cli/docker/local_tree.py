@@ -6,6 +6,7 @@ So each access walks from the root directory, and follows no symbolic link on it
 
 import os
 import posixpath
+import secrets
 import shutil
 import stat
 from collections.abc import Callable, Generator, Iterator
@@ -15,6 +16,7 @@ from typing import IO, Final, NamedTuple
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.errors import ClientError
+from prism_contract.archive import links
 from prism_contract.archive.local import pack
 from prism_contract.archive.parts import Part
 
@@ -74,6 +76,14 @@ class LocalTree:
         finally:
             os.close(descriptor)
 
+    def create(self) -> None:
+        """Create the source as a directory, with its parents."""
+        parent = posixpath.dirname(self.source)
+        if not os.path.lexists(parent):
+            LocalTree(parent).create()
+        with self._at("") as (directory, name):
+            os.mkdir(name, dir_fd=directory)
+
     def find(self, path: str) -> Entry | None:
         """Return an entry; None if it is missing, or a device, pipe or socket."""
         with suppress(FileNotFoundError, NotADirectoryError), self._at(path) as (directory, name):
@@ -122,14 +132,16 @@ class LocalTree:
         special permission bits. A device, pipe or socket is never opened.
         """
         old = self.find(path)
-        if old is not None and (
-            old.kind != entry.kind or old.kind == LINK or self._is_shared(path)
-        ):
+        if old is not None and (old.kind != entry.kind or self._is_shared(path)):
             self.remove(path)
             old = None
         if entry.kind == LINK:
             with self._at(path) as (directory, name):
-                os.symlink(entry.link_target, name, dir_fd=directory)
+                if old is None and os.access(name, os.F_OK, dir_fd=directory):
+                    raise FileExistsError("a pipe, a socket or a device has this name already")
+                new = f".prism-{secrets.token_hex(8)}"
+                os.symlink(entry.link_target, new, dir_fd=directory)
+                links.place_marked(new, name, directory)
         elif content is None:
             with suppress(FileExistsError), self._at(path) as (directory, name):
                 os.mkdir(name, dir_fd=directory)

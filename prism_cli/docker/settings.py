@@ -12,9 +12,11 @@ from typing import Any, Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.http import DockerError, refuse
+from prism_cli.docker.local_tree import LocalTree
 from prism_cli.docker.values import NAME, Fields, parse_signal
 from prism_client.privileges import DEVICES_TEXT, has_device, needs_privileges
 from prism_client.quantities import parse_bytes
+from prism_contract.archive import links
 from prism_contract.limits import MEMORY_BYTES_MIN, NAME_LENGTH_MAX
 
 _OF_NODE: Final = "a sandbox gets nothing of its node"
@@ -365,7 +367,10 @@ def _parse_mount(mount: Fields) -> Mount:
 
 def _source(path: str, *, must_exist: bool) -> str:
     """Return the source of a bind mount without symbolic links. A missing one is created."""
-    source = os.path.realpath(path)
+    try:
+        source = links.resolve(path)
+    except OSError as error:
+        raise DockerError(400, f"cannot mount {path}: {error.strerror}") from None
     if path.endswith("docker.sock"):
         raise refuse("a mount of Docker's socket", "code in a sandbox must not control others")
     if re.match("/(proc|sys|dev)(/|$)|/$", source):
@@ -379,7 +384,7 @@ def _source(path: str, *, must_exist: bool) -> str:
             )
             raise DockerError(400, message) from None
         try:
-            os.makedirs(source)
+            LocalTree(source).create()
         except OSError as error:
             raise DockerError(400, f"cannot create {path}: {error.strerror}") from None
         return source

@@ -17,7 +17,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.archives import Run, receive, retry, runner, send, to_problems
 from prism_client.errors import ClientError
-from prism_contract.archive import local
+from prism_contract.archive import links, local
 from prism_contract.archive.entry import Entry, Kind
 from prism_contract.archive.parts import Part
 from prism_contract.archive.problems import Problem
@@ -158,6 +158,7 @@ class Copier:
             path: Path in the sandbox. If it is a directory, the copy goes into it.
         """
         source = _with_slashes(source)
+        resolve_local(source)
         try:
             status = os.stat(source)
             is_directory = stat.S_ISDIR(status.st_mode)
@@ -362,6 +363,7 @@ class Copier:
             with local.open_unpacker(
                 target.directory, os.fsencode(target.name), begin, keep_owners=self._keep_owners
             ) as unpacker:
+                unpacker.marks_links = True
                 for part in self._receive_parts(request):
                     result.add_problems(
                         f"{request.sandbox}:{os.fsdecode(request.path)}", part.problems
@@ -381,6 +383,18 @@ class Copier:
         result.files, result.bytes = unpacker.files, unpacker.data_bytes
         result.add_problems(target.directory, unpacker.problems, unpacker.failures)
         return result
+
+
+def resolve_local(path: str | os.PathLike[str]) -> str:
+    """Return a path of this machine without symbolic links.
+
+    Raises:
+        ClientError: It leads through a link that a sandbox has made.
+    """
+    try:
+        return links.resolve(path)
+    except OSError as error:
+        raise ClientError(f"{path}: {error.strerror}") from None
 
 
 def _with_sandbox(error: RemoteError, sandbox: str, path: str) -> PrismError:
@@ -447,6 +461,7 @@ class _LocalDestination:
 
     def __init__(self, path: str, name: str) -> None:
         path = _with_slashes(path)
+        real = resolve_local(path)
         self.directory, self.name = path, name
         self._path = path
         self._is_directory = os.path.isdir(path)
@@ -454,7 +469,7 @@ class _LocalDestination:
             return
         if os.path.islink(path):
             # The user named the link, so its target is replaced and the link stays.
-            path = os.path.realpath(path)
+            path = real
         self.directory, self.name = os.path.split(path.removesuffix("/.").rstrip("/"))
         self.directory = self.directory or "."
 

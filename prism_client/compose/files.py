@@ -22,6 +22,7 @@ from prism_client.compose.values import (
     to_text,
 )
 from prism_client.compose.variables import Expander, read_limited
+from prism_contract.archive import links
 from prism_contract.names import SECRETS_DIRECTORY
 
 #: Files that include or extend each other, and services that do.
@@ -52,7 +53,10 @@ class LocalPath:
         """Return a path that is relative to this one."""
         text = to_text(given)
         try:
-            return LocalPath(text, (self.path / Path(text).expanduser()).resolve(), self.root)
+            path = links.resolve(self.path / Path(text).expanduser())
+            return LocalPath(text, Path(path), self.root)
+        except PermissionError as error:
+            raise ComposeError(f"{text}: {error.strerror}") from None
         except (OSError, RuntimeError, ValueError):
             raise ComposeError(f"{text!r} is no valid path") from None
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from prism_client.compose.model import ComposeError
+from prism_contract.archive import links
 
 _DEPTH_MAX: Final = 30
 _TEXT_MAX: Final = 64 * 1024
@@ -126,6 +127,7 @@ def read_limited(path: Path) -> str:
         ComposeError: It cannot be read, or is too large.
     """
     try:
+        links.resolve(path)
         with path.open("rb") as file:
             data = file.read(_FILE_BYTES_MAX + 1)
         if len(data) > _FILE_BYTES_MAX:

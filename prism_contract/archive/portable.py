@@ -14,6 +14,7 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Final
 
 from prism_contract.archive.entry import END, Entry, Kind, encode, padding
+from prism_contract.archive.links import place_marked
 from prism_contract.archive.parts import Part, PartBuilder
 from prism_contract.archive.problems import FailedError, Problem
 from prism_contract.archive.writer import ArchiveWriter, NewFile, check_replaceable
@@ -206,7 +207,10 @@ class PortableUnpacker(ArchiveWriter):
             os.symlink(os.fsdecode(entry.target), temporary)
         else:
             os.link(self._find_file(self._place(entry.target)), temporary)
-        _give_name(temporary, path)
+        if self.marks_links:
+            _give_name(temporary, path, place_marked)
+        else:
+            _give_name(temporary, path)
         self.files += 1
 
     def _go_to(self, names: list[bytes], mode: int = 0o755) -> str:
@@ -273,11 +277,11 @@ def _check_directory(path: str) -> None:
         raise FailedError("a file or a link has this name already")
 
 
-def _give_name(temporary: str, path: str) -> None:
+def _give_name(temporary: str, path: str, rename: Callable[[str, str], None] = os.replace) -> None:
     """Rename a new file or link. It replaces a file or a link, but nothing else."""
     try:
         check_replaceable(path)
-        os.replace(temporary, path)
+        rename(temporary, path)
     finally:
         # It is still there after an error, and if both are names of the same file.
         with contextlib.suppress(OSError):

@@ -17,6 +17,7 @@ from typing import Final
 from prism_contract.archive.attributes import write_attributes
 from prism_contract.archive.directories import Check, DirectoryWalk, no_check, path_of
 from prism_contract.archive.entry import Entry, Kind
+from prism_contract.archive.links import place_marked
 from prism_contract.archive.problems import FailedError, Problem, reason
 from prism_contract.archive.system import system
 from prism_contract.archive.writer import ArchiveWriter, NewFile, check_replaceable
@@ -260,6 +261,11 @@ class Unpacker(ArchiveWriter):
 
     def _place_link(self, directory: int, name: bytes, make: Callable[[bytes], None]) -> None:
         """Create a link. It replaces a file or a link."""
+        if self.marks_links:  # a hard link can be another name of a symbolic link
+            check_replaceable(name, directory)
+            make(self._temporary)
+            place_marked(self._temporary, name, directory)
+            return
         try:
             make(name)
         except FileExistsError:

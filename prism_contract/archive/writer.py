@@ -74,6 +74,7 @@ class ArchiveWriter(ABC):
         data_bytes: Bytes of files that were written.
         problems: What was not written: the first 1,000 problems.
         failures: The number of all problems, without warnings.
+        marks_links: Set it if the archive is from a sandbox, and this is the user's machine.
     """
 
     def __init__(self, name: bytes, on_first: Callable[[Entry], None]) -> None:
@@ -82,6 +83,7 @@ class ArchiveWriter(ABC):
         self.problems: list[Problem] = []
         self._problem_bytes = 0
         self.failures = 0
+        self.marks_links = False
         self._name = name
         #: First part of all paths in the archive, which `name` replaces; empty: there is none, as
         #: in an archive of the contents of a directory.

@@ -10,7 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from prism_client import ClientError
+from prism_client.aio.building.context import Context
+from prism_client.compose.model import ComposeError
+from prism_client.compose.reader import read_project
 from prism_contract import errors
+from prism_contract.archive import local, portable
 from prism_contract.archive.entry import END, Entry, Kind, encode
 from tests.cli.conftest import Run, Spawn
 from tests.cli.fake_prism import FakePrism
@@ -65,7 +70,7 @@ def test_a_directory_is_unchanged_after_a_copy_in_any_direction(
     assert json.loads(result.stdout) == {"files": 4, "bytes": 13, "failed": 0}
     assert shape(fake.inside("/workspace/tree")) == shape(local_dir / "tree")
     assert inline("cp", "web:tree", str(local_dir / "back")).returncode == 0
-    assert shape(local_dir / "back") == shape(local_dir / "tree")
+    assert shape(local_dir / "back") == shape(local_dir / "tree", marked=True)
     assert inline("cp", "web:tree", "other:copy").returncode == 0
     assert shape(fake.inside("copy")) == shape(local_dir / "tree")
     assert fake.requests("WriteArchive")[-1].sandbox == "other"
@@ -101,7 +106,7 @@ def test_several_sources_are_copied_into_a_directory(
     assert sorted(one.name for one in workspace.iterdir()) == ["file", "tree"]
     (local_dir / "back").mkdir()
     assert inline("cp", "web:tree", "web:file", str(local_dir / "back")).returncode == 0
-    assert shape(local_dir / "back" / "tree") == shape(local_dir / "tree")
+    assert shape(local_dir / "back" / "tree") == shape(local_dir / "tree", marked=True)
 
 
 def test_archives_come_from_stdin_and_go_to_stdout(
@@ -197,6 +202,71 @@ def test_files_from_a_hostile_sandbox_do_not_leave_the_destination(
     names = ("tree", "tree/good", "tree/link")
     assert shape_names(local_dir) == [str(local_dir / name) for name in names]
     assert stat.S_IMODE((local_dir / "tree/good").stat().st_mode) == 0o777  # no set-uid bit
+
+
+@pytest.fixture
+def project(local_dir: Path) -> Path:
+    """An empty directory beside the file `private/key`."""
+    (local_dir / "private").mkdir()
+    (local_dir / "private/key").write_text("KEY=secret")
+    (local_dir / "project").mkdir()
+    return local_dir / "project"
+
+
+@pytest.mark.parametrize("is_portable", [False, True])
+def test_later_copies_follow_no_link_of_a_sandbox(
+    inline: Run, workspace: Path, project: Path, monkeypatch: pytest.MonkeyPatch, is_portable: bool
+) -> None:
+    if is_portable:
+        monkeypatch.setattr(local, "open_unpacker", portable.open_unpacker)
+    for link in (workspace / "out", workspace / "own", project / "own"):
+        link.symlink_to("../private")
+    (workspace / "result").symlink_to("../private/key")
+    (workspace / "file").write_text("hostile")
+    (project / "latest").symlink_to("out")
+    assert inline("cp", "web:.", str(project)).returncode == 0
+    assert os.readlink(project / "out") == "../private"
+    for path in ("out", "out/.", "out/key", "result", "latest/key"):
+        for ends in (("web:file", f"{project}/{path}"), (f"{project}/{path}", "web:stolen")):
+            assert b"that a sandbox has made" in inline("cp", *ends).stderr
+    assert [each.read_text() for each in (project / "out").iterdir()] == ["KEY=secret"]
+    assert not (workspace / "stolen").exists()
+    assert inline("cp", f"{project}/own/key", "web:a").returncode == 0
+    os.utime(project / "out", follow_symlinks=False)
+    assert inline("cp", f"{project}/out/key", "web:b").returncode == 0
+
+
+def test_a_hard_link_does_not_move_a_link_of_the_user(
+    inline: Run, fake: FakePrism, project: Path
+) -> None:
+    (project / "a").mkdir()
+    (project / "a/up").symlink_to("..")
+    entries = Entry(b".", Kind.DIRECTORY), Entry(b"out", Kind.HARD_LINK, target=b"a/up")
+    fake.hostile = b"".join(map(encode, entries)) + END
+    assert inline("cp", "web:.", str(project)).returncode == 0
+    assert b"that a sandbox has made" in inline("cp", f"{project}/out/private", "web:a").stderr
+
+
+def test_builds_follow_no_link_of_a_sandbox(inline: Run, workspace: Path, project: Path) -> None:
+    (workspace / "out").symlink_to("../private")
+    for name in ("Dockerfile", ".dockerignore"):
+        (workspace / name).symlink_to("../private/key")
+    assert inline("cp", "web:.", str(project)).returncode == 0
+    assert b"Dockerfile' is a symbolic" in inline("image", "build", "-t", "a", str(project)).stderr
+    for root in (project, project / "out"):
+        with pytest.raises(ClientError, match="that a sandbox has made"):
+            Context(root, project / "other")
+
+
+@pytest.mark.parametrize(("link", "target"), [(".env", "../private/key"), ("out", ".")])
+def test_compose_files_follow_no_link_of_a_sandbox(
+    inline: Run, workspace: Path, project: Path, link: str, target: str
+) -> None:
+    (workspace / link).symlink_to(target)
+    (project / "compose.yaml").write_text("services: {a: {image: b, volumes: ['./out:/o']}}")
+    assert inline("cp", "web:.", str(project)).returncode == 0
+    with pytest.raises(ComposeError, match="that a sandbox has made"):
+        read_project(project)
 
 
 # ── Errors ───────────────────────────────────────────────────────────────────────────────────────

@@ -266,6 +266,33 @@ def test_a_container_reads_nothing_outside_of_its_mounts(
     assert (single.is_symlink(), single.read_text()) == (False, "mine")
 
 
+async def test_no_mount_leads_through_a_link_of_a_container(
+    client: docker.DockerClient, cluster: harness.Cluster, tmp_path: Path
+) -> None:
+    (project := tmp_path / "project").mkdir()
+    (project / "out").mkdir()
+    (private := tmp_path / "private").mkdir()
+    (private / "key").write_text("secret")
+    (project / "own").symlink_to(private)
+
+    def use() -> None:
+        box = client.containers.run(IMAGE, FOREVER, detach=True, volumes=[f"{project}:/w"])
+        shell(box, "cd /w; rm -r out; ln -s ../private out; ln -s own via; chown -h 7 own")
+        shell(box, f"mkdir /d; ln -s {private} /d/link")
+        copied = b"".join(box.get_archive("/d")[0])
+        box.remove(force=True)
+        subprocess.run(["tar", "-xC", project], input=copied, check=True)  # as `docker cp` does
+        for path in ("out", "out/key", "out/new/deep", "none/../out", "via", "d/link"):
+            volumes = [f"{project}/{path}:/m"]
+            status, why = status_of(later.containers.create, IMAGE, volumes=volumes)
+            assert (status, "that a sandbox has made" in why) == (400, True)
+        assert os.listdir(private) == ["key"]
+        assert run(later, "cat /m/key", volumes=[f"{project}/own:/m"]) == "secret"
+
+    async with own_door(cluster, tmp_path, []) as (_, later):
+        await asyncio.to_thread(use)
+
+
 def test_a_container_writes_through_no_hard_link_device_or_set_id_bit(
     client: docker.DockerClient, tmp_path: Path
 ) -> None:

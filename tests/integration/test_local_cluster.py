@@ -136,7 +136,7 @@ def test_each_control_node_serves_files_and_limits(cluster: LocalCluster, tmp_pa
     for number in range(3):
         cluster.ctl(number, "cp", str(tree), f"copies:{number}")
         cluster.ctl(number, "cp", f"copies:{number}", str(tmp_path / str(number)))
-        assert shape(tmp_path / str(number)) == shape(tree)
+        assert shape(tmp_path / str(number)) == shape(tree, marked=True)
     (tmp_path / "large").write_bytes(bytes(32 << 20))
     full = run_prismctl(f"--api={cluster.api(1)}", "cp", str(tmp_path / "large"), "copies:")
     assert (full.returncode, "no space is left in the sandbox" in full.stderr) == (1, True)
@@ -149,7 +149,7 @@ def test_each_control_node_serves_files_and_limits(cluster: LocalCluster, tmp_pa
     assert (tmp_path / "by-sdk").read_bytes() == data
     cluster.ctl(0, "stop", "copies")
     cluster.ctl(1, "cp", "copies:0", str(tmp_path / "kept"))
-    assert shape(tmp_path / "kept") == shape(tree)
+    assert shape(tmp_path / "kept") == shape(tree, marked=True)
     cluster.ctl(2, "rm", "-f", "copies")
 
 

@@ -1,59 +1,24 @@
 """Files into and out of containers, as tar archives."""
 
 import base64
-import bz2
-import gzip
 import json
-import lzma
 import posixpath
-import tempfile
-import zlib
-from collections.abc import AsyncIterator, Generator
-from contextlib import asynccontextmanager
-from typing import IO, Any, Final
+from collections.abc import AsyncIterator
+from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.box import Box
 from prism_cli.docker.door import Door, route
 from prism_cli.docker.http import Call, DockerError
+from prism_cli.docker.tar import mark_link, read_tar, rewrite, spooled
 from prism_cli.docker.values import format_time
 from prism_client.aio.copying import CopyError, run_copy
-from prism_contract.archive.parts import Part
 from prism_contract.errors import NotFoundError
-from prism_contract.limits import CHUNK_BYTES_MAX
 
-_OPENERS: Final[dict[bytes, Any]] = {
-    b"\x1f\x8b": gzip.open,
-    b"BZh": bz2.open,
-    b"\xfd7zXZ": lzma.open,
-}
 #: Bits of Go's os.FileMode.
 _MODE_OF_TYPE: Final = {pb.FILE_TYPE_DIRECTORY: 1 << 31, pb.FILE_TYPE_SYMLINK: 1 << 27}
 _LINKS_MAX: Final = 40
-
-
-@asynccontextmanager
-async def spooled(parts: AsyncIterator[bytes]) -> AsyncIterator[IO[bytes]]:
-    """Yield a temporary file with some data, which can then be sent again."""
-    with tempfile.TemporaryFile() as file:
-        async for part in parts:
-            file.write(part)
-        file.seek(0)
-        yield file
-
-
-def read_tar(file: IO[bytes]) -> Generator[Part, None, None]:
-    """Yield an archive from its beginning, without its compression. This blocks."""
-    file.seek(0)
-    magic = file.read(max(map(len, _OPENERS)))
-    file.seek(0)
-    plain = next((opener(file) for it, opener in _OPENERS.items() if magic.startswith(it)), file)
-    try:
-        while data := plain.read(CHUNK_BYTES_MAX):
-            yield Part(data)
-    except (OSError, EOFError, lzma.LZMAError, zlib.error) as error:
-        raise DockerError(400, f"the archive cannot be read: {error}") from None
 
 
 def _path_of(call: Call) -> str:
@@ -95,27 +60,22 @@ async def read_archive(door: Door, call: Call, name: str) -> None:
         if call.method == "HEAD":
             call.respond(200, headers=headers)
         else:
-            await _send_archive(call, box, path, "" if base == "." else base, headers)
+            parts = box.read_archive(path, "" if base == "." else base)
+            await _send_archive(call, rewrite(parts, mark_link), headers)
 
 
 @route("GET", "/containers/{}/export")
 async def export(door: Door, call: Call, name: str) -> None:
     """Send all files of a container."""
     async with door.container(name).files() as box:
-        await _send_archive(call, box, "/", "", {})
+        await _send_archive(call, box.read_archive("/", ""), {})
 
 
-async def _send_archive(
-    call: Call, box: Box, path: str, name: str, headers: dict[str, str]
-) -> None:
-    request = pb.ReadArchiveRequest(sandbox=box.sandbox.id, path=path.encode(), name=name.encode())
-    async for part in box.connection.stream(lambda stubs: stubs.sandboxes.ReadArchive, request):
-        if part.is_damaged or not all(each.is_warning for each in part.problems):
-            why = "; ".join(each.message for each in part.problems)
-            raise DockerError(500, f"{path} cannot be read completely: {why}")
+async def _send_archive(call: Call, parts: AsyncIterator[bytes], headers: dict[str, str]) -> None:
+    async for data in parts:
         if not call.has_begun:
             call.begin("application/x-tar", headers)
-        await call.write(part.data)
+        await call.write(data)
 
 
 @route("PUT", "/containers/{}/archive")

@@ -8,8 +8,8 @@ from typing import IO, Any, Final
 
 from prism_cli.docker.door import Door, route
 from prism_cli.docker.http import Call, DockerError, refuse
-from prism_cli.docker.routes.archives import read_tar, spooled
 from prism_cli.docker.routes.images import add_tag, new_reference, tell, with_progress
+from prism_cli.docker.tar import read_tar, spooled
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.building.stage import BuildError
 from prism_contract.archive import local

@@ -13,7 +13,7 @@ from prism_cli.docker.box import MARK
 from prism_cli.docker.door import Door, route
 from prism_cli.docker.http import Call, DockerError, refuse, status_of
 from prism_cli.docker.images import configuration_of, join_reference, tags_of, untagged_reference
-from prism_cli.docker.routes.archives import spooled
+from prism_cli.docker.tar import spooled
 from prism_cli.docker.values import Fields, Filters
 from prism_client.aio.images import export_image, import_image, pull_image, push_image
 from prism_client.aio.lifecycle import start_sandbox

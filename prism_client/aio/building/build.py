@@ -33,6 +33,7 @@ from prism_client.aio.options import SandboxOptions, make_request, start_timeout
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.errors import ClientError
 from prism_client.spec_texts import parse_network
+from prism_contract.archive import links
 from prism_contract.dockerfile.parser import DockerfileError, Instruction, parse
 from prism_contract.dockerfile.words import expand
 from prism_contract.downloads import parse_downloads
@@ -129,6 +130,7 @@ async def build_image(
 
 def _read(dockerfile: Path) -> str:
     try:
+        links.resolve(dockerfile)
         # Docker accepts comments in other encodings, and keeps the line ends of heredocs.
         return dockerfile.read_bytes().decode("utf-8", "replace")
     except OSError as error:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from prism_client.aio.building.patterns import Patterns, has_wildcard, match_names
+from prism_client.aio.copying import resolve_local
 from prism_client.errors import ClientError
 from prism_contract.names import shorten
 
@@ -45,9 +46,10 @@ class Context:
     def __init__(self, root: Path, dockerfile: Path) -> None:
         if not root.is_dir():
             raise ClientError(f"{root} is not a directory")
-        self._root = root.resolve()
+        self._root = Path(resolve_local(root))
         own = dockerfile.with_name(f"{dockerfile.name}.dockerignore")
         ignore = own if own.is_file() else root / ".dockerignore"
+        resolve_local(ignore)
         try:
             lines = ignore.read_text(encoding="utf-8-sig").splitlines() if ignore.is_file() else []
         except (OSError, UnicodeError) as error:

@@ -29,6 +29,7 @@ from prism_client import AsyncSandbox, InvalidArgumentError, PrismError, Sandbox
 from prism_client.aio.batches import delete_all
 from prism_client.aio.composing.start import run_all, start_project
 from prism_client.aio.connection import Connection, complete
+from prism_client.aio.copying import resolve_local
 from prism_client.compose.model import Build, CopiedFile, Project, Service
 from prism_client.compose.reader import parse_project, to_project_name
 from prism_client.compose.service import GPU
@@ -546,14 +547,14 @@ class PrismEnvironment(BaseEnvironment):
         self, source_path: str, target_path: Path | str, *, service: str | None = None
     ) -> None:
         """Copy a file out of a service."""
-        os.makedirs(os.path.dirname(target_path) or ".", exist_ok=True)
+        os.makedirs(os.path.dirname(resolve_local(target_path)), exist_ok=True)
         await self._download(service, source_path, target_path)
 
     async def service_download_dir(
         self, source_dir: str, target_dir: Path | str, *, service: str | None = None
     ) -> None:
         """Copy the contents of a directory of a service into a directory."""
-        os.makedirs(target_dir, exist_ok=True)
+        os.makedirs(resolve_local(target_dir), exist_ok=True)
         await self._download(service, f"{source_dir}/.", target_dir)
 
     async def _download(self, service: str | None, source: str, target: Path | str) -> None:

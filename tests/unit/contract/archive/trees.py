@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+from prism_contract.archive.links import MARK_NS
 from prism_contract.archive.pack import Packer
 from prism_contract.archive.parts import Part
 from prism_contract.archive.portable import PortableUnpacker
@@ -48,8 +49,11 @@ def copy(source: Path, directory: Path, name: bytes = b"copy") -> Unpacker:
     return unpack(directory, (part.data for part in pack(source)), name)
 
 
-def shape(root: Path) -> dict[bytes, tuple[object, ...]]:
-    """Return what a copy must preserve of each file below a directory, and of itself."""
+def shape(root: Path, *, marked: bool = False) -> dict[bytes, tuple[object, ...]]:
+    """Return what a copy must preserve of each file below a directory, and of itself.
+
+    With `marked`, links have the time that they get in a copy from a sandbox to this machine.
+    """
     found: dict[bytes, tuple[object, ...]] = {}
     #: A number for each file with several names.
     linked: dict[int, int] = {}
@@ -58,7 +62,8 @@ def shape(root: Path) -> dict[bytes, tuple[object, ...]]:
         status = os.stat(name, dir_fd=directory, follow_symlinks=False)
         attributes = (stat.filemode(status.st_mode), status.st_mtime_ns)
         if stat.S_ISLNK(status.st_mode):
-            found[path] = (*attributes, os.readlink(name, dir_fd=directory))
+            time_ns = MARK_NS if marked else status.st_mtime_ns
+            found[path] = (attributes[0], time_ns, os.readlink(name, dir_fd=directory))
         elif stat.S_ISREG(status.st_mode):
             link = linked.setdefault(status.st_ino, len(linked)) if status.st_nlink > 1 else None
             file = os.open(name, os.O_RDONLY, dir_fd=directory)
