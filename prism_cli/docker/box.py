@@ -1,7 +1,8 @@
 """The sandbox of a container: created when it is first needed, and stopped with the command."""
 
 import asyncio
-from collections.abc import AsyncIterator
+import posixpath
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -23,7 +24,15 @@ from prism_contract.limits import MIB
 _START_TIMEOUT_S: Final = 3600.0
 #: A link in a sandbox with bind mounts. If it is missing, the sandbox has got a new disk.
 MARK: Final = "/.prism-mounts"
+#: Links that are followed in one path, as in the kernel.
+_LINKS_MAX: Final = 40
 _STOPPED: Final = pb.SANDBOX_STATE_STOPPED
+
+
+def link_target(info: pb.FileInfo) -> str:
+    """Return the target of a symbolic link as an absolute path; empty for other files."""
+    target = posixpath.join(posixpath.dirname(info.path), info.link_target)
+    return posixpath.normpath(target) if info.link_target else ""
 
 
 class Box:
@@ -33,6 +42,7 @@ class Box:
         connection: The connection to its region.
         sandbox: The sandbox as it was created.
         handle: The same in the SDK.
+        targets: The paths of all its mounts.
         disk_bytes: The space of its own files at the end of its last run.
     """
 
@@ -42,7 +52,7 @@ class Box:
         mounts, self._groups = settings.mounts, settings.groups
         self.connection, self.sandbox = connection.to(sandbox), sandbox
         self.handle = AsyncSandbox(connection, sandbox)
-        targets = [each.target for each in mounts]
+        self.targets = targets = [each.target for each in mounts]
         self._binds = [
             (each, Bind(self.connection, sandbox, each.source, each.target, targets))
             for each in mounts
@@ -54,12 +64,20 @@ class Box:
 
     @classmethod
     async def create(
-        cls, connection: Connection, request: pb.CreateSandboxRequest, settings: ContainerSettings
+        cls,
+        connection: Connection,
+        request: pb.CreateSandboxRequest,
+        settings: ContainerSettings,
+        fill: Callable[["Box"], Awaitable[None]],
     ) -> "Box":
-        """Create the sandbox, with the files of its mounts. If that fails, leave none."""
+        """Create the sandbox, with the files of its mounts. If that fails, leave none.
+
+        `fill` can add files, before any mount becomes read-only.
+        """
         request.request_id = new_request_id()
         box = cls(*await start_sandbox(connection, request, _START_TIMEOUT_S), settings)
         try:
+            await fill(box)
             await box._prepare(settings)
         except BaseException:
             with suppress(PrismError):
@@ -97,6 +115,15 @@ class Box:
         )
         await stream.open()
         return stream
+
+    async def follow(self, path: str) -> pb.FileInfo:
+        """Return a file or, if it is a symbolic link, the file to which it leads."""
+        for _ in range(_LINKS_MAX):
+            info: pb.FileInfo = await self.call("StatFile", pb.StatFileRequest(path=path))
+            if info.type != pb.FILE_TYPE_SYMLINK:
+                break
+            path = link_target(info)
+        return info
 
     async def read_archive(self, path: str, name: str) -> AsyncIterator[bytes]:
         """Yield a tar archive in which a path has a name; without one, a directory's contents."""

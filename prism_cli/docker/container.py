@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.docker.anonymous import AnonymousVolume
 from prism_cli.docker.box import Box
 from prism_cli.docker.events import Events, Signal
 from prism_cli.docker.health import Health
@@ -81,6 +82,7 @@ class Container:
         status: Docker's word: created, running, paused, restarting, exited, or removed.
         runs: Number of runs that have ended.
         networks: Its aliases on each of its networks.
+        volumes: Its anonymous volumes, by their paths.
         box: Its sandbox; None until it is needed.
         stream: Its command, while that runs.
         ports: The published ports, while it runs.
@@ -100,6 +102,7 @@ class Container:
         self.error, self.is_out_of_memory = "", False
         self.create_ns, self.start_ns, self.end_ns = time.time_ns(), 0, 0
         self.networks: dict[Network, list[str]] = {}
+        self.volumes: dict[str, AnonymousVolume] = {}
         self.box: Box | None = None
         self.stream: ExecStream | None = None
         self.ports: list[PublishedPort] = []
@@ -165,6 +168,8 @@ class Container:
         spec.image = self._reference
         spec.env["HOSTNAME"] = self.settings.config["Hostname"] or request.name
         spec.MergeFrom(self.settings.spec)
+        for mount in spec.mounts:
+            mount.no_copy |= mount.path in self.volumes and self.volumes[mount.path].has_files
         if all(each.is_internal for each in self.networks):
             spec.ClearField("network")
         names = [self.name, *(alias for each in self.networks.values() for alias in each)]
@@ -184,9 +189,22 @@ class Container:
         if self.status == "removed":
             raise DockerError(404, f"No such container: {self.id}")
         if self.box is None:
-            creation = Box.create(self._context.connection, self._request(), self.settings)
+            creation = Box.create(
+                self._context.connection, self._request(), self.settings, self._fill_volumes
+            )
             self.box = await self._unless_removed(creation)
+            for path, volume in self.volumes.items():
+                await volume.settle(self.id, self.box, path)
         return self.box
+
+    async def _fill_volumes(self, box: Box) -> None:
+        for path, volume in self.volumes.items():
+            if volume.has_files and volume.users != {self.id}:
+                self._context.warn(
+                    f"Prism gives {self.name} its own copy of the anonymous volume at {path}; to "
+                    "share files, use a named volume"
+                )
+            await volume.copy_to(box, path)
 
     async def _unless_removed(self, work: Coroutine[Any, Any, _Result]) -> _Result:
         """Return the result of work that can wait long for room. A removal ends the wait."""
@@ -446,6 +464,10 @@ class Container:
             return
         try:
             if self.box is not None:
+                if any(each.users != {self.id} for each in self.volumes.values()):
+                    await self.box.stop()  # so that nothing writes during the copy
+                for volume in self.volumes.values():
+                    await volume.save(self.id)
                 await self.box.delete()
         except PrismError as error:
             if must_succeed:

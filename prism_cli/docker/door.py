@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.docker.anonymous import AnonymousVolume
 from prism_cli.docker.container import Container, Context
 from prism_cli.docker.events import Events
 from prism_cli.docker.http import API_VERSION, API_VERSION_MIN, Call, DockerError
@@ -102,6 +103,7 @@ class Door:
 
     Attributes:
         volumes: Docker's name and the labels of volumes, by their names in the cluster.
+        anonymous: The anonymous volumes of its containers, by their names.
         made: Ids of the volumes and references of the untagged images that this door has created.
         parents: For the id of each image that it has committed, that of the container's image.
     """
@@ -126,6 +128,7 @@ class Door:
         self.names: dict[str, Container] = {}
         self.execs: dict[str, Exec] = {}
         self.volumes: dict[str, tuple[str, dict[str, str]]] = {}
+        self.anonymous: dict[str, AnonymousVolume] = {}
         self.parents: dict[str, str] = {}
         self.made: set[str] = set()
         self.context = Context(
@@ -162,10 +165,26 @@ class Door:
             raise DockerError(404, f"No such container: {reference}")
         return found
 
+    def add(self, container: Container) -> None:
+        """Add a new container, and give it its anonymous volumes."""
+        settings = container.settings
+        names = {each.target: each.source for each in settings.mounts if each.is_anonymous}
+        for name in {*names.values()} - settings.new_volumes - self.anonymous.keys():
+            why = "Prism removes an anonymous volume with its last container"
+            raise DockerError(400, f"get {name}: no such volume: {why}")
+        for path, name in names.items():
+            container.volumes[path] = self.anonymous.setdefault(name, AnonymousVolume(name))
+            container.volumes[path].users.add(container.id)
+        self.containers[container.id] = self.names[container.name] = container
+
     def _forget(self, container: Container) -> None:
         del self.containers[container.id], self.names[container.name]
         for key in container.execs:
             self.execs.pop(key, None)
+        for volume in container.volumes.values():
+            volume.leave(container.id)
+            if not volume.users:
+                self.anonymous.pop(volume.name, None)
 
     async def handle(self, call: Call) -> Any:
         """Answer a request."""
@@ -198,6 +217,8 @@ class Door:
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        for volume in self.anonymous.values():
+            volume.close()
         boxes = [each.box for each in self.containers.values() if each.box]
         running = (each.box for each in self.containers.values() if each.box and each.is_running)
         for problems in await asyncio.gather(*(box.pull_last() for box in running)):

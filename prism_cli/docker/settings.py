@@ -6,14 +6,14 @@ import posixpath
 import re
 import stat
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.http import DockerError, refuse
 from prism_cli.docker.local_tree import LocalTree
-from prism_cli.docker.values import NAME, Fields, parse_signal
+from prism_cli.docker.values import NAME, Fields, new_id, parse_signal
 from prism_client.privileges import DEVICES_TEXT, has_device, needs_privileges
 from prism_client.quantities import parse_bytes
 from prism_contract.archive import links
@@ -42,6 +42,8 @@ _CPU_PERIOD_US: Final = 100_000
 _STOP_TIMEOUT_S: Final = 10
 _PORT: Final = re.compile(r"([0-9]{1,5})(?:/(tcp|udp|sctp))?")
 _PORT_MAX: Final = 65_535
+#: The names of anonymous volumes end with this. So a removed one is never created again, empty.
+_ANONYMOUS_END: Final = "00000000"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +52,7 @@ class Mount:
 
     Attributes:
         kind: "bind", "volume" or "tmpfs".
-        source: A path on this machine, or the name of a volume. Empty: the mount is a directory on
-            the disk of the sandbox.
+        source: A path on this machine, or the name of a volume. Empty for a tmpfs.
         is_empty: Whether a new volume begins without the files of the image.
     """
 
@@ -60,6 +61,11 @@ class Mount:
     target: str
     is_read_only: bool = False
     is_empty: bool = False
+
+    @property
+    def is_anonymous(self) -> bool:
+        """Whether it is a volume on the disk of the sandbox, whose name the door has chosen."""
+        return bool(re.fullmatch(f"[0-9a-f]{{56}}{_ANONYMOUS_END}", self.source))
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +137,7 @@ class ContainerSettings:
         host_config: Docker's `HostConfig`, as it was sent.
         spec: What differs from the door's defaults for sandboxes.
         networks: The aliases on each network that the request names.
+        new_volumes: The names that its new anonymous volumes have got.
         warnings: What has no effect.
 
     Raises:
@@ -155,6 +162,7 @@ class ContainerSettings:
         self.restart_policy = read_restart_policy(host)
         self.terminal_size = host.get("ConsoleSize", [0, 0])
         self.log_config = self._read_log_config(host.part("LogConfig"))
+        self.new_volumes: set[str] = set()
         self.mounts = self._read_mounts(host)
         self.ports = self._read_ports(host)
         self.hosts = self._read_hosts(host.texts("ExtraHosts"))
@@ -184,7 +192,7 @@ class ContainerSettings:
             if request.get("Count", 0) <= 0:
                 self.warnings.append(f"Prism gives the container {count} GPU of its own choice")
         for each in self.mounts:
-            if each.kind == "volume" and each.source:
+            if each.kind == "volume" and not each.is_anonymous:
                 name, is_read_only = volume_name(each.source), each.is_read_only
                 spec.volumes.add(
                     name=name, path=each.target, read_only=is_read_only, no_copy=each.is_empty
@@ -229,6 +237,10 @@ class ContainerSettings:
             raise DockerError(400, f"Duplicate mount point: {twice[0]}")
         unnamed = {_target(path) for path in self.config["Volumes"] or ()} - set(targets)
         mounts += (Mount("volume", "", path) for path in unnamed)
+        for index, each in enumerate(mounts):
+            if each.kind == "volume" and not each.source:
+                mounts[index] = replace(each, source=new_id()[:56] + _ANONYMOUS_END)
+                self.new_volumes.add(mounts[index].source)
         if any(each.kind == "tmpfs" for each in mounts):
             self.warnings.append(
                 "Prism puts a tmpfs on the disk of the sandbox, and ignores its options except ro"

@@ -203,7 +203,11 @@ class Copier:
         return self._send(first, read, "-", is_repeatable=False)
 
     def upload_parts(
-        self, open_parts: Callable[[], Generator[Part, None, None]], sandbox: str, directory: str
+        self,
+        open_parts: Callable[[], Generator[Part, None, None]],
+        sandbox: str,
+        directory: str,
+        name: str = "",
     ) -> CopyResult:
         """Write the files of an archive into a directory.
 
@@ -211,8 +215,9 @@ class Copier:
             open_parts: Returns the archive. It is called again if the connection broke.
             sandbox: Id or name.
             directory: Path of the directory in the sandbox.
+            name: If given, the archive has one file or directory, which gets this name.
         """
-        first = self._first_request(sandbox, directory, "")
+        first = self._first_request(sandbox, directory, name)
         return self._send(first, open_parts, sandbox)
 
     def copy_between(self, source_sandbox: str, source: str, sandbox: str, path: str) -> CopyResult:

@@ -409,6 +409,49 @@ def test_volumes_keep_files_and_a_prune_spares_those_of_others(
     assert [each.name for each in client.volumes.list()] == ["theirs"]
 
 
+def successor(client: docker.DockerClient, old: Any, **options: Any) -> Any:
+    """Create a container with the first volume of another one, as Compose does."""
+    first = old.attrs["Mounts"][0]
+    mounts = [Mount(first["Destination"], first["Name"])]
+    return client.containers.create(IMAGE, FOREVER, mounts=mounts, **options)
+
+
+def test_a_recreated_container_keeps_its_anonymous_volumes(client: docker.DockerClient) -> None:
+    old = box = client.containers.run(IMAGE, FOREVER, detach=True, volumes=["/home", "/home/in"])
+    shell(box, "cd /home; rm -r app; echo rows > db; touch in/other; chown 7:8 . db; chmod 700 .")
+    for _ in range(2):  # the first successor never starts
+        old, box = box, successor(client, box)
+        old.remove(force=True)
+    box.start()
+    found = shell(box, "cd /home; ls; cat db; busybox stat -c '%u:%g %a' . db")
+    assert found == "db\nrows\n7:8 700\n7:8 644\n"
+    volume = client.volumes.get(box.attrs["Mounts"][0]["Name"])
+    assert status_of(volume.remove)[0] == 409
+    box.remove(force=True)
+    assert volume not in client.volumes.list()
+    assert "with its last container" in status_of(successor, client, old)[1]
+
+
+async def test_a_container_stays_if_its_successor_cannot_get_its_volume(
+    client: docker.DockerClient,
+    cluster: harness.Cluster,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def use() -> None:
+        old = own.containers.run(IMAGE, FOREVER, detach=True, volumes=["/data"])
+        shell(old, "echo rows > /data/db")
+        new = successor(own, old)
+        with monkeypatch.context() as patch:
+            patch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+            assert "cannot be copied" in status_of(old.remove, force=True)[1]
+        new.start()
+        assert shell(new, "cat /data/db") == "rows\n"
+
+    async with own_door(cluster, tmp_path, []) as (_, own):
+        await asyncio.to_thread(use)
+
+
 def test_images_are_built_committed_and_removed(
     client: docker.DockerClient, tmp_path: Path
 ) -> None:

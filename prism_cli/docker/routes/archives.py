@@ -8,7 +8,7 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.docker.box import Box
+from prism_cli.docker.box import Box, link_target
 from prism_cli.docker.door import Door, route
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.tar import mark_link, read_tar, rewrite, spooled
@@ -18,7 +18,6 @@ from prism_contract.errors import NotFoundError
 
 #: Bits of Go's os.FileMode.
 _MODE_OF_TYPE: Final = {pb.FILE_TYPE_DIRECTORY: 1 << 31, pb.FILE_TYPE_SYMLINK: 1 << 27}
-_LINKS_MAX: Final = 40
 
 
 def _path_of(call: Call) -> str:
@@ -28,17 +27,14 @@ def _path_of(call: Call) -> str:
     return posixpath.join("/", call.text("path"))
 
 
-async def _stat(box: Box, path: str, container: str) -> pb.FileInfo:
+async def _stat(box: Box, path: str, container: str, *, follows: bool = False) -> pb.FileInfo:
     try:
+        if follows:
+            return await box.follow(path)
         found: pb.FileInfo = await box.call("StatFile", pb.StatFileRequest(path=path))
     except NotFoundError:
         raise DockerError(404, f"Could not find the file {path} in container {container}") from None
     return found
-
-
-def _link_target(info: pb.FileInfo) -> str:
-    target = posixpath.join(posixpath.dirname(info.path), info.link_target)
-    return posixpath.normpath(target) if info.link_target else ""
 
 
 @route("GET HEAD", "/containers/{}/archive")
@@ -53,7 +49,7 @@ async def read_archive(door: Door, call: Call, name: str) -> None:
             "size": info.size_bytes,
             "mode": info.mode & 0o777 | _MODE_OF_TYPE.get(info.type, 0),
             "mtime": format_time(info.modify_time.ToNanoseconds()),
-            "linkTarget": _link_target(info),
+            "linkTarget": link_target(info),
         }
         header = base64.b64encode(json.dumps(described).encode()).decode()
         headers = {"X-Docker-Container-Path-Stat": header}
@@ -83,10 +79,7 @@ async def write_archive(door: Door, call: Call, name: str) -> None:
     """Write the files of an archive into a directory, with the owners that they have in it."""
     container, path = door.container(name), _path_of(call)
     async with spooled(call.body()) as file, container.files(writes=True) as box:
-        info = await _stat(box, path, name)
-        for _ in range(_LINKS_MAX):
-            if info.type == pb.FILE_TYPE_SYMLINK:
-                info = await _stat(box, _link_target(info), name)
+        info = await _stat(box, path, name, follows=True)
         if info.type != pb.FILE_TYPE_DIRECTORY:
             raise DockerError(400, "extraction point is not a directory")
         result = await run_copy(

@@ -74,10 +74,10 @@ async def create(door: Door, call: Call) -> None:
     for network, aliases in settings.networks.items():
         container.join(door.networks.find(network), aliases)
     for mount in settings.mounts:
-        if mount.kind == "volume" and mount.source:
+        if mount.kind == "volume" and not mount.is_anonymous:
             await ensure_volume(door, mount.source, {})
     _check_name(door, container.name)
-    door.containers[container.id] = door.names[container.name] = container
+    door.add(container)
     container.tell("create")
     for warning in settings.warnings:
         door.warn(warning)

@@ -1,4 +1,4 @@
-"""Named volumes. They are those of the project in the cluster, and outlive the door."""
+"""Volumes. The named ones are those of the project in the cluster, and outlive the door."""
 
 import re
 from contextlib import suppress
@@ -18,7 +18,15 @@ from prism_contract.image_names import BUILD_CACHE_VOLUME
 _ANONYMOUS = "com.docker.volume.anonymous"
 
 
+def _anonymous(door: Door, name: str) -> pb.Volume:
+    volume = pb.Volume(name=name)
+    volume.create_time.FromNanoseconds(door.anonymous[name].create_ns)
+    return volume
+
+
 async def _get(door: Door, name: str) -> pb.Volume:
+    if name in door.anonymous:
+        return _anonymous(door, name)
     try:
         if not NAME.fullmatch(name):
             raise NotFoundError(name)
@@ -47,6 +55,8 @@ async def ensure_volume(door: Door, name: str, labels: dict[str, str]) -> pb.Vol
 
 def _describe(door: Door, volume: pb.Volume) -> dict[str, Any]:
     name, labels = door.volumes.get(volume.name, (volume.name, {}))
+    if name in door.anonymous:
+        labels = {_ANONYMOUS: ""}
     return {
         "Name": name,
         "Driver": "local",
@@ -60,6 +70,8 @@ def _describe(door: Door, volume: pb.Volume) -> dict[str, Any]:
 
 def _users(door: Door, volume: pb.Volume) -> list[str]:
     """Return the ids of this door's containers that mount a volume."""
+    if volume.name in door.anonymous:
+        return sorted(door.anonymous[volume.name].users)
     return [
         container.id
         for container in door.containers.values()
@@ -93,7 +105,8 @@ async def create(door: Door, call: Call) -> None:
 async def list_all(door: Door, call: Call) -> Any:
     """Return the volumes."""
     filters, found = Filters(call, ("dangling", "driver", "label", "name")), []
-    for volume in await list_volumes(door.connection):
+    named = await list_volumes(door.connection)
+    for volume in (*named, *(_anonymous(door, name) for name in door.anonymous)):
         each = _describe(door, volume)
         if (
             not volume.name.startswith(BUILD_CACHE_VOLUME)

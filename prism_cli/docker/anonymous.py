@@ -1,0 +1,117 @@
+"""Anonymous volumes: directories on the disk of a sandbox, which a later container can take over.
+
+Compose recreates a service in three steps: it creates a container that names the volumes of the old
+one, removes the old one, and starts the new one. In between, the files are on this machine.
+"""
+
+import asyncio
+import os
+import posixpath
+import tempfile
+import time
+from contextlib import ExitStack
+from typing import IO
+
+from prism_cli.docker.box import Box
+from prism_cli.docker.http import DockerError
+from prism_cli.docker.tar import read_tar, rewrite
+from prism_client.aio.copying import CopyError, run_copy
+from prism_contract.archive.entry import Entry
+from prism_contract.errors import PrismError
+
+
+class AnonymousVolume:
+    """A volume that exists as long as a container has it.
+
+    Attributes:
+        users: Ids of the containers that have it.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name, self.create_ns = name, time.time_ns()
+        self.users: set[str] = set()
+        #: The sandbox and the path for each user that has got the files. The last one counts.
+        self._places: dict[str, tuple[Box, str]] = {}
+        #: The files, while they are in no sandbox.
+        self._archive: IO[bytes] | None = None
+        self._lock = asyncio.Lock()
+
+    @property
+    def has_files(self) -> bool:
+        """Whether a container has used it. Otherwise it begins with the files of the image."""
+        return bool(self._places or self._archive)
+
+    async def copy_to(self, box: Box, path: str) -> None:
+        """Copy the files into a new sandbox. They also stay where they are, until `settle`."""
+        async with self._lock:
+            if not self.has_files:
+                return
+            parent, name = posixpath.split((await box.follow(path)).path)
+            with ExitStack() as stack:
+                file = self._archive or stack.enter_context(await self._read())
+                result = await run_copy(
+                    box.connection,
+                    lambda it: it.upload_parts(
+                        lambda: read_tar(file), box.sandbox.id, parent, name
+                    ),
+                    keep_owners=True,
+                )
+            if result.failed:
+                raise CopyError(result)
+
+    async def settle(self, user: str, box: Box, path: str) -> None:
+        """Record that the sandbox of a container has the files from now on."""
+        async with self._lock:
+            self._places[user] = box, path
+            self.close()
+
+    async def save(self, user: str) -> None:
+        """Get the files of a container that will be removed, if another one waits for them.
+
+        Raises:
+            DockerError: They cannot be read, so the container must stay.
+        """
+        async with self._lock:
+            if list(self._places) == [user] and self.users != {user}:
+                archive = await self._read()
+                self.close()
+                self._archive = archive
+
+    def leave(self, user: str) -> None:
+        """Forget a container that was removed."""
+        self.users.discard(user)
+        self._places.pop(user, None)
+        if not self.users:
+            self.close()
+
+    def close(self) -> None:
+        """Delete the files that are on this machine."""
+        if self._archive is not None:
+            self._archive.close()
+            self._archive = None
+
+    async def _read(self) -> IO[bytes]:
+        box, path = next(reversed(self._places.values()))
+        below = (each.removeprefix(path) for each in box.targets if each.startswith(f"{path}/"))
+        others = tuple(os.fsencode(f"volume{each}/") for each in below)
+
+        def is_own(entry: Entry) -> bool:
+            return not (entry.path + b"/").startswith(others)
+
+        try:
+            with ExitStack() as stack:
+                file = stack.enter_context(tempfile.TemporaryFile())
+                async for data in rewrite(box.read_archive(path, "volume"), is_own):
+                    file.write(data)
+                    # The second half is for the headers.
+                    if file.tell() > 2 * box.sandbox.spec.limits.disk_bytes:
+                        raise DockerError(500, "it is larger than the disk of its sandbox")
+                file.flush()
+                stack.pop_all()
+        except (OSError, PrismError) as error:
+            raise DockerError(
+                500,
+                f"the volume at {path} cannot be copied for the new container: {error}; to give up "
+                "its files, remove the new container first",
+            ) from None
+        return file
