@@ -11,11 +11,12 @@ from typing import Any, Final, TypeVar
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.docker import start_errors
 from prism_cli.docker.anonymous import AnonymousVolume
 from prism_cli.docker.box import Box
 from prism_cli.docker.events import Events, Signal
 from prism_cli.docker.health import Health
-from prism_cli.docker.http import DockerError, refuse
+from prism_cli.docker.http import DockerError, refuse, status_of
 from prism_cli.docker.networks import Network, Networks
 from prism_cli.docker.output import STDERR, Output
 from prism_cli.docker.settings import ContainerSettings, PublishedPort
@@ -31,11 +32,6 @@ _Result = TypeVar("_Result")
 #: Exit status if the cluster, not the program, has ended a container. Docker uses it when its
 #: daemon has lost one.
 EXIT_LOST: Final = 255
-#: Docker's words for a command that cannot run, by the reason of its exit.
-_CANNOT_RUN: Final = {
-    "NOT_FOUND": "executable file not found in $PATH",
-    "NOT_EXECUTABLE": "permission denied",
-}
 _EXIT_NOT_STARTED: Final = 128
 #: First and longest time before a restart, and the run after which it is the first again.
 _RESTART_MIN_S, _RESTART_MAX_S, _RESTART_RESET_S = 0.1, 60.0, 10.0
@@ -253,14 +249,13 @@ class Container:
             try:
                 await self._start()
             except (PrismError, OSError) as error:
-                self.error = str(error)
+                self.error = start_errors.explain_error(error)
                 self.exit_code = _EXIT_NOT_STARTED
                 self.output.end()
                 if self.settings.is_auto_removed:
                     await self._remove(must_succeed=False)
-                if isinstance(error, OSError):
-                    raise DockerError(500, self.error) from None
-                raise
+                status = 500 if isinstance(error, OSError) else status_of(error)
+                raise DockerError(status, self.error) from None
 
     async def _start(self) -> None:
         config, listeners = self.settings.config, []
@@ -291,10 +286,14 @@ class Container:
         self.is_out_of_memory = False
         self.health = health
         self._become("running", "start")
-        self._context.spawn(self._run(box, self.stream, listeners))
+        self._context.spawn(self._run(box, start, self.stream, listeners))
 
     async def _run(
-        self, box: Box, stream: ExecStream, listeners: list[tuple[socket.socket, int]]
+        self,
+        box: Box,
+        start: pb.ExecStart,
+        stream: ExecStream,
+        listeners: list[tuple[socket.socket, int]],
     ) -> None:
         """Serve one run of the command, and do what follows its end."""
         forwarder = PortForwarder(box.connection, box.sandbox)
@@ -305,8 +304,9 @@ class Container:
                 await self.output.add(received.stream, received.data)
             self.exit_code = received.exit_code
             self.is_out_of_memory = received.reason == "OUT_OF_MEMORY"
-            if received.reason in _CANNOT_RUN:
-                self.error = f'exec: "{self.settings.argv[0]}": {_CANNOT_RUN[received.reason]}'
+            if received.reason in start_errors.REASONS:
+                report = self.output.log[-1].data if self.output.log else b""
+                self.error = start_errors.explain_exit(start, received.reason, report)
             elif received.reason in ("SANDBOX_ENDED", "DATA_UNAVAILABLE") and self.exit_code:
                 await self._lose(f"{received.reason}: {await box.handle.explain()}")
         except PrismError as error:

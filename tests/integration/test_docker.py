@@ -198,6 +198,25 @@ def test_execs_signals_ports_and_health_of_a_server(client: docker.DockerClient)
     box.remove()
 
 
+def test_an_exec_that_cannot_start_says_why_as_docker_does(client: docker.DockerClient) -> None:
+    box = client.containers.run(IMAGE, FOREVER, detach=True)
+    failed = "OCI runtime exec failed: exec failed: unable to start container process: {}: unknown"
+    no_directory = 'chdir to cwd ("/no") set in config.json failed: no such file or directory'
+    cases: list[tuple[str, dict[str, str], int, str]] = [
+        ("true", {"user": "x"}, 126, "unable to find user x: no matching entries in passwd file"),
+        ("true", {"user": "0:x"}, 126, "unable to find group x: no matching entries in group file"),
+        ("/etc/passwd", {}, 126, failed.format('exec: "/etc/passwd": permission denied')),
+        ("no", {}, 127, failed.format('exec: "no": executable file not found in $PATH')),
+        ("true", {"workdir": "/no"}, 127, failed.format(no_directory)),
+    ]
+    for command, options, code, why in cases:
+        for tty in (False, True):
+            found = box.exec_run(command, demux=True, tty=tty, **options)
+            assert found == (code, (f"{why}\r\n".encode(), None))
+    assert shell(box, "echo prism: sh: Its own words") == "prism: sh: Its own words\n"
+    box.remove(force=True)
+
+
 def test_changes_of_bind_mounts_go_both_ways(client: docker.DockerClient, tmp_path: Path) -> None:
     (work := tmp_path / "work").mkdir()
     (fixed := tmp_path / "fixed").mkdir()
@@ -553,7 +572,7 @@ def test_further_groups_count_for_the_command_and_for_execs(client: docker.Docke
     assert shell(box, show, user="5:5") == "Groups: 0 5 99\n"
     box.remove(force=True)
     other = client.containers.create(IMAGE, FOREVER, group_add=["nobody-has-it"])
-    assert "has no group" in status_of(other.start)[1]
+    assert "unable to find group nobody-has-it" in status_of(other.start)[1]
     other.remove()
 
 

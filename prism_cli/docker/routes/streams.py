@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.docker import start_errors
 from prism_cli.docker.box import Box
 from prism_cli.docker.container import EXIT_LOST, Container, window
 from prism_cli.docker.door import Door, Exec, route
@@ -216,24 +217,30 @@ async def start_exec(door: Door, call: Call, key: str) -> None:
     found.is_started = True
     if start.HasField("terminal") and body.has("ConsoleSize"):
         start.terminal.CopyFrom(window(body.get("ConsoleSize", [0, 0])))
+    has_terminal, is_detached = body.get("Tty", False), body.get("Detach", False)
+
+    async def send(number: int, data: bytes) -> None:
+        with suppress(ConnectionError):  # as in Docker, the command goes on
+            await call.write(frame(number, data, has_terminal=has_terminal))
+
     try:
         door.warn(*await box.push())
         stream = found.stream = await box.start_exec(start)
-    except PrismError:
-        found.exit_code = _EXIT_NOT_STARTED
-        raise
+    except PrismError as error:
+        _end(found, _EXIT_NOT_STARTED)
+        why = start_errors.explain_error(error)
+        if is_detached:
+            raise DockerError(500, why) from None
+        # A client that asks for a raw stream does not show the body of another answer.
+        await call.hijack(content_type(has_terminal=has_terminal))
+        await send(STDOUT, f"{why}\r\n".encode())
+        return
     found.container.tell(f"exec_start: {' '.join(start.argv)}", execID=key)
-    if body.get("Detach", False):
+    if is_detached:
         door.spawn(_finish(door, found, box, _drop))
         call.respond(200)
         return
-    has_terminal = body.get("Tty", False)
     await call.hijack(content_type(has_terminal=has_terminal))
-
-    async def send(number: int, data: bytes) -> None:
-        if number in found.streams:
-            with suppress(ConnectionError):  # as in Docker, the command goes on
-                await call.write(frame(number, data, has_terminal=has_terminal))
 
     async def pass_input() -> None:
         if not found.has_input:
@@ -257,9 +264,22 @@ async def _finish(
     if (stream := found.stream) is None:
         return
     try:
-        while isinstance(received := await stream.receive(), pb.ExecOutput):
-            await send(received.stream, received.data)
+        first = received = await stream.receive()
+        report = b""
+        if isinstance(first, pb.ExecOutput) and start_errors.is_report(found.start, first.data):
+            received = await stream.receive()
+            if isinstance(received, pb.ExecExit) and received.reason in start_errors.REASONS:
+                report = first.data
+            elif first.stream in found.streams:
+                await send(first.stream, first.data)
+        while isinstance(received, pb.ExecOutput):
+            if received.stream in found.streams:
+                await send(received.stream, received.data)
+            received = await stream.receive()
         exit_code = received.exit_code
+        if received.reason in start_errors.REASONS:
+            why = start_errors.explain_exit(found.start, received.reason, report)
+            await send(STDOUT, f"{start_errors.EXEC_FAILED}: {why}: unknown\r\n".encode())
     except PrismError as error:
         exit_code = _EXIT_KILLED  # with its container
         if found.container.status == "running":
@@ -269,6 +289,10 @@ async def _finish(
         stream.close()
     if found.container.status == "running":
         door.warn(*await box.pull())
+    _end(found, exit_code)
+
+
+def _end(found: Exec, exit_code: int) -> None:
     found.stream, found.exit_code = None, exit_code
     found.container.tell("exec_die", execID=found.id, exitCode=str(exit_code))
 

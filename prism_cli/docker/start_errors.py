@@ -1,0 +1,39 @@
+"""Docker's words for a command that cannot start. Clients recognise the failure by them."""
+
+import json
+import re
+from typing import Final
+
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_contract.errors import PrismError
+
+#: The error of the system that each of these reasons of an exit usually stands for.
+REASONS: Final = {"NOT_FOUND": "no such file or directory", "NOT_EXECUTABLE": "permission denied"}
+EXEC_FAILED: Final = "OCI runtime exec failed: exec failed: unable to start container process"
+_REPORT: Final = re.compile(rb"prism: (working directory )?(.+): ([A-Z][\w /]+)\r?\n")
+_NO_USER: Final = re.compile(r"the sandbox has no (user|group) ['\"]?(.*?)['\"]? in /etc/(\w+);")
+
+
+def is_report(start: pb.ExecStart, output: bytes) -> bool:
+    """Return whether output is the line in which a sandbox says why this command cannot start."""
+    found = _REPORT.fullmatch(output)
+    return bool(found and found[2] == (start.cwd if found[1] else start.argv[0]).encode())
+
+
+def explain_exit(start: pb.ExecStart, reason: str, report: bytes) -> str:
+    """Return why a command has ended with one of `REASONS`; `report` is its output."""
+    found, program = _REPORT.fullmatch(report), start.argv[0]
+    why = found[3].decode().lower() if found else REASONS[reason]
+    if found and found[1]:
+        return f'chdir to cwd ("{start.cwd}") set in config.json failed: {why}'
+    if reason == "NOT_FOUND":
+        why = f"stat {program}: {why}" if "/" in program else "executable file not found in $PATH"
+    return f"exec: {json.dumps(program, ensure_ascii=False)}: {why}"
+
+
+def explain_error(error: PrismError | OSError) -> str:
+    """Return why the cluster has not started a command."""
+    if found := _NO_USER.search(str(error)):
+        return f"unable to find {found[1]} {found[2]}: no matching entries in {found[3]} file"
+    return str(error)
