@@ -38,6 +38,7 @@ from prism_agent.downloads.manager import DownloadManager
 from prism_agent.downloads.store import AnswerStore
 from prism_agent.images.host import remove_old_copies
 from prism_agent.images.image import Image
+from prism_agent.images.manifests import ARCHITECTURE
 from prism_agent.images.pull import PullProgress
 from prism_agent.images.source import NodeImages, names_to_report
 from prism_agent.images.store import ImageStore
@@ -376,6 +377,7 @@ class Agent:
             address=settings.advertise,
             capacity=capacity(settings.capacity, settings.data_dir),
             total=measure_total(settings.data_dir),
+            architecture=ARCHITECTURE,
             runtimes=machine.runtimes.statuses,
             labels=settings.labels,
             egress=networks.status,

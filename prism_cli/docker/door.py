@@ -104,6 +104,7 @@ class Door:
     Attributes:
         volumes: Docker's name and the labels of volumes, by their names in the cluster.
         anonymous: The anonymous volumes of its containers, by their names.
+        architecture: That of the nodes; empty until a client has asked for it.
         made: Ids of the volumes and references of the untagged images that this door has created.
         parents: For the id of each image that it has committed, that of the container's image.
     """
@@ -129,6 +130,7 @@ class Door:
         self.execs: dict[str, Exec] = {}
         self.volumes: dict[str, tuple[str, dict[str, str]]] = {}
         self.anonymous: dict[str, AnonymousVolume] = {}
+        self.architecture = ""
         self.parents: dict[str, str] = {}
         self.made: set[str] = set()
         self.context = Context(

@@ -175,6 +175,7 @@ class Dispatcher:
         """Set the fields of a node that are not replicated, if its session is on this member."""
         session = self._sessions.get(node.id)
         if session is not None:
+            node.architecture = session.architecture
             node.shortage = session.shortage
             node.total.CopyFrom(session.total)
             if session.used is not None:
@@ -287,6 +288,7 @@ class Dispatcher:
         logins = context.machine.logins_by_project()
         total = _measured(register.total)
         session = Session(agent, register.name, register.incarnation, total, logins)
+        session.architecture = register.architecture
         self._sessions[node_id] = session
         self._dispatch.open(session.agent)
         logger.info(

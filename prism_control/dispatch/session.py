@@ -100,6 +100,8 @@ class Session:
         #: Ids of shared volumes that were removed since then. A session whose agent reads nothing
         #: ends with the lease, so there are never many.
         self.removed_shared: list[str] = []
+        #: The architecture of the machine.
+        self.architecture = ""
         #: The addresses of control nodes that the agent knows.
         self.control_addresses: Sequence[str] = ()
         #: What the machine has.

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import io
 import os
+import platform
 import signal
 import socket
 import stat
@@ -528,6 +529,14 @@ def test_what_a_sandbox_cannot_do_is_refused(
 ) -> None:
     status, message = status_of(client.containers.create, IMAGE, **options)
     assert (status, why in message) == (400, True), message
+
+
+def test_the_daemon_has_the_architecture_of_the_nodes(
+    client: docker.DockerClient, cluster: harness.Cluster
+) -> None:
+    wanted = client.images.get(IMAGE).attrs["Architecture"]
+    assert {each.architecture for each in cluster.nodes[0].call("ListNodes").nodes} == {wanted}
+    assert (client.version()["Arch"], client.info()["Architecture"]) == (wanted, platform.machine())
 
 
 def test_diff_is_refused_with_a_reason(client: docker.DockerClient) -> None:

@@ -16,6 +16,25 @@ from prism_contract.errors import PrismError
 
 #: The release of Docker that has this version of the API. Clients compare it with their needs.
 _DOCKER_VERSION: Final = "25.0.0"
+#: `info` names architectures as the kernel does.
+_MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
+
+
+async def _ready_nodes(door: Door) -> list[node_pb2.Node]:
+    nodes: list[node_pb2.Node] = []
+    with suppress(PrismError):  # clients ask only to see whether the daemon runs
+        request = node_pb2.ListNodesRequest()
+        async for page in door.connection.pages(lambda stubs: stubs.nodes.ListNodes, request):
+            nodes += (each for each in page.nodes if each.state == node_pb2.NODE_STATE_READY)
+    return nodes
+
+
+async def _architecture(door: Door) -> str:
+    """Return the architecture of most nodes. Until there is a node, guess the usual one."""
+    if not door.architecture:
+        counts = Counter(it.architecture for it in await _ready_nodes(door) if it.architecture)
+        door.architecture = max(counts, key=counts.__getitem__, default="")
+    return door.architecture or "amd64"
 
 
 @route("GET HEAD", "/_ping")
@@ -25,13 +44,14 @@ async def ping(_: Door, call: Call) -> None:
 
 
 @route("GET", "/version")
-async def version(_: Door, call: Call) -> Any:
+async def version(door: Door, _: Call) -> Any:
     """Return the versions."""
     engine = {
         "ApiVersion": API_VERSION,
         "MinAPIVersion": API_VERSION_MIN,
         "Os": "linux",
-        **dict.fromkeys(("Arch", "GitCommit", "GoVersion", "KernelVersion"), ""),
+        "Arch": await _architecture(door),
+        **dict.fromkeys(("GitCommit", "GoVersion", "KernelVersion"), ""),
     }
     components = [
         {"Name": "Engine", "Version": _DOCKER_VERSION, "Details": engine},
@@ -44,11 +64,7 @@ async def version(_: Door, call: Call) -> Any:
 @route("GET", "/info")
 async def info(door: Door, _: Call) -> Any:
     """Describe the cluster as one large machine."""
-    nodes: list[node_pb2.Node] = []
-    with suppress(PrismError):  # not each role may see them
-        request = node_pb2.ListNodesRequest()
-        async for page in door.connection.pages(lambda stubs: stubs.nodes.ListNodes, request):
-            nodes += (each for each in page.nodes if each.state == node_pb2.NODE_STATE_READY)
+    nodes, architecture = await _ready_nodes(door), await _architecture(door)
     counts = Counter(each.status for each in door.containers.values())
     return {
         "ID": door.id,
@@ -56,7 +72,7 @@ async def info(door: Door, _: Call) -> Any:
         "ServerVersion": _DOCKER_VERSION,
         "OperatingSystem": f"Prism {__version__}",
         "OSType": "linux",
-        "Architecture": "",
+        "Architecture": _MACHINES.get(architecture, architecture),
         "Driver": "prism",
         "Containers": len(door.containers),
         "ContainersRunning": counts["running"],

@@ -577,6 +577,7 @@ class Register(_message.Message):
     TOTAL_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     ORIGINALS_FIELD_NUMBER: _builtins.int
+    ARCHITECTURE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node, stored in the agent's data directory."""
     name: _builtins.str
@@ -601,6 +602,8 @@ class Register(_message.Message):
     """Id of the directory with shared volumes that the node has. Empty if it has none."""
     cluster_id: _builtins.str
     """The cluster to which the node belongs. Empty before its first session."""
+    architecture: _builtins.str
+    """Architecture of the machine as images name it, such as "amd64"."""
     @_builtins.property
     def capacity(self) -> _node_pb2.ResourceAmounts:
         """Resources that the node offers to sandboxes."""
@@ -656,10 +659,11 @@ class Register(_message.Message):
         total: _node_pb2.ResourceAmounts | None = ...,
         cluster_id: _builtins.str = ...,
         originals: Global___Originals | None = ...,
+        architecture: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "egress", b"egress", "originals", b"originals", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "name", b"name", "node_id", b"node_id", "object_store", b"object_store", "originals", b"originals", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shared_volumes", b"shared_volumes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "name", b"name", "node_id", b"node_id", "object_store", b"object_store", "originals", b"originals", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shared_volumes", b"shared_volumes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -278,6 +278,7 @@ class Node(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     SANDBOXES_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    ARCHITECTURE_FIELD_NUMBER: _builtins.int
     LAST_SEEN_TIME_FIELD_NUMBER: _builtins.int
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
@@ -305,6 +306,8 @@ class Node(_message.Message):
     """Number of sandboxes on this node."""
     version: _builtins.str
     """Version of the agent."""
+    architecture: _builtins.str
+    """Architecture of its machine as images name it, such as "amd64". Only set where `total` is."""
     incarnation: _builtins.str
     """Random number of the agent's process. It changes when the agent restarts."""
     pulls_images: _builtins.bool
@@ -396,6 +399,7 @@ class Node(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         sandboxes: _builtins.int = ...,
         version: _builtins.str = ...,
+        architecture: _builtins.str = ...,
         last_seen_time: _timestamp_pb2.Timestamp | None = ...,
         create_time: _timestamp_pb2.Timestamp | None = ...,
         incarnation: _builtins.str = ...,
@@ -412,7 +416,7 @@ class Node(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "last_seen_time", b"last_seen_time", "total", b"total", "used", b"used"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "moving", b"moving", "name", b"name", "only_copies", b"only_copies", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "staying", b"staying", "total", b"total", "used", b"used", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "architecture", b"architecture", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "moving", b"moving", "name", b"name", "only_copies", b"only_copies", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "staying", b"staying", "total", b"total", "used", b"used", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
