@@ -29,6 +29,14 @@ def open_door(directory: Path) -> Iterator[None]:
     """Let `DOCKER_HOST` of this process lead to the cluster, which gets the image `BASE`."""
     if not shutil.which("docker") or os.geteuid() != 0:
         pytest.skip("needs Docker's CLI, and root to install Debian")
+    with serve(directory):
+        _import_base(directory / "root.tar")
+        yield
+
+
+@contextlib.contextmanager
+def serve(directory: Path) -> Iterator[None]:
+    """Let `DOCKER_HOST` of this process lead to the cluster."""
     command = ["prismctl", "docker", "serve", f"--socket={directory / 'socket'}"]
     with (
         subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as door,
@@ -37,7 +45,6 @@ def open_door(directory: Path) -> Iterator[None]:
         try:
             for setting in shlex.split(door.stdout.readline())[1:]:
                 patch.setenv(*setting.split("=", 1))
-            _import_base(directory / "root.tar")
             yield
         finally:
             door.terminate()
