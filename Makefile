@@ -17,7 +17,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 # With this variable, every new process compiles its code again: a third of the test time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: downloads regions help up down status test test-full test-all test-status check lint format runtimes vm vm-programs vm-kernel suite cgroup2 proto sync docs site site-test console providers compare-builds compare-compose clouds sim mutants fuzz nemesis chaos kills attack bench bench-quick gvisor install install-dev deb package-test image release constraints clean arm64 upgrade-test install-test recording
+.PHONY: downloads regions help up down status test test-full test-all test-status check lint format runtimes vm vm-programs vm-kernel suite cgroup2 proto sync docs site site-test console providers compare-api compare-builds compare-compose clouds sim mutants fuzz nemesis chaos kills attack bench bench-quick gvisor install install-dev deb package-test image release constraints clean arm64 upgrade-test install-test recording
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -132,6 +132,9 @@ suite: install-dev ## Run Harbor's tasks on Prism and on Docker without the inte
 downloads: install-dev ## Run apt, pip, uv, npm, git and builds with each mode of --downloads, and measure the cache, as root.
 	@test -x build/uv/bin/uv || $(BIN)/pip install --quiet --target build/uv uv
 	PATH="$$PATH:$(CURDIR)/build/uv/bin" $(BIN)/python -m pytest -rP tests/downloads/test_*.py
+
+compare-api: install-dev ## Send the same requests to Docker and to prismctl docker, and compare each field, as root.
+	PYTHONPATH=.:proto $(BIN)/python -m tests.docker_parity.api
 
 compare-builds: install-dev ## Build Dockerfiles with Prism and with Docker, and compare, as root: make compare-builds ONLY=copy SEED=2.
 	PYTHONPATH=.:proto $(BIN)/python -m tests.docker_parity.run --seed $(SEED) $(ONLY)

@@ -72,7 +72,7 @@ class Container:
         context: What all containers share.
         name: Its name; empty: one is made.
         settings: What the client has asked for.
-        image: The reference and the id of its image.
+        image: The reference, the id and the size of its image.
 
     Attributes:
         status: Docker's word: created, running, paused, restarting, exited, or removed.
@@ -86,13 +86,13 @@ class Container:
     """
 
     def __init__(
-        self, context: Context, name: str, settings: ContainerSettings, image: tuple[str, str]
+        self, context: Context, name: str, settings: ContainerSettings, image: tuple[str, str, int]
     ) -> None:
         self.id = new_id()
         self.name = name or f"prism_{self.id[:12]}"
         self.settings = settings
         self._context = context
-        self._reference, self.image_id = image
+        self._reference, self.image_id, self.image_bytes = image
         self.status = "created"
         self.exit_code = self.runs = self.restarts = 0
         self.error, self.is_out_of_memory = "", False
@@ -122,11 +122,21 @@ class Container:
         """Whether Docker would call it running: also if it is paused, or about to restart."""
         return self.status in ("running", "paused", "restarting")
 
+    @property
+    def start_error(self) -> str:
+        """Why its last start has failed; empty if it has not."""
+        return self.error if self.exit_code == _EXIT_NOT_STARTED else ""
+
     def tell(self, action: str, **attributes: str) -> None:
         """Record an event."""
         config = self.settings.config
         known = {**config["Labels"], "image": config["Image"], "name": self.name}
         self._context.events.add("container", action, self.id, known | attributes)
+
+    def _tell_networks(self, action: str) -> None:
+        for each in self.networks:
+            known = {"name": each.name, "type": each.driver, "container": self.id}
+            self._context.events.add("network", action, each.id, known)
 
     def _become(self, status: str, action: str, **attributes: str) -> None:
         self.status = status
@@ -285,6 +295,7 @@ class Container:
         self.start_ns, self.exit_code, self.error = time.time_ns(), 0, ""
         self.is_out_of_memory = False
         self.health = health
+        self._tell_networks("connect")
         self._become("running", "start")
         self._context.spawn(self._run(box, start, self.stream, listeners))
 
@@ -352,7 +363,13 @@ class Container:
         self.runs += 1
         if self.is_out_of_memory:
             self.tell("oom")
-        self._become("restarting" if restarts else "exited", "die", exitCode=str(self.exit_code))
+        self._tell_networks("disconnect")
+        self._become(
+            "restarting" if restarts else "exited",
+            "die",
+            exitCode=str(self.exit_code),
+            execDuration=str((self.end_ns - self.start_ns) // 10**9),
+        )
         self.output.end()
         return restarts
 
@@ -378,7 +395,9 @@ class Container:
     async def kill(self, signal: int) -> None:
         """Send a signal to the command. After SIGKILL, wait for its end."""
         if not self.is_running:
-            raise DockerError(409, f"cannot kill container: container {self.id} is not running")
+            raise DockerError(
+                409, f"cannot kill container: {self.name}: container {self.id} is not running"
+            )
         self._is_stopped |= signal in (SIGKILL, self.settings.stop_signal)
         runs = self.runs
         if self.status == "paused":
@@ -430,6 +449,8 @@ class Container:
         async with self._lock:
             if not is_paused and self.status != "paused":
                 raise DockerError(409, f"Container {self.id} is not paused")
+            if is_paused and self.status == "paused":
+                raise DockerError(409, f"Container {self.id} is already paused")
             if is_paused:
                 await self.running_box().handle.pause()
                 self._become("paused", "pause")

@@ -3,11 +3,13 @@
 import asyncio
 import logging
 import re
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
+from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.anonymous import AnonymousVolume
@@ -16,7 +18,7 @@ from prism_cli.docker.events import Events
 from prism_cli.docker.http import API_VERSION, API_VERSION_MIN, Call, DockerError
 from prism_cli.docker.images import Images
 from prism_cli.docker.networks import Networks
-from prism_cli.docker.values import find_by_prefix, new_id
+from prism_cli.docker.values import allows_platform, find_by_prefix, new_id
 from prism_client.aio.batches import delete_all
 from prism_client.aio.connection import Connection
 from prism_client.aio.options import new_request_id, to_duration
@@ -104,7 +106,6 @@ class Door:
     Attributes:
         volumes: Docker's name and the labels of volumes, by their names in the cluster.
         anonymous: The anonymous volumes of its containers, by their names.
-        architecture: That of the nodes; empty until a client has asked for it.
         made: Ids of the volumes and references of the untagged images that this door has created.
         parents: For the id of each image that it has committed, that of the container's image.
     """
@@ -130,7 +131,7 @@ class Door:
         self.execs: dict[str, Exec] = {}
         self.volumes: dict[str, tuple[str, dict[str, str]]] = {}
         self.anonymous: dict[str, AnonymousVolume] = {}
-        self.architecture = ""
+        self._architecture = ""
         self.parents: dict[str, str] = {}
         self.made: set[str] = set()
         self.context = Context(
@@ -158,6 +159,33 @@ class Door:
             if len(self._warnings) < _WARNINGS_MAX:
                 self._warnings.add(message)
             self._say(message)
+
+    async def nodes(self) -> list[node_pb2.Node]:
+        """Return the nodes that are ready; none if the cluster does not tell."""
+        nodes: list[node_pb2.Node] = []
+        with suppress(PrismError):
+            request = node_pb2.ListNodesRequest()
+            async for page in self.connection.pages(lambda stubs: stubs.nodes.ListNodes, request):
+                nodes += (each for each in page.nodes if each.state == node_pb2.NODE_STATE_READY)
+        return nodes
+
+    async def architecture(self) -> str:
+        """Return the architecture of most nodes. Until there is a node, guess the usual one."""
+        if not self._architecture:
+            counts = Counter(it.architecture for it in await self.nodes() if it.architecture)
+            self._architecture = max(counts, key=counts.__getitem__, default="")
+        return self._architecture or "amd64"
+
+    async def check_platform(self, call: Call) -> None:
+        """Warn if a pull or a build asks for another platform than that of the nodes."""
+        if call.text("platform") and not allows_platform(call, await self.architecture()):
+            self.warn(f"Prism ignores the platform {call.text('platform')}: nodes use their own")
+
+    def ignore(self, call: Call, action: str, names: str) -> None:
+        """Warn of each of these parameters that a request sets."""
+        for name in names.split():
+            if call.flag(name) and call.text(name) not in ("null", "[]", "{}"):
+                self.warn(f"Prism ignores the parameter {name} of {action}")
 
     def container(self, reference: str) -> Container:
         """Return a container by its name, its id or the beginning of its id."""

@@ -6,7 +6,7 @@ import posixpath
 import re
 import stat
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -54,6 +54,7 @@ class Mount:
         kind: "bind", "volume" or "tmpfs".
         source: A path on this machine, or the name of a volume. Empty for a tmpfs.
         is_empty: Whether a new volume begins without the files of the image.
+        labels: The labels of a new named volume.
     """
 
     kind: str
@@ -61,6 +62,7 @@ class Mount:
     target: str
     is_read_only: bool = False
     is_empty: bool = False
+    labels: dict[str, str] = field(default_factory=dict)
 
     @property
     def is_anonymous(self) -> bool:
@@ -160,6 +162,8 @@ class ContainerSettings:
         self.groups = host.texts("GroupAdd")
         self.is_auto_removed = host.get("AutoRemove", False)
         self.restart_policy = read_restart_policy(host)
+        if self.is_auto_removed and self.restart_policy[0] != "no":
+            raise DockerError(400, "can't create 'AutoRemove' container with restart policy")
         self.terminal_size = host.get("ConsoleSize", [0, 0])
         self.log_config = self._read_log_config(host.part("LogConfig"))
         self.new_volumes: set[str] = set()
@@ -311,7 +315,8 @@ def _merge_config(body: Fields, image: Fields) -> dict[str, Any]:
     has_own = body.has("Entrypoint")
     entrypoint = (body if has_own else image).texts("Entrypoint")
     command = body.texts("Cmd") or ([] if body.texts("Entrypoint") else image.texts("Cmd"))
-    variables = {each.partition("=")[0]: each for each in (*image.texts("Env"), *body.texts("Env"))}
+    variables = {each.partition("=")[0]: each for each in body.texts("Env")}
+    variables |= {each.partition("=")[0]: each for each in image.texts("Env")} | variables
     config: dict[str, Any] = {
         "Entrypoint": None if entrypoint in ([], [""]) else entrypoint,
         "Cmd": command or None,
@@ -373,7 +378,12 @@ def _parse_mount(mount: Fields) -> Mount:
         source = _source(source, must_exist=not may_create)
     is_empty = mount.part("VolumeOptions").get("NoCopy", False)
     return Mount(
-        kind, source, _target(mount.get("Target", "")), mount.get("ReadOnly", False), is_empty
+        kind,
+        source,
+        _target(mount.get("Target", "")),
+        mount.get("ReadOnly", False),
+        is_empty,
+        mount.part("VolumeOptions").labels(),
     )
 
 

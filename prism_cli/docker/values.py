@@ -4,6 +4,7 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import datetime
 from typing import Any, Final, TypeVar
 
 from prism_cli.docker.http import Call, DockerError
@@ -13,6 +14,9 @@ _Value = TypeVar("_Value")
 
 SIGKILL: Final = 9
 NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
+_UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
+_NUMBER: Final = r"[0-9]+(?:\.[0-9]+)?"
+_AGE: Final = f"({_NUMBER})({'|'.join(_UNITS_S)})"
 
 
 class Fields:
@@ -109,6 +113,10 @@ class Filters:
         """Return whether a filter that is true or false is missing, or matches."""
         return self.allow(name, lambda value: (value.lower() in ("1", "true")) == is_true)
 
+    def allow_until(self, create_ns: int) -> bool:
+        """Return whether the filter `until` is missing, or is later than a time."""
+        return self.allow("until", lambda value: create_ns < _parse_until(value) * 1e9)
+
     def allow_labels(self, labels: Mapping[str, str]) -> bool:
         """Return whether labels match all of the filter `label`, and none of `label!`."""
 
@@ -117,6 +125,18 @@ class Filters:
             return labels.get(key) == value if equals else key in labels
 
         return all(map(has, self.values("label"))) and not any(map(has, self.values("label!")))
+
+
+def _parse_until(text: str) -> float:
+    """Return the seconds since 1970 for such a number, for a date, or for an age such as 1h30m."""
+    if re.fullmatch(_NUMBER, text):
+        return float(text)
+    if re.fullmatch(f"(?:{_AGE})+", text):
+        return time.time() - sum(float(it) * _UNITS_S[unit] for it, unit in re.findall(_AGE, text))
+    try:
+        return datetime.fromisoformat(text).timestamp()
+    except ValueError:
+        raise DockerError(400, f"invalid filter 'until={text}'") from None
 
 
 def parse_signal(text: str) -> int:
@@ -155,3 +175,9 @@ def time_parameter(call: Call, name: str) -> int:
     if found is None:
         raise DockerError(400, f"{name}: {call.text(name)!r} is not a Unix timestamp")
     return int(found[1] or 0) * 10**9 + int((found[2] or "").ljust(9, "0")[:9])
+
+
+def allows_platform(call: Call, architecture: str) -> bool:
+    """Return whether the parameter `platform` is missing, or means Linux on an architecture."""
+    asked = call.text("platform").replace("x86_64", "amd64").replace("aarch64", "arm64")
+    return set(asked.split("/")[:2]) <= {"", "linux", architecture}

@@ -148,8 +148,8 @@ def test_a_container_from_its_creation_to_its_removal(
     box.remove()
     with pytest.raises(NotFound):
         box.reload()
-    actions = [next(events)["Action"] for _ in range(6)]
-    assert actions == ["create", "start", "die", "start", "die", "destroy"]
+    actions = [next(events)["Action"] for _ in range(8)]
+    assert actions == ["create", "extract-to-dir", *["start", "die"] * 2, "archive-path", "destroy"]
     assert not sandboxes(cluster)
 
 
@@ -537,6 +537,28 @@ def test_the_daemon_has_the_architecture_of_the_nodes(
     wanted = client.images.get(IMAGE).attrs["Architecture"]
     assert {each.architecture for each in cluster.nodes[0].call("ListNodes").nodes} == {wanted}
     assert (client.version()["Arch"], client.info()["Architecture"]) == (wanted, platform.machine())
+
+
+async def test_parameters_that_would_change_the_result_are_not_dropped(
+    client: docker.DockerClient, cluster: harness.Cluster, tmp_path: Path
+) -> None:
+    said: list[str] = []
+
+    def use() -> None:
+        box = own.containers.create(IMAGE)
+        assert status_of(box.remove, link=True)[0] == 400
+        for until in ("1h30m", "2001-02-03T04:05:06Z", "1000.5"):
+            assert not own.containers.prune({"until": until})["ContainersDeleted"]
+        assert own.containers.prune({"until": "1ns"})["ContainersDeleted"] == [box.id]
+        with pytest.raises(APIError):
+            own.images.build(fileobj=io.BytesIO(b"WRONG"), pull=True, platform="linux/s390x")
+
+    async with own_door(cluster, tmp_path, said) as (_, own):
+        await asyncio.to_thread(use)
+    assert said == [
+        "Prism ignores the parameter pull of a build",
+        "Prism ignores the platform linux/s390x: nodes use their own",
+    ]
 
 
 def test_diff_is_refused_with_a_reason(client: docker.DockerClient) -> None:

@@ -3,8 +3,10 @@
 import base64
 import json
 import posixpath
+import stat
 from collections.abc import AsyncIterator
-from typing import Final
+from contextlib import suppress
+from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -12,12 +14,13 @@ from prism_cli.docker.box import Box, link_target
 from prism_cli.docker.door import Door, route
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.tar import mark_link, read_tar, rewrite, spooled
-from prism_cli.docker.values import format_time
 from prism_client.aio.copying import CopyError, run_copy
+from prism_contract.archive.entry import END, Entry, Kind, encode
 from prism_contract.errors import NotFoundError
 
 #: Bits of Go's os.FileMode.
 _MODE_OF_TYPE: Final = {pb.FILE_TYPE_DIRECTORY: 1 << 31, pb.FILE_TYPE_SYMLINK: 1 << 27}
+_SPECIAL_MODES: Final = {stat.S_ISUID: 1 << 23, stat.S_ISGID: 1 << 22, stat.S_ISVTX: 1 << 20}
 
 
 def _path_of(call: Call) -> str:
@@ -40,24 +43,41 @@ async def _stat(box: Box, path: str, container: str, *, follows: bool = False) -
 @route("GET HEAD", "/containers/{}/archive")
 async def read_archive(door: Door, call: Call, name: str) -> None:
     """Send a file or a directory, or only its description."""
-    path = _path_of(call)
-    async with door.container(name).files() as box:
-        info = await _stat(box, path, name)
+    container, path = door.container(name), _path_of(call)
+    async with container.files() as box:
+        info = await _stat(box, path, name, follows=path.endswith(("/", "/.")))
         base = posixpath.basename(path.rstrip("/")) or "."
-        described = {
-            "name": base,
-            "size": info.size_bytes,
-            "mode": info.mode & 0o777 | _MODE_OF_TYPE.get(info.type, 0),
-            "mtime": format_time(info.modify_time.ToNanoseconds()),
-            "linkTarget": link_target(info),
-        }
-        header = base64.b64encode(json.dumps(described).encode()).decode()
-        headers = {"X-Docker-Container-Path-Stat": header}
+        header = json.dumps({"name": base, **await _describe(box, info)}).encode()
+        headers = {"X-Docker-Container-Path-Stat": base64.b64encode(header).decode()}
         if call.method == "HEAD":
             call.respond(200, headers=headers)
+            return
+        if info.type == pb.FILE_TYPE_SYMLINK:
+            parts = _pack_link(info, base)
         else:
             parts = box.read_archive(path, "" if base == "." else base)
-            await _send_archive(call, rewrite(parts, mark_link), headers)
+        await _send_archive(call, rewrite(parts, mark_link), headers)
+    container.tell("archive-path")
+
+
+async def _describe(box: Box, info: pb.FileInfo) -> dict[str, Any]:
+    if target := link_target(info):
+        with suppress(NotFoundError):  # `docker cp -L` follows only once
+            target = (await box.follow(target)).path
+    special = sum(theirs for ours, theirs in _SPECIAL_MODES.items() if info.mode & ours)
+    return {
+        "size": info.size_bytes,
+        "mode": info.mode & 0o777 | special | _MODE_OF_TYPE.get(info.type, 0),
+        "mtime": info.modify_time.ToJsonString(),
+        "linkTarget": target,
+    }
+
+
+async def _pack_link(info: pb.FileInfo, name: str) -> AsyncIterator[bytes]:
+    """Yield an archive with a link. That of the cluster would have the link's target."""
+    entry = Entry(name.encode(), Kind.SYMLINK, 0o777, info.user_id, info.group_id)
+    entry.target = info.link_target.encode()
+    yield encode(entry) + END
 
 
 @route("GET", "/containers/{}/export")
@@ -85,9 +105,10 @@ async def write_archive(door: Door, call: Call, name: str) -> None:
         result = await run_copy(
             box.connection,
             lambda it: it.upload_parts(lambda: read_tar(file), box.sandbox.id, info.path),
-            keep_owners=not call.flag("copyUIDGID"),
+            keep_owners=not (call.flag("copyUIDGID") and container.settings.config["User"]),
         )
         if result.failed:
             raise CopyError(result)
         door.warn(*await box.pull())
+    container.tell("extract-to-dir")
     call.respond(200)

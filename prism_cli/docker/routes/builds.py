@@ -22,6 +22,10 @@ _REFUSED: Final = {
     "outputs": "the result is an image of the cluster",
     "session": "it is a part of BuildKit; set DOCKER_BUILDKIT=0",
 }
+_IGNORED: Final = (
+    "cachefrom cgroupparent cpuperiod cpuquota cpusetcpus cpusetmems cpushares memswap pull "
+    "shmsize squash ulimits"
+)
 
 
 @route("POST", "/build/prune")
@@ -38,6 +42,8 @@ async def build(door: Door, call: Call) -> None:
     for name, why in _REFUSED.items():
         if call.text(name):
             raise refuse(f"the parameter {name} of a build", why)
+    door.ignore(call, "a build", _IGNORED)
+    await door.check_platform(call)
     references = [new_reference(door, name) for name in call.texts("t") or [""]]
     with tempfile.TemporaryDirectory(prefix="prism-build-") as directory:
         root = Path(directory, "context")
@@ -132,9 +138,10 @@ async def _build(
     tell(door, "tag", image.digest, first)
     for reference in references[1:]:
         await add_tag(door, image, first, reference)
-    await call.write_json({"aux": {"ID": image.digest}})
     if call.flag("q"):
         await call.write_json({"stream": f"{image.digest}\n"})
+    else:
+        await call.write_json({"aux": {"ID": image.digest}})
     say(f"Successfully built {image.digest.removeprefix('sha256:')[:12]}\n")
     for reference in references if call.text("t") else ():
         say(f"Successfully tagged {short_name(reference)}\n")

@@ -8,7 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.container import Container
 from prism_cli.docker.door import Door, route
-from prism_cli.docker.http import Call, DockerError
+from prism_cli.docker.http import Call, DockerError, refuse
 from prism_cli.docker.images import configuration_of
 from prism_cli.docker.routes import views
 from prism_cli.docker.routes.volumes import ensure_volume
@@ -18,15 +18,16 @@ from prism_cli.docker.settings import (
     read_limits,
     read_restart_policy,
 )
-from prism_cli.docker.values import NAME, Fields, Filters, parse_signal
+from prism_cli.docker.values import NAME, Fields, Filters, allows_platform, parse_signal
 from prism_client.aio.options import new_request_id
 from prism_contract.image_names import short_name
 from prism_contract.limits import MIB
 
 _FILTERS: Final = (
     *("ancestor", "before", "exited", "health", "id", "label", "name", "network", "since"),
-    *("status", "volume"),
+    *("expose", "is-task", "publish", "status", "volume"),
 )
+_STATES: Final = ("created", "dead", "exited", "paused", "removing", "restarting", "running")
 #: Time between two statistics, as in Docker.
 _STATS_S: Final = 1.0
 _TOP_S: Final = 30.0
@@ -54,13 +55,11 @@ async def create(door: Door, call: Call) -> None:
     body, name = Fields(await call.json()), call.text("name").removeprefix("/")
     reference, image = await door.images.find(body.get("Image", ""))
     described = configuration_of(image)
-    own = f"{described.get('os', 'linux')}/{described.get('architecture', '')}/"
-    asked = call.text("platform").replace("x86_64", "amd64").replace("aarch64", "arm64")
-    if asked and not own.startswith("/".join(asked.split("/")[:2]) + "/"):
+    if not allows_platform(call, architecture := described.get("architecture", "")):
         raise DockerError(
             404,
-            f"image with reference {short_name(reference)} was found but does not match the "
-            f"specified platform: wanted {asked}, actual: {own[:-1]}",
+            f"image with reference {body.get('Image', '')} was found but does not match the "
+            f"specified platform: wanted {call.text('platform')}, actual: linux/{architecture}",
         )
     settings = ContainerSettings(body, described.get("config") or {})
     written = {it.source for it in settings.mounts if it.kind == "bind" and not it.is_read_only}
@@ -70,12 +69,12 @@ async def create(door: Door, call: Call) -> None:
                 f"Prism gives each container its own copy of {source}; to share files while "
                 "containers run, use a named volume"
             )
-    container = Container(door.context, name, settings, (reference, image.digest))
+    container = Container(door.context, name, settings, (reference, image.digest, image.size_bytes))
     for network, aliases in settings.networks.items():
         container.join(door.networks.find(network), aliases)
     for mount in settings.mounts:
         if mount.kind == "volume" and not mount.is_anonymous:
-            await ensure_volume(door, mount.source, {})
+            await ensure_volume(door, mount.source, mount.labels)
     _check_name(door, container.name)
     door.add(container)
     container.tell("create")
@@ -89,12 +88,35 @@ async def list_containers(door: Door, call: Call) -> Any:
     """Return the containers, the newest first."""
     filters, limit = Filters(call, _FILTERS), int(call.number("limit", 0))
     takes_all = call.flag("all") or limit > 0 or filters.values("status")
+    for status in set(filters.values("status")).difference(_STATES):
+        raise DockerError(400, f"invalid filter 'status={status}'")
     found = [
-        views.summary(each)
+        each
         for each in reversed(door.containers.values())
         if (takes_all or each.is_running) and _matches(door, each, filters)
     ]
-    return found[:limit] if limit > 0 else found
+    return [views.summary(it) | await _sizes(call, it) for it in found[: max(limit, 0) or None]]
+
+
+async def _sizes(call: Call, container: Container) -> dict[str, int]:
+    """Return the sizes of a container's files, if the client asks for them."""
+    if not call.flag("size"):
+        return {}
+    if container.box and container.is_running:
+        await container.box.measure()
+    own_bytes = container.box.disk_bytes if container.box else 0
+    return {"SizeRw": own_bytes, "SizeRootFs": own_bytes + container.image_bytes}
+
+
+def _has_port(container: Container, field: str, text: str) -> bool:
+    """Return whether a container has a port in a range such as 80 or 70-80/tcp."""
+    found = re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(\w+))?", text)
+    if found is None:
+        raise DockerError(400, f"invalid port specification: {text!r}")
+    numbers, kind = range(int(found[1]), int(found[2] or found[1]) + 1), found[3] or "tcp"
+    return any(
+        it.get(field, -1) in numbers and it["Type"] == kind for it in views.ports_of(container)
+    )
 
 
 def _matches(door: Door, container: Container, filters: Filters) -> bool:
@@ -118,6 +140,9 @@ def _matches(door: Door, container: Container, filters: Filters) -> bool:
         and filters.allow_one_of(
             "volume", *(key for it in settings.mounts for key in (it.source, it.target))
         )
+        and filters.allow_truth("is-task", False)
+        and filters.allow("expose", lambda it: _has_port(container, "PrivatePort", it))
+        and filters.allow("publish", lambda it: _has_port(container, "PublicPort", it))
         and filters.allow("before", lambda it: created_ns < door.container(it).create_ns)
         and filters.allow("since", lambda it: created_ns > door.container(it).create_ns)
     )
@@ -126,24 +151,29 @@ def _matches(door: Door, container: Container, filters: Filters) -> bool:
 @route("POST", "/containers/prune")
 async def prune(door: Door, call: Call) -> Any:
     """Remove the containers that do not run."""
-    filters, removed, size_bytes = Filters(call, ("label", "label!")), [], 0
+    filters, removed, size_bytes = Filters(call, ("label", "label!", "until")), [], 0
     for each in list(door.containers.values()):
-        if not each.is_running and filters.allow_labels(each.settings.config["Labels"]):
+        has_labels = filters.allow_labels(each.settings.config["Labels"])
+        if not each.is_running and has_labels and filters.allow_until(each.create_ns):
             size_bytes += each.box.disk_bytes if each.box else 0
             await each.remove(force=False)
             removed.append(each.id)
-    return {"ContainersDeleted": removed, "SpaceReclaimed": size_bytes}
+    return {"ContainersDeleted": removed or None, "SpaceReclaimed": size_bytes}
 
 
 @route("GET", "/containers/{}/json")
-async def inspect(door: Door, _: Call, name: str) -> Any:
+async def inspect(door: Door, call: Call, name: str) -> Any:
     """Return all about a container."""
-    return views.inspect(door.container(name))
+    container = door.container(name)
+    execs = [key for key in container.execs if door.execs[key].exit_code is None]
+    return views.inspect(container, execs) | await _sizes(call, container)
 
 
 @route("POST", "/containers/{}/start")
-async def start(door: Door, _: Call, name: str) -> None:
+async def start(door: Door, call: Call, name: str) -> None:
     """Start a container."""
+    if call.text("checkpoint"):
+        raise refuse("checkpoints", "use `prismctl snapshot`")
     await door.container(name).start()
 
 
@@ -205,7 +235,7 @@ async def update(door: Door, call: Call, name: str) -> Any:
         settings.restart_policy = policy
     settings.host_config |= {key: value for key, value in body.raw.items() if value}
     container.tell("update")
-    return {"Warnings": warnings}
+    return {"Warnings": warnings or None}
 
 
 @route("POST", "/containers/{}/wait")
@@ -223,18 +253,22 @@ async def wait(door: Door, call: Call, name: str) -> None:
         raise DockerError(400, f"invalid condition: {call.text('condition')!r}")
     call.begin()
     await call.unless_left(container.wait_for(condition))
-    await call.write_json({"StatusCode": container.exit_code, "Error": None})
+    error = {"Message": container.start_error} if container.start_error else None
+    await call.write_json({"StatusCode": container.exit_code, "Error": error})
 
 
 @route("DELETE", "/containers/{}")
 async def remove(door: Door, call: Call, name: str) -> None:
     """Remove a container."""
+    if call.flag("link"):
+        raise refuse("links between containers", "there is none to remove")
     await door.container(name).remove(force=call.flag("force"))
 
 
 @route("GET", "/containers/{}/top")
-async def top(door: Door, _: Call, name: str) -> Any:
+async def top(door: Door, call: Call, name: str) -> Any:
     """Return the processes of a container, with their numbers in it."""
+    door.ignore(call, "top", "ps_args")
     found = (
         await door.container(name)
         .running_box()

@@ -13,8 +13,9 @@ from prism_cli.docker.box import MARK
 from prism_cli.docker.door import Door, route
 from prism_cli.docker.http import Call, DockerError, refuse, status_of
 from prism_cli.docker.images import configuration_of, join_reference, tags_of, untagged_reference
+from prism_cli.docker.routes import blanks
 from prism_cli.docker.tar import spooled
-from prism_cli.docker.values import Fields, Filters
+from prism_cli.docker.values import Fields, Filters, format_time
 from prism_client.aio.images import export_image, import_image, pull_image, push_image
 from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.options import new_request_id
@@ -88,6 +89,11 @@ def _labels(image: pb.Image) -> dict[str, str]:
     return Fields(configuration_of(image).get("config") or {}).labels()
 
 
+def _create_ns(image: pb.Image) -> int:
+    """Return when the first node has got an image."""
+    return min((it.create_time.ToNanoseconds() for it in image.copies), default=0)
+
+
 def _digests(image: pb.Image) -> list[str]:
     return [short_name(each) for each in image.references if "@" in each]
 
@@ -95,7 +101,14 @@ def _digests(image: pb.Image) -> list[str]:
 @route("GET", "/images/json")
 async def list_all(door: Door, call: Call) -> Any:
     """Return the images that any node has."""
-    filters, found = Filters(call, ("dangling", "label", "reference")), []
+    filters, found = (
+        Filters(call, ("before", "dangling", "label", "reference", "since", "until")),
+        [],
+    )
+    before_ns, since_ns = [
+        [_create_ns((await _find_on_all_nodes(door, it))[1]) for it in filters.values(name)]
+        for name in ("before", "since")
+    ]
     patterns = filters.values("reference") or call.texts("filter")
     for image in await door.images.all():
         tags = [
@@ -112,9 +125,15 @@ async def list_all(door: Door, call: Call) -> Any:
             "dangling", not tags + _digests(image)
         ):
             continue
-        # The list of the cluster has no labels.
+        create_ns = _create_ns(image)
+        is_between = max(since_ns, default=-1) < create_ns < min(before_ns, default=create_ns + 1)
+        if not is_between or not filters.allow_until(create_ns):
+            continue
+        # The list of the cluster has no labels, and a call for each of all images takes long.
         labels = (
-            _labels(await door.images.get(image.references[0])) if filters.values("label") else {}
+            _labels(await door.images.get(image.references[0]))
+            if patterns or filters.values("label")
+            else {}
         )
         if filters.allow_labels(labels):
             found.append(
@@ -123,7 +142,7 @@ async def list_all(door: Door, call: Call) -> Any:
                     "ParentId": "",
                     "RepoTags": tags,
                     "RepoDigests": _digests(image),
-                    "Created": min((it.create_time.seconds for it in image.copies), default=0),
+                    "Created": create_ns // 10**9,
                     "Size": image.size_bytes,
                     "SharedSize": -1,
                     "Containers": -1,
@@ -138,7 +157,6 @@ async def inspect(door: Door, _: Call, name: str) -> Any:
     """Return all about an image."""
     image = (await _find_on_all_nodes(door, name))[1]
     described = configuration_of(image)
-    config = {"Labels": None, "Env": None, "Cmd": None, "Entrypoint": None, "User": ""}
     return {
         "Id": image.digest,
         "RepoTags": tags_of(image),
@@ -147,12 +165,15 @@ async def inspect(door: Door, _: Call, name: str) -> Any:
         "Comment": "",
         "Created": described.get("created", ""),
         "Author": described.get("author", ""),
-        "Config": {**config, "WorkingDir": "", **(described.get("config") or {})},
+        "Config": blanks.CONFIG | (described.get("config") or {}),
+        "ContainerConfig": blanks.CONFIG,
+        "DockerVersion": "",
         "Architecture": described.get("architecture", ""),
         "Os": described.get("os", "linux"),
         "Size": image.size_bytes,
         "RootFS": {"Type": "layers", "Layers": (described.get("rootfs") or {}).get("diff_ids", [])},
-        "Metadata": {},
+        "Metadata": {"LastTagTime": format_time(0)},
+        **blanks.STORAGE,
     }
 
 
@@ -172,6 +193,8 @@ async def history(door: Door, _: Call, name: str) -> Any:
 @route("POST", "/images/create")
 async def create(door: Door, call: Call) -> None:
     """Let a node pull an image, or make one of an archive of files."""
+    await door.check_platform(call)
+    door.ignore(call, "an import", "message")
     if name := call.text("fromImage"):
         await with_progress(door, call, _pull(door, call, join_reference(name, call.text("tag"))))
         return
@@ -278,14 +301,15 @@ async def load(door: Door, call: Call) -> None:
 @route("POST", "/images/prune")
 async def prune(door: Door, call: Call) -> Any:
     """Remove the untagged images that this door has made. Others may need all the rest."""
-    filters, removed, size_bytes = Filters(call, ("dangling", "label", "label!")), [], 0
+    filters, removed, size_bytes = Filters(call, ("dangling", "label", "label!", "until")), [], 0
     used = {each.image_id for each in door.containers.values()}
     for image in await door.images.all():
         is_unused = door.made.issuperset(image.references) and image.digest not in used
+        is_unused = is_unused and filters.allow_until(_create_ns(image))
         if is_unused and filters.allow_labels(_labels(await door.images.get(image.references[0]))):
             removed += await _delete(door, image, list(image.references))
             size_bytes += image.size_bytes
-    return {"ImagesDeleted": removed, "SpaceReclaimed": size_bytes}
+    return {"ImagesDeleted": removed or None, "SpaceReclaimed": size_bytes}
 
 
 @route("DELETE", "/images/{}")
@@ -303,8 +327,9 @@ async def remove(door: Door, call: Call, name: str) -> Any:
     is_last = is_id or tags in ([], [short_name(reference)])
     users = [each.id for each in door.containers.values() if each.image_id == image.digest]
     if is_last and users and not force:
-        why = f"container {users[0][:12]} is using its referenced image"
-        raise DockerError(409, f"conflict: unable to remove {name} (must force) - {why}")
+        why = f"container {users[0][:12]} is using its referenced image {image.digest[7:19]}"
+        what = f'repository reference "{name}"'
+        raise DockerError(409, f"conflict: unable to remove {what} (must force) - {why}")
     references = list(image.references) if is_last else [reference]
     return await _delete(door, image, references)
 
@@ -324,6 +349,7 @@ async def _delete(door: Door, image: pb.Image, references: list[str]) -> list[di
 async def commit(door: Door, call: Call) -> None:
     """Make an image of the files and the settings of a container, without its mounts."""
     given, container = await call.json(), door.container(call.text("container"))
+    door.ignore(call, "a commit", "author comment")
     config = container.settings.config | {key: value for key, value in given.items() if value}
     repository = call.text("repo")
     request = pb.CommitSandboxRequest(

@@ -32,6 +32,8 @@ def _describe(door: Door, network: Network) -> dict[str, Any]:
         "Internal": network.is_internal,
         "Attachable": network.is_attachable,
         "Ingress": False,
+        "ConfigFrom": {"Network": ""},
+        "ConfigOnly": False,
         "Containers": _members(door, network),
         "Options": network.options,
         "Labels": network.labels,
@@ -58,6 +60,9 @@ async def create(door: Door, call: Call) -> None:
         options=body.part("Options").raw,
         is_attachable=body.get("Attachable", False),
     )
+    for field in body.unread():
+        if field.lower() in ("configfrom", "configonly", "ingress"):
+            raise refuse(f"{field} of a network", "all networks are like bridge")
     door.networks.add(network)
     warning = ""
     has_ipv6 = body.get("EnableIPv6", False)
@@ -94,17 +99,20 @@ def _is_unused(door: Door, network: Network) -> bool:
 @route("POST", "/networks/prune")
 async def prune(door: Door, call: Call) -> Any:
     """Remove the networks on which no container runs."""
-    filters, removed = Filters(call, ("label", "label!")), []
+    filters, removed = Filters(call, ("label", "label!", "until")), []
     for network in list(door.networks.by_id.values()):
-        if _is_unused(door, network) and filters.allow_labels(network.labels):
+        is_meant = filters.allow_labels(network.labels) and filters.allow_until(network.create_ns)
+        if is_meant and _is_unused(door, network):
             await remove(door, call, network.id)
             removed.append(network.name)
-    return {"NetworksDeleted": removed}
+    return {"NetworksDeleted": removed or None}
 
 
 @route("GET", "/networks/{}")
-async def inspect(door: Door, _: Call, name: str) -> Any:
+async def inspect(door: Door, call: Call, name: str) -> Any:
     """Return a network."""
+    if call.text("scope") not in ("", "local"):
+        raise DockerError(404, f"network {name} not found")
     return _describe(door, door.networks.find(name))
 
 
@@ -115,7 +123,8 @@ async def remove(door: Door, _: Call, name: str) -> None:
     if not network.private:
         raise DockerError(403, f"{network.name} is a pre-defined network and cannot be removed")
     if _members(door, network):
-        raise DockerError(403, f"network {network.name} id {network.id} has active endpoints")
+        why = f"network {network.name} id {network.id} has active endpoints"
+        raise DockerError(403, f"error while removing network: {why}")
     del door.networks.by_id[network.id]
     _tell(door, network, "destroy")
 
@@ -126,7 +135,6 @@ async def connect(door: Door, call: Call, name: str) -> None:
     body, network = Fields(await call.json()), door.networks.find(name)
     container = door.container(body.get("Container", ""))
     container.join(network, read_aliases(body.part("EndpointConfig")))
-    _tell(door, network, "connect", container=container.id)
     call.respond(200)
 
 

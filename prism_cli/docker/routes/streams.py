@@ -153,7 +153,8 @@ async def _pass_input(call: Call, container: Container, reader: Reader, keys: by
 @route("POST", "/containers/{}/resize")
 async def resize(door: Door, call: Call, name: str) -> None:
     """Change the size of the terminal of a container."""
-    await _resize(call, door.container(name).stream, f"container {name} is not running")
+    container = door.container(name)
+    await _resize(call, container.stream, f"container {container.id} is not running")
 
 
 async def _resize(call: Call, stream: ExecStream | None, problem: str) -> None:
@@ -313,6 +314,8 @@ async def inspect_exec(door: Door, _: Call, key: str) -> Any:
         "Running": found.is_started and found.exit_code is None,
         "ExitCode": found.exit_code,
         "Pid": 0,
+        "CanRemove": False,
+        "DetachKeys": "",
         "OpenStdin": found.has_input,
         "OpenStdout": STDOUT in found.streams,
         "OpenStderr": STDERR in found.streams,

@@ -6,35 +6,16 @@ from collections import Counter
 from contextlib import suppress
 from typing import Any, Final
 
-from prism.node.v1 import node_pb2
-
 from prism_cli.docker.door import Door, route
 from prism_cli.docker.http import API_VERSION, API_VERSION_MIN, Call
+from prism_cli.docker.routes import blanks
 from prism_cli.docker.values import Filters, format_time, time_parameter
 from prism_contract import __version__
-from prism_contract.errors import PrismError
 
 #: The release of Docker that has this version of the API. Clients compare it with their needs.
 _DOCKER_VERSION: Final = "25.0.0"
 #: `info` names architectures as the kernel does.
 _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
-
-
-async def _ready_nodes(door: Door) -> list[node_pb2.Node]:
-    nodes: list[node_pb2.Node] = []
-    with suppress(PrismError):  # clients ask only to see whether the daemon runs
-        request = node_pb2.ListNodesRequest()
-        async for page in door.connection.pages(lambda stubs: stubs.nodes.ListNodes, request):
-            nodes += (each for each in page.nodes if each.state == node_pb2.NODE_STATE_READY)
-    return nodes
-
-
-async def _architecture(door: Door) -> str:
-    """Return the architecture of most nodes. Until there is a node, guess the usual one."""
-    if not door.architecture:
-        counts = Counter(it.architecture for it in await _ready_nodes(door) if it.architecture)
-        door.architecture = max(counts, key=counts.__getitem__, default="")
-    return door.architecture or "amd64"
 
 
 @route("GET HEAD", "/_ping")
@@ -50,8 +31,8 @@ async def version(door: Door, _: Call) -> Any:
         "ApiVersion": API_VERSION,
         "MinAPIVersion": API_VERSION_MIN,
         "Os": "linux",
-        "Arch": await _architecture(door),
-        **dict.fromkeys(("GitCommit", "GoVersion", "KernelVersion"), ""),
+        "Arch": await door.architecture(),
+        **dict.fromkeys(("BuildTime", "GitCommit", "GoVersion", "KernelVersion"), ""),
     }
     components = [
         {"Name": "Engine", "Version": _DOCKER_VERSION, "Details": engine},
@@ -64,9 +45,10 @@ async def version(door: Door, _: Call) -> Any:
 @route("GET", "/info")
 async def info(door: Door, _: Call) -> Any:
     """Describe the cluster as one large machine."""
-    nodes, architecture = await _ready_nodes(door), await _architecture(door)
+    nodes, architecture = await door.nodes(), await door.architecture()
     counts = Counter(each.status for each in door.containers.values())
     return {
+        **blanks.INFO,
         "ID": door.id,
         "Name": "prism",
         "ServerVersion": _DOCKER_VERSION,
@@ -82,16 +64,18 @@ async def info(door: Door, _: Call) -> Any:
         "NCPU": sum(each.capacity.cpu_millicores for each in nodes) // 1000,
         "MemTotal": sum(each.capacity.memory_bytes for each in nodes),
         **dict.fromkeys(("MemoryLimit", "CpuCfsPeriod", "CpuCfsQuota", "PidsLimit"), True),
-        "Debug": False,
-        "ExperimentalBuild": False,
+        "IndexServerAddress": "https://index.docker.io/v1/",
         "LoggingDriver": "json-file",
-        "Plugins": {"Volume": ["local"], "Network": ["bridge", "null"], "Log": ["json-file"]},
+        "Plugins": {
+            "Volume": ["local"],
+            "Network": ["bridge", "null"],
+            "Log": ["json-file", "local"],
+            "Authorization": None,
+        },
         "Runtimes": {"runc": {}, "runsc": {}},
         "DefaultRuntime": "runc",
-        "Swarm": {"LocalNodeState": "inactive", "ControlAvailable": False},
+        "Swarm": blanks.SWARM,
         "RegistryConfig": {"IndexConfigs": {}, "InsecureRegistryCIDRs": [], "Mirrors": []},
-        "SecurityOptions": [],
-        "Labels": [],
         "SystemTime": format_time(time.time_ns()),
     }
 
@@ -113,6 +97,7 @@ async def events(door: Door, call: Call) -> None:
             since_ns <= event["timeNano"] <= (until_ns or event["timeNano"])
             and filters.allow_one_of("type", event["Type"])
             and filters.allow_one_of("event", event["Action"], event["Action"].partition(":")[0])
+            and filters.allow_one_of("scope", "local")
             and filters.allow_labels(attributes)
             and filters.allow_one_of("image", actor, attributes.get("image", ""))
             and all(filters.allow(kind, is_about) for kind in kinds if kind != "image")

@@ -6,31 +6,36 @@ from typing import Any, Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.container import Container
+from prism_cli.docker.routes import blanks
 from prism_cli.docker.values import format_time
 
 _UNITS: Final = ((86_400, "days"), (3600, "hours"), (60, "minutes"), (1, "seconds"))
-#: What clients expect in a HostConfig, also if the request did not have it.
-_HOST_CONFIG: Final[dict[str, Any]] = {
-    **dict.fromkeys(("Binds", "CapAdd", "CapDrop", "Dns", "ExtraHosts", "Links", "VolumesFrom")),
-    **dict.fromkeys(("Memory", "MemorySwap", "NanoCpus", "CpuShares", "CpuQuota", "CpuPeriod"), 0),
-    **dict.fromkeys(("AutoRemove", "Privileged", "PublishAllPorts", "ReadonlyRootfs"), False),
-    "NetworkMode": "default",
-    "Runtime": "runc",
-    "PortBindings": {},
-}
 
 
-def _networks(container: Container) -> dict[str, Any]:
+def _networks(container: Container, *, with_names: bool) -> dict[str, Any]:
     """Return its endpoints. They have no addresses, since this machine could not reach them."""
-    return {
-        network.name: {
-            "NetworkID": network.id,
-            "Aliases": aliases or None,
-            "DriverOpts": None,
-            **dict.fromkeys(("EndpointID", "Gateway", "IPAddress", "MacAddress"), ""),
-        }
-        for network, aliases in container.networks.items()
-    }
+    found = {}
+    for network, aliases in container.networks.items():
+        found[network.name] = endpoint = blanks.ENDPOINT | {"NetworkID": network.id}
+        if with_names and network.private:
+            endpoint["Aliases"] = names = list(dict.fromkeys((*aliases, container.id[:12])))
+            if container.start_ns:
+                endpoint["DNSNames"] = list(dict.fromkeys((container.name, *names)))
+    return found
+
+
+def ports_of(container: Container) -> list[dict[str, Any]]:
+    """Return the published and the exposed ports of a container, while it runs."""
+    found = [
+        {"IP": it.host, "PrivatePort": it.port, "PublicPort": it.host_port, "Type": "tcp"}
+        for it in container.ports
+    ]
+    published = {f"{each.port}/tcp" for each in container.ports}
+    for text in container.settings.config["ExposedPorts"] or ():
+        port, _, kind = text.partition("/")
+        if container.is_running and text not in published and port.isdecimal():
+            found.append({"PrivatePort": int(port), "Type": kind or "tcp"})
+    return found
 
 
 def _mounts(container: Container) -> list[dict[str, Any]]:
@@ -40,16 +45,17 @@ def _mounts(container: Container) -> list[dict[str, Any]]:
             **({"Name": each.source, "Driver": "local"} if each.kind == "volume" else {}),
             "Source": each.source if each.kind == "bind" else "",
             "Destination": each.target,
-            "Mode": "ro" if each.is_read_only else "rw",
+            "Mode": "ro" if each.is_read_only else "",
             "RW": not each.is_read_only,
             "Propagation": "rprivate" if each.kind == "bind" else "",
         }
         for each in container.settings.mounts
+        if each.target not in (container.settings.host_config.get("Tmpfs") or ())
     ]
 
 
-def inspect(container: Container) -> dict[str, Any]:
-    """Return Docker's ContainerInspectResponse."""
+def inspect(container: Container, execs: list[str]) -> dict[str, Any]:
+    """Return Docker's ContainerInspectResponse; `execs` are those that have not ended."""
     settings = container.settings
     ports: dict[str, Any] = {}
     if container.is_running:
@@ -58,7 +64,12 @@ def inspect(container: Container) -> dict[str, Any]:
         place = {"HostIp": each.host, "HostPort": str(each.host_port)}
         ports[f"{each.port}/tcp"] = [*(ports.get(f"{each.port}/tcp") or ()), place]
     policy, retries = settings.restart_policy
+    config = blanks.CONFIG | settings.config
+    config["Hostname"] = config["Hostname"] or container.id[:12]
+    if not config["StopSignal"]:
+        del config["StopSignal"]
     return {
+        **blanks.CONTAINER,
         "Id": container.id,
         "Name": f"/{container.name}",
         "Created": format_time(container.create_ns),
@@ -68,7 +79,7 @@ def inspect(container: Container) -> dict[str, Any]:
         "Platform": "linux",
         "Driver": "prism",
         "RestartCount": container.restarts,
-        "ExecIDs": list(container.execs) or None,
+        "ExecIDs": execs or None,
         "State": {
             "Status": container.status,
             "Running": container.is_running,
@@ -83,9 +94,9 @@ def inspect(container: Container) -> dict[str, Any]:
             "FinishedAt": format_time(container.end_ns),
             **({"Health": container.health.describe()} if container.health else {}),
         },
-        "Config": settings.config | {"Hostname": settings.config["Hostname"] or container.id[:12]},
+        "Config": config,
         "HostConfig": {
-            **_HOST_CONFIG,
+            **blanks.HOST_CONFIG,
             **settings.host_config,
             "RestartPolicy": {"Name": policy, "MaximumRetryCount": retries},
             "LogConfig": settings.log_config,
@@ -93,8 +104,8 @@ def inspect(container: Container) -> dict[str, Any]:
         "Mounts": _mounts(container),
         "NetworkSettings": {
             "Ports": ports,
-            "Networks": _networks(container),
-            **dict.fromkeys(("Gateway", "IPAddress", "MacAddress"), ""),
+            "Networks": _networks(container, with_names=True),
+            **blanks.NETWORK_SETTINGS,
         },
     }
 
@@ -107,17 +118,14 @@ def summary(container: Container) -> dict[str, Any]:
         "Names": [f"/{container.name}"],
         "Image": settings.config["Image"],
         "ImageID": container.image_id,
-        "Command": " ".join(settings.argv),
+        "Command": " ".join(f"'{it}'" if " " in it else it for it in settings.argv),
         "Created": container.create_ns // 10**9,
         "Labels": settings.config["Labels"],
         "State": container.status,
         "Status": _status(container),
-        "Ports": [
-            {"IP": it.host, "PrivatePort": it.port, "PublicPort": it.host_port, "Type": "tcp"}
-            for it in container.ports
-        ],
+        "Ports": ports_of(container),
         "HostConfig": {"NetworkMode": settings.host_config.get("NetworkMode") or "default"},
-        "NetworkSettings": {"Networks": _networks(container)},
+        "NetworkSettings": {"Networks": _networks(container, with_names=False)},
         "Mounts": _mounts(container),
     }
 
@@ -161,6 +169,8 @@ def stats(container: Container, usage: pb.SandboxUsage, before: dict[str, Any]) 
             "stats": {},
         },
         "pids_stats": {"current": usage.processes, "limit": usage.limits.processes_max},
-        "blkio_stats": {},
+        "blkio_stats": blanks.BLOCK_STATS,
+        "num_procs": 0,
+        "storage_stats": {},
         "networks": {},
     }
