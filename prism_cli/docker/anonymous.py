@@ -48,7 +48,8 @@ class AnonymousVolume:
                 return
             parent, name = posixpath.split((await box.follow(path)).path)
             with ExitStack() as stack:
-                file = self._archive or stack.enter_context(await self._read())
+                saved = None if self._places else self._archive
+                file = saved or stack.enter_context(await self._read())
                 result = await run_copy(
                     box.connection,
                     lambda it: it.upload_parts(
