@@ -171,6 +171,11 @@ def split_owner(reference: str) -> tuple[str, str]:
     return owner, plain
 
 
+def project_of_owner(owner: str) -> str:
+    """Return the name of the project in an owner; empty for the default project and `SHARED`."""
+    return owner.rpartition(".")[0]
+
+
 def without_owner(reference: str) -> str:
     """Return the reference of an image or snapshot as its users know it."""
     return split_owner(reference)[1]

@@ -134,8 +134,9 @@ class Loader:
         # The oldest first: a project that has the layer too must not take their place.
         pulled = {it.pulled_as: each.packed for it, each in having if it.pulled_as and each.packed}
         for reference, packed in [*pulled.items()][:_ASKED_IMAGES_MAX]:
-            for client in self._remote.clients(OwnedName.parse(reference)):
-                yield RegistrySource(client, packed)
+            name = OwnedName.parse(reference)
+            for client in self._remote.clients(name):
+                yield RegistrySource(client, packed, name.owner)
         yield from failed
 
     async def take(

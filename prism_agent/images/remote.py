@@ -129,6 +129,7 @@ class RegistrySource:
     Args:
         client: The repository.
         packed: The layer.
+        owner: The owner of the image.
     """
 
     # Without its address: the layer can be that of another project's image.
@@ -136,7 +137,8 @@ class RegistrySource:
     is_sequential = True
     has_failed = False
 
-    def __init__(self, client: RegistryClient, packed: Descriptor) -> None:
+    def __init__(self, client: RegistryClient, packed: Descriptor, owner: str) -> None:
+        self._owner = owner
         self._client = client
         self._packed = packed
 
@@ -151,7 +153,10 @@ class RegistrySource:
         index = blob.index
         ratio = self._packed.size / max(1, index.content_bytes)
         try:
-            with worker.piped("decompress", self._client.stream_blob(self._packed)) as output:
+            with (
+                worker.working_for(self._owner),
+                worker.piped("decompress", self._client.stream_blob(self._packed)) as output,
+            ):
                 for number in range(index.content_chunks):
                     if len(data := output.read(index.size(number))) < index.size(number):
                         raise EOFError

@@ -20,6 +20,7 @@ from prism_agent.images.pull import OnProgress
 from prism_agent.images.records import ImageRecord, ImageTable, Layer, size_of
 from prism_agent.images.remote import damaged
 from prism_agent.images.storing import Transfer, storing
+from prism_agent.images.worker.process import working_for
 from prism_agent.storage.directory import sync_path
 from prism_agent.storage.journal import boot_id
 from prism_contract.errors import PrismError
@@ -126,7 +127,8 @@ class ImageWriter:
             transfer.hold(layer.blob)
         if not self._table.find(name._replace(name=config.digest)):
             transfer.check_quota(size_of(layers))
-        await self._loader.run(check_kernel_directories, str(name), self._files.stack(layers))
+        check = working_for(name.owner)(check_kernel_directories)  # a worker may unpack the layers
+        await self._loader.run(check, str(name), self._files.stack(layers))
         # No `await` from here until it has its name.
         transfer.check_not_removed(config.digest, self._table.find(name))
         record, replaced = self._table.records.get(config.digest), set[str]()

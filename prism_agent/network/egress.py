@@ -68,6 +68,8 @@ class _ActiveNetwork:
     policy: Policy | None
     #: Whether it has a private network.
     is_private: bool = False
+    #: Its project; empty: the default one.
+    project: str = ""
     #: Whether `policy` is certainly the one in force. An earlier agent may have failed to apply it.
     is_applied: bool = False
     #: Name of the sandbox's cgroup; empty: the sandbox has not started yet, or has none.
@@ -161,6 +163,7 @@ class NetworkManager:
             raise StartError(f"this node cannot give sandboxes a network: {self.status.message}")
         if network.is_private:
             self.private_networks.reserve(record, spec.network.private)
+        network.project = record.wanted.project
         # Save this first, so that a restarted agent removes the network.
         record.device = PEER if network.relayed is None else namespace.DEVICE
         await asyncio.to_thread(self._journal.save, record)
@@ -197,7 +200,9 @@ class NetworkManager:
     ) -> None:
         if network.policy is not None:
             directory = self._journal.directory(sandbox_id)
-            await self.proxied_hosts.serve(sandbox_id, directory, spec, network.policy)
+            await self.proxied_hosts.serve(
+                sandbox_id, network.project, directory, spec, network.policy
+            )
 
     async def _connect(self, sandbox_id: str, network: _ActiveNetwork) -> None:
         """Load the firewall rules, create the device, and start the relay."""
@@ -290,6 +295,7 @@ class NetworkManager:
             OSError: The rules could not be changed. Until the next attempt, the sandbox may reach
                 nothing.
         """
+        self.proxied_hosts.resize(record.sandbox_id, spec)
         active, wanted = self._active.get(record.sandbox_id), _plan(spec)
         if active is None or active.policy is None or wanted is None or wanted.policy is None:
             return
@@ -329,7 +335,7 @@ class NetworkManager:
             active = _plan(spec)
             if active is None:
                 return
-            active.cgroup = cgroup
+            active.cgroup, active.project = cgroup, record.wanted.project
             self._active[record.sandbox_id] = active
             await self.connections.open(record.sandbox_id)
             directory = self._journal.directory(record.sandbox_id)

@@ -24,15 +24,19 @@ from prism_agent.network.namespace import ADDRESS, ADDRESS6, has_ipv6
 from prism_agent.network.policy import DOWNLOAD_MARK, PROXY_ADDRESS, PROXY_MARK, PROXY_PORTS, Policy
 from prism_agent.secrets.channel import Note
 from prism_agent.secrets.headers import HTTP_PORT, HTTPS_PORT
-from prism_agent.secrets.manager import SecretProxy
+from prism_agent.secrets.manager import SecretProxy, Served
 from prism_contract.downloads import Mode
 from prism_contract.egress import Address
+from prism_contract.limits import KIB, MEMORY_BYTES_DEFAULT
 
 #: Connections of programs that wait until the proxy accepts them.
 _BACKLOG: Final = 512
 #: Addresses of one host that are tried, and the time for each.
 _ADDRESSES_MAX: Final = 4
 _CONNECT_S: Final = 7.0
+#: Buffers of the kernel for a socket of the proxy, in each direction. They would grow to many MiB,
+#: and count for no sandbox. The other end is on this node, so larger ones are not needed for speed.
+_BUFFER_BYTES: Final = 192 * KIB
 
 
 def hosts_of(spec: sandbox_pb2.SandboxSpec) -> dict[str, list[str]]:
@@ -115,12 +119,18 @@ class ProxiedHosts:
         self._downloads: dict[str, _Downloads] = {}
 
     async def serve(
-        self, sandbox_id: str, directory: Path, spec: sandbox_pb2.SandboxSpec, policy: Policy
+        self,
+        sandbox_id: str,
+        project: str,
+        directory: Path,
+        spec: sandbox_pb2.SandboxSpec,
+        policy: Policy,
     ) -> None:
         """Let the proxy answer for hosts inside a sandbox, if that needs it.
 
         Args:
             sandbox_id: The sandbox. Its DNS server must run.
+            project: Its project.
             directory: Its directory.
             spec: Its spec.
             policy: Its policy.
@@ -149,7 +159,12 @@ class ProxiedHosts:
                 self.store.add(sandbox_id, spec)
             undo.pop_all()
         dial = partial(self._dial, sandbox_id, frozenset(hosts))
-        self._proxy.add(sandbox_id, listener, certificate, hosts, dial, downloads)
+        served = Served(project, _memory_bytes(spec), listener, certificate, hosts, dial, downloads)
+        self._proxy.add(sandbox_id, served)
+
+    def resize(self, sandbox_id: str, spec: sandbox_pb2.SandboxSpec) -> None:
+        """Apply a new memory limit of a sandbox to the number of its connections."""
+        self._proxy.resize(sandbox_id, _memory_bytes(spec))
 
     def change(self, sandbox_id: str, policy: Policy) -> None:
         """Apply new rules to the downloads of a sandbox. This ends its connections."""
@@ -189,9 +204,12 @@ class ProxiedHosts:
     async def _open_socket(self, sandbox_id: str, family: socket.AddressFamily) -> socket.socket:
         namespace = self._open_namespace(sandbox_id)
         try:
-            return await open_socket(namespace, family)
+            opened = await open_socket(namespace, family)
         finally:
             os.close(namespace)
+        for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):  # accepted connections inherit them
+            opened.setsockopt(socket.SOL_SOCKET, option, _BUFFER_BYTES)
+        return opened
 
     async def _dial(
         self, sandbox_id: str, secret_hosts: frozenset[str], host: str, port: int
@@ -236,6 +254,10 @@ class ProxiedHosts:
             else:
                 return connection
         raise failure
+
+
+def _memory_bytes(spec: sandbox_pb2.SandboxSpec) -> int:
+    return spec.limits.memory_bytes or MEMORY_BYTES_DEFAULT
 
 
 def _check_leaves(connection: socket.socket) -> None:

@@ -4,12 +4,14 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 import psutil
 
-from prism_agent.linux import zram
+from prism_agent.linux import project_processes, zram
+from prism_agent.linux.project_processes import ProjectProcess
 from prism_agent.metrics import AgentMetrics
 from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.handle import SandboxHandle
@@ -17,6 +19,7 @@ from prism_agent.sandboxes.idle_memory import IdleMemory
 from prism_agent.sandboxes.monitor import end_under_pressure
 from prism_agent.sandboxes.pressure import (
     NODE_MEMORY_PRESSURE,
+    PROCESS_GUARANTEED_BYTES,
     MemoryUser,
     SharedMemory,
     choose_victim,
@@ -33,7 +36,7 @@ _STALL_PERIOD_S: Final = 1.0
 
 
 class MemoryGuard:
-    """Stops sandboxes, one after the other, while the node is short of memory.
+    """Stops sandboxes, proxies and workers, one at a time, while the node is short of memory.
 
     Args:
         state: The sandboxes on this node.
@@ -75,9 +78,21 @@ class MemoryGuard:
 
     async def _stop_one(self, memory: SharedMemory) -> None:
         users = await asyncio.to_thread(self._users, self._state.footprints())
-        victim = choose_victim(users, memory.total_bytes - memory.free_bytes)
-        handle = None if victim is None else self._state.handles.get(victim.sandbox_id)
-        if victim is None or handle is None or not self._state.runs_programs(victim.sandbox_id):
+        processes = {}
+        # Their end does not help if only the common limit of the sandboxes is reached.
+        if replace(memory, free_bytes=psutil.virtual_memory().available).is_short:
+            processes = await asyncio.to_thread(_measure_processes)
+        victim = choose_victim([*users, *processes], memory.total_bytes - memory.free_bytes)
+        if victim is not None and victim in processes:
+            logger.warning(
+                "killing a %s, because the node is short of memory",
+                processes[victim].name,
+                extra={"project": victim.project, "memory_mib": victim.used_bytes // MIB},
+            )
+            await asyncio.to_thread(processes[victim].kill)
+            return
+        handle = None if victim is None else self._state.handles.get(victim.key)
+        if victim is None or handle is None or not self._state.runs_programs(victim.key):
             return
         message = (
             f"its node ran out of memory, and it used {victim.used_bytes // MIB} MiB, "
@@ -85,7 +100,7 @@ class MemoryGuard:
         )
         logger.warning(
             "stopping a sandbox, because the node is short of memory",
-            extra={"sandbox": victim.sandbox_id, "memory_mib": victim.used_bytes // MIB},
+            extra={"sandbox": victim.key, "memory_mib": victim.used_bytes // MIB},
         )
         self._metrics.memory_pressure_stops.inc()
         await end_under_pressure(handle, NODE_MEMORY_PRESSURE, message)
@@ -102,6 +117,16 @@ class MemoryGuard:
             )
             for handle, footprint in guests
         ]
+
+
+def _measure_processes() -> dict[MemoryUser, ProjectProcess]:
+    """Measure the proxies and workers. Blocking."""
+    return {
+        MemoryUser(
+            str(key), None, each.memory_bytes(), PROCESS_GUARANTEED_BYTES, each.project
+        ): each
+        for key, each in enumerate(project_processes.running())
+    }
 
 
 class _StallMeter:

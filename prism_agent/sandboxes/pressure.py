@@ -14,6 +14,8 @@ NODE_MEMORY_PRESSURE: Final = "NODE_MEMORY_PRESSURE"
 #: Every sandbox is guaranteed this much, also if it reserves less. The node has a slot for each
 #: 16 MiB, so it always has this much for all of them.
 _GUARANTEED_BYTES_MIN: Final = 16 * MIB
+#: The same for a proxy or a worker. An idle one needs less.
+PROCESS_GUARANTEED_BYTES: Final = 32 * MIB
 #: Free share of the memory below which that of idle sandboxes is compressed.
 _SCARCE_SHARE: Final = 0.25
 #: Share of a core that an idle sandbox may use. A web server that waits needs less.
@@ -66,10 +68,15 @@ class SharedMemory:
 
 @dataclass(frozen=True, slots=True)
 class MemoryUser:
-    """A sandbox that could be stopped."""
+    """A sandbox that could be stopped, or a process that works for a project and could be killed.
 
-    sandbox_id: str
-    priority: int
+    Attributes:
+        key: The id of a sandbox, or any other unique text.
+        priority: None for a process.
+    """
+
+    key: str
+    priority: int | None
     used_bytes: int
     guaranteed_bytes: int
     project: str = ""
@@ -90,10 +97,11 @@ def choose_victim(users: Sequence[MemoryUser], taken_bytes: int) -> MemoryUser |
     """Return the sandbox to stop: of the lowest priority, the one furthest above its guarantee.
 
     It is one of the project that is furthest above its guarantees, because everybody can choose a
-    high priority. Only one: its end may be enough.
+    high priority. Only one: its end may be enough. A process of this project is returned instead if
+    it is further above its guarantee than that sandbox.
 
     Args:
-        users: The sandboxes.
+        users: The sandboxes and processes.
         taken_bytes: How much of the shared memory is not free, whoever has it.
 
     Returns:
@@ -112,9 +120,10 @@ def choose_victim(users: Sequence[MemoryUser], taken_bytes: int) -> MemoryUser |
         key=lambda members: sum(each.excess_bytes for each in members),
         default=[],
     )
+    lowest = min((each.priority for each in most if each.priority is not None), default=None)
     return min(
-        most,
-        key=lambda each: (each.priority, -each.excess_bytes, each.sandbox_id),
+        (each for each in most if each.priority in (lowest, None)),
+        key=lambda each: (-each.excess_bytes, each.key),
         default=None,
     )
 

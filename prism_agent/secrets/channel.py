@@ -49,6 +49,13 @@ class Serve(Struct, frozen=True, array_like=True, tag=2):
         return f"Serve({self.sandbox_id!r})"
 
 
+class Limit(Struct, frozen=True, array_like=True, tag=9):
+    """To the proxy, before `Serve` and after a change: the memory limit of a sandbox."""
+
+    sandbox_id: str
+    memory_bytes: int
+
+
 class Forget(Struct, frozen=True, array_like=True, tag=3):
     """To the proxy: end all connections of a sandbox."""
 
@@ -111,7 +118,9 @@ class Connected(Struct, frozen=True, array_like=True, tag=5):
         return f"Connected({self.number}, {self.error!r})"
 
 
-Message: TypeAlias = PutSecret | Serve | Forget | Connect | Connected | Admit | OpenLink | Note
+Message: TypeAlias = (
+    PutSecret | Serve | Limit | Forget | Connect | Connected | Admit | OpenLink | Note
+)
 
 _decoder: Final = msgspec.msgpack.Decoder(Message)
 

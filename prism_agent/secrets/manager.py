@@ -1,9 +1,10 @@
-"""Starts the proxy for secrets and downloads, and connects it with sandboxes and hosts."""
+"""Starts the proxies for secrets and downloads, and connects them with sandboxes and hosts."""
 
 import asyncio
 import contextlib
 import logging
 import os
+import resource
 import socket
 import subprocess
 import sys
@@ -12,12 +13,14 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol, TypeAlias
 
+from prism_agent.linux.project_processes import charged
 from prism_agent.secrets.channel import (
     Admit,
     Channel,
     Connect,
     Connected,
     Forget,
+    Limit,
     Note,
     OpenLink,
     PutSecret,
@@ -26,6 +29,8 @@ from prism_agent.secrets.channel import (
 from prism_agent.secrets.headers import HTTP_PORT, HTTPS_PORT
 from prism_agent.secrets.store import SecretStore
 from prism_contract.downloads import Mode
+from prism_contract.limits import MIB, project_limit
+from prism_daemon_base.cancellation import raise_if_cancelled
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +38,12 @@ logger = logging.getLogger(__name__)
 Dial: TypeAlias = Callable[[str, int], Awaitable[socket.socket]]
 
 _RESTART_S: Final = 1.0
+#: The process of a project ends after this time without sandboxes.
+_IDLE_S: Final = 60.0
+#: An estimate of the agent's memory for a request of a proxy, with the buffers of its link.
+_REQUEST_BYTES: Final = 1 * MIB
+#: Each request needs an open file. All together get this part of those that the agent may have.
+_FILES_PART: Final = 0.25
 #: Environment variables that the proxy gets. Others could contain secrets of the node.
 _VARIABLES: Final = ("PATH", "SSL_CERT_FILE", "SSL_CERT_DIR")
 
@@ -54,21 +65,31 @@ class Downloads(Protocol):
         """Log what the proxy has noticed."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Served:
-    """A sandbox that has secrets for hosts, or shares downloads."""
+@dataclass(slots=True)
+class Served:
+    """A sandbox that has secrets for hosts, or shares downloads.
 
+    Attributes:
+        project: Its project; empty: the default one.
+        memory_bytes: Its memory limit.
+        listener: A listening socket for HTTPS in its network. It belongs to the proxy.
+        certificate: Key and certificate for all hosts with secrets.
+        hosts: Names of secrets by the names of the hosts that get them.
+        dial: Opens a connection from its network to a host, if its rules allow that.
+        downloads: None: its other requests do not pass the proxy.
+    """
+
+    project: str
+    memory_bytes: int
     listener: socket.socket
     certificate: bytes
     hosts: Mapping[str, Sequence[str]]
     dial: Dial
-    downloads: Downloads | None
+    downloads: Downloads | None = None
 
 
 class SecretProxy:
-    """The proxy of this node. Its process starts with the first sandbox that needs it.
-
-    The listening sockets stay open if the process ends, so programs only wait for the next one.
+    """The proxies of this node: a process for each project whose sandboxes need one.
 
     Args:
         store: The secrets of all sandboxes.
@@ -77,71 +98,125 @@ class SecretProxy:
     def __init__(self, store: SecretStore) -> None:
         self.store = store
         store.on_change = self._put_secret
-        self._served: dict[str, _Served] = {}
+        self._by_project: dict[str, _ProjectProxy] = {}
+        self._by_sandbox: dict[str, _ProjectProxy] = {}
+        self._to_start = asyncio.Queue[str]()
+
+    def add(self, sandbox_id: str, served: Served) -> None:
+        """Serve the requests of a sandbox."""
+        self.remove(sandbox_id)
+        project = served.project
+        if project not in self._by_project:
+            self._by_project[project] = _ProjectProxy(project, self.store, self._has_room)
+            self._to_start.put_nowait(project)
+        proxy = self._by_sandbox[sandbox_id] = self._by_project[project]
+        proxy.add(sandbox_id, served)
+
+    def reset(self, sandbox_id: str) -> None:
+        """End the connections of a sandbox, and let its proxy forget which hosts it may reach."""
+        if proxy := self._by_sandbox.get(sandbox_id):
+            proxy.reset(sandbox_id)
+
+    def resize(self, sandbox_id: str, memory_bytes: int) -> None:
+        """Apply a new memory limit to the next connections of a sandbox, if it has a proxy."""
+        if proxy := self._by_sandbox.get(sandbox_id):
+            proxy.resize(sandbox_id, memory_bytes)
+
+    def remove(self, sandbox_id: str) -> None:
+        """End all connections of a sandbox, if it has any."""
+        if proxy := self._by_sandbox.pop(sandbox_id, None):
+            proxy.remove(sandbox_id)
+
+    def _put_secret(self, name: str) -> None:
+        for proxy in self._by_project.values():
+            proxy.put_secret(name)
+
+    def _has_room(self, own: int) -> bool:
+        """Return whether a proxy with so many requests in progress may have another one."""
+        total = int(_FILES_PART * resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+        used = sum(len(each.requests) for each in self._by_project.values())
+        return own < project_limit(total, used - own)
+
+    async def run(self) -> None:
+        """Run the processes when they are needed, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                tasks.create_task(self._run_project(await self._to_start.get()))
+
+    async def _run_project(self, project: str) -> None:
+        await self._by_project[project].run()
+        del self._by_project[project]
+
+
+class _IdleError(Exception):
+    """A proxy has had no sandbox for a while."""
+
+
+class _ProjectProxy:
+    """The proxy of one project. `SecretProxy` describes the methods for sandboxes.
+
+    The listening sockets stay open if the process ends, so programs only wait for the next one.
+    """
+
+    def __init__(self, project: str, store: SecretStore, has_room: Callable[[int], bool]) -> None:
+        self._project = project
+        self._store = store
+        self._has_room = has_room
+        self._served: dict[str, Served] = {}
+        #: What the agent is doing for the process.
+        self.requests: set[asyncio.Task[None]] = set()
         #: What the process must learn next.
         self._new_secrets: set[str] = set()
+        self._new_limits: set[str] = set()
         self._new_sandboxes: set[str] = set()
         self._answers: deque[tuple[Connected, socket.socket | None]] = deque()
         self._wake = asyncio.Event()
 
-    def add(
-        self,
-        sandbox_id: str,
-        listener: socket.socket,
-        certificate: bytes,
-        hosts: Mapping[str, Sequence[str]],
-        dial: Dial,
-        downloads: Downloads | None = None,
-    ) -> None:
-        """Serve the requests of a sandbox.
+    def add(self, sandbox_id: str, served: Served) -> None:
+        self._served[sandbox_id] = served
+        self._new_secrets.update(*served.hosts.values())
+        self._new_limits.add(sandbox_id)
+        self.reset(sandbox_id)
 
-        Args:
-            sandbox_id: The sandbox.
-            listener: A listening socket for HTTPS in its network. It then belongs to the proxy.
-            certificate: Key and certificate for all hosts with secrets.
-            hosts: Names of secrets by the names of the hosts that get them.
-            dial: Opens a connection from its network to a host, if its rules allow that.
-            downloads: None: its other requests do not pass the proxy.
-        """
-        self.remove(sandbox_id)
-        self._served[sandbox_id] = _Served(listener, certificate, hosts, dial, downloads)
-        self._new_secrets.update(name for names in hosts.values() for name in names)
+    def reset(self, sandbox_id: str) -> None:
         self._new_sandboxes.add(sandbox_id)
         self._wake.set()
 
-    def reset(self, sandbox_id: str) -> None:
-        """End the connections of a sandbox, and let the process forget which hosts it may reach."""
-        self._new_sandboxes.add(sandbox_id)
+    def resize(self, sandbox_id: str, memory_bytes: int) -> None:
+        self._served[sandbox_id].memory_bytes = memory_bytes
+        self._new_limits.add(sandbox_id)
         self._wake.set()
 
     def remove(self, sandbox_id: str) -> None:
-        """End all connections of a sandbox, if it has any."""
-        served = self._served.pop(sandbox_id, None)
-        if served is not None:
-            served.listener.close()
-            if served.downloads is not None:
-                served.downloads.listener.close()
-            self._new_secrets.update(*served.hosts.values())
-            self._new_sandboxes.add(sandbox_id)
+        served = self._served.pop(sandbox_id)
+        served.listener.close()
+        if served.downloads is not None:
+            served.downloads.listener.close()
+        self._new_secrets.update(*served.hosts.values())
+        self._new_limits.discard(sandbox_id)
+        self.reset(sandbox_id)
+
+    def put_secret(self, name: str) -> None:
+        if self._is_used(name):
+            self._new_secrets.add(name)
             self._wake.set()
 
-    def _put_secret(self, name: str) -> None:
-        self._new_secrets.add(name)
-        self._wake.set()
-
     async def run(self) -> None:
-        """Run the process when it is needed, until cancelled."""
-        while True:
-            while not self._served:
-                self._wake.clear()
-                await self._wake.wait()
+        """Keep a process running. Return when the project has no sandbox that needs it."""
+        while self._served:
+            is_idle = False
             try:
                 await self._run_process()
-            except Exception:
+            except* _IdleError:
+                is_idle = True
+            except* (EOFError, ConnectionError):
+                logger.error("a proxy has ended", extra={"project": self._project})
+            except* Exception:
                 # The process reads what hostile code sends. Whatever it does, the agent goes on.
-                logger.exception("the connection with the proxy for secrets has failed")
-            logger.error("the proxy for secrets has ended, and starts again")
-            await asyncio.sleep(_RESTART_S)
+                logger.exception("the connection with a proxy has failed")
+            raise_if_cancelled()
+            if not is_idle:
+                await asyncio.sleep(_RESTART_S)
 
     async def _run_process(self) -> None:
         """Run one process until it ends."""
@@ -150,24 +225,42 @@ class SecretProxy:
             with child:
                 process = await asyncio.to_thread(_start, child)
             try:
-                self._answers.clear()
-                self._new_sandboxes = set(self._served)
-                for served in self._served.values():
-                    self._new_secrets.update(*served.hosts.values())
-                channel = Channel(own)
-                async with asyncio.TaskGroup() as tasks:
-                    tasks.create_task(self._send(channel))
-                    while True:
-                        message, _ = await channel.receive()
-                        if isinstance(message, Connect):
-                            tasks.create_task(self._connect(message))
-                        elif isinstance(message, Admit | OpenLink | Note):
-                            tasks.create_task(self._serve_downloads(message))
-            except* (EOFError, ConnectionError):
-                pass
+                with (
+                    os.fdopen(os.pidfd_open(process.pid), "rb", buffering=0) as pidfd,
+                    charged("proxy", self._project, pidfd.fileno(), self._requests_bytes),
+                ):
+                    await self._talk(Channel(own))
             finally:
                 process.kill()
+                while self._answers:
+                    if connection := self._answers.pop()[1]:
+                        connection.close()
                 await asyncio.to_thread(process.wait)
+
+    def _requests_bytes(self) -> int:
+        return len(self.requests) * _REQUEST_BYTES
+
+    async def _talk(self, channel: Channel) -> None:
+        """Tell a new process about the sandboxes, and serve its requests."""
+        for sandbox_id, served in self._served.items():
+            self.add(sandbox_id, served)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._send(channel))
+            while True:
+                message, _ = await channel.receive()
+                match message:
+                    case Connect() | OpenLink() if not self._has_room(len(self.requests)):
+                        error = "the project has too many requests on this node: try again"
+                        self._answer(Connected(message.number, error))
+                        continue
+                    case Connect():
+                        request = tasks.create_task(self._connect(message))
+                    case Admit() | OpenLink() | Note():
+                        request = tasks.create_task(self._serve_downloads(message))
+                    case _:
+                        continue
+                self.requests.add(request)
+                request.add_done_callback(self.requests.discard)
 
     async def _send(self, channel: Channel) -> None:
         """Tell the process what has changed: secrets before the sandboxes that need them."""
@@ -175,8 +268,11 @@ class SecretProxy:
             if self._new_secrets:
                 name = self._new_secrets.pop()
                 # The process only has the secrets that a sandbox uses now.
-                found = self.store.header_secret(name) if self._is_used(name) else ("", "")
+                found = self._store.header_secret(name) if self._is_used(name) else ("", "")
                 await channel.send(PutSecret(name, *found))
+            elif self._new_limits:
+                sandbox_id = self._new_limits.pop()
+                await channel.send(Limit(sandbox_id, self._served[sandbox_id].memory_bytes))
             elif self._new_sandboxes:
                 sandbox_id = self._new_sandboxes.pop()
                 served = self._served.get(sandbox_id)
@@ -190,7 +286,11 @@ class SecretProxy:
                     await channel.send(answer, connection)
             else:
                 self._wake.clear()
-                await self._wake.wait()
+                try:
+                    async with asyncio.timeout(None if self._served else _IDLE_S):
+                        await self._wake.wait()
+                except TimeoutError:
+                    raise _IdleError from None
 
     def _is_used(self, name: str) -> bool:
         return any(name in names for each in self._served.values() for names in each.hosts.values())
@@ -232,7 +332,7 @@ class SecretProxy:
         self._wake.set()
 
 
-async def _send_listeners(channel: Channel, sandbox_id: str, served: _Served) -> None:
+async def _send_listeners(channel: Channel, sandbox_id: str, served: Served) -> None:
     hosts = {host: list(names) for host, names in served.hosts.items()}
     mode, listeners = Mode.DIRECT, {HTTPS_PORT: served.listener}
     if served.downloads is not None:

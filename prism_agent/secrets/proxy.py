@@ -1,6 +1,6 @@
 """The process that adds secrets to requests, and serves downloads.
 
-It is `python -m prism_agent.secrets.proxy`.
+It is `python -m prism_agent.secrets.proxy`, and serves the sandboxes of one project.
 It ends the TLS connections of programs in sandboxes, and reads what they send. So it runs as the
 user "nobody", in a network namespace without devices. The agent gives it listening sockets in the
 networks of sandboxes, and connections from there to the hosts. So the rules of each
@@ -17,19 +17,20 @@ import ssl
 import sys
 from collections.abc import Mapping
 from functools import partial
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import h11
 
 from prism_agent.linux.libc import check, libc
 from prism_agent.linux.missing_calls import add_missing_calls
+from prism_agent.linux.project_processes import raise_oom_score
 from prism_agent.secrets.channel import (
     Admit,
     Channel,
     Connect,
     Connected,
     Forget,
+    Limit,
     Message,
     Note,
     OpenLink,
@@ -50,17 +51,22 @@ from prism_agent.secrets.headers import (
 from prism_agent.secrets.link import Link
 from prism_agent.secrets.turns import share_turns, wait_for_turn
 from prism_contract.downloads import Mode
+from prism_contract.limits import MIB
 from prism_daemon_base.process import forbid_core_files, give_up_rights, raise_open_files_limit
 
 logger = logging.getLogger(__name__)
 
-#: Open connections of one sandbox. Each needs up to 0.5 MB. Further ones wait.
+#: Open connections of one sandbox. Further ones wait.
 _CONNECTIONS_MAX: Final = 64
 #: The same for each port, if the proxy serves its downloads. uv opens 50 for each host.
 _DOWNLOADS_MAX: Final = 128
+#: A sandbox needs this much of a memory limit for each connection to a port. So the quota of a
+#: project also bounds what its connections take here, in the agent and in the kernel.
+_MEMORY_OF_CONNECTION_BYTES: Final = 4 * MIB
 #: Open files for one connection: itself, two connections to its host, and two links to the agent.
 _FILES_OF_CONNECTION: Final = 5
-#: If connections can need half of the files that the proxy may open, a port gets only this many.
+#: Each port gets this many. It gets no more if connections can need half of the files that the
+#: proxy may open.
 _CONNECTIONS_ASSURED: Final = 8
 #: Hosts of one sandbox whose certificates are kept.
 _HOSTS_MAX: Final = 32
@@ -74,8 +80,6 @@ _CONNECT_S: Final = 30.0
 _BUFFER_BYTES: Final = 64 * 1024
 #: Wait after an error of the listening socket, or while the proxy has too many connections.
 _ACCEPT_PAUSE_S: Final = 0.5
-#: The same as for programs in sandboxes.
-_OOM_SCORE: Final = "500"
 _CLONE_NEWNET: Final = 0x4000_0000
 
 
@@ -135,7 +139,7 @@ class _Listener(NamedTuple):
 
 
 class Proxy:
-    """Accepts the connections of all sandboxes.
+    """Accepts the connections of the sandboxes of a project.
 
     Args:
         channel: The connection to the agent.
@@ -147,6 +151,8 @@ class Proxy:
         self._context = context
         self._secrets: dict[str, HeaderSecret] = {}
         self._listeners: dict[str, list[asyncio.Task[None]]] = {}
+        #: By the sandbox: the connections to a port that its memory limit allows.
+        self._allowed: dict[str, int] = {}
         #: Requests that the agent has not answered yet.
         self._awaited: dict[int, asyncio.Future[tuple[Connected, socket.socket | None]]] = {}
         self._last_number = 0
@@ -174,7 +180,10 @@ class Proxy:
                         listener = tasks.create_task(self._serve(message, file))
                         _close_after(listener, file)
                         self._listeners.setdefault(message.sandbox_id, []).append(listener)
+                    case Limit(sandbox_id, memory_bytes):
+                        self._allowed[sandbox_id] = memory_bytes // _MEMORY_OF_CONNECTION_BYTES
                     case Forget(sandbox_id):
+                        self._allowed.pop(sandbox_id, None)
                         self._forget(sandbox_id)
                     case Connected():
                         self._resolve(message, file)
@@ -196,30 +205,35 @@ class Proxy:
         has_secrets = sandbox.hosts and sandbox.port == HTTPS_PORT
         context = server_context(sandbox.certificate, sandbox.hosts) if has_secrets else None
         port = _Listener(sandbox, context, {})
-        is_direct = sandbox.mode is Mode.DIRECT
-        slots = asyncio.Semaphore(_CONNECTIONS_MAX if is_direct else _DOWNLOADS_MAX)
-        crowd = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (2 * _FILES_OF_CONNECTION)
-        own = set[asyncio.Task[None]]()
+        own, has_ended = set[asyncio.Task[None]](), asyncio.Event()
         share_turns()
         with listener:
             async with asyncio.TaskGroup() as connections:
                 while True:
-                    await slots.acquire()
-                    while len(own) >= _CONNECTIONS_ASSURED and len(self._connections) >= crowd:  # noqa: ASYNC110
-                        await asyncio.sleep(_ACCEPT_PAUSE_S)
+                    while len(own) >= self._connections_max(sandbox):
+                        has_ended.clear()
+                        with contextlib.suppress(TimeoutError):  # the maximum can change too
+                            async with asyncio.timeout(_ACCEPT_PAUSE_S):
+                                await has_ended.wait()
                     await wait_for_turn()
                     try:
                         program = await _next_connection(listener)
                     except OSError:
-                        slots.release()
                         await asyncio.sleep(_ACCEPT_PAUSE_S)
                         continue
                     connection = connections.create_task(self._handle(port, program))
                     _close_after(connection, program)
-                    connection.add_done_callback(lambda _: slots.release())
                     for each in (own, self._connections):
                         each.add(connection)
                         connection.add_done_callback(each.discard)
+                    connection.add_done_callback(lambda _: has_ended.set())
+
+    def _connections_max(self, sandbox: Serve) -> int:
+        """Return how many connections a sandbox may have to one port now."""
+        crowd = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (2 * _FILES_OF_CONNECTION)
+        allowed = self._allowed.get(sandbox.sandbox_id, 0) if len(self._connections) < crowd else 0
+        most = _CONNECTIONS_MAX if sandbox.mode is Mode.DIRECT else _DOWNLOADS_MAX
+        return min(most, max(allowed, _CONNECTIONS_ASSURED))
 
     async def _handle(self, port: _Listener, program: socket.socket) -> None:
         """Serve one connection of a program. No error of it may end those of other sandboxes."""
@@ -404,9 +418,7 @@ def restrict_process() -> None:
     """Continue as the user nobody, without a network, and unable to start a process."""
     forbid_core_files()
     raise_open_files_limit()
-    # Sandboxes decide how much memory this process needs. If the node has none left, the kernel
-    # ends this process rather than the agent, which then starts it again.
-    Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
+    raise_oom_score()
     if os.geteuid() == 0:
         check(libc.unshare(_CLONE_NEWNET), "create a network namespace")
         resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))

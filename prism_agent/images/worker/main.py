@@ -21,6 +21,7 @@ from typing import Final
 from prism_agent.images.worker import layers, tasks
 from prism_agent.images.worker.protocol import SUCCESS, UnreadableError
 from prism_agent.linux.missing_calls import add_missing_calls
+from prism_agent.linux.project_processes import raise_oom_score
 from prism_agent.linux.seccomp import confine
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import MIB
@@ -40,6 +41,7 @@ _NAME_BYTES_MAX: Final = 64
 def main() -> None:
     """Make workers."""
     add_missing_calls()
+    raise_oom_score()
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
     os.chdir("/")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)

@@ -24,7 +24,9 @@ from functools import partial
 from typing import IO, Any, Final, ParamSpec, TypeVar
 
 from prism_agent.images.worker.protocol import FRAME, SUCCESS
+from prism_agent.linux.project_processes import charged
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.image_names import project_of_owner
 from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
@@ -65,6 +67,17 @@ class Stop:
 
 #: Ends the workers that the current thread starts.
 stop_of_thread: Final[ContextVar[Stop]] = ContextVar("stop_of_thread")
+_owner: Final = ContextVar("owner", default="")
+
+
+@contextmanager
+def working_for(owner: str) -> Iterator[None]:
+    """Count the memory of the workers that the block starts for an owner of images."""
+    token = _owner.set(owner)
+    try:
+        yield
+    finally:
+        _owner.reset(token)
 
 
 def on_stop(end: Callable[[], None]) -> None:
@@ -201,7 +214,7 @@ def _started(task: str, source: IO[bytes]) -> Iterator[IO[bytes]]:
             os.close(writing)
             source.close()
         # It is an object, so that a late `kill` fails instead of using another descriptor.
-        with process:
+        with process, charged("worker", project_of_owner(_owner.get()), process.fileno()) as charge:
             on_stop(partial(_kill, process))
             is_cut = False
             try:
@@ -218,6 +231,8 @@ def _started(task: str, source: IO[bytes]) -> Iterator[IO[bytes]]:
                 ended.poll()
         errors.seek(0)
         if (text := errors.read()) != SUCCESS.encode() or is_cut:
+            if charge.is_killed:
+                raise WorkerError("the node ran out of memory while it was read: try again")
             raise _read_error(text[-_ERROR_BYTES_MAX:])
 
 
@@ -328,6 +343,7 @@ class WorkerTurns:
         async with self._slots.turn(project):
             stop, context = Stop(), copy_context()
             context.run(stop_of_thread.set, stop)
+            context.run(_owner.set, project)
             running = asyncio.get_running_loop().run_in_executor(
                 self._threads, lambda: context.run(work, *arguments, **named)
             )

@@ -44,12 +44,15 @@ class World:
     stack: contextlib.AsyncExitStack
     agents: dict[str, InternetAgent] = field(default_factory=dict)
 
-    async def add_node(self, name: str, runtime: str = "namespaces", *flags: str) -> None:
+    async def add_node(
+        self, name: str, runtime: str = "namespaces", *flags: str, prelude: str = ""
+    ) -> None:
         agent = self.agents[name] = InternetAgent(
             self.internet, self.directory.parent / name, self.control.api, f"--name={name}",
             f"--label=n={name}", f"--runtime={runtime}", "--on-exit=delete", "--egress",
             f"--dns-servers={mirror.DNS_ADDRESS}", f"--download-disk={STORE_BYTES}", *flags,
         )  # fmt: skip
+        agent.program = f"{prelude}\n{agent.program}"
         await self.stack.enter_async_context(running(agent))
 
     async def create(

@@ -7,16 +7,22 @@ import json
 import signal
 import subprocess
 import sys
+import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
+import zstandard
 
 from prism_agent.images.archive import read_all
 from prism_agent.images.worker import process
-from prism_agent.images.worker.process import WorkerTurns, configure
+from prism_agent.images.worker.process import WorkerError, WorkerTurns, configure
+from prism_agent.linux import project_processes
+from prism_agent.sandboxes.memory_guard import MemoryGuard
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import MIB
+from tests.integration.agent.steps import wait_until
 
 BASE = json.dumps({"architecture": "amd64", "container": "old", "config": {"Env": ["A=1"]}})
 #: What a program could do that has taken over the worker. Each must fail with EPERM.
@@ -100,3 +106,33 @@ async def test_a_project_with_slow_archives_keeps_no_other_waiting(tmp_path: Pat
         # A cancelled call kills its worker. Otherwise this would take long.
         for each in hostile:
             each.cancel()
+
+
+async def test_a_node_without_memory_kills_the_worker_that_has_taken_it(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    window = zstandard.ZstdCompressionParameters(window_log=26, strategy=zstandard.STRATEGY_FAST)
+    bomb = zstandard.ZstdCompressor(compression_params=window).compress(bytes(64 * MIB))
+    has_grown, is_over = threading.Event(), threading.Event()
+
+    def read() -> None:
+        with pytest.raises(WorkerError, match="node ran out of memory"):
+            hold()
+
+    def hold() -> None:
+        with process.piped("decompress", (each for each in [bomb])) as output:
+            output.read(60 * MIB)
+            has_grown.set()
+            is_over.wait(30)
+            output.read()
+
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: Mock(total=100 * MIB, available=MIB))
+    guard = MemoryGuard(Mock(footprints=list, handles={}), lambda: (0, 0), Mock())
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(WorkerTurns(2).run("greedy.7", read))
+        await asyncio.to_thread(has_grown.wait, 30)
+        guarding = tasks.create_task(guard.run())
+        await wait_until(lambda: not any(it.memory_bytes() for it in project_processes.running()))
+        guarding.cancel()
+        is_over.set()
+    assert [vars(it)["project"] for it in caplog.records if "killing" in it.message] == ["greedy"]

@@ -12,7 +12,9 @@ from prism_agent.sandboxes.pressure import (
 from prism_contract.limits import GIB, MIB
 
 
-def user(name: str, used_mib: int, priority: int = 0, guaranteed_mib: int = 16) -> MemoryUser:
+def user(
+    name: str, used_mib: int, priority: int | None = 0, guaranteed_mib: int = 16
+) -> MemoryUser:
     return MemoryUser(name, priority, used_mib * MIB, guaranteed_mib * MIB)
 
 
@@ -24,6 +26,8 @@ def user(name: str, used_mib: int, priority: int = 0, guaranteed_mib: int = 16) 
         ([user("reserved", 500, guaranteed_mib=450), user("b", 80)], "b"),
         ([user("small", 15, priority=-9), user("b", 80, priority=9)], "b"),
         ([user("a", 16), user("b", 2)], None),
+        ([user("proxy", 300, priority=None), user("b", 80, priority=-9)], "proxy"),
+        ([user("proxy", 50, priority=None), user("b", 80, priority=9)], "b"),
         ([], None),
     ],
 )
@@ -32,7 +36,7 @@ def test_victim_has_the_lowest_priority_and_is_furthest_above_its_guarantee(
 ) -> None:
     for order in (users, users[::-1]):
         chosen = choose_victim(order, sum(each.used_bytes for each in users))
-        assert (chosen.sandbox_id if chosen else None) == victim
+        assert (chosen.key if chosen else None) == victim
 
 
 @pytest.mark.parametrize(("reserved_mib", "guaranteed_mib"), [(0, 16), (8, 16), (32, 32)])

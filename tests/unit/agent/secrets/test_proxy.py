@@ -14,7 +14,16 @@ import pytest
 
 from prism_agent.secrets import proxy
 from prism_agent.secrets.authority import issue, open_authority, read_certificate
-from prism_agent.secrets.channel import Channel, Connect, Connected, Forget, Note, PutSecret, Serve
+from prism_agent.secrets.channel import (
+    Channel,
+    Connect,
+    Connected,
+    Forget,
+    Limit,
+    Note,
+    PutSecret,
+    Serve,
+)
 from prism_agent.secrets.proxy import Proxy, client_context, server_context
 
 HOST, OTHER = "api.example.org", "other.example.org"
@@ -82,12 +91,15 @@ class World:
         await self.serve()
         return [serving, agent]
 
-    async def serve(self, host: str = HOST, sandbox_id: str = "sb-1") -> None:
+    async def serve(
+        self, host: str = HOST, sandbox_id: str = "sb-1", memory_mib: int = 2048
+    ) -> None:
         """Let the proxy serve a sandbox, in place of before. `connect` then is its program."""
         certificate = issue(open_authority(self.directory, [host, OTHER]), [host, OTHER])
         hosts = {host: ["KEY"], OTHER: ["MISSING"]}
         with socket.create_server(("127.0.0.1", 0)) as listener:
             self.port = listener.getsockname()[1]
+            await self.channel.send(Limit(sandbox_id, memory_mib << 20))
             await self.channel.send(Serve(sandbox_id, certificate, hosts), listener)
 
     async def _dial(self) -> None:
@@ -280,6 +292,17 @@ async def test_if_the_proxy_is_crowded_only_sandboxes_with_many_connections_wait
         for writer in writers:
             writer.close()
     following.result()[1].close()
+
+
+async def test_a_sandbox_gets_a_connection_for_each_4_mib_of_its_memory(world: World) -> None:
+    await world.serve(memory_mib=40)
+    writers = [(await world.connect())[1] for _ in range(10)]
+    async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+        following = tasks.create_task(world.connect())
+        assert not (await asyncio.wait([following], timeout=0.2))[0]
+        await world.channel.send(Limit("sb-1", 44 << 20))
+    for writer in (*writers, following.result()[1]):
+        writer.close()
 
 
 async def test_request_needs_its_secret_and_a_host_with_a_valid_certificate(world: World) -> None:

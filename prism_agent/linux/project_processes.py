@@ -1,0 +1,99 @@
+"""The processes outside of sandboxes whose memory a project controls: proxies and workers.
+
+Each works for one project, so the kernel measures what this project takes (docs/adr/0173).
+"""
+
+import contextlib
+import mmap
+import os
+import re
+import select
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+#: Time to wait for the end of a killed process. Only then its memory is free.
+_END_MS: Final = 1000
+#: The same as for programs in sandboxes.
+_OOM_SCORE: Final = "500"
+
+#: Guards the set. The descriptor of a process is open as long as the process is in it.
+_lock: Final = threading.Lock()
+_running: Final = set["ProjectProcess"]()
+
+
+class ProjectProcess:
+    """A process that works for a project. `charged` has the arguments. Methods block."""
+
+    def __init__(self, name: str, project: str, pidfd: int, extra_bytes: Callable[[], int]) -> None:
+        self.name = name
+        self.project = project
+        #: Whether it was killed because the node was short of memory.
+        self.is_killed = False
+        self._pidfd = pidfd
+        self._extra_bytes = extra_bytes
+
+    def memory_bytes(self) -> int:
+        """Return the memory that its end would free; 0 if it has ended."""
+        with contextlib.suppress(OSError), self._opened() as pidfd:
+            info = Path(f"/proc/self/fdinfo/{pidfd}").read_bytes()
+            if pid := re.search(rb"^Pid:\s+(\d+)", info, re.MULTILINE):
+                _, resident, of_files, *_ = Path(f"/proc/{int(pid[1])}/statm").read_bytes().split()
+                return (int(resident) - int(of_files)) * mmap.PAGESIZE + self._extra_bytes()
+        return 0
+
+    def kill(self) -> None:
+        """Kill the process, if it runs, and wait for its end."""
+        with contextlib.suppress(OSError), self._opened() as pidfd:
+            self.is_killed = True
+            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            ended = select.poll()
+            ended.register(pidfd, select.POLLIN)
+            ended.poll(_END_MS)
+
+    @contextlib.contextmanager
+    def _opened(self) -> Iterator[int]:
+        with _lock:
+            if self not in _running:
+                raise ProcessLookupError
+            pidfd = os.dup(self._pidfd)
+        try:
+            yield pidfd
+        finally:
+            os.close(pidfd)
+
+
+@contextlib.contextmanager
+def charged(
+    name: str, project: str, pidfd: int, extra_bytes: Callable[[], int] = int
+) -> Iterator[ProjectProcess]:
+    """Count the memory of a process for a project during the block. The process can be killed.
+
+    Args:
+        name: What the process is, for the log.
+        project: The project; empty: the default one.
+        pidfd: A descriptor of the process, which must stay open during the block.
+        extra_bytes: Returns the memory that the agent needs for the process. For any thread.
+    """
+    process = ProjectProcess(name, project, pidfd, extra_bytes)
+    with _lock:
+        _running.add(process)
+    try:
+        yield process
+    finally:
+        with _lock:
+            _running.remove(process)
+
+
+def running() -> list[ProjectProcess]:
+    """Return the processes of all projects."""
+    with _lock:
+        return list(_running)
+
+
+def raise_oom_score() -> None:
+    """Let the kernel kill this process and its children before the agent, if memory runs out."""
+    with contextlib.suppress(PermissionError):  # the score is higher already
+        Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
