@@ -171,8 +171,11 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             raise InvalidArgumentError(
                 "image: give the image a name, because a root file system has none", field="image"
             )
-        with tempfile.NamedTemporaryFile(dir=self._store.scratch) as archive:
-            size = await self._receive(archive, first.data, request_iterator)
+        with (
+            self._store.cache.scratch(owner) as count,
+            tempfile.NamedTemporaryFile(dir=self._store.scratch) as archive,
+        ):
+            size = await self._receive(archive, first.data, request_iterator, count)
             if not size:
                 raise InvalidArgumentError("data: the archive is empty", field="data")
             before = {
@@ -253,8 +256,9 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         archive: IO[bytes],
         data: bytes,
         requests: AsyncIterator[image_pb2.ImportImageRequest],
+        count: Callable[[int], None],
     ) -> int:
-        """Write an archive to a file, and return its size.
+        """Write an archive to a file, and return its size. `count` is of `ImageCache.scratch`.
 
         Raises:
             ImageDiskFullError: The disk is almost full, or the archive is larger than the space for
@@ -270,8 +274,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 size += len(request.data)
                 if size - checked >= _CHECK_BYTES:
                     checked = size
-                    if size > cache.limit_bytes:
-                        raise cache.too_large("archive")
+                    count(size)
                     await cache.make_room("archive", 0)
             await asyncio.to_thread(archive.flush)
         except OSError as error:

@@ -113,6 +113,11 @@ class Index:
         """Size of all chunks and of the index."""
         return self.size_bytes + len(self.data)
 
+    def disk_bytes(self) -> int:
+        """Return the same as `stored_bytes`, but count equal chunks once, as the disk does."""
+        sizes = {(self.name(number), self.size(number)) for number in range(self.count)}
+        return sum(size for _, size in sizes) + len(self.data)
+
     @property
     def content_chunks(self) -> int:
         """Number of chunks with the content. The later ones describe the file system."""

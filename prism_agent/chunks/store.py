@@ -260,13 +260,17 @@ class Draft:
         self.directory = store.new_directory()
         #: Of its chunks, and after `finish` also of its index.
         self.size_bytes = 0
+        #: The same, but equal chunks count once.
+        self.disk_bytes = 0
         self._ends = array("Q")
         self._digests = bytearray()
 
     def add(self, data: bytes) -> str:
         """Append a chunk, and return its name."""
         name = name_of(data)
-        self._store.put(self.directory, name, data)
+        if not os.access(f"{self.directory}/{name}", os.F_OK):
+            self._store.put(self.directory, name, data)
+            self.disk_bytes += len(data)
         self.size_bytes += len(data)
         self._ends.append(self.size_bytes)
         self._digests += bytes.fromhex(name)
@@ -282,4 +286,5 @@ class Draft:
         Index(data).check()
         self._store.put_index(self.directory, data)
         self.size_bytes += len(data)
+        self.disk_bytes += len(data)
         return name_of(data)

@@ -13,10 +13,12 @@ import msgspec
 
 from prism_agent.chunks.store import ChunkStore
 from prism_agent.images.errors import ImageDiskFullError
+from prism_agent.images.image import OwnedName
 from prism_agent.images.manifests import digest_of
 from prism_agent.images.records import ImageRecord, ImageTable, Layer
 from prism_agent.storage.journal import boot_id
 from prism_contract.image_names import BUILD_CACHE, SHARED
+from prism_contract.limits import project_limit
 from prism_daemon_base.files import write_atomically
 
 logger = logging.getLogger(__name__)
@@ -25,6 +27,8 @@ logger = logging.getLogger(__name__)
 _RESERVE_BYTES: Final = 2 << 30
 #: The same as a part of the disk, also for the number of files.
 _RESERVE_PART: Final = 0.05
+#: Owners that may have all space. Most clusters have only the default project.
+_UNLIMITED: Final = ("", SHARED)
 
 
 class _Spare(msgspec.Struct):
@@ -45,6 +49,7 @@ class ImageCache:
         limit_bytes: The disk space for images; None: half of the disk.
         in_use: Returns the digests of the images that must not be removed.
         release: Gives up what else this node has of a blob. Blocking.
+        unpacks: Returns whether this node unpacks layers.
     """
 
     def __init__(
@@ -55,6 +60,7 @@ class ImageCache:
         limit_bytes: int | None,
         in_use: Callable[[], Collection[str]],
         release: Callable[[str], None],
+        unpacks: Callable[[], bool],
     ) -> None:
         directory.mkdir(mode=0o700, exist_ok=True)
         self._directory = directory
@@ -62,12 +68,16 @@ class ImageCache:
         self._table = table
         self._in_use = in_use
         self._release = release
+        self._unpacks = unpacks
         disk = os.statvfs(directory)
         self.limit_bytes = limit_bytes or disk.f_blocks * disk.f_frsize // 2
         #: Layers of pulls that run or were interrupted, by the owner and the digest.
         self._spare: dict[tuple[str, str], Layer] = {}
         #: Blobs that transfers use now.
         self._held = Counter[str]()
+        #: For each block of `arriving`, and of `scratch`: the owner, and the space that it takes.
+        self._arriving: dict[object, tuple[str, dict[str, int]]] = {}
+        self._scratch: dict[object, tuple[str, int]] = {}
         #: Held while blobs are removed.
         self.removing = asyncio.Lock()
         #: Called with the digest of an image that was removed.
@@ -169,25 +179,105 @@ class ImageCache:
             )
         return None
 
-    def check_fits(self, name: str, sizes: Mapping[str, int]) -> None:
+    def space(self, size_bytes: int, disk_bytes: int) -> int:
+        """Return what a `Layer` with these sizes counts. Unpacked files share no data."""
+        return size_bytes if self._unpacks() else disk_bytes
+
+    def spaces(self, layers: Iterable[Layer]) -> dict[str, int]:
+        """Return the `space` of some layers, by the ids of their blobs."""
+        return {each.blob: self.space(each.size_bytes, each.disk_bytes) for each in layers}
+
+    @contextlib.contextmanager
+    def arriving(self, owner: str, spaces: dict[str, int]) -> Iterator[None]:
+        """Count the `spaces` of a transfer for its owner. Any thread may change them."""
+        key = object()
+        self._arriving[key] = owner, spaces
+        try:
+            yield
+        finally:
+            del self._arriving[key]
+
+    @contextlib.contextmanager
+    def scratch(self, owner: str) -> Iterator[Callable[[int], None]]:
+        """Return a function for any thread, which takes the size of an archive while it is written.
+
+        The function raises an ImageDiskFullError if the archives of a project are together larger
+        than the space for images. Otherwise many imports at once could fill the disk.
+        """
+        key = object()
+
+        def check(size_bytes: int) -> None:
+            self._scratch[key] = owner, size_bytes
+            if owner not in _UNLIMITED:
+                size_bytes = sum(size for it, size in self._scratch.copy().values() if it == owner)
+            if size_bytes > self.limit_bytes:
+                raise self.too_large("archive")
+
+        try:
+            yield check
+        finally:
+            self._scratch.pop(key, None)
+
+    def _pinned(self) -> list[ImageRecord]:
+        """Return the images that must stay."""
+        in_use = self._in_use()
+        return [it for it in self._table.records.values() if it.digest in in_use or is_saved(it)]
+
+    def _total(self, spaces: Mapping[str, int]) -> int:
+        """Return the space that some layers take together when they are complete, at most."""
+        records = () if self._unpacks() else self._table.records.values()
+        complete = {layer.blob for each in records if each.is_complete for layer in each.layers}
+        here_bytes = sum(size for blob_id, size in spaces.items() if blob_id in complete)
+        # Different layers can share chunks too.
+        return sum(spaces.values()) - max(0, here_bytes - self._chunks.used_bytes)
+
+    def check_fits(self, name: str, spaces: Mapping[str, int]) -> None:
         """Check that all of an image would fit beside those that must stay, if all were complete.
 
         Args:
             name: The image.
-            sizes: The size of each of its layers, by the id of the blob.
+            spaces: The `spaces` of its layers.
 
         Raises:
             ImageDiskFullError: It would not. Its sandboxes could start, but not read their files.
         """
-        in_use = self._in_use()
-        needed = {
-            layer.blob: layer.size_bytes
-            for record in self._table.records.values()
-            if record.digest in in_use or is_saved(record)
-            for layer in record.layers
-        }
-        if sum((needed | dict(sizes)).values()) > self.limit_bytes:
+        needed = self.spaces(layer for each in self._pinned() for layer in each.layers)
+        if self._total({**needed, **spaces}) > self.limit_bytes:
             raise self.too_large(name)
+
+    def check_share(self, name: OwnedName, spaces: Mapping[str, int]) -> None:
+        """Check that a project may keep some more layers from being removed (docs/adr/0173).
+
+        Args:
+            name: The image that is arriving, or that a sandbox is about to use.
+            spaces: The `spaces` of its layers.
+
+        Raises:
+            ImageDiskFullError: It would have more than `project_limit`.
+        """
+        if name.owner in _UNLIMITED:
+            return
+        own, others, shared = dict(spaces), dict[str, int](), set[str]()
+        new = set(own)
+        for record in self._pinned():
+            owners, layers = record.owners, self.spaces(record.layers)
+            if SHARED in owners:
+                shared.update(layers)
+            elif name.owner in owners:
+                own.update(layers)
+                new.difference_update(layers)
+            others.update(layers)
+        if new <= shared:
+            return
+        for owner, layers in self._arriving.values():
+            (own if owner == name.owner else others).update(layers)
+        own = {key: size for key, size in own.items() if key not in shared}
+        others = {key: size for key, size in others.items() if key not in own}
+        if self._total(own) > project_limit(self.limit_bytes, self._total(others)):
+            raise ImageDiskFullError(
+                f"image {name}: the project has used up its share of the node's space for images: "
+                "delete sandboxes, remove images with `prismctl image rm`, or raise --image-disk"
+            )
 
     def too_large(self, name: str) -> ImageDiskFullError:
         """Return the error for an image that does not fit beside those that must stay."""

@@ -129,10 +129,9 @@ async def _opened(store: ImageStore, path: Path, owner: str) -> AsyncIterator[IO
     loop = asyncio.get_running_loop()
 
     def check(size_bytes: int) -> None:
-        if size_bytes > store.cache.limit_bytes:
-            raise WorkerError("it is larger than the node's space for images")
+        count(size_bytes)
         store.transfers.need_room(loop, "archive", MIB)
 
-    with storing("archive"), contextlib.ExitStack() as stack:
+    with storing("archive"), store.cache.scratch(owner) as count, contextlib.ExitStack() as stack:
         archive = open_archive(path, store.scratch, check)
         yield await store.transfers.workers.run(owner, stack.enter_context, archive)

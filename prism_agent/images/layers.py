@@ -88,7 +88,7 @@ def index_layer(
     except ValueError as error:
         raise worker.WorkerError(str(error)) from None
     check(draft.size_bytes)
-    return Layer(f"sha256:{digest.hexdigest()}", blob_id, draft.size_bytes)
+    return Layer(f"sha256:{digest.hexdigest()}", blob_id, draft.size_bytes, draft.disk_bytes)
 
 
 class LayerFiles:

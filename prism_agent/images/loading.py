@@ -177,20 +177,23 @@ class Loader:
             if isinstance(result, BaseException):
                 raise result
             sizes[blob_id] = result
-        self._cache.check_fits(str(transfer.name), sizes)
+        spaces = {blob_id: self._cache.space(*each) for blob_id, each in sizes.items()}
+        self._cache.check_fits(str(transfer.name), spaces)
+        transfer.spaces.update(spaces)
+        self._cache.check_share(transfer.name, spaces)
         descriptors: Collection[Descriptor | None] = packed or [None] * len(config.layers)
         return [
-            Layer(digest, blob_id, sizes[blob_id], each)
+            Layer(digest, blob_id, *sizes[blob_id], each)
             for digest, blob_id, each in zip(config.layers, offer.blobs, descriptors, strict=True)
         ]
 
-    def _open(self, blob_id: str, offer: Offer) -> int:
-        """Do the work of `take` for one layer, and return its size."""
+    def _open(self, blob_id: str, offer: Offer) -> tuple[int, int]:
+        """Do the work of `take` for one layer, and return its two sizes."""
         blob = self.fetcher.open_for_mount(blob_id)
         with contextlib.suppress(RuntimeError):  # the agent stops
             if not offer.is_far:
                 self._early_threads.submit(self._fetch_first_reads, blob)
-        return blob.index.stored_bytes
+        return blob.index.stored_bytes, blob.index.disk_bytes()
 
     def _fetch_first_reads(self, blob: Blob) -> None:
         numbers = blob.first_reads()

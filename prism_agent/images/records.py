@@ -30,12 +30,14 @@ class Layer(msgspec.Struct, frozen=True, omit_defaults=True):
         digest: Digest of its archive, which is not compressed.
         blob: Id of the blob with the archive and its file system.
         size_bytes: Size of that blob with its index. Quotas count this.
+        disk_bytes: The same, but equal chunks count once. The space for images counts this.
         packed: The compressed archive in the registry from which it came; None: there is none.
     """
 
     digest: str
     blob: str
     size_bytes: int
+    disk_bytes: int
     packed: Descriptor | None = None
 
 
@@ -47,6 +49,7 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
         layers: The lowest first.
         names: Its references with their owners. The value is the region in which an import, a
             commit or a build gave it the reference (empty: this one), or None if a registry did.
+        last_owner: The owner of the last reference that it has lost.
         is_complete: Whether all its chunks have come.
         is_foreign: Whether another node has made the indexes of its layers.
         asked_as: The reference, with its owner, for which this node may read it from other nodes.
@@ -59,6 +62,7 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
     layers: list[Layer]
     created_s: float
     names: dict[str, str | None] = {}
+    last_owner: str = ""
     is_complete: bool = False
     is_foreign: bool = False
     asked_as: str = ""
@@ -80,6 +84,11 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
     def content_digest(self) -> str:
         """A digest of all its data, with which a node can check each chunk."""
         return content_digest(self.digest, (layer.blob for layer in self.layers))
+
+    @property
+    def owners(self) -> set[str]:
+        """The owners of its references. A sandbox can keep it after it has lost the last one."""
+        return {split_owner(each)[0] for each in self.names} or {self.last_owner}
 
     def names_of(self, *owners: str) -> list[OwnedName]:
         """Return its references that belong to some projects; without arguments: all."""
@@ -156,7 +165,7 @@ class ImageTable:
         """Give an image a reference. Return another image that has lost it."""
         older = self._by_name.get(reference)
         if older is not None and older is not record:
-            del older.names[reference]
+            self.remove_names(older, [reference])
         self._by_name[reference], record.names[reference] = record, origin
         return None if older is record else older
 
@@ -164,6 +173,7 @@ class ImageTable:
         """Take references from an image, which stays."""
         for reference in tuple(references):
             del record.names[reference], self._by_name[reference]
+            record.last_owner = split_owner(reference)[0]
 
     def remove(self, record: ImageRecord) -> None:
         """Forget an image, and remove its files."""

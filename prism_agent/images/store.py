@@ -85,11 +85,11 @@ class ImageStore:
         self._table = ImageTable(directory / "records")
         self.cache = ImageCache(
             directory / "spare", self.chunks, self._table, settings.disk_bytes, self._used,
-            self._release,
+            self._release, lambda: bool(self.files.problem),
         )  # fmt: skip
         self.loader = Loader(self.chunks, self._table, self.cache, self._remote)
         self.fetcher = self.loader.fetcher
-        self.files = LayerFiles(directory / "unpacked", self.chunks, self.fetcher)
+        self.files: LayerFiles = LayerFiles(directory / "unpacked", self.chunks, self.fetcher)
         self.transfers = Transfers(self.chunks, self._table, self.cache)
         #: For code that reads what users send, and takes only a moment.
         self.workers = WorkerTurns(_WORKERS_MAX)
@@ -274,6 +274,13 @@ class ImageStore:
             last_used_s=self._table.last_use_s(record.digest),
             in_use=record.digest in used,
         )
+
+    def check_use(self, image: Image, owner: str) -> None:
+        """Raise an ImageDiskFullError if a new sandbox would keep too much for its project."""
+        record = self._table.records.get(image.digest)
+        if owner and record is not None and record.digest not in self._in_use():
+            name = OwnedName(owner, image.reference)
+            self.cache.check_share(name, self.cache.spaces(record.layers))
 
     def keep(self, image: Image) -> contextlib.AbstractContextManager[None]:
         """Do not remove an image before the end of the block."""

@@ -38,6 +38,8 @@ OpenLayer: TypeAlias = Callable[[], Generator[bytes, None, None]]
 _LAYERS_AT_ONCE: Final = 8
 #: Further layers that virtual machines send. They can be slow on purpose, and must not delay pulls.
 _LAYERS_OF_GUESTS_AT_ONCE: Final = 4
+#: The share of a project is checked each time that a layer grows by this part of all space.
+_SHARE_STEP: Final = 1 / 256
 
 
 @dataclass(slots=True)
@@ -48,6 +50,7 @@ class Transfer:
         name: The reference that the image gets.
         size_bytes_max: What the quota of the project leaves for it; 0: no limit.
         hold: Keeps a blob until the transfer ends.
+        spaces: What it takes of the space for images; see `ImageCache.arriving`.
         sizes: The size so far of each layer.
         indexed: The blobs that this node has made for it.
         removed: Names that were removed since the image was looked up.
@@ -59,6 +62,7 @@ class Transfer:
     name: OwnedName
     size_bytes_max: int
     hold: Callable[[str], None]
+    spaces: dict[str, int]
     sizes: dict[object, int] = field(default_factory=dict)
     indexed: set[str] = field(default_factory=set)
     removed: Container[OwnedName] = ()
@@ -134,9 +138,13 @@ class Transfers:
             blobs.add(blob_id)
             keep(blob_id)
 
-        transfer = Transfer(name, size_bytes_max, hold)
+        transfer = Transfer(name, size_bytes_max, hold, {})
         try:
-            with self._cache.holding() as keep, storing(name):
+            with (
+                self._cache.holding() as keep,
+                self._cache.arriving(name.owner, transfer.spaces),
+                storing(name),
+            ):
                 yield transfer
         except (asyncio.CancelledError, PrismError) as error:
             is_over = isinstance(error, PrismError) and error.reason != "REGISTRY_UNREACHABLE"
@@ -192,6 +200,7 @@ class Transfers:
                 else:
                     transfer.hold(layer.blob)
                     transfer.sizes[digest] = layer.size_bytes
+                    transfer.spaces.update(self._cache.spaces([layer]))
                     on_known(digest)
             return msgspec.structs.replace(layer, packed=packed or layer.packed)
 
@@ -224,17 +233,28 @@ class Transfers:
         key, draft = digest or object(), Draft(self._chunks)
         transfer.sizes[key] = 0
         workers = self._workers_for_guests if is_of_guest else self.workers
+        checked_bytes = 0
+
+        async def check_share() -> None:
+            self._cache.check_share(name, transfer.spaces)
 
         def check(size_bytes: int) -> None:
+            nonlocal checked_bytes
             transfer.sizes[key] = size_bytes
             total_bytes = sum(transfer.sizes.copy().values())
             transfer.check_quota(total_bytes)
             # Equal chunks take no space, but each has a place in the index.
             if total_bytes > self._cache.limit_bytes:
                 raise self._cache.too_large(str(name))
+            space_bytes = self._cache.space(size_bytes, draft.disk_bytes)
+            transfer.spaces[draft.directory] = space_bytes
+            if space_bytes > checked_bytes + _SHARE_STEP * self._cache.limit_bytes:
+                checked_bytes = space_bytes
+                asyncio.run_coroutine_threadsafe(check_share(), loop).result()
             self.need_room(loop, str(name), CHECK_BYTES)
 
         try:
+            await check_share()  # it holds the layers that it has got so far
             try:
                 layer = await workers.run(name.owner, lambda: index_layer(draft, archive(), check))
             except WorkerError as error:
@@ -242,6 +262,8 @@ class Transfers:
             if digest not in ("", layer.digest):
                 raise damaged(name, "a layer has another digest")
             transfer.hold(layer.blob)
+            transfer.spaces[layer.blob] = transfer.spaces.pop(draft.directory)
+            await check_share()
             transfer.indexed.add(layer.blob)
             await join_thread(
                 loop.run_in_executor(None, self._chunks.keep, draft.directory, layer.blob)

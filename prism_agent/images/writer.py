@@ -130,6 +130,7 @@ class ImageWriter:
         check = working_for(name.owner)(check_kernel_directories)  # a worker may unpack the layers
         await self._loader.run(check, str(name), self._files.stack(layers))
         # No `await` from here until it has its name.
+        self._cache.check_share(name, self._cache.spaces(layers))
         transfer.check_not_removed(config.digest, self._table.find(name))
         record, replaced = self._table.records.get(config.digest), set[str]()
         if record is None:

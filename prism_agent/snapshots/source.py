@@ -16,7 +16,7 @@ from prism_agent.snapshots.snapshot import (
     plain_name,
 )
 from prism_agent.snapshots.store import SnapshotStore
-from prism_contract.image_names import is_paused_copy, without_owner
+from prism_contract.image_names import is_paused_copy, split_owner, without_owner
 
 #: Gets a snapshot from another node.
 Fetch: TypeAlias = Callable[[str, Callable[[PullProgress], None]], Awaitable[None]]
@@ -54,11 +54,13 @@ class ImagesAndSnapshots:
 
         Raises:
             InvalidArgumentError: The reference is invalid.
-            ImageError: The image is damaged.
+            ImageError: The image is damaged, or its project has no room to keep it.
             SnapshotUnusableError: The snapshot does not fit the image that this node has.
         """
         if not key_of(reference):
-            return self._images.find(reference)
+            if (found := self._images.find(reference)) is not None:
+                self._data.check_use(found, split_owner(reference)[0])
+            return found
         found = self._find_snapshot(reference)
         return None if found is None or self._lacks_data(found) else found
 

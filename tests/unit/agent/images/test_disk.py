@@ -1,13 +1,19 @@
 """Old images make room for new ones, but never those that are needed."""
 
+import gzip
 import os
 import random
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from prism_agent.images.image import OwnedName
+from prism_agent.images.imports import import_rootfs
+from prism_agent.images.settings import ImageSettings
 from prism_agent.images.store import ImageStore
 from prism_agent.linux.mounts import mount_tmpfs, unmount_below
+from prism_agent.snapshots.source import ImagesAndSnapshots
 from prism_contract.errors import NotFoundError, WrongStateError
 from prism_contract.image_names import BUILD_CACHE
 from prism_contract.limits import MIB
@@ -135,3 +141,50 @@ async def test_the_metadata_and_the_index_of_a_layer_count_like_its_archive(
         assert store.list()[0].size_bytes == store.chunks.used_bytes == size_bytes
     async with ImageStore(tmp_path / "images", settings) as store:
         await wait_until(lambda: store.chunks.used_bytes == size_bytes)
+
+
+async def test_a_project_leaves_a_quarter_of_the_space_to_others(tmp_path: Path) -> None:
+    async def save(reference: str, content: str, size_mib: int) -> str:
+        (tmp_path / "root.tar").write_bytes(layer([noise(content, size_mib), file("bin/sh")]))
+        return (await import_rootfs(store, tmp_path / "root.tar", reference)).image.digest
+
+    used, settings = set[str](), ImageSettings(disk_bytes=12 * MIB)
+    async with ImageStore(tmp_path / "images", settings, lambda: used) as store:
+        used.add(await save("greedy.1//localhost/a:1", "first", 4))
+        # The sandbox keeps the first image, which has no name any more.
+        await save("greedy.1//localhost/a:1", "second", 4)
+        with refused("IMAGE_DISK_FULL", "its share"):
+            await save("greedy.1//localhost/b:1", "third", 2)
+        await save("modest.2//localhost/b:1", "third", 2)
+
+
+async def test_the_share_of_a_project_has_its_unfinished_transfers_and_its_images_in_use(
+    registry: Registry, push: Push, tmp_path: Path
+) -> None:
+    first, second = (f"greedy.1//{push(noise(name, 5))}" for name in "ab")
+    used, settings = set[str](), open_registries(registry.address, disk_bytes=12 * MIB)
+    async with ImageStore(tmp_path / "images", settings, lambda: used) as store:
+        async with store.begin(OwnedName.parse(first), 0) as stalled:
+            await store.transfers.store(stalled, lambda: (it for it in [layer([noise("a", 5)])]))
+            with refused("IMAGE_DISK_FULL", "its share"):
+                await store.pull(second)
+        # Images that the node can remove do not count.
+        images = [await store.pull(first), await store.pull(second)]
+        for_sandboxes = ImagesAndSnapshots(store, Mock(), Mock(), Mock(), store)
+        assert for_sandboxes.find(second) is not None
+        used.add(images[0].digest)
+        assert for_sandboxes.find(first) is not None
+        with refused("IMAGE_DISK_FULL", "its share"):
+            for_sandboxes.find(second)
+
+
+async def test_the_archives_of_a_project_count_together(tmp_path: Path) -> None:
+    path = tmp_path / "root.tar.gz"
+    path.write_bytes(gzip.compress(layer([file("bin/sh", bytes(3 * MIB))])))
+    async with ImageStore(tmp_path / "images", ImageSettings(disk_bytes=4 * MIB)) as store:
+        with store.cache.scratch("greedy.1") as count:
+            count(2 * MIB)
+            with refused("IMAGE_DISK_FULL"):
+                await import_rootfs(store, path, "greedy.1//localhost/a:1")
+            await import_rootfs(store, path, "modest.2//localhost/a:1")
+        await import_rootfs(store, path, "greedy.1//localhost/a:1")

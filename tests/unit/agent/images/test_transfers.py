@@ -320,6 +320,16 @@ async def test_image_that_would_not_fit_is_refused_before_it_starts(
             await node.fetch()
 
 
+@pytest.mark.parametrize("owner", ["", "greedy.1//"])
+async def test_an_image_of_zeros_leaves_the_space_that_it_does_not_take(
+    other: OtherNode, tmp_path: Path, owner: str
+) -> None:
+    async with run_node(tmp_path, other, ImageSettings(disk_bytes=12 * MIB)) as node:
+        layout = small_image(tmp_path / "zeros", layer([file("a", bytes(11 * MIB))]))
+        await import_layout(node.store, layout, f"{owner}localhost/zeros:1")
+        assert await read_file(await node.fetch(), "a") == FILES["a"]
+
+
 async def test_reads_make_room_and_fail_if_there_is_none(
     other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
