@@ -179,7 +179,7 @@ def _read_index(blob: Blob, start: int) -> image_pb2.ReadChunksResponse:
 
 
 def _part_of_index(
-    index: bytes, first_reads: Sequence[int], start: int
+    index: bytes | memoryview, first_reads: Sequence[int], start: int
 ) -> image_pb2.ReadChunksResponse:
     data = zstandard.compress(index[start : start + CHUNK_BYTES_MAX], _LEVEL)
     return image_pb2.ReadChunksResponse(data=data, first_reads=first_reads)

@@ -2,6 +2,7 @@
 
 import bisect
 import contextlib
+import mmap
 import operator
 import os
 import struct
@@ -24,6 +25,8 @@ INDEX, FIRST_READS, FAILURE = "index", "first-reads", "failure"
 #: Chunks in the file `FIRST_READS`, at most.
 FIRST_READS_MAX: Final = 1024
 
+#: A larger index is mapped, so that the kernel can take its memory back. That needs an open file.
+_READ_BYTES_MAX: Final = 256 * 1024
 _MAGIC: Final = b"prism-b1"
 #: The magic, `content_bytes`, `device_bytes`, and the numbers of chunks and of extents.
 _HEADER: Final = struct.Struct("<8sQQII")
@@ -36,7 +39,7 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="as
 _CHECKED_S: Final = int(_BOOT_ID[:8], 16) // 4 + 1
 
 
-def name_of(data: bytes) -> str:
+def name_of(data: bytes | memoryview) -> str:
     """Return the name of a chunk, or the id of the blob with an index."""
     return blake3(data).hexdigest()
 
@@ -55,7 +58,7 @@ class Index:
         ValueError: The data is no index.
     """
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes | memoryview) -> None:
         view = memoryview(data)
         if len(view) < _HEADER.size:
             raise ValueError("the index is too short")
@@ -174,7 +177,12 @@ class Blob:
         self.path = path
         self.id = os.path.basename(path)
         with open(f"{path}/{INDEX}", "rb") as file:
-            data = file.read(INDEX_BYTES_MAX)
+            size = min(os.fstat(file.fileno()).st_size, INDEX_BYTES_MAX)
+            data: bytes | memoryview = (
+                memoryview(mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ))
+                if size > _READ_BYTES_MAX
+                else file.read()
+            )
         if name_of(data) != self.id:
             raise ValueError("the index is damaged")
         self.index = Index(data)

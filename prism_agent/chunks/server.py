@@ -22,7 +22,7 @@ import struct
 import sys
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from typing import Final
 
 from prism_agent.chunks.blob import FIRST_READS, FIRST_READS_MAX, Blob, note_failure
@@ -52,6 +52,11 @@ _TICK_S: Final = 0.1
 _HANGS_S: Final = 10
 #: Requests in progress. Each loop device sends up to 128 at a time.
 _SLOTS: Final = 32_768
+#: The kernel sends no more reads, of any blob, while this many are in progress.
+_READS_MAX: Final = _SLOTS // 2
+#: Those that may wait for chunks. A blob may have as many as it leaves free. So blobs whose owner
+#: makes their sources slow cannot stop the reads of others.
+_WAITING_MAX: Final = _READS_MAX * 3 // 4
 #: Enough for a header with a name of 64 characters. The first slot has the sign of life.
 _SLOT_BYTES: Final = 128
 #: The kernel refuses smaller buffers.
@@ -121,6 +126,8 @@ class _Server:
         self._lock = threading.Lock()
         #: For each missing chunk: when the wait for it ends, and the slots that wait.
         self._waiting: dict[tuple[bytes, int], tuple[float, list[int]]] = {}
+        #: The number of these slots, by the id of the blob.
+        self._waiting_reads = Counter[bytes]()
         #: By the id of a blob: when a wait for it has last been too long.
         self._late_s: dict[bytes, float] = {}
         #: The missing chunks that the agent was not told yet.
@@ -185,7 +192,7 @@ class _Server:
     def _describe(self, operation: int, file: int, slot: int) -> bytes:
         """Return the answer to a request that is no read."""
         if operation == _INIT:
-            background, pages = _SLOTS // 2, READ_BYTES_MAX // mmap.PAGESIZE
+            background, pages = _READS_MAX, READ_BYTES_MAX // mmap.PAGESIZE
             return _INIT_ANSWER.pack(7, 31, 0, _FEATURES, background, background, 4096, 1, pages)
         if operation == _LOOKUP:
             name = bytes(self._slots[slot + _HEADER_BYTES : slot + _HEADER_BYTES + _ID_BYTES])
@@ -244,14 +251,34 @@ class _Server:
         if time.monotonic() - self._late_s.get(missing[0][0], -FAILED_S) < FAILED_S:
             self._answer_late(slot, missing[0][0])
             return None
+        if not self._wait(slot, missing):
+            note_failure(blob.path, "too many reads of the node wait for slow sources")
+            self._answer(slot, errno.EIO)
+        return None
+
+    def _wait(self, slot: int, missing: list[tuple[bytes, int]]) -> bool:
+        """Let a read wait for some chunks of a blob. Return False if too many do."""
+        blob_id = missing[0][0]
         with self._lock:
+            if self._waiting_reads[blob_id] >= _WAITING_MAX - self._waiting_reads.total():
+                return False
             for key in missing:
                 if key not in self._waiting:
                     self._waiting[key] = (time.monotonic() + WAIT_S, [])
                     self._to_ask.append(key)
             self._waiting[missing[-1]][1].append(slot)
+            self._waiting_reads[blob_id] += 1
         os.eventfd_write(self._wake, 1)
-        return None
+        return True
+
+    def _pop_waiting(self, key: tuple[bytes, int]) -> list[int]:
+        """End the wait for a chunk, and return its slots."""
+        with self._lock:
+            _, slots = self._waiting.pop(key, (0.0, []))
+            self._waiting_reads[key[0]] -= len(slots)
+            if not self._waiting_reads[key[0]]:
+                del self._waiting_reads[key[0]]
+        return slots
 
     def _answer(self, slot: int, error: int, data: bytes | bytearray = b"") -> None:
         request = _REQUEST.unpack_from(self._slots, slot)[2]
@@ -274,13 +301,15 @@ class _Server:
         """Ask for missing chunks until the connection ends."""
         with self._lock:
             self._to_ask = deque(self._waiting)
+        poll = select.poll()  # `select.select` fails for descriptors from 1024 on
+        poll.register(self._wake, select.POLLIN)
         while True:
             with contextlib.suppress(BlockingIOError):
                 while self._to_ask:
                     agent.send(MESSAGE.pack(*self._to_ask[0], False))
                     self._to_ask.popleft()
-            writing = [agent.fileno()] if self._to_ask else []
-            readable, _, _ = select.select([agent.fileno(), self._wake], writing, [], 1.0)
+            poll.register(agent, select.POLLIN | (select.POLLOUT if self._to_ask else 0))
+            readable = [each for each, events in poll.poll(1000) if events != select.POLLOUT]
             if self._wake in readable:
                 os.eventfd_read(self._wake)
             if agent.fileno() in readable:
@@ -291,9 +320,7 @@ class _Server:
             self._tick()
 
     def _end_wait(self, key: tuple[bytes, int], *, is_here: bool) -> None:
-        with self._lock:
-            _, slots = self._waiting.pop(key, (0.0, []))
-        for slot in slots:
+        for slot in self._pop_waiting(key):
             if is_here:
                 self._handle(slot)
             else:
@@ -309,9 +336,7 @@ class _Server:
             if key is None or end_s > now_s:
                 return
             self._late_s[key[0]] = now_s
-            with self._lock:
-                _, slots = self._waiting.pop(key)
-            for slot in slots:
+            for slot in self._pop_waiting(key):
                 self._answer_late(slot, key[0])
 
 

@@ -218,6 +218,7 @@ class ChunkStore:
         """Take a blob away at once. Return the directory to `remove`, which takes longer."""
         directory = self.new_directory()
         os.rename(f"{self._blobs}/{blob_id}", directory)
+        self._open.cache_clear()  # a mapped index would keep its disk space
         return directory
 
     def remove(self, directory: str) -> None:

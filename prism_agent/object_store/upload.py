@@ -115,7 +115,7 @@ def _find_stored(bucket: Bucket, blobs: Sequence[Blob], bases: Iterable[str]) ->
 def _encode_table(blob: Blob, folders: list[str], places: dict[str, Place]) -> bytes:
     found = (places[blob.index.name(number)] for number in range(blob.index.count))
     packed = b"".join(PLACE.pack(folders.index(each.folder), *each[1:]) for each in found)
-    table = Table(blob.index.data, blob.first_reads(), folders, packed)
+    table = Table(bytes(blob.index.data), blob.first_reads(), folders, packed)
     return zstandard.ZstdCompressor(_LEVEL, write_checksum=True).compress(
         msgspec.msgpack.encode(table)
     )

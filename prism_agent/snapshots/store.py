@@ -184,7 +184,7 @@ class SnapshotStore:
         def compute() -> DiskBlob:
             blob = index_disk(self.disk(snapshot), stop)
             path = self._directory / snapshot.id / _INDEX
-            write_atomically(path, blob.index.data, not snapshot.expire_time_s)
+            write_atomically(path, bytes(blob.index.data), not snapshot.expire_time_s)
             return blob
 
         running = self._indexing.get(snapshot.id)
