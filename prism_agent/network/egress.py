@@ -70,6 +70,7 @@ class _ActiveNetwork:
     is_private: bool = False
     #: Its project; empty: the default one.
     project: str = ""
+    port_reserve: int = 0
     #: Whether `policy` is certainly the one in force. An earlier agent may have failed to apply it.
     is_applied: bool = False
     #: Name of the sandbox's cgroup; empty: the sandbox has not started yet, or has none.
@@ -114,6 +115,8 @@ class NetworkManager:
             secret_proxy or SecretProxy(SecretStore()), dns_servers, self._open_namespace
         )
         self._active: dict[str, _ActiveNetwork] = {}
+        #: The project and the reserve of ports of each network, also while it is being created.
+        self._reserves: dict[str, tuple[str, int]] = {}
         self.private_networks = PrivateNetworks(self._run_inside, self._open_namespace)
         #: Serializes the firewall changes for resolved names.
         self._firewall_lock = asyncio.Lock()
@@ -163,7 +166,11 @@ class NetworkManager:
             raise StartError(f"this node cannot give sandboxes a network: {self.status.message}")
         if network.is_private:
             self.private_networks.reserve(record, spec.network.private)
-        network.project = record.wanted.project
+        project = network.project = record.wanted.project
+        taken = dict(self._reserves.values())
+        record.port_reserve = relay_process.choose_port_reserve(project, taken)
+        network.port_reserve = record.port_reserve
+        self._reserves[record.sandbox_id] = project, record.port_reserve
         # Save this first, so that a restarted agent removes the network.
         record.device = PEER if network.relayed is None else namespace.DEVICE
         await asyncio.to_thread(self._journal.save, record)
@@ -220,7 +227,9 @@ class NetworkManager:
         try:
             directory = self._journal.directory(sandbox_id)
             own_addresses = network.policy.own_addresses()
-            await asyncio.to_thread(relay_process.start, directory, descriptors, own_addresses)
+            await asyncio.to_thread(
+                relay_process.start, directory, descriptors, own_addresses, network.port_reserve
+            )
         finally:
             for each in descriptors:
                 os.close(each)
@@ -336,6 +345,8 @@ class NetworkManager:
             if active is None:
                 return
             active.cgroup, active.project = cgroup, record.wanted.project
+            active.port_reserve = record.port_reserve
+            self._reserves[record.sandbox_id] = active.project, active.port_reserve
             self._active[record.sandbox_id] = active
             await self.connections.open(record.sandbox_id)
             directory = self._journal.directory(record.sandbox_id)
@@ -371,6 +382,7 @@ class NetworkManager:
 
     async def _remove(self, sandbox_id: str) -> None:
         directory = self._journal.directory(sandbox_id)
+        self._reserves.pop(sandbox_id, None)
         network = self._active.pop(sandbox_id, None) or _ActiveNetwork(Policy())
         async with network.lock:
             await asyncio.to_thread(relay_process.end, directory)

@@ -10,7 +10,7 @@ import select
 import signal
 import struct
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import Final
@@ -23,10 +23,25 @@ _FILE: Final = "relay"
 #: The struct flock of fcntl(2): type, whence, start, length, process id.
 _FLOCK: Final = struct.Struct("hhqqi4x")
 _END_S: Final = 10.0
+#: Small ranges of the node's ports, each for a project. The same as in `relay/routes.c`.
+_PORT_RESERVES: Final = 16
+
+
+def choose_port_reserve(project: str, taken: Mapping[str, int]) -> int:
+    """Return the ports that a project gets when sandboxes have used up the common ones.
+
+    Args:
+        project: The project.
+        taken: The results for the projects that have relays now.
+    """
+    return taken.get(project, min(range(_PORT_RESERVES), key=[*taken.values()].count))
 
 
 def start(
-    directory: Path, descriptors: Sequence[int], own_addresses: Sequence[IPv4Address | IPv6Address]
+    directory: Path,
+    descriptors: Sequence[int],
+    own_addresses: Sequence[IPv4Address | IPv6Address],
+    port_reserve: int,
 ) -> None:
     """Start the relay of a sandbox, and wait until it forwards packets.
 
@@ -36,6 +51,7 @@ def start(
         directory: Directory of the sandbox, with an empty table (`relay_table.reset`).
         descriptors: The result of `namespace.configure`.
         own_addresses: Addresses of the node itself that the sandbox may reach.
+        port_reserve: The result of `choose_port_reserve`.
 
     Raises:
         OSError: The relay cannot be started.
@@ -44,7 +60,7 @@ def start(
     files = str(directory / _FILE), str(directory / relay_table.FILE)
     # This ends when the relay closes its output. Until then it waits for nothing.
     done = subprocess.run(  # noqa: S603
-        [str(RELAY), *files, addresses, *map(str, descriptors)],
+        [str(RELAY), *files, addresses, str(port_reserve), *map(str, descriptors)],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

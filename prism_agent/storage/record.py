@@ -19,6 +19,8 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     device: str = ""
     #: Its address in its private network; empty: it has none.
     address: str = ""
+    #: The reserve of ports that its relay has.
+    port_reserve: int = 0
     #: Digest of its image; empty: the image `host`. A stopped sandbox needs the same image again,
     #: even if the reference in its spec now stands for another one.
     image: str = ""

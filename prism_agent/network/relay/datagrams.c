@@ -59,11 +59,8 @@ static bool open_flow(struct flow *flow)
 {
     if (flow->protocol != IPPROTO_UDP)
         return pings[flow->is_ipv6] >= 0;
-    struct sockaddr_storage address;
-    socklen_t length = socket_address(flow, &address);
     flow->outer = open_outer(flow, SOCK_DGRAM);
-    return flow->outer >= 0 && connect(flow->outer, (struct sockaddr *)&address, length) == 0 &&
-           watch(FLOW, flow->outer, EPOLLIN, flow) == 0;
+    return flow->outer >= 0 && connect_outer(flow) && watch(FLOW, flow->outer, EPOLLIN, flow) == 0;
 }
 
 static void send_ping(const struct flow *flow, const struct packet *packet)

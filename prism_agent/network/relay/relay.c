@@ -6,12 +6,13 @@
  * namespace. Here only the node's own addresses are refused, because no rule in that namespace knows
  * them.
  *
- * usage: prism-relay LOCK TABLE OWN_ADDRESSES DEVICE REFUSALS LISTENER...
+ * usage: prism-relay LOCK TABLE OWN_ADDRESSES RESERVE DEVICE REFUSALS LISTENER...
  *
  * LOCK is a file on which the process holds a lock while it runs. In the file TABLE it counts
- * connections. OWN_ADDRESSES, separated by commas, are those that the sandbox may reach. The others are
- * file descriptors; on REFUSALS the firewall reports what it has refused. The relay works in the
- * background: when it is ready, it says so and closes its output.
+ * connections. OWN_ADDRESSES, separated by commas, are those that the sandbox may reach. RESERVE is the
+ * number of the project's reserve of ports. The others are file descriptors; on REFUSALS the firewall
+ * reports what it has refused. The relay works in the background: when it is ready, it says so and
+ * closes its output.
  */
 #define _GNU_SOURCE
 #include "relay.h"
@@ -84,6 +85,17 @@ socklen_t socket_address(const struct flow *flow, struct sockaddr_storage *addre
     ipv4->sin_port = port;
     memcpy(&ipv4->sin_addr, flow->destination.bytes, 4);
     return sizeof *ipv4;
+}
+
+bool connect_outer(const struct flow *flow)
+{
+    struct sockaddr_storage address;
+    socklen_t length = socket_address(flow, &address);
+    int result = connect(flow->outer, (struct sockaddr *)&address, length);
+    /* These are the errors of TCP and of UDP if no port is free. */
+    if (result != 0 && (errno == EADDRNOTAVAIL || errno == EAGAIN) && use_port_reserve(flow->outer))
+        result = connect(flow->outer, (struct sockaddr *)&address, length);
+    return result == 0 || errno == EINPROGRESS;
 }
 
 struct flow *begin_flow(const struct packet *packet, enum state state)
@@ -187,12 +199,12 @@ static int restrict_process(void)
 
 int main(int argc, char **argv)
 {
-    if (argc < 7)
+    if (argc < 8)
         return 2;
     pid_t child = fork();
     if (child != 0)
         return child < 0 ? fail("fork") : 0;
-    device = atoi(argv[4]);
+    device = atoi(argv[5]);
     struct flock lock = {.l_type = F_WRLCK, .l_whence = SEEK_SET};
     int file = open(argv[1], O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (file < 0 || fcntl(file, F_SETLK, &lock) != 0)
@@ -200,14 +212,14 @@ int main(int argc, char **argv)
     events = epoll_create1(EPOLL_CLOEXEC);
     if (events < 0 || watch(DEVICE, device, EPOLLIN, NULL) != 0 || open_routes() != 0)
         return fail("start");
-    if (open_table(argv[2]) != 0 || watch(REFUSALS, atoi(argv[5]), EPOLLIN, NULL) != 0)
+    if (open_table(argv[2]) != 0 || watch(REFUSALS, atoi(argv[6]), EPOLLIN, NULL) != 0)
         return fail("table");
-    for (int i = 6; i < argc; i++)
+    for (int i = 7; i < argc; i++)
         if (watch(LISTENER, atoi(argv[i]), EPOLLIN, NULL) != 0)
             return fail("listen");
     if (open_pings() != 0)
         return fail("ICMP");
-    read_port_range();
+    read_port_range((unsigned)atoi(argv[4]));
     if (!allow_own_addresses(argv[3]))
         return fail("own address");
     int null = open("/dev/null", O_RDWR | O_CLOEXEC);

@@ -34,8 +34,15 @@ bool allow_own_addresses(char *list);
 
 int open_routes(void);
 
-/* Reserves a part of the node's ports for the node itself. */
-void read_port_range(void);
+/* Reserves a part of the node's ports for the node itself, and a small one for each project.
+   `reserve` is the number of the part that this sandbox's project has. */
+void read_port_range(unsigned reserve);
+
+/* Lets a socket take its port from the reserve of the project. Returns false if there is none. */
+bool use_port_reserve(int socket);
+
+/* Connects the outer socket of a flow to its destination. Returns false if that fails at once. */
+bool connect_outer(const struct flow *flow);
 
 /* Opens a socket of the node for a flow. */
 int open_outer(const struct flow *flow, int kind);

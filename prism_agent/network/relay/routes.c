@@ -12,13 +12,17 @@
 #define IP_LOCAL_PORT_RANGE 51 /* Linux 6.3; earlier kernels refuse it */
 #endif
 
-enum { ADDRESSES_MAX = 32 };
+enum {
+    ADDRESSES_MAX = 32,
+    /* The same as in ../relay_process.py. */
+    PORT_RESERVES = 16,
+};
 
 static int routes = -1;
 static struct address own_addresses[ADDRESSES_MAX];
 static size_t own_count;
 /* The last port in the upper half, the first one in the lower half; 0: no limit. */
-static uint32_t port_range;
+static uint32_t port_range, reserve_range;
 
 int open_routes(void)
 {
@@ -27,15 +31,20 @@ int open_routes(void)
     return routes < 0 ? -1 : setsockopt(routes, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout);
 }
 
-void read_port_range(void)
+void read_port_range(unsigned reserve)
 {
     unsigned first, last;
     FILE *file = fopen("/proc/sys/net/ipv4/ip_local_port_range", "re");
     if (file == NULL)
         return;
     /* If sandboxes use up their ports, the node still has a quarter: for its DNS lookups, say. */
-    if (fscanf(file, "%u %u", &first, &last) == 2 && first < last && last <= UINT16_MAX)
-        port_range = last << 16 | (first + (last - first) / 4);
+    if (fscanf(file, "%u %u", &first, &last) == 2 && first < last && last <= UINT16_MAX) {
+        /* The reserves of the projects follow it, and have an eighth. */
+        unsigned start = first + (last - first) / 4, size = (last - first) / 8 / PORT_RESERVES;
+        port_range = last << 16 | (start + PORT_RESERVES * size);
+        start += reserve % PORT_RESERVES * size;
+        reserve_range = size > 0 ? (start + size - 1) << 16 | start : 0;
+    }
     fclose(file);
 }
 
@@ -45,6 +54,12 @@ int open_outer(const struct flow *flow, int kind)
     if (made >= 0 && port_range != 0)
         setsockopt(made, IPPROTO_IP, IP_LOCAL_PORT_RANGE, &port_range, sizeof port_range);
     return made;
+}
+
+bool use_port_reserve(int socket)
+{
+    return reserve_range != 0 &&
+           setsockopt(socket, IPPROTO_IP, IP_LOCAL_PORT_RANGE, &reserve_range, sizeof reserve_range) == 0;
 }
 
 bool allow_own_addresses(char *list)

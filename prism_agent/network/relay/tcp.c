@@ -87,8 +87,6 @@ static void start_connection(struct packet *packet)
         reset_program(packet);
         return;
     }
-    struct sockaddr_storage address;
-    socklen_t length = socket_address(flow, &address);
     flow->first = malloc(packet->length);
     flow->outer = open_outer(flow, SOCK_STREAM);
     if (flow->first == NULL || flow->outer < 0) {
@@ -102,7 +100,7 @@ static void start_connection(struct packet *packet)
     setsockopt(flow->outer, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof on);
     setsockopt(flow->outer, IPPROTO_TCP, TCP_KEEPIDLE, &idle_s, sizeof idle_s);
     setsockopt(flow->outer, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
-    if ((connect(flow->outer, (struct sockaddr *)&address, length) != 0 && errno != EINPROGRESS) ||
+    if (!connect_outer(flow) ||
         watch(FLOW, flow->outer, EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET, flow) != 0) {
         fail_flow(flow);
         reset_program(packet);

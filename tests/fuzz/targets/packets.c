@@ -40,7 +40,8 @@ static int open_pair(int kind)
 
 bool allow_own_addresses(char *list) { return list != NULL; }
 int open_routes(void) { return 0; }
-void read_port_range(void) {}
+void read_port_range(unsigned reserve) { (void)reserve; }
+bool use_port_reserve(int socket) { return socket < 0; }
 int open_outer(const struct flow *flow, int kind) { return flow == NULL ? -1 : open_pair(kind); }
 
 enum route find_route(const struct packet *packet) { return packet->destination.bytes[0] != 99 ? ROUTE_OPEN : ROUTE_TO_NODE; }

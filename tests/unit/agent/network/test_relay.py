@@ -45,17 +45,23 @@ def _tcp(port: int, destination_port: int, flags: int) -> bytes:
     return struct.pack(">HHIIBBHHH", port, destination_port, 7, 0, 0x50, flags, 1000, 0, 0)
 
 
-class _Relay:
-    """A relay in an empty network namespace."""
+def _enter_empty_network() -> None:
+    """Must run in a thread of `run_in_new_thread`."""
+    enter_new_network_namespace()
+    tools.ip("link set lo up\n")
 
-    def __init__(self, directory: Path, stack: ExitStack, own_address: str) -> None:
-        """Must run in a thread of `run_in_new_thread`."""
-        enter_new_network_namespace()
-        tools.ip("link set lo up\n")
+
+class _Relay:
+    """A relay, and a server beside it."""
+
+    def __init__(
+        self, directory: Path, stack: ExitStack, own_address: str, reserve: int = 0
+    ) -> None:
+        """Must run after `_enter_empty_network`."""
         self.device, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self.server = socket.create_server((_LOOPBACK, 0))
+        self.server = socket.create_server((_LOOPBACK, 1000), reuse_port=True)
         self.port: int = self.server.getsockname()[1]
-        listener = socket.create_server((_LOOPBACK, 0))
+        listener = socket.create_server((_LOOPBACK, 1001), reuse_port=True)
         for each in (self.device, self.server, other, listener):
             stack.enter_context(each)
         for each in (other, listener):
@@ -65,7 +71,7 @@ class _Relay:
         stack.callback(os.close, reports)
         descriptors = (other.fileno(), reports, listener.fileno())
         relay_table.reset(directory, [])
-        relay_process.start(directory, descriptors, [ip_address(own_address)])
+        relay_process.start(directory, descriptors, [ip_address(own_address)], reserve)
         ports = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text()
         self.port_range = [int(each) for each in ports.split()]
 
@@ -82,9 +88,13 @@ class _Relay:
 @pytest.fixture
 async def relay(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[_Relay]:
     """Return a relay that may reach one address of its node: by default that of `server`."""
+
+    def start() -> _Relay:
+        _enter_empty_network()
+        return _Relay(tmp_path, stack, getattr(request, "param", _LOOPBACK))
+
     with ExitStack() as stack:
-        named = getattr(request, "param", _LOOPBACK)
-        yield await run_in_new_thread(lambda: _Relay(tmp_path, stack, named))
+        yield await run_in_new_thread(start)
 
 
 async def test_connections_leave_a_quarter_of_the_ports_to_the_node(relay: _Relay) -> None:
@@ -98,6 +108,36 @@ async def test_connections_leave_a_quarter_of_the_ports_to_the_node(relay: _Rela
         ports.add(used)
     first, last = relay.port_range
     assert first + (last - first) // 4 <= min(ports) <= max(ports) <= last
+
+
+async def test_a_project_that_takes_all_its_ports_leaves_some_to_another(tmp_path: Path) -> None:
+    if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 3):
+        pytest.skip("needs Linux 6.3")
+
+    def count_ports() -> list[tuple[int, int]]:
+        _enter_empty_network()
+        tcp = stack.enter_context(socket.create_server((_LOOPBACK, 80), backlog=1000))
+        udp = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        udp.bind(tcp.getsockname())
+        Path("/proc/sys/net/ipv4/ip_local_port_range").write_text("40000 40256")
+        taken, counts = dict[str, int](), []
+        for number, project in enumerate(("greedy", "greedy", "modest")):
+            taken[project] = relay_process.choose_port_reserve(project, taken)
+            (tmp_path / str(number)).mkdir()
+            relay = _Relay(tmp_path / str(number), stack, _LOOPBACK, taken[project])
+            connections = datagrams = 0
+            for port in range(5000, 5200):
+                relay.device.send(_packet(_UDP, _LOOPBACK, struct.pack(">4H", port, 80, 8, 0)))
+                _, _, answer = relay.ask(_packet(_TCP, _LOOPBACK, _tcp(port, 80, _SYN)))
+                connections += not answer[13] & _RST
+                while select.select([udp], [], [], 0)[0]:
+                    udp.recv(1)
+                    datagrams += 1
+            counts.append((connections, datagrams))
+        return counts
+
+    with ExitStack() as stack:
+        assert await run_in_new_thread(count_ports) == [(163, 163), (0, 0), (2, 2)]
 
 
 @pytest.mark.parametrize("relay", ["192.0.2.7"], indirect=True)
