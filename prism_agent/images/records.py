@@ -37,7 +37,7 @@ class Layer(msgspec.Struct, frozen=True, omit_defaults=True):
     digest: str
     blob: str
     size_bytes: int
-    disk_bytes: int
+    disk_bytes: int = 0
     packed: Descriptor | None = None
 
 
