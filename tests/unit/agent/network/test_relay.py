@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from prism_agent.linux.network_namespace import enter_new_network_namespace, run_in_new_thread
-from prism_agent.network import refusals, relay_process, relay_table, tools
+from prism_agent.network import relay_process, relay_table, tools
 from prism_agent.network.namespace import ADDRESS
 from prism_agent.paths import RELAY
 
@@ -67,9 +67,8 @@ class _Relay:
         for each in (other, listener):
             each.setblocking(False)
         stack.callback(relay_process.end, directory)
-        reports = refusals.listen()
-        stack.callback(os.close, reports)
-        descriptors = (other.fileno(), reports, listener.fileno())
+        no_refusals = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+        descriptors = (other.fileno(), no_refusals.fileno(), listener.fileno())
         relay_table.reset(directory, [])
         relay_process.start(directory, descriptors, [ip_address(own_address)], reserve)
         ports = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text()
