@@ -150,9 +150,9 @@ async def test_a_project_leaves_a_quarter_of_the_space_to_others(tmp_path: Path)
 
     used, settings = set[str](), ImageSettings(disk_bytes=12 * MIB)
     async with ImageStore(tmp_path / "images", settings, lambda: used) as store:
-        used.add(await save("greedy.1//localhost/a:1", "first", 4))
+        used.add(await save("greedy.1//localhost/a:1", "first", 6))
         # The sandbox keeps the first image, which has no name any more.
-        await save("greedy.1//localhost/a:1", "second", 4)
+        await save("greedy.1//localhost/a:1", "second", 1)
         with refused("IMAGE_DISK_FULL", "its share"):
             await save("greedy.1//localhost/b:1", "third", 2)
         await save("modest.2//localhost/b:1", "third", 2)
