@@ -73,7 +73,10 @@ def is_possible(head: Head) -> bool:
 
 def is_fresh(head: Head, age_s_max: int | None) -> bool:
     """Return whether an answer in the cache may be used without a request to its host."""
-    return isinstance(_look_at(head, age_s_max), hishel.FromCache)
+    # From this header hishel would guess a lifetime of up to a week, for each file on its own. A
+    # program would then get an index and packages that do not belong together.
+    stated = replace(head, headers=[each for each in head.headers if each[0] != "last-modified"])
+    return isinstance(_look_at(stated, age_s_max), hishel.FromCache)
 
 
 def conditions(head: Head) -> Headers:

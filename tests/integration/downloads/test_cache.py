@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import json
+import os
 from typing import Any, NamedTuple
 
 import grpc.aio
@@ -14,6 +15,7 @@ from prism_client import AsyncPrism, AsyncSandbox, ConnectionLog
 from prism_contract.rpc.channels import open_channel
 from tests.integration.agent.internet import API, PRIVATE
 from tests.integration.agent.steps import wait_until
+from tests.integration.downloads.apt import apt_script, write_repository
 from tests.integration.downloads.conftest import (
     HOST,
     INTERNAL,
@@ -81,6 +83,20 @@ async def test_the_host_decides_what_is_cached(world: World, pair: Pair) -> None
     assert conditions == [None, '"a"', '"a"']
     # A program cannot force a download.
     assert await pair.get("-H", "Cache-Control: no-cache", f"{MADE}/forced") == ["1", "1"]
+
+
+async def test_a_package_that_is_rebuilt_under_its_name_is_new_at_once(
+    world: World, pair: Pair
+) -> None:
+    repository = world.directory / "files/rebuilt"
+    for modified_s, text in enumerate(("first", "second"), 10**9):
+        await asyncio.to_thread(write_repository, repository, 7, text)
+        for path in repository.iterdir():
+            os.utime(path, (modified_s, modified_s))
+        for sandbox in pair:
+            assert await run(sandbox, apt_script(f"{URL}/rebuilt")) == f"{text}\n"
+    asked = world.requests("/rebuilt/./a.deb")
+    assert ["if-modified-since" in each for each in asked] == [False, True, True, True]
 
 
 async def test_ranges_conditions_and_redirects_are_served_from_the_whole_answer(
