@@ -21,7 +21,7 @@ from prism_agent.images.store import ImageStore
 from prism_agent.images.worker.process import configure
 from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes.manager import SandboxManager
-from prism_agent.secrets.store import TRUST_DIRECTORY
+from prism_agent.secrets.trust import TRUST_DIRECTORY
 from prism_agent.snapshots.snapshot import SourceDisk
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_daemon_base.capabilities import Capability

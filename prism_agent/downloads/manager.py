@@ -23,7 +23,8 @@ from prism_agent.network.connection_log import ConnectionLogs
 from prism_agent.network.policy import Policy
 from prism_agent.secrets.channel import Note
 from prism_agent.secrets.link import Link
-from prism_agent.secrets.store import CERTIFICATES, SecretStore
+from prism_agent.secrets.store import SecretStore
+from prism_agent.secrets.trust import CERTIFICATES
 from prism_contract.downloads import Downloads, Mode, owned_downloads, parse_version
 from prism_contract.errors import NotFoundError, PermissionDeniedError, PrismError
 from prism_contract.image_names import split_owner

@@ -40,11 +40,13 @@ class ExecContext:
         user: The user to run as.
         directory: The working directory, unless the request names one.
         environment: Environment variables. Those of the request override them.
+        options: Put before the values of these variables, whoever has set them.
     """
 
     user: User
     directory: str
     environment: Mapping[str, str]
+    options: Mapping[str, str]
 
 
 async def find_context(
@@ -52,6 +54,7 @@ async def find_context(
     user: str,
     environment: Mapping[str, str],
     groups: Iterable[str] = (),
+    options: Mapping[str, str] | None = None,
 ) -> ExecContext:
     """Return the context of a new exec.
 
@@ -60,6 +63,7 @@ async def find_context(
         user: The user that the request names; empty: that of the image.
         environment: The sandbox's environment variables. They override those of its image.
         groups: Further groups that the request names.
+        options: As in `ExecContext`.
 
     Raises:
         InvalidArgumentError: The sandbox does not have this user, or one of the groups.
@@ -88,7 +92,7 @@ async def find_context(
     # would leave it, and could read files that are closed to just this group.
     ids = (found.gid, *named, *running.devices.additional_gids, *found.groups)
     found = replace(found, groups=tuple(dict.fromkeys(ids)))
-    return ExecContext(found, running.working_directory, variables)
+    return ExecContext(found, running.working_directory, variables, options or {})
 
 
 async def _find_group(guest: Guest, name: str) -> int:

@@ -80,6 +80,8 @@ def _encode_spec(exec_: Exec, start: sandbox_pb2.ExecStart, context: ExecContext
     if exec_.record.terminal:
         env["TERM"] = _TERM
     env.update(start.env)
+    for name, option in context.options.items():
+        env[name] = f"{option} {env.get(name, '')}".rstrip()
     directory = context.directory
     if start.cwd == "~" or start.cwd.startswith("~/"):  # as in paths of files
         directory = context.user.home + start.cwd[1:]

@@ -22,7 +22,8 @@ from prism_agent.execs.table import ExecTable
 from prism_agent.images.image import ImageConfig
 from prism_agent.metrics import AgentMetrics
 from prism_agent.runtime.guest import ExecChannel
-from prism_agent.secrets.store import SecretStore, trust_variables
+from prism_agent.secrets.store import SecretStore
+from prism_agent.secrets.trust import trust_options, trust_variables
 from prism_agent.supervisor import protocol
 from prism_agent.supervisor.client import SupervisorClient
 from prism_agent.supervisor.output_store import RingStore
@@ -443,7 +444,8 @@ class ExecManager(ExecControl):
             **self._spec.env,
             **self._secrets.environment(self._spec),
         }
-        return await find_context(self._running, start.user, variables, start.groups)
+        options = trust_options(self._spec)
+        return await find_context(self._running, start.user, variables, start.groups, options)
 
     def _launch(self, start: sandbox_pb2.ExecStart, exec_id: str, context: ExecContext) -> Exec:
         """Write the record of a new exec, then send it to the supervisor.

@@ -5,7 +5,8 @@ from pathlib import Path
 from typing import Final
 
 from prism_agent.files.base import Files
-from prism_agent.secrets.store import CERTIFICATES, TRUST_DIRECTORY, TRUST_SETTINGS
+from prism_agent.secrets.trust import CERTIFICATES, TRUST_DIRECTORY, trust_files
+from prism_contract.downloads import Mode
 from prism_contract.errors import NotServedError, PrismError
 
 #: Where systems have the certificates of public authorities.
@@ -18,13 +19,14 @@ _SOURCES: Final = (
 _BYTES_MAX: Final = 4 * 1024 * 1024
 
 
-async def write_certificates(files: Files, own: bytes, chosen: str) -> None:
+async def write_certificates(files: Files, own: bytes, chosen: str, mode: Mode) -> None:
     """Write the file, with the authorities that programs in the sandbox trust without it.
 
     Args:
         files: The files of the sandbox.
         own: The certificate to add.
         chosen: The file that the image has chosen; empty: that of its system.
+        mode: How the downloads of the sandbox are served.
 
     Raises:
         PrismError: The file cannot be written.
@@ -35,11 +37,10 @@ async def write_certificates(files: Files, own: bytes, chosen: str) -> None:
     else:  # an image without certificates: those of the node are as good
         public = await asyncio.to_thread(_read_of_node)
     await files.make_directory(TRUST_DIRECTORY, True, 0o755)
-    settings = {path: text.encode() for path, text in TRUST_SETTINGS.items()}
-    for path, content in {CERTIFICATES: own + public, **settings}.items():
+    for path, content in trust_files(own + public, mode).items():
         file = await files.create(path)
         await file.write(content)
-        await file.finish(0o644, None, {})
+        await file.finish(0o755 if content.startswith(b"#!") else 0o644, None, {})
 
 
 def _read_of_node() -> bytes:

@@ -18,7 +18,8 @@ from prism_agent.execs.context import RunningSandbox
 from prism_agent.files.base import FileAccess, Files
 from prism_agent.files.certificates import write_certificates
 from prism_agent.sandboxes.handle import SandboxHandle
-from prism_agent.secrets.store import CERTIFICATES, trust_variables
+from prism_agent.secrets.store import download_mode
+from prism_agent.secrets.trust import CERTIFICATES, has_proxy
 from prism_contract.errors import NotServedError, PrismError, SandboxGoneError
 from prism_contract.image_names import without_owner
 from prism_contract.names import shorten
@@ -157,7 +158,7 @@ async def _write_certificates(handle: SandboxHandle, directory: Path) -> None:
             there, and its owner may have filled the disk.
     """
     running = handle.running
-    if running is None or not trust_variables(handle.spec):
+    if running is None or not has_proxy(handle.spec):
         return
     # Imported here, because most agents never need it.
     from prism_agent.secrets.authority import read_certificate
@@ -166,7 +167,7 @@ async def _write_certificates(handle: SandboxHandle, directory: Path) -> None:
     chosen = running.config.environment.get("SSL_CERT_FILE", "")
     with _open_files(handle, running) as files:
         try:
-            await write_certificates(files, own, chosen)
+            await write_certificates(files, own, chosen, download_mode(handle.spec))
         except SandboxGoneError:
             raise
         except PrismError as error:

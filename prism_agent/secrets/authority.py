@@ -13,7 +13,7 @@ from typing import Final
 
 from cryptography import x509
 
-from prism_agent.secrets.store import CERTIFICATES
+from prism_agent.secrets.trust import CERTIFICATES
 from prism_daemon_base import certificates
 from prism_daemon_base.certificates import Pair, Validity
 

@@ -12,7 +12,9 @@ from prism_agent.secrets.headers import OF_CONNECTION, Headers
 from prism_agent.secrets.link import Head, Lookup
 
 #: Headers that the host gets, and that are a part of the key.
-_KEYED: Final = frozenset({b"accept", b"git-protocol", b"content-type", b"content-encoding"})
+_KEYED: Final = frozenset(
+    {b"accept", b"cargo-protocol", b"git-protocol", b"content-type", b"content-encoding"}
+)
 #: Headers that the proxy handles itself, or that only describe the program. Any other header may
 #: be a credential.
 _DROPPED: Final = frozenset(
@@ -21,7 +23,10 @@ _DROPPED: Final = frozenset(
     if-modified-since if-none-match if-range keep-alive npm-auth-type npm-command npm-in-ci
     npm-scope npm-session pacote-integrity pacote-pkg-id pacote-req-type pacote-version pragma
     priority range referer sec-fetch-mode te transfer-encoding user-agent x-amzn-trace-id
-    x-request-id
+    x-request-id x-expected-sha256 x-gemfile-source cache-store expires
+    anaconda-telemetry-channels anaconda-telemetry-install anaconda-telemetry-packages
+    anaconda-telemetry-search anaconda-telemetry-sys-info anaconda-telemetry-virtual-packages
+    anaconda-tos-accept
     """.split()
 )
 #: The POST requests that only read: `git fetch`, and `npm audit`, which `npm install` calls.

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
@@ -14,30 +14,6 @@ from prism_contract.errors import WrongStateError
 #: After a start of the agent, sandboxes wait so long for their secrets. By then, the agent normally
 #: has a session with the leader, which sends them.
 _WAIT_S: Final = 15.0
-TRUST_DIRECTORY: Final = "/run/prism"
-#: File in the sandbox with the authorities that its programs trust: public ones, and its own.
-CERTIFICATES: Final = f"{TRUST_DIRECTORY}/ca-certificates.crt"
-_VARIABLES: Final = dict.fromkeys(
-    (
-        "SSL_CERT_FILE",  # OpenSSL, Go, Rust, Ruby, PHP, and Python without requests
-        "CURL_CA_BUNDLE",
-        "REQUESTS_CA_BUNDLE",  # requests and pip in Python
-        "GIT_SSL_CAINFO",
-        "NODE_EXTRA_CA_CERTS",
-        "DENO_CERT",
-        "AWS_CA_BUNDLE",
-        "PIP_CERT",  # this one and the next also replace a setting in the image
-        "NPM_CONFIG_CAFILE",
-        "CARGO_HTTP_CAINFO",
-        "CONDA_SSL_VERIFY",
-    ),
-    CERTIFICATES,
-) | {"APT_CONFIG": f"{TRUST_DIRECTORY}/apt.conf", "SYSTEM_WGETRC": f"{TRUST_DIRECTORY}/wgetrc"}
-#: By their paths: the settings for programs that have no variable for the authorities.
-TRUST_SETTINGS: Final = {
-    _VARIABLES["APT_CONFIG"]: f'Acquire::https::CAInfo "{CERTIFICATES}";\n',
-    _VARIABLES["SYSTEM_WGETRC"]: f"ca_certificate = {CERTIFICATES}\n",
-}
 
 
 class SecretStore:
@@ -130,9 +106,3 @@ def download_mode(spec: sandbox_pb2.SandboxSpec) -> Mode:
     mode = owned_downloads(spec.downloads).mode
     has_network = spec.network.mode == sandbox_pb2.NETWORK_MODE_EGRESS
     return mode if has_network or mode is Mode.REPLAY else Mode.DIRECT
-
-
-def trust_variables(spec: sandbox_pb2.SandboxSpec) -> Mapping[str, str]:
-    """Return the environment variables that name `CERTIFICATES`, if the sandbox uses the proxy."""
-    has_proxy = any(use.hosts for use in spec.secrets) or download_mode(spec) is not Mode.DIRECT
-    return _VARIABLES if has_proxy else {}
