@@ -14,6 +14,7 @@ from prism_cli.command import command
 from prism_cli.files import errors_of
 from prism_cli.image.copies import COPIES
 from prism_cli.image.sharing import NewFile, receive_file
+from prism_cli.not_recorded import check_recording, print_not_recorded
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import Column, format_age, write_change, write_list
@@ -50,6 +51,7 @@ def ls(settings: Settings) -> None:
     for each in recordings:
         if each.problem:
             print_message(f"recording {each.name}: {each.problem}")
+        print_not_recorded(each)
 
 
 @command("rm", examples=["prismctl recording rm suite-2026"])
@@ -71,6 +73,8 @@ def rm(
 def export(settings: Settings, name: _Name, file: NewFile) -> None:
     """Write a recording into one file, for prismctl recording import."""
     receive_file(settings, name, file, lambda connection: export_recording(connection, name))
+    with Client(settings.client_config()) as client:
+        check_recording(client, f"record:{name}")
 
 
 @command("import", examples=["prismctl recording import suite-2026.tar suite-2026"])
@@ -94,3 +98,4 @@ def import_(
         advance = stack.enter_context(progress(f"sending {name}", None, "bytes"))
         imported = run(import_recording(client.connection, source, name, advance))
     write_change(settings.format, imported, imported.name)
+    print_not_recorded(imported)

@@ -7,7 +7,6 @@ from typing import Any, TypeAlias
 import grpc.aio
 from prism.agent.v1 import downloads_pb2 as pb
 from prism.agent.v1 import downloads_pb2_grpc
-from prism.image.v1 import image_pb2
 
 from prism_agent.downloads.manager import DownloadManager
 
@@ -34,12 +33,4 @@ class DownloadService(
         self, request: pb.ExtendRecordingRequest, context: _Context
     ) -> pb.ExtendRecordingResponse:
         """Store a new version of a recording."""
-        stored = await self._downloads.extend(request)
-        if stored is None:
-            return pb.ExtendRecordingResponse()
-        image = image_pb2.Image(
-            digest=stored.image.digest,
-            content_digest=stored.content_digest,
-            size_bytes=stored.size_bytes,
-        )
-        return pb.ExtendRecordingResponse(image=image)
+        return pb.ExtendRecordingResponse(image=await self._downloads.extend(request))

@@ -17,6 +17,7 @@ from prism_agent.images.image import Image, OwnedName, StoredImage
 from prism_agent.images.pull import OnProgress, PullProgress
 from prism_agent.images.store import ImageStore
 from prism_agent.snapshots.messages import timestamp
+from prism_contract.downloads import parse_version
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.image_names import SNAPSHOT, add_owner, parse_image, split_owner, without_owner
 from prism_contract.limits import KIB, MIB
@@ -191,6 +192,9 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 stored = await imports.import_archive(*arguments)
         images = [self._proto(each) for each in stored]
         named = {OwnedName.parse(first.image).reference} if given else set()
+        if parse_version(first.image)[0]:  # the catalogue gets the gaps of a recording
+            for image, each in zip(images, stored, strict=True):
+                image.config_json = self._store.read_config(each.image).decode(errors="replace")
         for image in images:
             own = {name for name in image.references if split_owner(name)[0] == owner}
             # The image may have been here before, with other references.

@@ -11,23 +11,26 @@ from typing import Final
 
 import msgspec
 from prism.agent.v1 import downloads_pb2 as pb
+from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.downloads.cluster import Cluster
 from prism_agent.downloads.recording import FetchVersion, Recording
+from prism_agent.downloads.rules import SecretFinder
 from prism_agent.downloads.serving import SILENCE_S, Request, Shared, User
 from prism_agent.downloads.store import Answer, AnswerFailedError, AnswerStore
-from prism_agent.images.image import StoredImage
 from prism_agent.images.store import ImageStore
 from prism_agent.network.connection_log import ConnectionLogs
 from prism_agent.network.policy import Policy
 from prism_agent.secrets.channel import Note
+from prism_agent.secrets.headers import HTTP_PORT, HTTPS_PORT
 from prism_agent.secrets.link import Link
 from prism_agent.secrets.store import SecretStore
 from prism_agent.secrets.trust import CERTIFICATES
 from prism_contract.downloads import Downloads, Mode, owned_downloads, parse_version
 from prism_contract.errors import NotFoundError, PermissionDeniedError, PrismError
 from prism_contract.image_names import split_owner
+from prism_daemon_base.recording_gaps import Gap
 
 logger = logging.getLogger(__name__)
 
@@ -80,7 +83,9 @@ class DownloadManager:
         self._answers = answers
         self._cluster = cluster
         self._new_recording = partial(Recording, images, answers, fetch)
-        self._shared = Shared(answers, cluster, secrets, logs, self._start, self._keep)
+        self._shared = Shared(
+            answers, cluster, secrets, logs, self._start, self._keep, self._add_gap
+        )
         self._users: dict[str, User] = {}
         #: By their scopes: those that sandboxes have, or that have unsaved answers.
         self._recordings: dict[str, Recording] = {}
@@ -140,6 +145,7 @@ class DownloadManager:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_END_S):
                     await self._is_recovered.wait()
+                    await self._add_other_ports(user)
                     await self._wait_until_saved(scope, recording)
             if recording.unsaved and (problem := self._shared.problems.get(scope)):
                 entry = user.entry("", 0)
@@ -150,10 +156,22 @@ class DownloadManager:
             self.on_unsaved()
         self._tidy(scope)
 
+    async def _add_other_ports(self, user: User) -> None:
+        """Add gaps for the connections of a sandbox that have not passed the proxy."""
+        tcp, udp = sandbox_pb2.CONNECTION_PROTOCOL_TCP, sandbox_pb2.CONNECTION_PROTOCOL_UDP
+        with contextlib.suppress(OSError):
+            for it in (await self._shared.logs.read(user.sandbox_id)).connections:
+                is_other = it.protocol == tcp and it.port not in (HTTP_PORT, HTTPS_PORT)
+                if it.received_bytes and (is_other or it.protocol == udp):
+                    why = "only the TCP ports 80 and 443 are recorded"
+                    self._add_gap(user, Gap(f"{it.name or it.address}:{it.port}: {why}"))
+
     async def _wait_until_saved(self, scope: str, recording: Recording) -> None:
-        keys = set(recording.unsaved)
+        keys, gaps = set(recording.unsaved), set(recording.unsaved_gaps)
         while (saving := self._saving.get(scope)) is not None and (
-            not recording.versions or not keys.isdisjoint(recording.unsaved)
+            not recording.versions
+            or not keys.isdisjoint(recording.unsaved)
+            or gaps & recording.unsaved_gaps
         ):
             saving.is_urgent.set()
             await saving.has_tried.wait()
@@ -178,6 +196,7 @@ class DownloadManager:
             return
         if note.target:
             entry = user.missing(self._shared.secrets, note)
+            self._add_gap(user, Gap(f"{note.host}: {note.why}"))
         else:
             entry = user.entry(note.host, note.port)
             entry.detail = _DISTRUST
@@ -205,7 +224,7 @@ class DownloadManager:
 
     # ── recordings ──
 
-    async def extend(self, request: pb.ExtendRecordingRequest) -> StoredImage | None:
+    async def extend(self, request: pb.ExtendRecordingRequest) -> image_pb2.Image | None:
         """Do what `Recording.extend` does.
 
         Raises:
@@ -233,6 +252,22 @@ class DownloadManager:
             self._recording(scope).add(answer)
             self._save_soon(scope, answer.label.sandbox_id)
 
+    def _add_gap(self, user: User, gap: Gap) -> None:
+        """Let the recording of a sandbox say what it did not keep."""
+        if user.recording is None or user.downloads.mode is not Mode.RECORD:
+            return
+        if self._users.get(user.sandbox_id) is not user:  # a request has outlived its sandbox
+            return
+        # The names of hosts and headers arrive in lower case.
+        secrets = SecretFinder(map(str.lower, self._shared.secrets.values(user.spec)))
+        if secrets.is_in(gap.text.encode()):
+            gap = Gap("a host: the request has a secret")
+        if (added := user.recording.add_gap(gap)) is not None:
+            self._save_soon(user.downloads.scope, user.sandbox_id)
+            # With a key, the program's next attempt may fill it.
+            if not added.key:
+                self._saving[user.downloads.scope].is_urgent.set()
+
     def _save_soon(self, scope: str, sandbox_id: str) -> None:
         if scope not in self._saving:
             self._saving[scope] = _Saving(sandbox_id)
@@ -242,7 +277,7 @@ class DownloadManager:
         """Save a recording again and again, until it has all answers of this node."""
         recording, saving = self._recordings[scope], self._saving[scope]
         try:
-            while recording.unsaved or not recording.versions:
+            while recording.unsaved or recording.unsaved_gaps or not recording.versions:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_SAVE_EVERY_S if recording.versions else 0):
                         await saving.is_urgent.wait()

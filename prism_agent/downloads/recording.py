@@ -8,15 +8,17 @@ from typing import Final, TypeAlias
 
 import msgspec
 from prism.agent.v1 import downloads_pb2 as pb
+from prism.image.v1 import image_pb2
 
 from prism_agent.downloads import archive
 from prism_agent.downloads.archive import Item, Listing, NoRecordingError, Recorded
 from prism_agent.downloads.store import Answer, AnswerFailedError, AnswerStore
-from prism_agent.images.image import Image, OwnedName, StoredImage
+from prism_agent.images.image import Image, OwnedName
 from prism_agent.images.manifests import add_layer, config_of_rootfs, parse_config
 from prism_agent.images.records import Layer
 from prism_agent.images.store import ImageStore
 from prism_contract.errors import QuotaExceededError, WrongStateError
+from prism_daemon_base.recording_gaps import FIELD, GAPS_MAX, Gap, read_gaps
 
 #: Gets the image of a version from other nodes. Its data may come later.
 FetchVersion: TypeAlias = Callable[[pb.RecordingVersion], Awaitable[Image]]
@@ -63,6 +65,9 @@ class Recording:
         self._damaged: tuple[list[str], str] | None = None
         #: By their keys. This object holds them.
         self.unsaved: dict[str, Answer] = {}
+        #: The gaps that the versions list, and those that they do not list yet.
+        self._gaps: set[Gap] = set()
+        self.unsaved_gaps: set[Gap] = set()
         #: Held while the versions change, or are extended.
         self._lock = asyncio.Lock()
 
@@ -78,6 +83,21 @@ class Recording:
         else:
             self._answers.take(answer)
             self.unsaved[answer.label.key] = answer
+
+    def add_gap(self, gap: Gap) -> Gap | None:
+        """Keep a gap until a version lists it. Return it as it is kept; None if it is not new."""
+        gap, count = gap.cleaned(), len(self._gaps) + len(self.unsaved_gaps)
+        if count >= GAPS_MAX // 2:  # one host that fails must not hide the others
+            gap = Gap(gap.text)
+        if count >= GAPS_MAX or gap in self._gaps or gap in self.unsaved_gaps:
+            return None
+        self.unsaved_gaps.add(gap)
+        return gap
+
+    def _still_open(self, gaps: set[Gap]) -> set[Gap]:
+        """Return the gaps for which no answer has come since, as many as a version can list."""
+        found = (it for it in gaps if it.key not in self.unsaved and not self.find(it.key))
+        return set(sorted(found, key=lambda it: (it.key, it.text))[:GAPS_MAX])
 
     def give_up(self, keys: Sequence[str]) -> None:
         """Remove some unsaved answers."""
@@ -122,24 +142,26 @@ class Recording:
         if self._damaged is not None and self._damaged[0] == digests:
             raise NoRecordingError(self._damaged[1])
         try:
-            self.versions, self._listings = await self._read_lists(versions)
+            self.versions, self._listings, self._gaps = await self._read_lists(versions)
         except NoRecordingError as error:
             self._damaged = digests, error.message
             raise
         finally:
             self.listed_bytes = _size_of(self._listings)
         self.give_up([key for key in self.unsaved if self.find(key)])
+        self.unsaved_gaps -= self._gaps
 
     async def _read_lists(
         self, versions: Sequence[pb.RecordingVersion]
-    ) -> tuple[list[Image], dict[str, Listing]]:
-        images, listings = [], dict[str, Listing]()
+    ) -> tuple[list[Image], dict[str, Listing], set[Gap]]:
+        images, listings, gaps = [], dict[str, Listing](), set[Gap]()
         for version in versions:
             image = self._images.load(version.digest) or await self._fetch(version)
             if image.content_digest != version.content_digest:
                 raise WrongStateError("another node has sent other data than the catalogue names")
             images.append(image)
             with self._images.keep(image):
+                gaps.update(read_gaps(self._images.read_config(image)))
                 for layer in self._images.record(image).layers:
                     left = archive.LISTS_BYTES_MAX - _size_of(listings)
                     if (listing := self._listings.get(layer.blob)) is None:
@@ -148,7 +170,7 @@ class Recording:
                         self._check_room()  # others may have been read meanwhile
                     listings[layer.blob] = listing
                     self.listed_bytes = max(self.listed_bytes, _size_of(listings))
-        return images, listings
+        return images, listings, gaps
 
     def _check_room(self) -> None:
         if sum(it.listed_bytes for it in self._of_project() if it is not self) >= _OTHERS_BYTES_MAX:
@@ -165,8 +187,8 @@ class Recording:
 
         return archive.read_list(blob_id, read, blob.index.content_bytes, bytes_max)
 
-    async def extend(self, request: pb.ExtendRecordingRequest) -> StoredImage | None:
-        """Store a version with all answers; return None if the only base has them.
+    async def extend(self, request: pb.ExtendRecordingRequest) -> image_pb2.Image | None:
+        """Store a version with all answers and gaps; return None if the only base has them.
 
         Raises:
             PrismError: It cannot be stored.
@@ -174,7 +196,9 @@ class Recording:
         async with self._lock:
             await self._load(request.bases)
             self.give_up([key for key, each in self.unsaved.items() if each.has_failed])
-            if len(request.bases) == 1 and not self.unsaved:
+            gaps = self._still_open(self._gaps | self.unsaved_gaps)
+            self.unsaved_gaps &= gaps
+            if len(request.bases) == 1 and not self.unsaved and not self.unsaved_gaps:
                 return None
             name, store = OwnedName.parse(request.reference), self._images
             async with store.begin(name, request.size_bytes_max) as transfer:
@@ -186,15 +210,22 @@ class Recording:
                 items = self._take_items(layers)
                 transfer.sizes.update((each.blob, each.size_bytes) for each in layers)
                 try:
-                    write = partial(archive.write_layer, items)
-                    layers.append(await store.transfers.store(transfer, write))
+                    if items or not layers:
+                        write = partial(archive.write_layer, items)
+                        layers.append(await store.transfers.store(transfer, write))
                 except AnswerFailedError:
                     raise WrongStateError("an answer was damaged on the disk") from None
                 config = config_of_rootfs(layers[0].digest)
                 for each in layers[1:]:
                     config = add_layer(config, each.digest)
-                parsed = parse_config(str(name), json.dumps(config).encode())
-                return await store.save(transfer, parsed, layers)
+                text = json.dumps(config | {FIELD: sorted(gaps)})
+                stored = await store.save(transfer, parse_config(str(name), text.encode()), layers)
+        return image_pb2.Image(
+            digest=stored.image.digest,
+            content_digest=stored.content_digest,
+            size_bytes=stored.size_bytes,
+            config_json=text,
+        )
 
     def _take_items(self, layers: list[Layer]) -> list[Item]:
         """Return the answers for a layer above some others, and remove those that it replaces."""

@@ -29,6 +29,7 @@ from prism_agent.secrets.store import SecretStore
 from prism_contract.downloads import Downloads, Mode
 from prism_contract.errors import PrismError
 from prism_contract.image_names import without_owner
+from prism_daemon_base.recording_gaps import Gap
 
 #: If the download of another sandbox makes no progress for this time, a sandbox begins its own.
 #: The other one may be paused. pip gives up after 15 seconds.
@@ -97,6 +98,7 @@ class Shared:
     Attributes:
         start: Runs work that goes on after its request.
         on_complete: Called with each answer that was stored.
+        on_gap: Called with each request whose answer was not stored.
         problems: By the scope: why a recording cannot be saved.
         passed: By the scope and the key: until when a request is not shared, and why.
     """
@@ -107,6 +109,7 @@ class Shared:
     logs: ConnectionLogs
     start: Callable[[Callable[[], Coroutine[None, None, None]]], None]
     on_complete: Callable[[Answer], None]
+    on_gap: Callable[[User, Gap], None]
     problems: dict[str, str] = field(default_factory=dict)
     passed: dict[tuple[str, str], tuple[float, str]] = field(default_factory=dict)
 
@@ -410,6 +413,11 @@ class Request:
                 if len(passed) > _PASSED_MAX:
                     del passed[next(iter(passed))]
             raise _PassError(str(error)) from None
+        except (OSError, EOFError):
+            # A program that needs only the beginning succeeds now, and would fail in a replay.
+            if self._mode is Mode.RECORD:
+                self._log_missing("the download was interrupted")
+            raise
 
     def _check(self, head: Head, start: bytes, known: Head | None) -> Head:
         """Return the head to store. Raises a _PassError."""
@@ -426,6 +434,8 @@ class Request:
             stored = rules.confirmed(known, head)
         else:
             stored = rules.for_cache(head)
+        if stored is None and head.status == 200:
+            raise _PassError("the answer is a stream of events, or its headers are too large")
         if stored is None:
             raise _PassError(f"the host has answered with {head.status}")
         return stored
@@ -454,4 +464,6 @@ class Request:
         entry = self._user.missing(self._shared.secrets, note)
         if is_refused:
             entry.result = pb.CONNECTION_RESULT_REFUSED
+        else:
+            self._shared.on_gap(self._user, Gap(f"{self._host}: {why}", self._key))
         self._shared.logs.add(self._user.sandbox_id, entry)

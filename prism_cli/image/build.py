@@ -9,6 +9,7 @@ import typer
 
 from prism_cli.command import command
 from prism_cli.image.views import name_of
+from prism_cli.not_recorded import check_recording
 from prism_cli.option_kinds import time_option
 from prism_cli.sandbox import options
 from prism_cli.settings import Settings
@@ -116,6 +117,7 @@ def build(
     }
     with Client(settings.client_config()) as client:
         built = run(build_image(client.connection, directory, tag, build_options, sandbox_options))
+        check_recording(client, downloads or "")
     write_change(settings.format, built, name_of(built))
 
 

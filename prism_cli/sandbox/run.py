@@ -152,6 +152,11 @@ def remove_at_end(
             if sandbox.id:
                 # The node removes it in any case. To wait for that would take 60 ms.
                 remove_sandbox(client, sandbox.id, force=True, wait=False)
+            if sandbox.spec.downloads:
+                # Imported here, because most runs do not need it.
+                from prism_cli.not_recorded import check_recording
+
+                check_recording(client, sandbox.spec.downloads)
         except (PrismError, KeyboardInterrupt) as error:
             why = error.message if isinstance(error, PrismError) else "interrupted"
             if sandbox.id:

@@ -362,6 +362,7 @@ class RecordingInfo:
         copies: How many nodes that answer have it.
         copies_wanted: How many should have it.
         problem: Why some of its answers cannot be used or exported now; empty: all can.
+        not_recorded: The requests that it did not keep, as hosts with reasons. A replay fails them.
     """
 
     name: str
@@ -370,6 +371,7 @@ class RecordingInfo:
     copies: int
     copies_wanted: int
     problem: str = ""
+    not_recorded: tuple[str, ...] = ()
 
     @classmethod
     def from_proto(cls, recording: "recording_pb2.Recording") -> "RecordingInfo":
@@ -381,6 +383,7 @@ class RecordingInfo:
             copies=recording.redundancy.reachable,
             copies_wanted=recording.redundancy.wanted,
             problem=recording.problem,
+            not_recorded=tuple(recording.not_recorded),
         )
 
 

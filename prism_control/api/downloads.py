@@ -119,7 +119,8 @@ class DownloadServicer(downloads_pb2_grpc.DownloadServiceServicer):
                 stored = await call_agent(call, node.name)
                 if stored.HasField("image"):
                     row = records.image_row(self._api, reference, stored.image, node)
-                    room.rows.append(replace(row, details=details_for(bases, versions)))
+                    details = details_for(bases, versions) + row.details
+                    room.rows.append(replace(row, details=details))
 
     async def _check(
         self, request: pb.FindAnswerRequest | pb.SaveRecordingRequest, context: Context

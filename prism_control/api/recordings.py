@@ -25,7 +25,7 @@ from prism_control.encoding.rows import timestamp
 from prism_control.state.catalogue import SavedRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeState, SandboxRow, SandboxState
-from prism_control.state.recordings import by_recording, heads
+from prism_control.state.recordings import by_recording, heads, not_recorded
 
 _ENDING: Final = (SandboxState.STOPPING, SandboxState.DELETING)
 #: Time to wait for sandboxes that are ending. Their nodes may be away.
@@ -151,4 +151,5 @@ def _describe(machine: Machine, name: str, versions: list[SavedRow]) -> pb.Recor
         redundancy=records.redundancy(machine, row),
         image=without_owner(row.reference),
         problem=problem,
+        not_recorded=dict.fromkeys(text for it in usable or [row] for text in not_recorded(it)),
     )

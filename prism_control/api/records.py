@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
+from prism_contract.downloads import parse_version
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.image_names import (
     BUILD_CACHE,
@@ -35,6 +36,7 @@ from prism_control.state.catalogue import PutSaved, RemoveSaved, SavedRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState, object_store_of, plain_name
 from prism_control.state.stored import StoredCopy
+from prism_daemon_base.recording_gaps import describe_gaps, read_gaps
 
 #: Reasons of an agent that does not have an image or a snapshot.
 NOT_THERE: Final = frozenset({"IMAGE_NOT_FOUND", "SNAPSHOT_NOT_FOUND"})
@@ -65,9 +67,11 @@ def image_row(
         WrongAnswerError: Its digests are invalid.
     """
     check_ids(node.name, image.digest, image.content_digest)
+    gaps = describe_gaps(read_gaps(image.config_json)) if parse_version(reference)[0] else []
     return SavedRow(
         short_name(reference), image.digest, image.content_digest, image.size_bytes,
         time.time_ns() // 1_000_000, node.id, api.copies_wanted, is_pulled=is_pulled,
+        details="".join(f"\n{each}" for each in gaps).encode(),
     )  # fmt: skip
 
 

@@ -1,7 +1,8 @@
 """Recordings in the catalogue. Each is some images: its versions (docs/adr/0155).
 
-The `details` of a version's row name the other versions whose answers it has. A version that no
-other one contains is a *head*, and the recording is the sum of its heads.
+The first line in the `details` of a version's row names the other versions whose answers it has.
+Each further line describes requests that it did not keep. A version that no other one contains is
+a *head*, and the recording is the sum of its heads.
 """
 
 from __future__ import annotations
@@ -25,11 +26,16 @@ def by_recording(rows: Iterable[SavedRow]) -> dict[tuple[str, str], list[SavedRo
 
 def contains(row: SavedRow, other: SavedRow) -> bool:
     """Return whether a version has all answers of another one."""
-    return _tag(other) in row.details.split()
+    return _tag(other) in row.details.partition(b"\n")[0].split()
+
+
+def not_recorded(row: SavedRow) -> list[str]:
+    """Return the descriptions of the requests that a version did not keep."""
+    return row.details.decode().split("\n")[1:]
 
 
 def details_for(bases: Sequence[SavedRow], versions: Iterable[SavedRow]) -> bytes:
-    """Return the `details` of a new version that has the answers of some of the versions."""
+    """Return the first line of `details` for a version with the answers of some others."""
     within = (row for row in versions if row in bases or any(contains(it, row) for it in bases))
     return b" ".join(map(_tag, within))
 

@@ -40,7 +40,7 @@ from prism_client.integrations.harbor.networks import MAIN, follows_policy, netw
 from prism_client.integrations.leases import KEPT_S, LEASE_S, Leases
 from prism_client.integrations.task_images import ensure_image
 from prism_client.integrations.task_volumes import own_volumes, remove_volumes
-from prism_contract.downloads import Mode, parse_downloads
+from prism_contract.downloads import parse_downloads
 from prism_contract.limits import DISK_BYTES_DEFAULT
 
 _MIB: Final = 1 << 20
@@ -408,7 +408,7 @@ class PrismEnvironment(BaseEnvironment):
         volumes, self._volumes = self._volumes, []
         for each in created:
             _leases.remove(each)
-        if parse_downloads(self.options.downloads).mode is Mode.REPLAY:
+        if parse_downloads(self.options.downloads).recording:
             await self._log_unrecorded(sandboxes)
         try:
             if delete or not sandboxes:
@@ -423,14 +423,14 @@ class PrismEnvironment(BaseEnvironment):
             self.logger.warning("The cluster deletes the sandboxes later: %s", error)
 
     async def _log_unrecorded(self, sandboxes: dict[str, AsyncSandbox]) -> None:
-        """Name the downloads that a replay has lacked. The reward alone would only be 0."""
+        """Name the downloads that the recording lacks. In a replay, the reward would only be 0."""
         for service, sandbox in sandboxes.items():
             try:
-                refused = (await sandbox.connections(only_refused=True)).connections
+                log = (await sandbox.connections()).connections
             except PrismError as error:
                 self.logger.debug("No log of the connections of %s: %s", service, error)
                 continue
-            if urls := [each.url for each in refused if each.url]:
+            if urls := [f"{each.url} ({each.detail})" for each in log if each.url]:
                 self.logger.warning("The recording lacks what %s has asked for: %s", service, urls)
 
     async def stop_service(self, service: str) -> None:

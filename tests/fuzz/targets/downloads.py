@@ -6,7 +6,9 @@ import re
 import h11
 
 from prism_agent.downloads import archive, rules
-from prism_agent.secrets import greeting, sharing
+from prism_agent.secrets import greeting, sharing, trust
+from prism_contract.downloads import Mode
+from prism_daemon_base.recording_gaps import read_gaps
 
 _SENT = {b"host", b"user-agent", b"accept-encoding", b"content-length"}
 
@@ -17,6 +19,8 @@ def run(data: bytes) -> None:
     with contextlib.suppress(archive.NoRecordingError):
         listing = archive.read_list("", lambda at, size: data[at : at + size], len(data), 1 << 20)
         assert all(it.position + it.head.size <= len(data) for it in listing.answers.values())
+    assert all(each.text.isprintable() for each in read_gaps(data))
+    trust.trust_files(data, Mode.CACHE)
     with contextlib.suppress(h11.ProtocolError):
         _exchange(*data.partition(b"\0")[::2])
 

@@ -10,6 +10,7 @@ import pytest_asyncio
 from prism_client import AlreadyExistsError, AsyncPrism, NotFoundError, WrongStateError
 from tests.integration import harness
 from tests.integration.agent.internet import API
+from tests.integration.downloads.apt import apt_script, write_repository
 from tests.integration.downloads.conftest import HOST, OTHER, URL, World, curl, run
 from tests.integration.downloads.test_cache import STATUS, digest
 
@@ -104,6 +105,60 @@ async def test_a_recording_moves_as_one_file_and_counts_in_the_quota(
             )
         await prism.recordings.delete("copy")
         assert await prism.recordings.list() == []
+
+
+async def test_apt_accepts_an_expired_index_only_with_a_recording(world: World) -> None:
+    await asyncio.to_thread(write_repository, world.directory / "files/old", valid_days=-365)
+    for mode in ("record", "replay"):
+        async with await world.create(f"{mode}:old") as sandbox:
+            assert await run(sandbox, apt_script(f"{URL}/old")) == "hello\n"
+    async with await world.create("cache") as sandbox:
+        assert "is expired" in (await sandbox.exec(apt_script(f"{URL}/old"))).stderr
+
+
+async def test_a_signed_url_is_replayed_after_it_has_expired(world: World) -> None:
+    old = "h=Date:Sun,+09+Sep+2001+01:46:40+GMT&h=Cache-Control:private,max-age=60"
+    url = f"{MADE}/release?status=302&{old}&h=Location:https://{OTHER}/signed?expires=1000000060"
+    (file := world.directory / "files/signed").write_text("hello")
+    for mode in ("record", "record", "replay"):
+        async with await world.create(f"{mode}:signed") as sandbox:
+            assert await curl(sandbox, "-L", url) == "hello"
+        file.unlink(missing_ok=True)
+
+
+async def test_a_recording_says_what_it_did_not_keep(world: World, tmp_path: Path) -> None:
+    async def gaps() -> tuple[str, ...]:
+        return (await world.prism.recordings.get("gaps")).not_recorded
+
+    header = f"{HOST}: its header x-new may be a credential"
+    port = f"{HOST}:8080: only the TCP ports 80 and 443 are recorded"
+    done = await world.prismctl(
+        "run", "--downloads=record:gaps", f"--allow-dns={HOST}", "curl", f"http://{HOST}:8080/"
+    )
+    assert (done.returncode, f"did not keep requests to {port}" in done.stderr) == (0, True)
+    half = f"{MADE}/half?size=2000000&hold=1"
+    async with await world.create("record:gaps") as sandbox:
+        assert await curl(sandbox, "-H", "X-New: 1", f"{MADE}/hidden") == "1"
+        await harness.until_result(gaps, lambda it: header in it)
+        await sandbox.exec(f"curl -s '{half}' | head -c 1")
+    assert await gaps() == (header, f"{HOST}: the download was interrupted", port)
+    # A later answer fills its gap.
+    async with await world.create("record:gaps", "two") as sandbox:
+        await run(sandbox, f"curl -fsSo /dev/null '{half}'")
+    assert await gaps() == (header, port)
+    assert header in (await world.prismctl("recording", "ls")).stderr
+    file = tmp_path / "gaps.tar"
+    assert header in (await world.prismctl("recording", "export", "gaps", str(file))).stderr
+    assert b"hidden" not in file.read_bytes()
+    assert (await world.prism.recordings.import_(file, "moved")).not_recorded == (header, port)
+
+
+async def test_a_gap_has_no_secret(world: World) -> None:
+    await world.prism.secrets.create("NAME", "Secret-Name")
+    async with await world.create("record:secret", secrets=["NAME"]) as sandbox:
+        await run(sandbox, f'curl -H "$NAME: 1" {MADE}/name')
+    (gap,) = (await world.prism.recordings.get("secret")).not_recorded
+    assert "secret-name" not in gap.lower()
 
 
 async def test_a_recording_survives_the_loss_of_a_node(world: World) -> None:

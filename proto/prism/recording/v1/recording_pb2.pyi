@@ -32,6 +32,7 @@ class Recording(_message.Message):
     REDUNDANCY_FIELD_NUMBER: _builtins.int
     IMAGE_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    NOT_RECORDED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name in the project."""
     size_bytes: _builtins.int
@@ -48,6 +49,12 @@ class Recording(_message.Message):
     def redundancy(self) -> _image_pb2.Redundancy:
         """How many copies it should have, and how many can be reached."""
 
+    @_builtins.property
+    def not_recorded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The requests that it did not keep, and that fail in a replay: a host and a reason in each text.
+        After 20 texts, another one says how many more there are.
+        """
+
     def __init__(
         self,
         *,
@@ -57,10 +64,11 @@ class Recording(_message.Message):
         redundancy: _image_pb2.Redundancy | None = ...,
         image: _builtins.str = ...,
         problem: _builtins.str = ...,
+        not_recorded: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["redundancy", b"redundancy", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "name", b"name", "problem", b"problem", "redundancy", b"redundancy", "size_bytes", b"size_bytes", "update_time", b"update_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "name", b"name", "not_recorded", b"not_recorded", "problem", b"problem", "redundancy", b"redundancy", "size_bytes", b"size_bytes", "update_time", b"update_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,6 +23,7 @@ from prism_agent.secrets import greeting, link
 from prism_agent.secrets.link import Head, Link
 from prism_agent.secrets.store import SecretStore
 from prism_contract.errors import PermissionDeniedError, QuotaExceededError
+from prism_daemon_base.recording_gaps import Gap, describe_gaps, read_gaps
 
 VERSIONS = [pb.RecordingVersion(digest="a")]
 
@@ -43,6 +44,7 @@ def images_with(read: Callable[[], archive.Listing]) -> Any:
     images = MagicMock()
     images.load.return_value = SimpleNamespace(digest="a", content_digest="")
     images.record.return_value.layers = [SimpleNamespace(blob="a")]
+    images.read_config.return_value = b"{}"
     images.loader.run = AsyncMock(side_effect=lambda *_: read())
     return images
 
@@ -53,6 +55,7 @@ class Node:
     def __init__(self, directory: Path) -> None:
         self.cluster, self.logs = AsyncMock(), MagicMock()
         self.cluster.find.return_value = pb.FindAnswerResponse()
+        self.logs.read = AsyncMock(return_value=sandbox_pb2.ListConnectionsResponse())
         self.answers = AnswerStore(directory, 1 << 20)
         images = images_with(lambda: archive.Listing({}, 2))
         self.downloads = manager.DownloadManager(
@@ -137,6 +140,22 @@ async def test_a_project_cannot_fill_the_memory_with_many_recordings() -> None:
         await found[4].load(VERSIONS)
     del found[0]
     await found[3].load(VERSIONS)
+
+
+def test_a_flood_of_gaps_takes_little_room_and_one_host_hides_no_other() -> None:
+    flooded = recording.Recording(MagicMock(), MagicMock(), AsyncMock(), list)
+    for number in range(2000):
+        flooded.add_gap(Gap("a.org: 503", str(number)))
+    for number in range(2000):
+        flooded.add_gap(Gap(f"b{number}.org: \x1b\n" + "x" * 9999))
+    assert len(msgspec.json.encode(flooded.unsaved_gaps)) < 200_000
+    lines = describe_gaps(flooded.unsaved_gaps)
+    assert (len(lines), lines[0], lines[1][:11]) == (21, "a.org: 503", "b0.org: ??x")
+
+
+def test_imported_gaps_cannot_control_a_terminal() -> None:
+    assert read_gaps(rb'{"prism.gaps": [["a\u001b\n", ""]]}') == [Gap("a??")]
+    assert read_gaps(b'{"prism.gaps": 1}') == read_gaps(b"\xff") == []
 
 
 async def test_a_damaged_recording_is_read_only_once() -> None:

@@ -1,0 +1,24 @@
+"""Tells users what a recording did not keep, before a replay fails."""
+
+import contextlib
+
+from prism.recording.v1 import recording_pb2 as pb
+
+from prism_cli.terminal.errors import print_message
+from prism_client.sync.client import Client
+from prism_contract.errors import PrismError
+
+
+def print_not_recorded(recording: pb.Recording) -> None:
+    """Print the requests that a recording did not keep."""
+    for each in recording.not_recorded:
+        print_message(f"recording {recording.name} did not keep requests to {each}")
+
+
+def check_recording(client: Client, downloads: str) -> None:
+    """Do the same for the option `downloads` of sandboxes that are ending, if they record."""
+    mode, _, name = downloads.partition(":")
+    if mode == "record":
+        request = pb.GetRecordingRequest(name=name)
+        with contextlib.suppress(PrismError):  # the command itself has succeeded
+            print_not_recorded(client.call(lambda stubs: stubs.recordings.GetRecording, request))
