@@ -129,9 +129,9 @@ providers: install-dev ## Test the providers for agent frameworks: make provider
 suite: install-dev ## Run Harbor's tasks on Prism and on Docker without the internet, and compare, as root: make suite TASKS=DIRECTORY.
 	PYTHONPATH=.:proto $(BIN)/python -m tests.suite.run $(if $(TASKS),--tasks $(TASKS)) $(OPTIONS)
 
-downloads: install-dev ## Run apt, pip, uv, npm, git and builds with each mode of --downloads, and measure the cache, as root.
-	@test -x build/uv/bin/uv || $(BIN)/pip install --quiet --target build/uv uv
-	PATH="$$PATH:$(CURDIR)/build/uv/bin" $(BIN)/python -m pytest -rP tests/downloads/test_*.py
+downloads: install-dev ## Run package managers, git and builds with each mode of --downloads, and measure the cache, as root.
+	@tests/downloads/install.sh
+	$(BIN)/python -m pytest -rPs tests/downloads/test_*.py
 
 compare-api: install-dev ## Send the same requests to Docker and to prismctl docker, and compare each field, as root.
 	PYTHONPATH=.:proto $(BIN)/python -m tests.docker_parity.api

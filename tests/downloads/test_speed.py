@@ -9,8 +9,9 @@ import time
 import psutil
 import pytest
 
-from tests.downloads.packages import APT, write_wheel
-from tests.integration.downloads.conftest import HOST, URL, World, run
+from tests.downloads.packages import write_wheel
+from tests.integration.downloads.apt import APT
+from tests.integration.downloads.conftest import HOST, OTHER, URL, World, run
 from tests.integration.downloads.mirror import content
 from tests.package_mirror import package_mirror
 
@@ -59,6 +60,12 @@ async def _measure(world: World, downloads: str, name: str, script: str) -> floa
 
 async def test_the_cache_is_faster_than_a_mirror(world: World) -> None:
     await asyncio.to_thread(_write, world)
+    print("The mirror sends only Last-Modified:")
+    for name, script in (_SCRIPTS | {"100 MiB": f"curl -fsS {URL}/large > /dev/null"}).items():
+        for _ in range(2):
+            await _measure(world, "cache", name, script.replace(HOST, OTHER))
+    print("The mirror sends max-age:")
+    (world.directory / "cache-control").write_text("max-age=600")
     for name, url in (("100 MiB", f"{URL}/large"), ("200 requests", f"{URL}/made/small#[1-200]")):
         for _ in range(2):
             await _measure(world, "cache", name, f"curl -fsS '{url}' > /dev/null")

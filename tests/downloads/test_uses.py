@@ -36,6 +36,10 @@ async def test_a_build_records_and_replays(world: World, tmp_path: Path) -> None
     assert len(world.requests("/made/built")) == 2
     async with await world.prism.create("replayed:1") as sandbox:
         assert (await sandbox.exec("cat /got; ls /run/prism")).stdout == "2"
+    (context / "Dockerfile").write_text(f"FROM busybox:1\nRUN {step} --header 'Cookie: a'\n")
+    options = ("--tag=private:1", f"--allow-dns={HOST}", "--downloads=record:build")
+    done = await world.prismctl("image", "build", *options, str(context))
+    assert f"did not keep requests to {HOST}: its header cookie" in done.stderr
     (context / "Dockerfile").write_text(f"FROM busybox:1\nRUN --network=none {step}\n")
     with pytest.raises(BuildError):
         await build(context, "isolated:1", downloads="replay:build")

@@ -55,6 +55,11 @@ class _Handler(http.server.SimpleHTTPRequestHandler):
     def log_message(self, *_: Any) -> None:
         pass
 
+    def end_headers(self) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            self.send_header("Cache-Control", Path("cache-control").read_text())
+        super().end_headers()
+
     def do_GET(self) -> None:
         url = urlsplit(self.path)
         with _LOCK, open("requests", "a", encoding="utf-8") as log:

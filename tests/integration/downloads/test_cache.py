@@ -233,6 +233,11 @@ async def test_a_program_that_refuses_the_certificate_gets_an_explanation(pair: 
     await until_result(pair.one.connections, explains)
 
 
+async def test_the_trust_store_for_java_comes_before_the_options_of_a_user(pair: Pair) -> None:
+    result = await pair.one.exec("echo $GRADLE_OPTS", env={"GRADLE_OPTS": "-Xmx1g"})
+    assert result.stdout == "-Djavax.net.ssl.trustStore=/run/prism/ca-certificates.jks -Xmx1g\n"
+
+
 async def test_projects_share_nothing_and_have_their_own_default(world: World, pair: Pair) -> None:
     done = await world.prismctl("project", "create", "other", "--downloads", "cache")
     assert done.returncode == 0, done.stderr
