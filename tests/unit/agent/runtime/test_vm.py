@@ -238,7 +238,7 @@ async def test_machines_that_stall_their_commits_delay_no_other_work_on_images(
         raise ImageError("too slow")
 
     async def commit(project: str) -> None:
-        transfer = storing.Transfer(Mock(owner=project), 0, Mock())
+        transfer = storing.Transfer(Mock(owner=project), 0, Mock(), {})
         with contextlib.suppress(ImageError):
             await transfers.store(transfer, Mock(), is_of_guest=True)
 
