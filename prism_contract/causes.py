@@ -14,12 +14,14 @@ Error = TypeVar("Error", bound=PrismError)
 REQUESTED: Final = "REQUESTED"
 #: Reason of a sandbox, a command or a call, if a node has not got data of an image in time.
 DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
+#: Reason of a sandbox or a call, if a node has got files that do not belong to the image.
+IMAGE_FORGED: Final = "IMAGE_FORGED"
 #: Neither the sandbox's programs nor its settings are to blame for these.
 _OF_THE_CLUSTER: Final = frozenset(
     {
         "PREEMPTED", "NODE_DRAINED", "NODE_LOST", "NODE_FORGOT", "NODE_REBOOTED", "LEASE_EXPIRED",
         "NODE_MEMORY_PRESSURE", "NODE_DISK_PRESSURE", "PROCESS_LOST", "FILES_LOST", "NOT_ASSIGNED",
-        DATA_UNAVAILABLE,
+        DATA_UNAVAILABLE, IMAGE_FORGED,
     }
 )  # fmt: skip
 #: A STOPPING sandbox with one of these reasons starts again by itself.

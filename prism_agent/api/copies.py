@@ -23,7 +23,7 @@ from prism_agent.snapshots.messages import timestamp
 from prism_agent.snapshots.snapshot import key_of
 from prism_agent.snapshots.store import SnapshotStore
 from prism_contract.errors import InvalidArgumentError, NotFoundError
-from prism_contract.image_names import without_owner
+from prism_contract.image_names import split_owner, without_owner
 from prism_contract.limits import AMOUNT_MAX, CHUNK_BYTES_MAX
 from prism_contract.names import shorten
 
@@ -69,9 +69,10 @@ class ImageTransferService(
         """Return the configuration of an image, and its layers."""
         if request.stored_folder:
             return await self._find_stored(request.stored_folder)
-        image = (
-            self._store.load(request.digest) if request.digest else self._store.find(request.image)
-        )
+        if request.digest:
+            image = self._store.load(request.digest, split_owner(request.image)[0])
+        else:
+            image = self._store.find(request.image)
         origin = None if image is None else self._store.origin(image, request.image)
         if image is None or (request.local_only and origin is None):
             raise self._not_here(f"image {shorten(without_owner(request.image))}")
@@ -87,6 +88,13 @@ class ImageTransferService(
             origin=origin or "",
             lacks_reference=named is None or named.image.digest != image.digest,
         )
+
+    async def ReportForgery(
+        self, request: image_pb2.ReportForgeryRequest, context: _Context
+    ) -> image_pb2.ReportForgeryResponse:
+        """Check an image in the background that another node has found to be forged."""
+        self._store.suspect(request.content_digest)
+        return image_pb2.ReportForgeryResponse()
 
     async def ReadChunks(
         self, request: image_pb2.ReadChunksRequest, context: _Context

@@ -20,6 +20,7 @@ from prism_agent.object_store.upload import remove_folder, write_folder
 from prism_agent.snapshots.snapshot import key_of
 from prism_agent.snapshots.store import SnapshotStore
 from prism_contract.errors import InvalidArgumentError, NotFoundError
+from prism_contract.image_names import split_owner
 from prism_daemon_base.cancellation import join_thread
 
 logger = logging.getLogger(__name__)
@@ -61,7 +62,8 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
         if not request.image_digest:
             needs = await self._write(bucket, request, record, blobs)
             return agent_pb2.WriteFolderResponse(needs=needs)
-        if (image := self._images.load(request.image_digest)) is None:
+        owner = split_owner(request.reference)[0]
+        if (image := self._images.load(request.image_digest, owner)) is None:
             raise NotFoundError("the node does not have the image", reason="IMAGE_NOT_FOUND")
         with self._images.keep(image):
             await self._images.complete(image)

@@ -18,6 +18,7 @@ from prism_agent.api.images import ImageService
 from prism_agent.api.moves import MoveService
 from prism_agent.api.node import NodeService, VolumeService
 from prism_agent.api.object_store import ObjectStoreService
+from prism_agent.api.peers import PeerCheck
 from prism_agent.api.snapshots import SnapshotService
 from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import PermissionDeniedError
@@ -79,19 +80,22 @@ def add_services(
     server.add(node_pb2_grpc.add_NodeServiceServicer_to_server, node, PeerRole.CONTROL)
 
 
-class ControlNodeCheck:
-    """Checks the callers of the agent's port, if there is no TLS that does it.
+class CallerCheck:
+    """Checks the callers of the agent's port.
 
-    A sandbox belongs to whoever may use it through the API of the control nodes. If other users of
-    this machine could call the agent itself, they would need no token. So on the loopback interface
-    the agent asks the kernel for the user of the caller: it must be root, the agent's own user, or
-    the user of a control node to which the agent connects.
+    With TLS, a certificate proves the role. That of another agent must also still be admitted.
+
+    Without TLS, other users of this machine could call the agent, and would need no token. So on
+    the loopback interface the agent asks the kernel for the user of the caller: it must be root,
+    the agent's own user, or the user of a control node to which the agent connects.
 
     Args:
         control: Addresses of the control nodes.
+        peers: Checks the certificates of other agents.
     """
 
-    def __init__(self, control: Collection[str]) -> None:
+    def __init__(self, control: Collection[str], peers: PeerCheck) -> None:
+        self._peers = peers
         control_nodes = (
             parse_address(each.replace("localhost:", "127.0.0.1:"), "--control") for each in control
         )
@@ -104,9 +108,13 @@ class ControlNodeCheck:
 
         Raises:
             PermissionDeniedError: The call comes from another user of this machine.
+            PrismError: As `PeerCheck.require`.
         """
         if method.startswith(_PUBLIC):
             return caller.STRANGER
+        is_agent = tls.is_enabled() and not caller.proves_role(context, PeerRole.CONTROL)
+        if is_agent and (names := caller.certified_nodes(context)):
+            await self._peers.require(names, caller.certified_admission(context))
         # On other interfaces there is either TLS, or --insecure.
         if tls.is_enabled() or not self.address.is_loopback:
             return _original_caller()

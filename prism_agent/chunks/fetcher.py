@@ -186,7 +186,7 @@ class Fetcher:
                     self._ask_sources(blob, own)
             missing = [number for number in missing if not blob.has(number)]
 
-    def read_content(self, blob: Blob) -> Iterator[bytes]:
+    def read_content(self, blob: Blob) -> Generator[bytes, None, None]:
         """Yield the content of a blob. The errors are those of `fetch`."""
         count = blob.index.content_chunks
         for number in range(count):

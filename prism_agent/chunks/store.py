@@ -253,15 +253,13 @@ def _index_bytes(directory: str) -> int:
         return 0
 
 
-class Draft:
-    """A blob that is being written. Pass its `directory` to `ChunkStore.keep` or `remove`."""
+class IndexBuilder:
+    """Computes the id of a blob from its chunks, and stores nothing."""
 
-    def __init__(self, store: ChunkStore) -> None:
-        self._store = store
-        self.directory = store.new_directory()
+    def __init__(self) -> None:
         #: Of its chunks, and after `finish` also of its index.
         self.size_bytes = 0
-        #: The same, but equal chunks count once.
+        #: What was stored of them. Equal chunks count once.
         self.disk_bytes = 0
         self._ends = array("Q")
         self._digests = bytearray()
@@ -269,23 +267,41 @@ class Draft:
     def add(self, data: bytes) -> str:
         """Append a chunk, and return its name."""
         name = name_of(data)
-        if not os.access(f"{self.directory}/{name}", os.F_OK):
-            self._store.put(self.directory, name, data)
-            self.disk_bytes += len(data)
+        self._put(name, data)
         self.size_bytes += len(data)
         self._ends.append(self.size_bytes)
         self._digests += bytes.fromhex(name)
         return name
 
     def finish(self, content_bytes: int, device_bytes: int = 0, extents: bytes = b"") -> str:
-        """Write the index, and return the id of the blob. `Index.encode` has the arguments.
+        """Make the index, and return the id of the blob. `Index.encode` has the arguments.
 
         Raises:
             ValueError: Other nodes would refuse the index.
         """
         data = Index.encode(self._ends, bytes(self._digests), content_bytes, device_bytes, extents)
         Index(data).check()
-        self._store.put_index(self.directory, data)
+        self._put(INDEX, data)
         self.size_bytes += len(data)
-        self.disk_bytes += len(data)
         return name_of(data)
+
+    def _put(self, name: str, data: bytes) -> None:
+        """Take a chunk, or the index."""
+
+
+class Draft(IndexBuilder):
+    """A blob that is being written. Pass its `directory` to `ChunkStore.keep` or `remove`."""
+
+    def __init__(self, store: ChunkStore) -> None:
+        super().__init__()
+        self._store = store
+        self.directory = store.new_directory()
+
+    def _put(self, name: str, data: bytes) -> None:
+        if name == INDEX:
+            self._store.put_index(self.directory, data)
+        elif os.access(f"{self.directory}/{name}", os.F_OK):
+            return
+        else:
+            self._store.put(self.directory, name, data)
+        self.disk_bytes += len(data)

@@ -1,8 +1,9 @@
 """Gets images from other nodes and regions: mostly those that were imported or built."""
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from functools import partial
 from typing import Final
 
@@ -29,7 +30,7 @@ from prism_contract.errors import (
     PermissionDeniedError,
     PrismError,
 )
-from prism_contract.image_names import parse_image, without_owner
+from prism_contract.image_names import parse_image, split_owner, without_owner
 from prism_contract.rpc.channels import open_channel
 from prism_contract.rpc.status import RemoteError, from_rpc_error, to_status
 from prism_contract.rpc.tls import PeerRole
@@ -82,13 +83,14 @@ class ClusterImages:
         self._fetches = Fetches()
         self._channels = Channels()
         store.ask_cluster = self._ask_before_pull
+        store.forgeries.report = self._report_forgery
         store.loader.find_sources = self._find_sources
 
     def find(self, reference: str) -> Image | None:
         """Return an image that is on this node, or None."""
         return self._images.find(reference)
 
-    def load(self, digest: str, owner: str = "") -> Image | None:
+    def load(self, digest: str, owner: str | None = None) -> Image | None:
         """Return the image of a sandbox or snapshot, or None if it is not on this node."""
         return self._images.load(digest, owner)
 
@@ -271,7 +273,7 @@ class ClusterImages:
 
     def _find_here(self, request: image_pb2.FindImageRequest) -> Image | None:
         if request.digest:
-            return self._images.load(request.digest)
+            return self._images.load(request.digest, split_owner(request.image)[0])
         return self._images.find(request.image)
 
     async def _copy(
@@ -336,15 +338,33 @@ class ClusterImages:
         return found, [*near, self._leader(reference, "", "region" if found.sender else "leader")]
 
     async def _ask_leader(self, request: image_pb2.FindImageRequest) -> image_pb2.FindImageResponse:
+        async with self._calling_leader() as leader:
+            return await leader.FindImage(request, timeout=_FIND_TIMEOUT_S)
+
+    @contextlib.asynccontextmanager
+    async def _calling_leader(
+        self,
+    ) -> AsyncIterator["image_pb2_grpc.ImageTransferServiceAsyncStub"]:
         if not (address := self._control()):
             raise NodeUnreachableError("this node has no session with the control plane")
         try:
             async with open_channel(address) as channel:
-                stub: image_pb2_grpc.ImageTransferServiceAsyncStub
-                stub = image_pb2_grpc.ImageTransferServiceStub(channel)
-                return await stub.FindImage(request, timeout=_FIND_TIMEOUT_S)
+                yield image_pb2_grpc.ImageTransferServiceStub(channel)
         except grpc.aio.AioRpcError as error:
             raise from_rpc_error(error) from None
+
+    async def _report_forgery(self, record: ImageRecord) -> None:
+        request = image_pb2.ReportForgeryRequest(
+            image=record.asked_as, digest=record.digest, content_digest=record.content_digest,
+            node_id=self._node_id,
+        )  # fmt: skip
+        # The image of a move has no reference. The error of the move says what has happened.
+        for _ in range(_ATTEMPTS if record.asked_as else 0):
+            with contextlib.suppress(PrismError):  # the log of this node has it too
+                async with self._calling_leader() as leader:
+                    await leader.ReportForgery(request, timeout=_FIND_TIMEOUT_S)
+                return
+            await asyncio.sleep(_RETRY_S)
 
     def _offer(
         self, reference: str, found: image_pb2.FindImageResponse

@@ -241,13 +241,14 @@ class Moves:
         offered = next((it for it in offer.images if digest_of(it.config) == record.image), None)
         if offered is None:
             raise WrongStateError(f"the source has no image for sandbox {record.wanted.name}")
-        if (image := self._store.load(record.image)) is not None:
+        owner = split_owner(reference)[0]
+        if (image := self._store.load(record.image, owner)) is not None:
             held.enter_context(self._store.keep(image))
             with contextlib.suppress(DataUnavailableError):
                 await self._store.persist(image)
                 return
         # The image needs a reference only while it arrives.
-        name = OwnedName.parse(add_owner(split_owner(reference)[0], f"moving:{request.move_id}"))
+        name = OwnedName.parse(add_owner(owner, f"moving:{request.move_id}"))
         sources = self._cluster.sources_of_move(request.move_id, request.source, record.image)
         layers = Offer([*offered.layer_blobs], sources, "", is_far=True)
         try:

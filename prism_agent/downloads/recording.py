@@ -18,6 +18,7 @@ from prism_agent.images.manifests import add_layer, config_of_rootfs, parse_conf
 from prism_agent.images.records import Layer
 from prism_agent.images.store import ImageStore
 from prism_contract.errors import QuotaExceededError, WrongStateError
+from prism_contract.image_names import split_owner
 from prism_daemon_base.recording_gaps import FIELD, GAPS_MAX, Gap, read_gaps
 
 #: Gets the image of a version from other nodes. Its data may come later.
@@ -156,7 +157,8 @@ class Recording:
     ) -> tuple[list[Image], dict[str, Listing], set[Gap]]:
         images, listings, gaps = [], dict[str, Listing](), set[Gap]()
         for version in versions:
-            image = self._images.load(version.digest) or await self._fetch(version)
+            owner = split_owner(version.reference)[0]
+            image = self._images.load(version.digest, owner) or await self._fetch(version)
             if image.content_digest != version.content_digest:
                 raise WrongStateError("another node has sent other data than the catalogue names")
             images.append(image)

@@ -137,9 +137,13 @@ class ImageCache:
 
     async def delete(self, record: ImageRecord) -> None:
         """Remove an image that nobody uses."""
+        self.forget(record)
+        await self.collect(record.blobs)
+
+    def forget(self, record: ImageRecord) -> None:
+        """Remove the record of an image. Its blobs stay until `collect` gets them."""
         self._table.remove(record)
         self.on_remove(record.digest)
-        await self.collect({*record.blobs, *record.replaced})
 
     async def collect(self, blobs: set[str]) -> None:
         """Remove those of some blobs that nothing needs."""
@@ -150,7 +154,7 @@ class ImageCache:
     async def _collect(self, blobs: set[str]) -> None:
         blobs = blobs - self._held.keys() - {layer.blob for layer in self._spare.values()}
         for record in self._table.records.values():
-            blobs.difference_update((layer.blob for layer in record.layers), record.replaced)
+            blobs.difference_update(layer.blob for layer in record.layers)
         # In this turn of the loop, so that a transfer that begins later does not find them.
         directories = {each: self._chunks.discard(each) for each in blobs & self._chunks.ids()}
 
@@ -317,9 +321,8 @@ class ImageCache:
             return False
         oldest = min(unused, key=lambda each: self._table.last_use_s(each.digest))
         logger.info("removing an unused image", extra={"image": oldest.digest})
-        self._table.remove(oldest)
-        self.on_remove(oldest.digest)
-        await self._collect({*oldest.blobs, *oldest.replaced})
+        self.forget(oldest)
+        await self._collect(oldest.blobs)
         return True
 
 

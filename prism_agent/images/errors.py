@@ -3,6 +3,7 @@
 from typing import Final
 
 from prism_contract import errors
+from prism_contract.causes import IMAGE_FORGED
 
 REGISTRIES_FILE: Final = "the file of prism-agent --registries"
 
@@ -33,6 +34,18 @@ class ImageUnusableError(ImageError, errors.WrongStateError):
     """The image or this node is not suitable."""
 
     reason = "IMAGE_INVALID"
+
+
+class ImageForgedError(ImageUnusableError):
+    """Another node has sent files that do not belong to the digests of the image."""
+
+    reason = IMAGE_FORGED
+
+    def __init__(self, name: object) -> None:
+        super().__init__(
+            f"image {name}: another node has sent forged files for it: tell an operator, who "
+            "finds the name of that node in the log of the leader"
+        )
 
 
 class ImageDiskFullError(ImageError, errors.DiskFullError):

@@ -17,7 +17,7 @@ import msgspec
 from prism_agent.chunks import mounts
 from prism_agent.chunks.blob import CHUNK_BYTES, INDEX_BYTES_MAX, Blob
 from prism_agent.chunks.fetcher import Fetcher
-from prism_agent.chunks.store import ChunkStore, Draft
+from prism_agent.chunks.store import ChunkStore, IndexBuilder
 from prism_agent.images.errors import ImageUnusableError
 from prism_agent.images.records import Layer
 from prism_agent.images.worker import process as worker
@@ -40,7 +40,7 @@ _NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXE
 
 
 def index_layer(
-    draft: Draft, parts: Generator[bytes, None, None], check: Callable[[int], None]
+    draft: IndexBuilder, parts: Generator[bytes, None, None], check: Callable[[int], None]
 ) -> Layer:
     """Store a layer while it arrives. Blocking.
 
@@ -220,7 +220,7 @@ def _unpack(blob: Blob, fetcher: Fetcher, root: Path) -> None:
     root.mkdir(mode=0o755)
     os.chown(root, *(user_namespace.owner_in_sandboxes(0),) * 2)
     directories, others, times = {0: os.fsencode(root)}, dict[int, bytes](), []
-    with worker.piped("list_layer", (each for each in fetcher.read_content(blob))) as output:
+    with worker.piped("list_layer", fetcher.read_content(blob)) as output:
         for number, frame in enumerate(worker.read_frames(output, _LISTED_BYTES_MAX), 1):
             listed = msgspec.msgpack.decode(frame, type=ListedFile)
             if b"/" in listed.name or listed.name in (b"", b".", b".."):

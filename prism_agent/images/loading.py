@@ -70,7 +70,8 @@ class Loader:
     ) -> None:
         self._table = table
         self._cache = cache
-        self._remote = remote
+        #: Returns the clients for the mirrors and the registry of an image.
+        self.registries = remote.clients
         self._threads = ThreadPoolExecutor(_THREADS_MAX, "image-loader")
         self._early_threads = ThreadPoolExecutor(_EARLY_THREADS_MAX, "first-reads")
         self._turns = SharedSlots(_THREADS_MAX // 2)
@@ -135,7 +136,7 @@ class Loader:
         pulled = {it.pulled_as: each.packed for it, each in having if it.pulled_as and each.packed}
         for reference, packed in [*pulled.items()][:_ASKED_IMAGES_MAX]:
             name = OwnedName.parse(reference)
-            for client in self._remote.clients(name):
+            for client in self.registries(name):
                 yield RegistrySource(client, packed, name.owner)
         yield from failed
 

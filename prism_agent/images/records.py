@@ -40,6 +40,11 @@ class Layer(msgspec.Struct, frozen=True, omit_defaults=True):
     disk_bytes: int = 0
     packed: Descriptor | None = None
 
+    @property
+    def claim(self) -> tuple[str, str]:
+        """The digest and the blob. The node that has indexed it says that they belong together."""
+        return self.digest, self.blob
+
 
 class ImageRecord(msgspec.Struct, omit_defaults=True):
     """An image on this node. The field names are part of the file format.
@@ -49,12 +54,11 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
         layers: The lowest first.
         names: Its references with their owners. The value is the region in which an import, a
             commit or a build gave it the reference (empty: this one), or None if a registry did.
-        last_owner: The owner of the last reference that it has lost.
-        is_complete: Whether all its chunks have come.
-        is_foreign: Whether another node has made the indexes of its layers.
+        former_owners: The owners of the references that it has lost, the latest last.
+        is_complete: Whether all its chunks have come, and this node has indexed or checked each
+            layer. Until then, the layers are only what another node claims.
         asked_as: The reference, with its owner, for which this node may read it from other nodes.
         pulled_as: The same for its registry; empty: it did not come from one.
-        replaced: Blobs that its layers had before, and that sandboxes may still have mounted.
         boot_id: If its files were not synced to the disk yet, the boot ID of this machine.
     """
 
@@ -62,12 +66,10 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
     layers: list[Layer]
     created_s: float
     names: dict[str, str | None] = {}
-    last_owner: str = ""
+    former_owners: list[str] = []
     is_complete: bool = False
-    is_foreign: bool = False
     asked_as: str = ""
     pulled_as: str = ""
-    replaced: list[str] = []
     boot_id: str = ""
 
     @property
@@ -88,7 +90,15 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
     @property
     def owners(self) -> set[str]:
         """The owners of its references. A sandbox can keep it after it has lost the last one."""
-        return {split_owner(each)[0] for each in self.names} or {self.last_owner}
+        return {split_owner(each)[0] for each in self.names} or {*self.former_owners[-1:]}
+
+    def is_open_to(self, owner: str) -> bool:
+        """Return whether a project has, or had, a reference. Knowing the digest gives no right."""
+        return not {owner, SHARED}.isdisjoint((*self.owners, *self.former_owners))
+
+    def has(self, layer: Layer) -> bool:
+        """Return whether one of its layers has the same digest and blob."""
+        return any(each.claim == layer.claim for each in self.layers)
 
     def names_of(self, *owners: str) -> list[OwnedName]:
         """Return its references that belong to some projects; without arguments: all."""
@@ -173,7 +183,8 @@ class ImageTable:
         """Take references from an image, which stays."""
         for reference in tuple(references):
             del record.names[reference], self._by_name[reference]
-            record.last_owner = split_owner(reference)[0]
+            owner = split_owner(reference)[0]
+            record.former_owners = [*(it for it in record.former_owners if it != owner), owner]
 
     def remove(self, record: ImageRecord) -> None:
         """Forget an image, and remove its files."""

@@ -13,7 +13,7 @@ from prism_agent.chunks.fetcher import DataUnavailableError
 from prism_agent.chunks.store import ChunkStore
 from prism_agent.images.cache import ImageCache
 from prism_agent.images.credentials import Credentials
-from prism_agent.images.errors import ImageError, ImageUnusableError
+from prism_agent.images.errors import ImageError, ImageForgedError, ImageUnusableError
 from prism_agent.images.image import Image, OwnedName, StoredImage
 from prism_agent.images.layers import LayerFiles
 from prism_agent.images.loading import Loader, Offer
@@ -96,8 +96,9 @@ class ImageStore:
         self._lookups = WorkerTurns(_LOOKUPS_MAX)
         self._writer = ImageWriter(
             self.chunks, self._table, self.cache, self.loader, self.files, in_use, self._start,
-            lambda digest: self._loaded.pop(digest, None), lambda: self.on_change(),
+            lambda: self.on_change(),
         )  # fmt: skip
+        self.forgeries, self.suspect = self._writer.forgeries, self._writer.suspect
         #: By the digest: the last image that `find` has returned. Most starts need the same ones.
         self._loaded: dict[str, Image] = {}
         self.ask_cluster: AskCluster | None = None
@@ -184,21 +185,32 @@ class ImageStore:
         record = self._search(OwnedName.parse(reference))
         return self._describe(record, self._in_use()) if record else None
 
-    def load(self, digest: str, owner: str = "") -> Image | None:
+    def load(self, digest: str, owner: str | None = None) -> Image | None:
         """Return the image of a sandbox or snapshot, also if it has lost its references.
 
         Args:
-            digest: Its digest, which does not come from a user.
-            owner: Project whose reference of the image is returned in it.
+            digest: Its digest.
+            owner: Only return it if this project has, or had, a reference. None is for callers
+                that have checked the right, such as for a sandbox that has used the image before.
 
         Raises:
             ImageError: The image is damaged.
         """
-        return self._use(self._table.records.get(digest), OwnedName(owner, digest))
+        record = self._table.records.get(digest)
+        if record is None or (owner is not None and not record.is_open_to(owner)):
+            return None
+        return self._use(record, OwnedName(owner or "", digest))
 
     def record(self, image: Image) -> ImageRecord:
-        """Return the record of an image that was just found, or is kept. Do not change it."""
-        return self._table.records[image.digest]
+        """Return the record of an image that was just found, or is kept. Do not change it.
+
+        Raises:
+            ImageForgedError: It was removed nevertheless, because it has failed its check.
+        """
+        record = self._table.records.get(image.digest)
+        if record is None or record.content_digest != image.content_digest:
+            raise ImageForgedError(image.reference)
+        return record
 
     def _search(self, name: OwnedName) -> ImageRecord | None:
         return self._table.find(name) or self._table.find(name._replace(owner=SHARED))
@@ -440,18 +452,17 @@ class ImageStore:
             ImageError: It cannot be used or stored.
         """
         if not transfer.is_complete:
-            await self.loader.load_all(transfer.name, layers, lambda _: None)
-            transfer.is_complete = True
+            await self._writer.complete_transfer(transfer, config, layers, lambda _: None)
         return self._describe(await self._writer.add(transfer, config, layers, ""), self._in_use())
 
     # ── complete ──
 
     async def complete(self, image: Image, on_progress: OnProgress = lambda _: None) -> None:
-        """Get all data of an image that this node does not have yet; see `Loader.load_all`.
+        """Get all data of an image that this node does not have yet, and check its layers.
 
         Raises:
             DataUnavailableError: No source has some of it.
-            ImageError: It cannot be stored.
+            ImageError: It cannot be stored, or is forged.
         """
         await self._writer.complete(self.record(image), image.reference, on_progress)
 

@@ -68,13 +68,11 @@ class Transfer:
     removed: Container[OwnedName] = ()
     replaces: str | None = None
     is_complete: bool = True
-    is_foreign: bool = False
     asked_as: str = ""
 
     def borrow(self, record: ImageRecord) -> None:
         """Note that the image gets a layer of another one."""
         self.is_complete &= record.is_complete
-        self.is_foreign |= record.is_foreign
 
     def check_not_removed(self, digest: str, named: ImageRecord | None) -> None:
         """Raise an ImageRemovedError if the image was removed or replaced during the transfer.
@@ -158,12 +156,11 @@ class Transfers:
     def known(self, owner: str, digests: Sequence[str]) -> dict[str, tuple[ImageRecord, Layer]]:
         """Return those of some layers that a project has on this node, each with its image.
 
-        Only those count that this node has indexed. Another node is trusted with the image that it
-        was asked to pull, and not with all others that have the same layers.
+        Only complete images count. Otherwise a forged layer could spread to other images.
         """
         wanted, layers = set(digests), self._table.layers_of(owner)
-        found = (each for each in layers if each[1].digest in wanted and not each[0].is_foreign)
-        return {each[1].digest: each for each in sorted(found, key=lambda it: it[0].is_complete)}
+        found = (each for each in layers if each[1].digest in wanted and each[0].is_complete)
+        return {each[1].digest: each for each in found}
 
     async def store_all(
         self,
@@ -190,10 +187,8 @@ class Transfers:
                 record, layer = (self.known(owner, [digest]) if was_busy else known).get(
                     digest, (None, self._cache.spare(owner, digest))
                 )
-                if record is not None and self._table.records.get(record.digest) is record:
-                    transfer.borrow(record)
-                elif record is not None:  # it was removed meanwhile
-                    layer = None
+                if record is not None and self._table.records.get(record.digest) is not record:
+                    layer = None  # it was removed meanwhile
                 if layer is None:
                     layer = await self.store(transfer, archive, digest)
                     self._cache.add_spare(owner, layer)

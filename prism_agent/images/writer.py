@@ -1,21 +1,26 @@
-"""Gives new images their records, gets the rest of their data, and syncs both to the disk."""
+"""Gives new images their records, gets and checks the rest of their data, and syncs both."""
 
 import asyncio
 import contextlib
 import logging
 import time
 from collections.abc import Callable, Collection, Coroutine, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 import msgspec
 
+from prism_agent.chunks.fetcher import DataUnavailableError
 from prism_agent.chunks.store import ChunkStore
 from prism_agent.images.cache import ImageCache, is_saved
+from prism_agent.images.checks import LayerChecks
+from prism_agent.images.errors import ImageForgedError
 from prism_agent.images.image import OwnedName, check_kernel_directories
 from prism_agent.images.layers import LayerFiles
 from prism_agent.images.loading import Loader, Offer
 from prism_agent.images.manifests import Configuration, Descriptor
+from prism_agent.images.network.client import RegistryClient
 from prism_agent.images.pull import OnProgress
 from prism_agent.images.records import ImageRecord, ImageTable, Layer, size_of
 from prism_agent.images.remote import damaged
@@ -24,7 +29,7 @@ from prism_agent.images.worker.process import working_for
 from prism_agent.storage.directory import sync_path
 from prism_agent.storage.journal import boot_id
 from prism_contract.errors import PrismError
-from prism_contract.image_names import split_owner
+from prism_contract.image_names import SHARED, split_owner
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +38,23 @@ logger = logging.getLogger(__name__)
 _REST_AFTER_S: Final = 3.0
 #: Time until the next attempt, if the rest has not come.
 _REST_AGAIN_S: Final = 30.0
+
+
+async def _ignore(_: object) -> None:
+    pass
+
+
+@dataclass(slots=True)
+class ForgeryHooks:
+    """What the rest of the agent does about a forged image. Neither function may raise an error.
+
+    Attributes:
+        report: Tells the leader.
+        stop_users: Stops the sandboxes of the image with a digest.
+    """
+
+    report: Callable[[ImageRecord], Coroutine[None, None, None]] = _ignore
+    stop_users: Callable[[str], Coroutine[None, None, None]] = _ignore
 
 
 class ImageWriter:
@@ -46,7 +68,6 @@ class ImageWriter:
         files: The files of layers.
         in_use: Returns the digests of the images that sandboxes use.
         start: Runs work until the store closes.
-        forget: Called at once with the digest of an image that may have other layers now.
         on_change: Called when an image was added, or became complete.
     """
 
@@ -59,7 +80,6 @@ class ImageWriter:
         files: LayerFiles,
         in_use: Callable[[], Collection[str]],
         start: Callable[[Coroutine[None, None, None]], None],
-        forget: Callable[[str], object],
         on_change: Callable[[], None],
     ) -> None:
         self._chunks = chunks
@@ -69,7 +89,10 @@ class ImageWriter:
         self._files = files
         self._in_use = in_use
         self._start = start
-        self._forget = forget
+        self._checks = LayerChecks(table, loader.fetcher, cache.limit_bytes)
+        self.forgeries = ForgeryHooks()
+        #: Digests of the images that are to be completed although nobody uses them.
+        self._suspected: set[str] = set()
         self._on_change = on_change
         #: Digests of the images that are being completed, sent, or extended by a commit.
         self.kept: list[str] = []
@@ -105,13 +128,27 @@ class ImageWriter:
         record = self._table.records.get(config.digest)
         if record and [each.blob for each in record.layers] != offer.blobs:
             raise damaged(transfer.name, "other nodes disagree about its files")
-        is_whole = offer.is_far or bool(self._files.problem)
+        claims = zip(config.layers, offer.blobs, strict=False)
+        if any(map(self._checks.is_known_as_forged, claims)):
+            raise ImageForgedError(transfer.name)
+        # All projects can use a shared image as soon as it has its name here.
+        is_whole = offer.is_far or bool(self._files.problem) or transfer.name.owner == SHARED
         layers = await self._loader.take(transfer, config, offer, packed)
-        if is_whole:
-            await self._loader.load_all(transfer.name, layers, report)
-        transfer.is_complete, transfer.is_foreign = is_whole, True
         transfer.asked_as = offer.asked_as
+        if is_whole:
+            await self.complete_transfer(transfer, config, layers, report)
+        transfer.is_complete = is_whole
         return layers
+
+    async def complete_transfer(
+        self, transfer: Transfer, config: Configuration, layers: list[Layer], report: OnProgress
+    ) -> None:
+        """Get and check all data of an image that has no record yet."""
+        await self._loader.load_all(transfer.name, layers, report)
+        image = ImageRecord(config.digest, layers, 0.0, asked_as=transfer.asked_as)
+        foreign = [each for each in layers if each.blob not in transfer.indexed]
+        await self._check(transfer.name, image, foreign)
+        transfer.is_complete = True
 
     async def add(
         self,
@@ -129,33 +166,26 @@ class ImageWriter:
             transfer.check_quota(size_of(layers))
         check = working_for(name.owner)(check_kernel_directories)  # a worker may unpack the layers
         await self._loader.run(check, str(name), self._files.stack(layers))
+        known = self._table.records.get(config.digest)
+        if known and transfer.is_complete and not known.is_complete and not _is_same(known, layers):
+            await self._discard([known])
         # No `await` from here until it has its name.
         self._cache.check_share(name, self._cache.spaces(layers))
         transfer.check_not_removed(config.digest, self._table.find(name))
-        record, replaced = self._table.records.get(config.digest), set[str]()
+        if any(self._checks.is_known_as_forged(each.claim) for each in layers):
+            raise ImageForgedError(name)
+        record = self._table.records.get(config.digest)
         if record is None:
             self._table.write_config(config.digest, config.data)
             record = ImageRecord(config.digest, layers, time.time(), boot_id=boot_id())
-            record.is_foreign = True
             self._table.add(record)
-        # What this node has indexed itself is never replaced by what others say.
-        other = {
-            new.blob for new, old in zip(layers, record.layers, strict=True) if new.blob != old.blob
-        }
-        same = not other
-        if transfer.is_foreign and not other <= transfer.indexed:
+        if not _is_same(record, layers):
             raise damaged(name, "other nodes disagree about its files")
-        if same or record.is_foreign:
-            replaced = record.blobs
-            record.is_complete = transfer.is_complete or (same and record.is_complete)
-            record.is_foreign &= transfer.is_foreign
-            record.asked_as = transfer.asked_as or record.asked_as
-            # Another project must not take the place of the first one's registry.
-            if (pulled_as and not record.pulled_as) or not same:
-                record.layers, record.pulled_as = layers, pulled_as
-            self._forget(record.digest)
-            if record.digest in self._in_use():
-                record.replaced += replaced - record.blobs
+        record.is_complete |= transfer.is_complete
+        record.asked_as = transfer.asked_as or record.asked_as
+        # Another project must not take the place of the first one's registry.
+        if pulled_as and not record.pulled_as:
+            record.layers, record.pulled_as = layers, pulled_as
         if origin is None:
             origin = record.names.get(name.reference)
         older = self._table.name(record, name.reference, origin)
@@ -170,7 +200,6 @@ class ImageWriter:
                 await self.write(record)
             if older is not None:
                 await self.write(older)
-            await self._cache.collect(replaced - record.blobs)
         finally:
             self.kept.remove(record.digest)
             self._on_change()
@@ -207,6 +236,7 @@ class ImageWriter:
         with self.keep(record.digest), storing(reference):
             name = OwnedName(split_owner(record.asked_as or record.pulled_as)[0], reference)
             await self._loader.load_all(name, record.layers, report, can_wait=can_wait)
+            await self._check(name, record, record.layers)
             await self._loader.run(self._files.note_complete, record.blobs)
             await asyncio.to_thread(sync_path, self._chunks.directory)
             record.is_complete, record.boot_id = True, ""
@@ -220,7 +250,8 @@ class ImageWriter:
         while True:
             await asyncio.sleep(_REST_AFTER_S)
             incomplete = {key for key, each in self._table.records.items() if not each.is_complete}
-            wanted = incomplete and incomplete.intersection(self._in_use())
+            self._suspected &= incomplete
+            wanted = incomplete and incomplete.intersection(self._in_use()) | self._suspected
             for digest in (wanted & before) - loading:
                 loading.add(digest)
                 self._start(self._try_complete(self._table.records[digest], loading.remove))
@@ -233,6 +264,61 @@ class ImageWriter:
         except Exception as error:  # no answer of a source may end the agent
             is_bug = not isinstance(error, PrismError)
             logger.warning("an image stays incomplete: %s", error, exc_info=is_bug)
-            await asyncio.sleep(_REST_AGAIN_S)
+            if isinstance(error, DataUnavailableError) and record.pulled_as:
+                await self._check_with_registry(record)
+            if self._table.records.get(record.digest) is record:
+                await asyncio.sleep(_REST_AGAIN_S)
         finally:
             on_end(record.digest)
+
+    # ── check ──
+
+    def suspect(self, content_digest: str) -> None:
+        """Complete and check an image soon, if this node has a part of it."""
+        incomplete = (each for each in self._table.records.values() if not each.is_complete)
+        self._suspected.update(
+            it.digest for it in incomplete if it.content_digest == content_digest
+        )
+
+    async def _check(
+        self,
+        name: OwnedName,
+        image: ImageRecord,
+        layers: list[Layer],
+        registry: RegistryClient | None = None,
+    ) -> None:
+        """Check some layers of an image, as `LayerChecks.is_genuine` does.
+
+        Raises:
+            ImageForgedError: One is forged. All images that have it are discarded.
+        """
+        for layer in layers:
+            if not await self._checks.is_genuine(name, layer, registry):
+                having = [each for each in self._table.records.values() if each.has(layer)]
+                await self._discard(having or [image])
+                raise ImageForgedError(name)
+
+    async def _check_with_registry(self, record: ImageRecord) -> None:
+        """Check an image that lacks chunks. Otherwise a node could hold one back to stay hidden."""
+        name = OwnedName.parse(record.pulled_as)
+        try:
+            for client in self._loader.registries(name):
+                with contextlib.suppress(PrismError, OSError):  # it is checked again later
+                    if self._table.records.get(record.digest) is record:
+                        await self._check(name, record, record.layers, client)
+        except Exception:  # no answer of a registry may end the agent
+            logger.exception("cannot check an image")
+
+    async def _discard(self, forged: list[ImageRecord]) -> None:
+        """Report forged images, remove them, and stop their sandboxes."""
+        for record in forged:
+            logger.error("an image is forged", extra={"image": record.asked_as or record.digest})
+            self._start(self.forgeries.report(record))
+            if self._table.records.get(record.digest) is record:
+                self._start(self.forgeries.stop_users(record.digest))
+                self._cache.forget(record)
+        await self._cache.collect({blob_id for record in forged for blob_id in record.blobs})
+
+
+def _is_same(record: ImageRecord, layers: list[Layer]) -> bool:
+    return [each.blob for each in record.layers] == [each.blob for each in layers]

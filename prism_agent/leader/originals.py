@@ -6,7 +6,7 @@ from prism.agent.v1 import agent_pb2
 
 from prism_agent.images.store import ImageStore
 from prism_agent.snapshots.store import SnapshotStore
-from prism_contract.image_names import BUILD_CACHE, OTHER_DATA, SHARED, short_name
+from prism_contract.image_names import BUILD_CACHE, OTHER_DATA, SHARED, short_name, split_owner
 from prism_contract.limits import NODE_ORIGINALS_MAX
 
 
@@ -27,15 +27,16 @@ def originals_to_report(
 
 
 def _snapshots(images: ImageStore, snapshots: SnapshotStore) -> Iterator[agent_pb2.Original]:
-    whole_images = {"", *(each.digest for each in images.records() if each.is_complete)}
+    whole_images = {each.digest: each for each in images.records() if each.is_complete}
     for snapshot in snapshots.all():
+        image, owner = whole_images.get(snapshot.image_digest), split_owner(snapshot.reference)[0]
+        lacks_image = bool(snapshot.image_digest) and not (image and image.is_open_to(owner))
         yield agent_pb2.Original(
             reference=snapshot.reference,
             id=snapshot.id,
             # A copy is of no use without its image, which arrives later. The original always
             # counts, or its node could be stopped while it still loads the image.
-            is_cache=bool(snapshot.origin)
-            or (snapshot.is_copy and snapshot.image_digest not in whole_images),
+            is_cache=bool(snapshot.origin) or (snapshot.is_copy and lacks_image),
         )
 
 

@@ -25,8 +25,9 @@ from prism_agent.api.images import ImageService, Refresh
 from prism_agent.api.moves import MoveService
 from prism_agent.api.node import NodeService, VolumeService
 from prism_agent.api.object_store import ObjectStoreService
+from prism_agent.api.peers import PeerCheck, ask_leader
 from prism_agent.api.resources import Resources
-from prism_agent.api.services import ControlNodeCheck, add_services
+from prism_agent.api.services import CallerCheck, add_services
 from prism_agent.api.snapshots import SnapshotService
 from prism_agent.copies.cluster_images import ClusterImages
 from prism_agent.copies.moves import Moves
@@ -136,7 +137,7 @@ class Agent:
     async def _run(self, data: DataDirectory) -> None:
         settings = self._settings
         registry = CollectorRegistry()
-        check = ControlNodeCheck(settings.control)
+        check = CallerCheck(settings.control, PeerCheck(partial(ask_leader, self._leader_address)))
         server = RpcServer(
             _listen_address(settings),
             "--listen",
@@ -185,6 +186,7 @@ class Agent:
         reports = ReportQueue()
         sandboxes = self._create_sandboxes(data, machine, images, reports, metrics)
         _pass_on_failed_reads(store, sandboxes)
+        store.forgeries.stop_users = sandboxes.stop_users_of_forged
         downloads = self._open_downloads(data, machine, store)
 
         # What the leader and its clients see of it.

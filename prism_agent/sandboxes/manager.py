@@ -20,6 +20,7 @@ from prism_agent.disks.disk import DISK
 from prism_agent.execs.context import RunningSandbox
 from prism_agent.execs.manager import ExecManager
 from prism_agent.files.base import FileAccess, Files
+from prism_agent.images.errors import ImageForgedError
 from prism_agent.images.source import HostImage, ImageSource
 from prism_agent.metrics import AgentMetrics
 from prism_agent.ports.forward import PortForward
@@ -58,7 +59,7 @@ from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle, parse_spec
 from prism_agent.sandboxes.leases import Leases
 from prism_agent.sandboxes.memory_guard import MemoryGuard
-from prism_agent.sandboxes.monitor import SandboxMonitor
+from prism_agent.sandboxes.monitor import SandboxMonitor, end_at_once
 from prism_agent.sandboxes.pause import PauseHandler
 from prism_agent.sandboxes.pull import PullHandler
 from prism_agent.sandboxes.reporter import Reporter
@@ -94,6 +95,8 @@ _ENDED: Final = {"ended": "true"}
 
 #: Time between two looks at the sandboxes whose reads may have failed.
 _READS_LOOK_S = 1.0
+#: Time between two looks at a sandbox that must be stopped as soon as it has started.
+_STARTS_LOOK_S: Final = 0.05
 
 
 class _ClosedError(Exception):
@@ -532,6 +535,21 @@ class SandboxManager:
     def images_in_use(self) -> set[str]:
         """Return the digests of the images that sandboxes use, also while they are stopped."""
         return {handle.record.image for handle in self._state.handles.values()} - {""}
+
+    async def stop_users_of_forged(self, digest: str) -> None:
+        """Kill the programs of all sandboxes whose image has failed its check."""
+        state = self._state
+        left = {key: each for key, each in state.handles.items() if each.record.image == digest}
+        while left:
+            for key, handle in tuple(left.items()):
+                sandbox = self.reconciler.sandboxes.get(key)
+                if sandbox is not None and sandbox.phase is Phase.STARTING:
+                    continue  # it may have mounted the image already
+                del left[key]
+                if state.runs_programs(key):
+                    error = ImageForgedError(split_owner(handle.spec.image)[1])
+                    await end_at_once(handle, error.reason, error.message)
+            await asyncio.sleep(_STARTS_LOOK_S if left else 0)
 
     async def watch_reads(self) -> None:
         """Keep the reports about failed reads of images up to date. Runs until cancelled."""

@@ -16,7 +16,7 @@ from prism_agent.metrics import AgentMetrics
 from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.idle_memory import IdleMemory
-from prism_agent.sandboxes.monitor import end_under_pressure
+from prism_agent.sandboxes.monitor import end_at_once
 from prism_agent.sandboxes.pressure import (
     NODE_MEMORY_PRESSURE,
     PROCESS_GUARANTEED_BYTES,
@@ -103,7 +103,7 @@ class MemoryGuard:
             extra={"sandbox": victim.key, "memory_mib": victim.used_bytes // MIB},
         )
         self._metrics.memory_pressure_stops.inc()
-        await end_under_pressure(handle, NODE_MEMORY_PRESSURE, message)
+        await end_at_once(handle, NODE_MEMORY_PRESSURE, message)
 
     def _users(self, guests: list[tuple[SandboxHandle, Footprint]]) -> list[MemoryUser]:
         """Measure sandboxes. Blocking."""

@@ -10,6 +10,7 @@ from prism_agent.runtime.base import Runtime
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.state import AgentState, log_warning
+from prism_contract.causes import IMAGE_FORGED
 from prism_contract.errors import SandboxGoneError
 from prism_daemon_base.capabilities import Capability
 
@@ -45,7 +46,8 @@ class SandboxMonitor:
                 reason, message = "OUT_OF_MEMORY", "the sandbox used up its memory"
             reason, message = end_reason or (reason, message)
             state = self._state
-            message += "; you can start it again"
+            if reason != IMAGE_FORGED:
+                message += "; you can start it again"
             actions = state.reconciler.died(record.sandbox_id, reason, message)
             if actions:  # otherwise a stop is in progress
                 await handle.execs.move_output_to_disk()
@@ -117,8 +119,8 @@ async def kill(runtime: Runtime, handle: SandboxHandle) -> None:
             return
 
 
-async def end_under_pressure(handle: SandboxHandle, reason: str, message: str) -> None:
-    """Kill all processes of a sandbox at once, because its node is short of something.
+async def end_at_once(handle: SandboxHandle, reason: str, message: str) -> None:
+    """Kill all processes of a sandbox at once, such as when its node is short of something.
 
     `SandboxMonitor` does the rest, as after any other end; or `StopHandler`, if it waits for them.
     """

@@ -16,7 +16,7 @@ from prism_agent.snapshots.snapshot import (
     plain_name,
 )
 from prism_agent.snapshots.store import SnapshotStore
-from prism_contract.image_names import is_paused_copy, split_owner, without_owner
+from prism_contract.image_names import add_owner, is_paused_copy, split_owner, without_owner
 
 #: Gets a snapshot from another node.
 Fetch: TypeAlias = Callable[[str, Callable[[PullProgress], None]], Awaitable[None]]
@@ -75,7 +75,8 @@ class ImagesAndSnapshots:
     def _find_snapshot(self, reference: str) -> Image | None:
         name = key_of(reference)
         snapshot = self._snapshots.find(name)
-        image = self._images.load(snapshot.image_digest) if snapshot else None
+        owner = split_owner(reference)[0]
+        image = self._images.load(snapshot.image_digest, owner) if snapshot else None
         if snapshot is None or image is None:
             return None
         if tuple(image.directories) != snapshot.host_directories:
@@ -92,7 +93,7 @@ class ImagesAndSnapshots:
             )
         return replace(image, reference=reference, disk=self._snapshots.disk(snapshot))
 
-    def load(self, digest: str, owner: str = "") -> Image | None:
+    def load(self, digest: str, owner: str | None = None) -> Image | None:
         """Return the image of a sandbox or snapshot, or None if it is not on this node."""
         return self._images.load(digest, owner)
 
@@ -110,7 +111,7 @@ class ImagesAndSnapshots:
             await self._fetch(name, on_progress)
         snapshot = self._snapshots.find(name)
         if snapshot is not None:
-            await self._pull_image_of(snapshot, on_progress)
+            await self._pull_image_of(snapshot, split_owner(reference)[0], on_progress)
         found = self._find_snapshot(reference)
         if found is None:
             raise SnapshotNotFoundError(
@@ -125,12 +126,14 @@ class ImagesAndSnapshots:
         self._snapshots.note_use(key_of(reference))
 
     async def _pull_image_of(
-        self, snapshot: Snapshot, on_progress: Callable[[PullProgress], None]
+        self, snapshot: Snapshot, owner: str, on_progress: Callable[[PullProgress], None]
     ) -> None:
         """Fetch the image on which a snapshot is based, unless it is here."""
-        if not snapshot.image_digest or self._images.load(snapshot.image_digest):
+        if not snapshot.image_digest or self._images.load(snapshot.image_digest, owner):
             return
-        image = await self._fetch_image(snapshot.image, snapshot.image_digest, on_progress)
+        # The node that has made the snapshot can name any image, but not choose the owner.
+        name = add_owner(owner, without_owner(snapshot.image))
+        image = await self._fetch_image(name, snapshot.image_digest, on_progress)
         if image.digest != snapshot.image_digest:
             raise SnapshotUnusableError(
                 f"snapshot {plain_name(snapshot.name)}: it needs the image "

@@ -28,6 +28,8 @@ from prism_control.state.model import CERTIFIED_LABEL
 from prism_daemon_base import caller
 
 _ID_LENGTH_MAX: Final = 64
+#: Names in a certificate. A node that is being renamed has two.
+_NAMES_MAX: Final = 16
 #: Runtimes of a node, and kinds of its devices. The summary for other regions has their names.
 _KINDS_MAX: Final = 32
 #: gRPC would take the port of these hosts for the name of a socket on the control node's machine.
@@ -126,6 +128,19 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
             admission += f"-{admission_of(request.request)}"
         certificate = self._authority.sign(request.request, nodes, admission)
         return agent_pb2.RenewCertificateResponse(certificate=certificate)
+
+    async def CheckPeer(
+        self, request: agent_pb2.CheckPeerRequest, context: Context
+    ) -> agent_pb2.CheckPeerResponse:
+        """Say whether the certificate of another agent is that of a node of this cluster."""
+        self._check_leads()
+        if len(request.names) > _NAMES_MAX:
+            raise _invalid("names", f"has more than {_NAMES_MAX} names")
+        machine = self._machine()
+        return agent_pb2.CheckPeerResponse(
+            is_admitted=any(machine.node(name) is not None for name in request.names)
+            and all(machine.admits(name, request.admission) for name in request.names)
+        )
 
     def _authenticate(self, register: agent_pb2.Register, context: Context) -> None:
         """Check that the agent's certificate may register this node.

@@ -7,6 +7,7 @@ import struct
 from array import array
 from collections import deque
 from collections.abc import Iterator
+from functools import partial
 from typing import IO, Any, Final
 
 import msgspec
@@ -53,6 +54,18 @@ class _Again(io.RawIOBase):
         return size
 
 
+def _decompressor(start: bytes) -> Any:
+    """Return what opens a file that begins with some bytes; None: it is not compressed."""
+    if start.startswith(b"\x1f\x8b"):
+        return igzip.open
+    # The second form is a frame that readers skip.
+    if start.startswith(b"\x28\xb5\x2f\xfd") or start[1:4] == b"\x2a\x4d\x18":
+        return partial(zstandard.ZstdDecompressor().stream_reader, read_across_frames=True)
+    if start.startswith(b"BZh") and start[4:] == b"1A":
+        return bz2.BZ2File
+    return XzFile if start == b"\xfd7zXZ\0" else None
+
+
 def decompress(file: IO[bytes]) -> Iterator[bytes]:
     """Yield the content of a file, which can be compressed with gzip, zstd, bzip2 or xz.
 
@@ -61,15 +74,8 @@ def decompress(file: IO[bytes]) -> Iterator[bytes]:
     """
     start = file.read(_START_BYTES)
     source: Any = io.BufferedReader(_Again(start, file))
-    if start.startswith(b"\x1f\x8b"):
-        source = igzip.IGzipFile(fileobj=source)  # type: ignore[no-untyped-call]
-    # The second form is a frame that readers skip.
-    elif start.startswith(b"\x28\xb5\x2f\xfd") or start[1:4] == b"\x2a\x4d\x18":
-        source = zstandard.ZstdDecompressor().stream_reader(source, read_across_frames=True)
-    elif start.startswith(b"BZh") and start[4:] == b"1A":
-        source = bz2.BZ2File(source)
-    elif start == b"\xfd7zXZ\0":
-        source = XzFile(source)
+    if open_packed := _decompressor(start):
+        source = open_packed(source)
     try:
         while data := source.read(_PART_BYTES):
             yield data
@@ -118,13 +124,18 @@ class _Layer:
 
     def read(self, file: IO[bytes]) -> Iterator[bytes]:
         """Yield the archive, each part after its entries were added to the tree."""
+        start = b""
         try:
             for data in decompress(file):
+                start += data[: _START_BYTES - len(start)]
                 self.size_bytes += len(data)
                 self._reader.feed(data)
                 yield data
         except _DAMAGED as error:
             raise UnreadableError(str(error)) from None
+        # Nodes read the stored archive again, to check or unpack it, and must get the same files.
+        if _decompressor(start):
+            raise UnreadableError("the name of its first file looks like compressed data")
         # Some programs leave out the blocks that end an archive, and even the last zeros.
         last_block = range(self._end, self._end + -self._end % BLOCK + 1)
         if not self._reader.is_complete and self.size_bytes not in last_block:

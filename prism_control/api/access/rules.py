@@ -172,9 +172,11 @@ AGENTS: Final = frozenset(
     {
         "/prism.agent.v1.AgentGateway/Session",
         "/prism.agent.v1.AgentGateway/RenewCertificate",
+        "/prism.agent.v1.AgentGateway/CheckPeer",
         "/prism.agent.v1.DownloadService/FindAnswer",
         "/prism.agent.v1.DownloadService/SaveRecording",
         "/prism.image.v1.ImageTransferService/FindImage",
+        "/prism.image.v1.ImageTransferService/ReportForgery",
         "/prism.image.v1.ChunkService/ReadChunks",
     }
 )

@@ -105,6 +105,13 @@ class FirstPulls:
             image.is_local, image.origin, image.lacks_reference = False, "", False
         return found
 
+    def forget(self, reference: str, digest: str, content_digest: str) -> str:
+        """Let the next node pull an image again. Return the id of its first node, if known."""
+        pulled = self._images.get((reference, digest))
+        if pulled is None or pulled.content_digest != content_digest:
+            return ""
+        return self._images.pop((reference, digest)).node_id
+
     def _is_running(self, machine: Machine, pulled: _Pulled) -> bool:
         node = machine.node(pulled.node_id)
         is_there = node is not None and node.state is NodeState.READY

@@ -27,6 +27,7 @@ from prism_control.api.copies.regions import Sender
 from prism_control.api.copies.table import Copy, CopyTable
 from prism_control.api.forward import Context
 from prism_control.api.images.first_pulls import FirstPulls
+from prism_control.api.images.forgeries import Forgeries
 from prism_control.api.images.references import nearest_name
 from prism_control.api.images.search import (
     FoundImages,
@@ -92,6 +93,7 @@ class ImageTransferServicer(
         self._found = FoundImages()
         self._snapshots = DiskSources(api, copies)
         self._first_pulls = FirstPulls(api, lambda node: copies.needs(api.machine(), node))
+        self._forgeries = Forgeries(api, self._first_pulls)
 
     async def FindImage(
         self, request: pb.FindImageRequest, context: Context
@@ -108,6 +110,17 @@ class ImageTransferServicer(
             image = await self._find(need)
         self._found.add(need.reader.id, short_name(request.image), image)
         return image
+
+    async def ReportForgery(
+        self, request: pb.ReportForgeryRequest, context: Context
+    ) -> pb.ReportForgeryResponse:
+        """Take the report of a node that has found a forged image."""
+        parse_image(without_owner(request.image))
+        machine = await latest_machine(self._api, context)
+        reporter = machine.find_node(validation.check_reference(request.node_id, "node_id"))
+        authenticate_node(reporter, context)
+        await self._forgeries.report(reporter, request)
+        return pb.ReportForgeryResponse()
 
     async def ReadChunks(  # type: ignore[override]  # encoded already
         self, request: pb.ReadChunksRequest, context: Context

@@ -1,6 +1,8 @@
 """Lets nodes get an image or a snapshot before a sandbox needs it."""
 
 import asyncio
+import contextlib
+import random
 from typing import Final
 
 from prism.image.v1 import image_pb2 as pb
@@ -25,12 +27,15 @@ from prism_control.api.forward import Context
 from prism_control.api.images.references import agent_of, show
 from prism_control.api.projects.quota import Room, StoredQuota
 from prism_control.scheduler.views import NodeView
+from prism_control.state.catalogue import SavedRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import PULLS_IMAGES_LABEL, NodeRow
 
 _PULL: Final = "/prism.image.v1.ImageService/PullImage"
 #: Nodes that pull an image at the same time, so that they do not overload its registry.
 _PULLS_MAX: Final = 16
+#: Nodes that are asked to confirm a shared image, each if the one before has failed.
+_WITNESSES_MAX: Final = 3
 
 
 class Pulls:
@@ -87,20 +92,75 @@ class Pulls:
         machine: Machine,
         context: Context,
     ) -> None:
-        """Let one node pull an image for all projects, and record it. Others get it from there."""
+        """Let one node pull an image for all projects, and another confirm it. Then record it."""
         node = find_node(machine, request.node) if request.node else choose_node(machine)
-        with self._api.memory.saving(node.id, short_name(wanted.image)):
+        # An operator who names a node trusts it.
+        witnesses = [] if request.node else _choose_witnesses(machine, node)
+        with contextlib.ExitStack() as stack:
+            for each in (node, *witnesses):
+                stack.enter_context(self._api.memory.saving(each.id, short_name(wanted.image)))
             async with self._quota.unlimited() as room:
                 pulled = await self._pull(wanted, [node], room, context, reports_failures=False)
                 known = self._api.machine().catalogue.rows.get(short_name(wanted.image))
                 for image, _ in pulled[:1]:
                     row = records.image_row(self._api, wanted.image, image, node, is_pulled=True)
                     if known is None or (known.is_pulled and not known.matches(row)):
+                        await self._confirm(wanted, row, node, witnesses, context)
                         room.rows.append(row)
         if request.all_nodes:
             wanted.ask_leader = True
             others = [each for each in ready_nodes(machine) if each.id != node.id]
             await self._pull(wanted, others, Room(), context, reports_failures=True)
+
+    async def _confirm(
+        self,
+        wanted: pb.PullImageRequest,
+        row: SavedRow,
+        first: NodeRow,
+        witnesses: list[NodeRow],
+        context: Context,
+    ) -> None:
+        """Check that one of some further nodes gets the same image as the first (docs/adr/0179).
+
+        Raises:
+            WrongStateError: One gets another image, or all fail.
+        """
+
+        async def pull(node: NodeRow) -> pb.Image:
+            options, image = call_options(context.time_remaining()), pb.Image()
+            with self._copies.pulling(node.id, wanted.image):
+                call = agent_of(self._api, node).PullImage(wanted, **options)
+                async for response in pass_on(call, node.name):
+                    image = image if response is None else response.image
+            return image
+
+        problem, having = "", [(first, row.id)]
+        for node in witnesses:
+            found = await or_failure(node, pull(node))
+            if isinstance(found, pb.NodeFailure):
+                problem = (
+                    f"no second node has confirmed it (node {node.name}: {found.message}): to "
+                    "trust one node alone, name it with --node"
+                )
+            elif (found.digest, found.content_digest) == (row.id, row.content_digest):
+                return
+            else:
+                problem = (
+                    f"the nodes {first.name} and {node.name} have got different files: if the tag "
+                    "has just changed, pull again; if their architectures differ, use --node; "
+                    "otherwise one of them is broken or hostile"
+                )
+                having.append((node, found.digest))
+                break
+        if problem:
+            known = self._api.machine().catalogue.rows.get(row.reference)
+            for node, digest in having:
+                if known is None or known.id != digest:  # the replicas of the old version stay
+                    await or_failure(
+                        node, records.drop_copy(self._api, node, row.reference, digest)
+                    )
+            text = f"image {split_owner(wanted.image)[1]}: {problem}"
+            raise WrongStateError(text, reason="IMAGE_NOT_CONFIRMED")
 
     async def _pull(
         self,
@@ -180,6 +240,16 @@ def choose_node(machine: Machine) -> NodeRow:
     if node is None:
         raise WrongStateError("no node is READY to store the image: see `prismctl node ls`")
     return node
+
+
+def _choose_witnesses(machine: Machine, first: NodeRow) -> list[NodeRow]:
+    """Return other nodes in a random order, so that no node can make itself the witness."""
+    others = [
+        node
+        for node in ready_nodes(machine)
+        if node.id != first.id and (PULLS_IMAGES_LABEL, "") in node.labels
+    ]
+    return random.sample(others, min(len(others), _WITNESSES_MAX))
 
 
 def _choose(machine: Machine, request: pb.PullImageRequest, owner: str) -> NodeRow:

@@ -115,6 +115,56 @@ OBSERVED_STATE_SAVED: ObservedState.ValueType  # 8
 Global___ObservedState: _TypeAlias = ObservedState  # noqa: Y015
 
 @_typing.final
+class CheckPeerRequest(_message.Message):
+    """Request for CheckPeer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMES_FIELD_NUMBER: _builtins.int
+    ADMISSION_FIELD_NUMBER: _builtins.int
+    admission: _builtins.str
+    """The admission in that certificate. Empty if an operator has issued it."""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the node in the other agent's certificate."""
+
+    def __init__(
+        self,
+        *,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        admission: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admission", b"admission", "names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckPeerRequest: _TypeAlias = CheckPeerRequest  # noqa: Y015
+
+@_typing.final
+class CheckPeerResponse(_message.Message):
+    """Response for CheckPeer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_ADMITTED_FIELD_NUMBER: _builtins.int
+    is_admitted: _builtins.bool
+    """False if the node was removed, or belongs to another cluster."""
+    def __init__(
+        self,
+        *,
+        is_admitted: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_admitted", b"is_admitted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckPeerResponse: _TypeAlias = CheckPeerResponse  # noqa: Y015
+
+@_typing.final
 class RenewCertificateRequest(_message.Message):
     """Request for RenewCertificate."""
 

@@ -29,6 +29,11 @@ class AgentGatewayStub(object):
                 request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewCertificateRequest.SerializeToString,
                 response_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewCertificateResponse.FromString,
                 _registered_method=True)
+        self.CheckPeer = channel.unary_unary(
+                '/prism.agent.v1.AgentGateway/CheckPeer',
+                request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.CheckPeerRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.CheckPeerResponse.FromString,
+                _registered_method=True)
 
 
 class AgentGatewayServicer(object):
@@ -56,6 +61,13 @@ class AgentGatewayServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CheckPeer(self, request, context):
+        """Says whether another agent, which calls this one, still belongs to the cluster. Only the leader answers.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AgentGatewayServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -68,6 +80,11 @@ def add_AgentGatewayServicer_to_server(servicer, server):
                     servicer.RenewCertificate,
                     request_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewCertificateRequest.FromString,
                     response_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewCertificateResponse.SerializeToString,
+            ),
+            'CheckPeer': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckPeer,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.CheckPeerRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.CheckPeerResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -126,6 +143,33 @@ class AgentGateway(object):
             '/prism.agent.v1.AgentGateway/RenewCertificate',
             prism_dot_agent_dot_v1_dot_agent__pb2.RenewCertificateRequest.SerializeToString,
             prism_dot_agent_dot_v1_dot_agent__pb2.RenewCertificateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckPeer(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.AgentGateway/CheckPeer',
+            prism_dot_agent_dot_v1_dot_agent__pb2.CheckPeerRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_agent__pb2.CheckPeerResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -51,6 +51,8 @@ class AgentGatewayStub:
     """Signs a new certificate for the node in the certificate that the agent has now. Fails with
     UNIMPLEMENTED if the control node has no key for that.
     """
+    CheckPeer: _grpc.UnaryUnaryMultiCallable[_agent_pb2.CheckPeerRequest, _agent_pb2.CheckPeerResponse]
+    """Says whether another agent, which calls this one, still belongs to the cluster. Only the leader answers."""
 
 @_typing.type_check_only
 class AgentGatewayAsyncStub(AgentGatewayStub):
@@ -71,6 +73,8 @@ class AgentGatewayAsyncStub(AgentGatewayStub):
     """Signs a new certificate for the node in the certificate that the agent has now. Fails with
     UNIMPLEMENTED if the control node has no key for that.
     """
+    CheckPeer: _aio.UnaryUnaryMultiCallable[_agent_pb2.CheckPeerRequest, _agent_pb2.CheckPeerResponse]  # type: ignore[assignment]
+    """Says whether another agent, which calls this one, still belongs to the cluster. Only the leader answers."""
 
 class AgentGatewayServicer(metaclass=_abc_1.ABCMeta):
     """Served by each control node, for agents.
@@ -100,6 +104,14 @@ class AgentGatewayServicer(metaclass=_abc_1.ABCMeta):
         """Signs a new certificate for the node in the certificate that the agent has now. Fails with
         UNIMPLEMENTED if the control node has no key for that.
         """
+
+    @_abc_1.abstractmethod
+    def CheckPeer(
+        self,
+        request: _agent_pb2.CheckPeerRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_agent_pb2.CheckPeerResponse, _abc.Awaitable[_agent_pb2.CheckPeerResponse]]:
+        """Says whether another agent, which calls this one, still belongs to the cluster. Only the leader answers."""
 
 def add_AgentGatewayServicer_to_server(servicer: AgentGatewayServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

@@ -856,7 +856,9 @@ class FindImageRequest(_message.Message):
     image: _builtins.str
     """Reference of the image. The leader also finds snapshot://NAME."""
     digest: _builtins.str
-    """Digest of the image, if it must be this one. The image can have other references then."""
+    """Digest of the image, if it must be this one. The image can have other references then, but the owner of
+    `image` must have had one on the node.
+    """
     local_only: _builtins.bool
     """Find only an image that got this reference in the cluster, by an import, a commit or a build."""
     node_id: _builtins.str
@@ -978,6 +980,57 @@ class FindImageResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FindImageResponse: _TypeAlias = FindImageResponse  # noqa: Y015
+
+@_typing.final
+class ReportForgeryRequest(_message.Message):
+    """Request for ReportForgery."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IMAGE_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    image: _builtins.str
+    """For the leader: the reference for which the node has got the image."""
+    digest: _builtins.str
+    """For the leader: digest of the image."""
+    content_digest: _builtins.str
+    """As in Image, but computed from the forged blobs."""
+    node_id: _builtins.str
+    """For the leader: id of the node that reports."""
+    def __init__(
+        self,
+        *,
+        image: _builtins.str = ...,
+        digest: _builtins.str = ...,
+        content_digest: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "digest", b"digest", "image", b"image", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportForgeryRequest: _TypeAlias = ReportForgeryRequest  # noqa: Y015
+
+@_typing.final
+class ReportForgeryResponse(_message.Message):
+    """Response for ReportForgery."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportForgeryResponse: _TypeAlias = ReportForgeryResponse  # noqa: Y015
 
 @_typing.final
 class StoredFolder(_message.Message):

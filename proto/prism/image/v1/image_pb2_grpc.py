@@ -598,6 +598,11 @@ class ImageTransferServiceStub(object):
                 request_serializer=prism_dot_image_dot_v1_dot_image__pb2.FindImageRequest.SerializeToString,
                 response_deserializer=prism_dot_image_dot_v1_dot_image__pb2.FindImageResponse.FromString,
                 _registered_method=True)
+        self.ReportForgery = channel.unary_unary(
+                '/prism.image.v1.ImageTransferService/ReportForgery',
+                request_serializer=prism_dot_image_dot_v1_dot_image__pb2.ReportForgeryRequest.SerializeToString,
+                response_deserializer=prism_dot_image_dot_v1_dot_image__pb2.ReportForgeryResponse.FromString,
+                _registered_method=True)
 
 
 class ImageTransferServiceServicer(object):
@@ -616,6 +621,14 @@ class ImageTransferServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportForgery(self, request, context):
+        """Says that the blobs of an image do not belong to the digests of its layers. The leader logs the report
+        of an agent, and passes it on. An agent that gets it checks its own copy of the image.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ImageTransferServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -623,6 +636,11 @@ def add_ImageTransferServiceServicer_to_server(servicer, server):
                     servicer.FindImage,
                     request_deserializer=prism_dot_image_dot_v1_dot_image__pb2.FindImageRequest.FromString,
                     response_serializer=prism_dot_image_dot_v1_dot_image__pb2.FindImageResponse.SerializeToString,
+            ),
+            'ReportForgery': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportForgery,
+                    request_deserializer=prism_dot_image_dot_v1_dot_image__pb2.ReportForgeryRequest.FromString,
+                    response_serializer=prism_dot_image_dot_v1_dot_image__pb2.ReportForgeryResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -655,6 +673,33 @@ class ImageTransferService(object):
             '/prism.image.v1.ImageTransferService/FindImage',
             prism_dot_image_dot_v1_dot_image__pb2.FindImageRequest.SerializeToString,
             prism_dot_image_dot_v1_dot_image__pb2.FindImageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportForgery(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.image.v1.ImageTransferService/ReportForgery',
+            prism_dot_image_dot_v1_dot_image__pb2.ReportForgeryRequest.SerializeToString,
+            prism_dot_image_dot_v1_dot_image__pb2.ReportForgeryResponse.FromString,
             options,
             channel_credentials,
             insecure,

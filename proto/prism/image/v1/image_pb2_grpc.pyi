@@ -291,6 +291,10 @@ class ImageTransferServiceStub:
     reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
     again.
     """
+    ReportForgery: _grpc.UnaryUnaryMultiCallable[_image_pb2.ReportForgeryRequest, _image_pb2.ReportForgeryResponse]
+    """Says that the blobs of an image do not belong to the digests of its layers. The leader logs the report
+    of an agent, and passes it on. An agent that gets it checks its own copy of the image.
+    """
 
 @_typing.type_check_only
 class ImageTransferServiceAsyncStub(ImageTransferServiceStub):
@@ -305,6 +309,10 @@ class ImageTransferServiceAsyncStub(ImageTransferServiceStub):
     it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if only nodes have it that cannot be
     reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
     again.
+    """
+    ReportForgery: _aio.UnaryUnaryMultiCallable[_image_pb2.ReportForgeryRequest, _image_pb2.ReportForgeryResponse]  # type: ignore[assignment]
+    """Says that the blobs of an image do not belong to the digests of its layers. The leader logs the report
+    of an agent, and passes it on. An agent that gets it checks its own copy of the image.
     """
 
 class ImageTransferServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -323,6 +331,16 @@ class ImageTransferServiceServicer(metaclass=_abc_1.ABCMeta):
         it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if only nodes have it that cannot be
         reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
         again.
+        """
+
+    @_abc_1.abstractmethod
+    def ReportForgery(
+        self,
+        request: _image_pb2.ReportForgeryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_image_pb2.ReportForgeryResponse, _abc.Awaitable[_image_pb2.ReportForgeryResponse]]:
+        """Says that the blobs of an image do not belong to the digests of its layers. The leader logs the report
+        of an agent, and passes it on. An agent that gets it checks its own copy of the image.
         """
 
 def add_ImageTransferServiceServicer_to_server(servicer: ImageTransferServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1,0 +1,83 @@
+"""Checks that another agent that calls this node still belongs to the cluster."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, TypeAlias
+
+import grpc.aio
+from prism.agent.v1 import agent_pb2, agent_pb2_grpc
+
+from prism_contract.errors import NodeLockedOutError, NodeUnreachableError
+from prism_contract.rpc.channels import open_channel
+
+#: An answer of the leader counts for this time. So long, a removed node can still read.
+_VALID_S: Final = 5.0
+#: Well below the time after which the caller turns to another source.
+_ASK_S: Final = 2.0
+#: Certificates that are remembered: several for each node of a large cluster.
+_PEERS_MAX: Final = 10_000
+
+#: Returns whether the cluster admits a certificate; None: the leader does not answer.
+Ask: TypeAlias = Callable[[agent_pb2.CheckPeerRequest], Awaitable[bool | None]]
+
+
+@dataclass(slots=True)
+class _Peer:
+    #: The last answer of the leader; None: there was none.
+    is_admitted: bool | None = None
+    ask_again_s: float = float("-inf")
+    asking: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class PeerCheck:
+    """Asks the leader about the certificates of other agents, and caches its answers.
+
+    Without a leader the last answer stays valid, so that sandboxes can go on loading their images.
+
+    Args:
+        ask: Asks the leader.
+        clock: Returns the monotonic time in seconds.
+    """
+
+    def __init__(self, ask: Ask, clock: Callable[[], float] = time.monotonic) -> None:
+        self._ask = ask
+        self._clock = clock
+        #: The most recently used last.
+        self._peers: dict[tuple[str, ...], _Peer] = {}
+
+    async def require(self, names: Sequence[str], admission: str) -> None:
+        """Check the names of the node in a certificate, and its admission.
+
+        Raises:
+            NodeLockedOutError: The node was removed, or belongs to another cluster.
+            NodeUnreachableError: The leader has never answered for this certificate.
+        """
+        key = (admission, *names)
+        peer = self._peers[key] = self._peers.pop(key, _Peer())
+        if len(self._peers) > _PEERS_MAX:
+            del self._peers[next(iter(self._peers))]
+        async with peer.asking:
+            if peer.is_admitted is None or self._clock() >= peer.ask_again_s:
+                asked_s = self._clock()
+                request = agent_pb2.CheckPeerRequest(names=names, admission=admission)
+                if (answer := await self._ask(request)) is not None:
+                    peer.is_admitted = answer
+                peer.ask_again_s = asked_s + _VALID_S
+        if peer.is_admitted is None:
+            raise NodeUnreachableError("this node cannot ask the leader about the caller")
+        if not peer.is_admitted:
+            raise NodeLockedOutError(f"the node {names[0]} does not belong to this cluster")
+
+
+async def ask_leader(leader: Callable[[], str], request: agent_pb2.CheckPeerRequest) -> bool | None:
+    """Do what `Ask` describes. `leader` returns an address; empty: there is no session."""
+    if not (address := leader()):
+        return None
+    try:
+        async with open_channel(address) as channel:
+            stub: agent_pb2_grpc.AgentGatewayAsyncStub = agent_pb2_grpc.AgentGatewayStub(channel)
+            return (await stub.CheckPeer(request, timeout=_ASK_S)).is_admitted
+    except grpc.aio.AioRpcError:
+        return None

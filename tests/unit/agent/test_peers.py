@@ -1,0 +1,45 @@
+"""How long an agent believes what the leader has said about another agent."""
+
+from dataclasses import dataclass
+
+import pytest
+
+from prism_agent.api.peers import PeerCheck
+from prism_contract.errors import NodeLockedOutError, NodeUnreachableError
+
+
+@dataclass
+class Leader:
+    answer: bool | None = True
+    now_s: float = 0.0
+    calls: int = 0
+
+    def __post_init__(self) -> None:
+        self.require = PeerCheck(self.ask, lambda: self.now_s).require
+
+    async def ask(self, _: object) -> bool | None:
+        self.calls += 1
+        return self.answer
+
+
+async def test_a_removed_node_is_refused_after_five_seconds_and_also_without_a_leader() -> None:
+    leader = Leader()
+    await leader.require(["a"], "1")
+    leader.answer, leader.now_s = False, 4.9
+    await leader.require(["a"], "1")
+    assert leader.calls == 1
+    for leader.answer, leader.now_s in ((False, 5.0), (None, 100.0)):
+        with pytest.raises(NodeLockedOutError):
+            await leader.require(["a"], "1")
+
+
+async def test_without_a_leader_only_known_certificates_can_read() -> None:
+    leader = Leader()
+    await leader.require(["a"], "1")
+    leader.answer, leader.now_s = None, 3600.0
+    await leader.require(["a"], "1")
+    for name, admission in (("b", "1"), ("a", "2")):
+        with pytest.raises(NodeUnreachableError):
+            await leader.require([name], admission)
+    leader.answer = True
+    await leader.require(["b"], "1")
