@@ -253,7 +253,8 @@ def _repair(path: Path) -> None:
         OSError: The disk cannot be repaired.
     """
     try:
-        _run("e2fsck", "-f", "-y", str(path), accepted=_CORRECTED)
+        # -j: a copy of the superblock could name a device of the node as its external journal.
+        _run("e2fsck", "-f", "-y", "-j", os.devnull, str(path), accepted=_CORRECTED)
     except OSError as error:
         text = f"the sandbox's disk is damaged: {error.strerror}"
         raise OSError(error.errno, text) from None

@@ -118,3 +118,23 @@ def test_disk_cannot_ask_for_a_kernel_panic(tmp_path: Path) -> None:
 def test_disk_cannot_name_a_device_of_the_node(tmp_path: Path, setting: str) -> None:
     with pytest.raises(OSError, match="Prism did not make it"):
         os.close(Disks(tmp_path).open(_with_superblock(tmp_path, setting), 16 * MIB))
+
+
+@needs_root
+def test_repair_does_not_use_a_device_that_a_copy_of_the_superblock_names(tmp_path: Path) -> None:
+    disk, journal = tmp_path / "disk", tmp_path / "journal"
+    mkfs = ["mkfs.ext4", "-q", "-b", "4096"]
+    subprocess.run([*mkfs, "-O", "journal_dev", journal, "8M"], check=True)
+    device = loop_device.attach(journal)
+    try:
+        path = Path(loop_device.device_path(device))
+        subprocess.run([*mkfs, "-J", f"device={path}", disk, "256M"], check=True)
+        with disk.open("r+b") as file:
+            file.write(bytes(4096))
+        os.utime(journal, (0, 0))
+        with pytest.raises(OSError, match="disk"):
+            os.close(Disks(tmp_path).open(disk, 256 * MIB))
+        os.fsync(device)
+        assert journal.stat().st_mtime == 0
+    finally:
+        os.close(device)
