@@ -25,6 +25,9 @@
 /* The name of an own directory until all mounts are complete. So after a start that was interrupted, it
  * is still filled, and not yet sealed. */
 #define NEW_NAME "%s.new"
+/* A directory beside the own ones: the disk has had a complete start with a read-only volume. Since then,
+ * programs may have put their files at the path of that volume, by renaming a directory above it. */
+#define HAS_READ "reader"
 
 static struct volume {
     const char *path;
@@ -38,6 +41,7 @@ static struct volume {
 static int volume_count;
 static int fill_locks = -1;
 static int own_directories = -1; /* their parent */
+static bool is_new_reader;
 
 void set_fill_locks(int fd)
 {
@@ -87,13 +91,19 @@ int open_own_directories(void)
 {
     char name[NAME_MAX];
     for (struct volume *volume = volumes; volume < volumes + volume_count; volume++) {
-        if (!volume->own)
+        if (!volume->own && !(volume->read_only && volume->is_filled))
             continue;
         if (own_directories < 0) {
             int disk = open_on_disk(".");
             if ((own_directories = open_or_make(disk, "mounts")) < 0)
                 return launch_failed(volume->path);
             close(disk);
+        }
+        if (!volume->own) {
+            struct stat unused;
+            is_new_reader = fstatat(own_directories, HAS_READ, &unused, AT_SYMLINK_NOFOLLOW) != 0;
+            volume->is_filled = is_new_reader;
+            continue;
         }
         int own = open_below(own_directories, volume->own, O_PATH | O_DIRECTORY);
         snprintf(name, sizeof name, NEW_NAME, volume->own);
@@ -118,6 +128,8 @@ static int complete_own_directories(void)
         if (renameat(own_directories, name, own_directories, volume->own) != 0)
             return launch_failed(volume->path);
     }
+    if (is_new_reader && mkdirat(own_directories, HAS_READ, MODE_NEW) != 0)
+        return launch_failed("write to the sandbox's disk");
     close(own_directories);
     return 0;
 }

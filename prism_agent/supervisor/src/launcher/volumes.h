@@ -14,7 +14,8 @@ int add_volume(int mount_fd, bool read_only);
 int add_own(const char *name, bool is_sealed, bool is_file);
 /* Add a file or directory of the host, which sandboxes can only read. Its path follows too. */
 int add_host_file(const char *host_path);
-/* With `is_filled`, an empty volume gets the files that the image has at the path. */
+/* With `is_filled`, an empty volume gets the files that the image has at the path; a read-only one only
+ * at the first start. */
 int set_volume_path(const char *path, bool is_filled);
 /* Set the file in which launchers lock the volumes that they fill. */
 void set_fill_locks(int fd);

@@ -181,6 +181,19 @@ async def test_an_empty_volume_gets_the_files_of_the_image(
     assert await agent.sh("after", "ls -A /empty") == ""
 
 
+async def test_a_reader_cannot_get_its_own_files_into_an_empty_volume(
+    control_plane: FakeControlPlane, agent: AgentProcess, registry: Registry, tmp_path: Path
+) -> None:
+    image = registry.push(busybox_image(tmp_path / "layout", layers=[SEEDED]), "agent/seeded:1")
+    volumes = [volume("/app/data:ro", "vol-planted")]
+    await control_plane.create("plant", spec=sandbox_pb2.SandboxSpec(image=image, volumes=volumes))
+    plant = "mv /app /old && mkdir -p -m 777 /app/data && touch /app/data/planted"
+    assert await agent.sh("plant", plant) == ""
+    await control_plane.halt("plant")
+    await control_plane.start_again("plant")
+    assert await agent.sh("plant", "ls -A /app/data; stat -c %a /app/data") == "755"
+
+
 async def test_own_mounts_hide_the_image_and_sealed_ones_are_read_only_after_a_restart(
     capabilities: set[Capability],
     control_plane: FakeControlPlane,
