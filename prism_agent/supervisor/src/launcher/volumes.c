@@ -34,7 +34,7 @@ static struct volume {
     const char *own; /* name of a directory on the sandbox's disk, or NULL */
     int mount_fd;
     int image; /* the directory from which it is filled, or -1 */
-    bool read_only, is_filled, is_file, is_new;
+    bool read_only, is_sealed, is_filled, is_file, is_new;
     bool of_host; /* files of the host keep its ids, which are nobody's in the sandbox */
     unsigned long long mount_id; /* when it is mounted */
 } volumes[VOLUMES_MAX];
@@ -62,6 +62,7 @@ int add_own(const char *name, bool is_sealed, bool is_file)
     if (add_volume(-1, is_sealed) != 0)
         return -1;
     volumes[volume_count - 1].own = name;
+    volumes[volume_count - 1].is_sealed = is_sealed;
     volumes[volume_count - 1].is_file = is_file;
     return 0;
 }
@@ -150,6 +151,30 @@ static const struct volume *volume_of(int directory)
     return NULL;
 }
 
+/* Return whether a mounted volume is read-only or sealed, or has such a mount below it. */
+static bool is_protected(const struct volume *volume)
+{
+    size_t end = strlen(volume->path);
+    for (const struct volume *each = volumes; each < volumes + volume_count; each++)
+        if ((each->is_sealed || (each->read_only && each->mount_id != 0 && !each->of_host)) &&
+            strncmp(each->path, volume->path, end) == 0 && (each->path[end] == 0 || each->path[end] == '/'))
+            return true;
+    return false;
+}
+
+/* Open a directory of the root file system, or a link there. An earlier run of the sandbox may have made
+ * the link, to cover read-only files with a mount that it can write to. */
+static int open_in_root(int root, const char *path)
+{
+    int found = open_inside(root, path, O_PATH | O_DIRECTORY);
+    const struct volume *volume = found < 0 ? NULL : volume_of(found);
+    if (!volume || strcmp(volume->path, path) == 0 || !is_protected(volume))
+        return found;
+    close(found);
+    errno = EPERM;
+    return -1;
+}
+
 /* Open one part of a path. `path` is the path from the root directory to this part, and `parent` the
  * directory above. Links of the image are followed, but not those in a volume: another sandbox could
  * mount a volume over the programs of this one. */
@@ -158,7 +183,7 @@ static int open_part(int root, int parent, const char *path)
     const struct volume *volume = volume_of(parent);
     struct stat status;
     if (!volume)
-        return open_inside(root, path, O_PATH | O_DIRECTORY);
+        return open_in_root(root, path);
     /* The sandbox must not learn which names exist in a directory of the host that it cannot enter. */
     if (volume->of_host && (fstat(parent, &status) != 0 || !(status.st_mode & S_IXOTH))) {
         errno = EACCES;

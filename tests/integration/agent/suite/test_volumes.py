@@ -194,6 +194,34 @@ async def test_a_reader_cannot_get_its_own_files_into_an_empty_volume(
     assert await agent.sh("plant", "ls -A /app/data; stat -c %a /app/data") == "755"
 
 
+@pytest.mark.parametrize(
+    ("name", "texts", "target"),
+    [
+        ("over", ["/app:seal"], "/app"),
+        ("inside", ["/app:seal"], "/app/lib"),
+        ("above", ["/app", "/app/lib:seal"], "/app"),
+    ],
+)
+async def test_a_link_cannot_put_another_mount_over_a_sealed_one(
+    control_plane: FakeControlPlane,
+    agent: AgentProcess,
+    registry: Registry,
+    tmp_path: Path,
+    name: str,
+    texts: list[str],
+    target: str,
+) -> None:
+    image = registry.push(busybox_image(tmp_path / "layout", layers=[SEEDED]), "agent/seeded:1")
+    mounts = map(parse_own_mount, (*texts, "/large/out"))
+    await control_plane.create(name, spec=sandbox_pb2.SandboxSpec(image=image, mounts=mounts))
+    plant = f"mv /large /old && mkdir /large && ln -s {target} /large/out"
+    assert await agent.sh(name, plant) == ""
+    await control_plane.halt(name)
+    control_plane.set_desired(name, agent_pb2.DESIRED_STATE_RUNNING, start_count=2)
+    refusal = "mount a volume at /large/out: Operation not permitted"
+    await control_plane.wait(lambda: refusal in control_plane.reports[name].message)
+
+
 async def test_own_mounts_hide_the_image_and_sealed_ones_are_read_only_after_a_restart(
     capabilities: set[Capability],
     control_plane: FakeControlPlane,
