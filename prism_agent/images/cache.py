@@ -17,7 +17,7 @@ from prism_agent.images.image import OwnedName
 from prism_agent.images.manifests import digest_of
 from prism_agent.images.records import ImageRecord, ImageTable, Layer
 from prism_agent.storage.journal import boot_id
-from prism_contract.image_names import BUILD_CACHE, SHARED
+from prism_contract.image_names import BUILD_CACHE, SHARED, split_owner
 from prism_contract.limits import project_limit
 from prism_daemon_base.files import write_atomically
 
@@ -80,6 +80,9 @@ class ImageCache:
         self._scratch: dict[object, tuple[str, int]] = {}
         #: Held while blobs are removed.
         self.removing = asyncio.Lock()
+        #: Returns the digest of the image of each sandbox and snapshot, with a reference that has
+        #: its owner.
+        self.uses: Callable[[], Iterable[tuple[str, str]]] = tuple
         #: Called with the digest of an image that was removed.
         self.on_remove: Callable[[str], None] = lambda _: None
 
@@ -262,12 +265,16 @@ class ImageCache:
         if name.owner in _UNLIMITED:
             return
         own, others, shared = dict(spaces), dict[str, int](), set[str]()
-        new = set(own)
+        new, users = set(own), dict[str, set[str]]()
+        for digest, reference in self.uses():
+            users.setdefault(digest, set()).add(split_owner(reference)[0])
         for record in self._pinned():
             owners, layers = record.owners, self.spaces(record.layers)
+            # A project that has only pulled an image does not pay for the sandboxes of another one.
+            keepers = users.get(record.digest, set()) | _savers(record)
             if SHARED in owners:
                 shared.update(layers)
-            elif name.owner in owners:
+            elif name.owner in (keepers or owners):
                 own.update(layers)
                 new.difference_update(layers)
             others.update(layers)
@@ -328,8 +335,14 @@ class ImageCache:
 
 def is_saved(record: ImageRecord) -> bool:
     """Return whether this node has a whole copy of an image that the cluster keeps."""
-    return record.is_complete and any(
-        (record.names[name.reference] is not None or name.owner == SHARED)
-        and not name.name.startswith(f"{BUILD_CACHE}:")
+    return record.is_complete and bool(_savers(record))
+
+
+def _savers(record: ImageRecord) -> set[str]:
+    """Return the owners for which the cluster keeps an image."""
+    return {
+        name.owner
         for name in record.names_of()
-    )
+        if (record.names[name.reference] is not None or name.owner == SHARED)
+        and not name.name.startswith(f"{BUILD_CACHE}:")
+    }

@@ -153,6 +153,7 @@ class Agent:
             try:
                 images = self._settings.images
                 async with ImageStore(data.path / "images", images, self._images_in_use) as store:
+                    store.cache.uses = self._image_uses
                     await self._build_and_serve(data, registry, server, metrics_server, store)
             finally:
                 metrics_server.stop()
@@ -443,6 +444,10 @@ class Agent:
         parts = self._sandboxes, self._snapshots, self._downloads
         users = (each for each in parts if each is not None)
         return {digest for user in users for digest in user.images_in_use()}
+
+    def _image_uses(self) -> set[tuple[str, str]]:
+        users = (each for each in (self._sandboxes, self._snapshots) if each is not None)
+        return {use for user in users for use in user.image_uses()}
 
     def _images_to_report(
         self, store: ImageStore, snapshots: SnapshotStore

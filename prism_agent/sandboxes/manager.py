@@ -551,6 +551,10 @@ class SandboxManager:
                     await end_at_once(handle, error.reason, error.message)
             await asyncio.sleep(_STARTS_LOOK_S if left else 0)
 
+    def image_uses(self) -> set[tuple[str, str]]:
+        """Return the digest and the reference of the image of each sandbox."""
+        return {(each.record.image, each.spec.image) for each in self._state.handles.values()}
+
     async def watch_reads(self) -> None:
         """Keep the reports about failed reads of images up to date. Runs until cancelled."""
         while True:

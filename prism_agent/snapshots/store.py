@@ -135,6 +135,10 @@ class SnapshotStore:
         """Return the digests of the images that the snapshots need."""
         return {each.image_digest for each in self._snapshots.values()} - {""}
 
+    def image_uses(self) -> set[tuple[str, str]]:
+        """Return the digest of the image of each snapshot, and the snapshot's reference."""
+        return {(each.image_digest, each.reference) for each in self._snapshots.values()}
+
     def disk(self, snapshot: Snapshot) -> Path:
         """Return the path of a snapshot's disk. Nothing may change the file."""
         return self._directory / snapshot.id / DISK

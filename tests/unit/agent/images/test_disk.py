@@ -178,6 +178,21 @@ async def test_the_share_of_a_project_has_its_unfinished_transfers_and_its_image
             for_sandboxes.find(second)
 
 
+async def test_the_share_of_a_project_lacks_an_image_that_only_another_one_uses(
+    registry: Registry, push: Push, tmp_path: Path
+) -> None:
+    large, small = push(noise("a", 8)), push(noise("b", 1))
+    used, settings = dict[str, str](), open_registries(registry.address, disk_bytes=12 * MIB)
+    async with ImageStore(tmp_path / "images", settings, lambda: used) as store:
+        store.cache.uses = used.items
+        await store.pull(f"modest.2//{large}")
+        used[(await store.pull(f"greedy.1//{large}")).digest] = f"greedy.1//{large}"
+        await store.remove(f"greedy.1//{large}")
+        with refused("IMAGE_DISK_FULL", "its share"):
+            await store.pull(f"greedy.1//{small}")
+        await store.pull(f"modest.2//{small}")
+
+
 async def test_the_archives_of_a_project_count_together(tmp_path: Path) -> None:
     path = tmp_path / "root.tar.gz"
     path.write_bytes(gzip.compress(layer([file("bin/sh", bytes(3 * MIB))])))
