@@ -9,15 +9,16 @@ import os
 import posixpath
 import tempfile
 import time
-from contextlib import ExitStack
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, ExitStack
 from typing import IO
 
 from prism_cli.docker.box import Box
 from prism_cli.docker.http import DockerError
-from prism_cli.docker.tar import read_tar, rewrite
+from prism_cli.docker.tar import read_tar, rewrite, spooled
 from prism_client.aio.copying import CopyError, run_copy
-from prism_contract.archive.entry import Entry
 from prism_contract.errors import PrismError
+from prism_contract.limits import CHUNK_BYTES_MAX
 
 
 class AnonymousVolume:
@@ -47,9 +48,11 @@ class AnonymousVolume:
             if not self.has_files:
                 return
             parent, name = posixpath.split((await box.follow(path)).path)
-            with ExitStack() as stack:
+            async with AsyncExitStack() as stack:
                 saved = None if self._places else self._archive
                 file = saved or stack.enter_context(await self._read())
+                if hidden := _mounts_below(box, path):  # the old container may not have had them
+                    file = await stack.enter_async_context(spooled(_without(_chunks(file), hidden)))
                 result = await run_copy(
                     box.connection,
                     lambda it: it.upload_parts(
@@ -93,16 +96,11 @@ class AnonymousVolume:
 
     async def _read(self) -> IO[bytes]:
         box, path = next(reversed(self._places.values()))
-        below = (each.removeprefix(path) for each in box.targets if each.startswith(f"{path}/"))
-        others = tuple(os.fsencode(f"volume{each}/") for each in below)
-
-        def is_own(entry: Entry) -> bool:
-            return not (entry.path + b"/").startswith(others)
-
+        hidden = _mounts_below(box, path)
         try:
             with ExitStack() as stack:
                 file = stack.enter_context(tempfile.TemporaryFile())
-                async for data in rewrite(box.read_archive(path, "volume"), is_own):
+                async for data in _without(box.read_archive(path, "volume"), hidden):
                     file.write(data)
                     # The second half is for the headers.
                     if file.tell() > 2 * box.sandbox.spec.limits.disk_bytes:
@@ -116,3 +114,19 @@ class AnonymousVolume:
                 "its files, remove the new container first",
             ) from None
         return file
+
+
+def _mounts_below(box: Box, path: str) -> tuple[bytes, ...]:
+    """Return the paths in the archive of a volume that belong to other mounts of a sandbox."""
+    below = (each.removeprefix(path) for each in box.targets if each.startswith(f"{path}/"))
+    return tuple(os.fsencode(f"volume{each}/") for each in below)
+
+
+def _without(archive: AsyncIterator[bytes], paths: tuple[bytes, ...]) -> AsyncIterator[bytes]:
+    return rewrite(archive, lambda entry: not (entry.path + b"/").startswith(paths))
+
+
+async def _chunks(file: IO[bytes]) -> AsyncIterator[bytes]:
+    file.seek(0)
+    while data := await asyncio.to_thread(file.read, CHUNK_BYTES_MAX):
+        yield data

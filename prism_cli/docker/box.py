@@ -4,13 +4,15 @@ import asyncio
 import posixpath
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import IO, Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.binds import Bind, put_directory
 from prism_cli.docker.settings import ContainerSettings
+from prism_cli.docker.tar import read_tar
 from prism_client.aio.connection import Connection
+from prism_client.aio.copying import CopyError, run_copy
 from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
 from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.sandbox import AsyncSandbox
@@ -135,6 +137,16 @@ class Box:
                 why = "; ".join(each.message for each in part.problems)
                 raise ClientError(f"{path} cannot be read completely: {why}")
             yield part.data
+
+    async def write_archive(self, file: IO[bytes], directory: str, *, keep_owners: bool) -> None:
+        """Write the files of a tar archive into a directory."""
+        result = await run_copy(
+            self.connection,
+            lambda it: it.upload_parts(lambda: read_tar(file), self.sandbox.id, directory),
+            keep_owners=keep_owners,
+        )
+        if result.failed:
+            raise CopyError(result)
 
     async def wake(self) -> None:
         """Let a sandbox that was stopped accept commands and files again."""

@@ -1,13 +1,14 @@
 """A container: its life, from `create` to `rm`, as Docker's clients see it."""
 
 import asyncio
+import io
 import socket
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import Any, Final, TypeVar
+from typing import IO, Any, Final, TypeVar
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -26,6 +27,7 @@ from prism_client.aio.forwarding import PortForwarder
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.egress import HOSTNAMES_MAX, parse_hostname
 from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.limits import MIB
 
 _Result = TypeVar("_Result")
 
@@ -37,6 +39,8 @@ _EXIT_NOT_STARTED: Final = 128
 _RESTART_MIN_S, _RESTART_MAX_S, _RESTART_RESET_S = 0.1, 60.0, 10.0
 #: Execs of a container that can still be inspected.
 _EXECS_MAX: Final = 1000
+#: Size of the archives that wait for the sandbox of a container. They are kept in memory.
+_POSTPONED_BYTES_MAX: Final = 16 * MIB
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +120,8 @@ class Container:
         #: Ends the wait for a sandbox, while there is one.
         self._waiting: asyncio.Timeout | None = None
         self._delay_s = 0.0
+        #: Archives that wait for the sandbox, each with whether its files keep their owners.
+        self._postponed: deque[tuple[bytes, bool]] = deque()
 
     @property
     def is_running(self) -> bool:
@@ -201,7 +207,24 @@ class Container:
             self.box = await self._unless_removed(creation)
             for path, volume in self.volumes.items():
                 await volume.settle(self.id, self.box, path)
+        while self._postponed:
+            data, keep_owners = self._postponed.popleft()
+            await self.box.write_archive(io.BytesIO(data), "/", keep_owners=keep_owners)
         return self.box
+
+    def postpone(self, archive: IO[bytes], *, keep_owners: bool) -> bool:
+        """Keep an archive for `/` until the sandbox exists. Return False if it must be written now.
+
+        Compose copies secrets and configs into a new container while the old one still writes to
+        their anonymous volumes. A sandbox that is created then would miss the later writes.
+        """
+        if self.box is not None or all(it.users <= {self.id} for it in self.volumes.values()):
+            return False
+        room = _POSTPONED_BYTES_MAX - sum(len(data) for data, _ in self._postponed)
+        data = archive.read(room + 1)
+        if fits := 0 < len(data) <= room:
+            self._postponed.append((data, keep_owners))
+        return fits
 
     async def _fill_volumes(self, box: Box) -> None:
         for path, volume in self.volumes.items():

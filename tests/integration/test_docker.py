@@ -452,6 +452,32 @@ def test_a_recreated_container_keeps_its_anonymous_volumes(client: docker.Docker
     assert "with its last container" in status_of(successor, client, old)[1]
 
 
+def test_secrets_for_a_successor_do_not_lose_the_last_writes(client: docker.DockerClient) -> None:
+    old = client.containers.run(IMAGE, FOREVER, detach=True, volumes=["/data"])
+    new = successor(client, old)
+    new.put_archive("/", archive(**{"data/secret": "new"}))  # Compose stops the old one later
+    shell(old, "echo rows > /data/db; echo old > /data/secret")
+    old.remove(force=True)
+    new.start()
+    assert shell(new, "cat /data/db /data/secret") == "rows\nnew"
+    new.remove(force=True)
+
+
+def test_an_anonymous_volume_does_not_write_into_new_mounts_below_it(
+    client: docker.DockerClient, tmp_path: Path
+) -> None:
+    run(client, "echo rows > /v/db", volumes=["below:/v"])
+    old = client.containers.run(IMAGE, FOREVER, detach=True, volumes=["/data"])
+    shell(old, "cd /data; mkdir named bound; for f in db named/db bound/db; do echo old > $f; done")
+    new = successor(client, old, volumes=["below:/data/named", f"{tmp_path}:/data/bound"])
+    old.remove(force=True)
+    new.start()
+    found = shell(new, "cat /data/db /data/named/db")
+    new.remove(force=True)
+    client.volumes.get("below").remove()
+    assert (found, os.listdir(tmp_path)) == ("old\nrows\n", [])
+
+
 async def test_a_container_stays_if_its_successor_cannot_get_its_volume(
     client: docker.DockerClient,
     cluster: harness.Cluster,

@@ -13,8 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.docker.box import Box, link_target
 from prism_cli.docker.door import Door, route
 from prism_cli.docker.http import Call, DockerError
-from prism_cli.docker.tar import mark_link, read_tar, rewrite, spooled
-from prism_client.aio.copying import CopyError, run_copy
+from prism_cli.docker.tar import mark_link, rewrite, spooled
 from prism_contract.archive.entry import END, Entry, Kind, encode
 from prism_contract.errors import NotFoundError
 
@@ -98,17 +97,14 @@ async def _send_archive(call: Call, parts: AsyncIterator[bytes], headers: dict[s
 async def write_archive(door: Door, call: Call, name: str) -> None:
     """Write the files of an archive into a directory, with the owners that they have in it."""
     container, path = door.container(name), _path_of(call)
-    async with spooled(call.body()) as file, container.files(writes=True) as box:
-        info = await _stat(box, path, name, follows=True)
-        if info.type != pb.FILE_TYPE_DIRECTORY:
-            raise DockerError(400, "extraction point is not a directory")
-        result = await run_copy(
-            box.connection,
-            lambda it: it.upload_parts(lambda: read_tar(file), box.sandbox.id, info.path),
-            keep_owners=not (call.flag("copyUIDGID") and container.settings.config["User"]),
-        )
-        if result.failed:
-            raise CopyError(result)
-        door.warn(*await box.pull())
+    keep_owners = not (call.flag("copyUIDGID") and container.settings.config["User"])
+    async with spooled(call.body()) as file:
+        if path != "/" or not container.postpone(file, keep_owners=keep_owners):
+            async with container.files(writes=True) as box:
+                info = await _stat(box, path, name, follows=True)
+                if info.type != pb.FILE_TYPE_DIRECTORY:
+                    raise DockerError(400, "extraction point is not a directory")
+                await box.write_archive(file, info.path, keep_owners=keep_owners)
+                door.warn(*await box.pull())
     container.tell("extract-to-dir")
     call.respond(200)
