@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from prism_cli.terminal.errors import CliError
+from prism_contract.archive import links
 from prism_contract.errors import InvalidArgumentError
 
 #: These errors say that the path is wrong. Others, such as a full disk, are failures.
@@ -19,11 +20,15 @@ _WRONG_PATH: Final = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EACCES, e
 def errors_of(path: Path, option: str = "") -> Iterator[None]:
     """Turn an OSError of the block into an error that names a file.
 
+    A path that the user has named is refused if it leads through a link from a sandbox.
+
     Args:
         path: The file.
         option: The option or argument with which the user has named it; empty: there is none.
     """
     try:
+        if option:
+            links.resolve(path)
         yield
     except OSError as error:
         kind = InvalidArgumentError if option and error.errno in _WRONG_PATH else CliError

@@ -14,6 +14,7 @@ from prism_cli.completion import complete_secret
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import Column, format_age, write_change, write_list
 from prism_client.sync.client import Client
+from prism_contract.archive import links
 
 #: More than any secret that the cluster accepts.
 _CHARACTERS_MAX = 64 * 1024
@@ -91,6 +92,7 @@ def _read(file: Path | None) -> str:
         if file is None:
             data = sys.stdin.buffer.read(_CHARACTERS_MAX)
             return data.decode().removesuffix("\n").removesuffix("\r")
+        links.resolve(file)
         with file.open("rb") as opened:
             return opened.read(_CHARACTERS_MAX).decode()
     except OSError as error:

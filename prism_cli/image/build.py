@@ -18,6 +18,7 @@ from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.options import SandboxOptions
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
+from prism_contract.archive import links
 
 _Directory = Annotated[
     Path,
@@ -136,6 +137,7 @@ def _read_secret(text: str) -> tuple[str, bytes]:
     file, variable = pairs.get("src") or pairs.get("source") or "", pairs.get("env") or name
     try:
         if name and file:
+            links.resolve(file)
             return name, Path(file).read_bytes()
         if name and variable in os.environ:
             return name, os.environ[variable].encode()

@@ -29,6 +29,7 @@ from prism_cli.terminal.progress import progress
 from prism_client.aio.images import import_image, list_images, pull_image
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
+from prism_contract.archive import links
 from prism_contract.image_names import parse_image, snapshot_name
 
 #: Limit for the removal of an image. Its files may be many.
@@ -258,6 +259,7 @@ def _open_archive(path: str) -> Iterator[tuple[IO[bytes], int | None]]:
         yield sys.stdin.buffer, None
         return
     try:
+        links.resolve(path)
         file = Path(path).open("rb")  # noqa: SIM115  (closed below)
     except OSError as error:
         raise typer.BadParameter(f"{path}: {error.strerror}", param_hint="'FILE'") from None

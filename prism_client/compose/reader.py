@@ -12,6 +12,7 @@ from prism_client.compose.model import ComposeError, Project, Service
 from prism_client.compose.service import ServiceReader
 from prism_client.compose.values import check_keys, expect_mapping, to_flag, to_list, to_text
 from prism_client.compose.variables import Expander, read_limited
+from prism_contract.archive import links
 from prism_contract.egress import MEMBERS_MAX
 
 #: Names that Docker Compose looks for in a directory.
@@ -92,7 +93,11 @@ def parse_project(
     Raises:
         ComposeError: As for `read_project`.
     """
-    directory, warnings = directory.resolve(), list[str]()
+    try:
+        directory = Path(links.resolve(directory))
+    except OSError as error:
+        raise ComposeError(f"{directory}: {error.strerror}") from None
+    warnings = list[str]()
     known = Expander(variables, warnings)
     if (directory / ".env").is_file():
         known = add_variables(known, [directory / ".env"])

@@ -13,7 +13,7 @@ import pytest
 from prism_client import ClientError
 from prism_client.aio.building.context import Context
 from prism_client.compose.model import ComposeError
-from prism_client.compose.reader import read_project
+from prism_client.compose.reader import parse_project, read_project
 from prism_contract import errors
 from prism_contract.archive import local, portable
 from prism_contract.archive.entry import END, Entry, Kind, encode
@@ -267,6 +267,31 @@ def test_compose_files_follow_no_link_of_a_sandbox(
     assert inline("cp", "web:.", str(project)).returncode == 0
     with pytest.raises(ComposeError, match="that a sandbox has made"):
         read_project(project)
+    with pytest.raises(ComposeError, match="that a sandbox has made"):
+        parse_project(["services: {a: {build: .}}"], project / link, {})
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "image build -t a --secret id=a,src={0}/out/key {0}",
+        "image import {0}/out/key a",
+        "image export a {0}/out/key",
+        "recording import {0}/out/key a",
+        "recording export a {0}/out/key",
+        "backup {0}/out/key",
+        "secret create a --file {0}/out/key",
+        "create -f {0}/out/key",
+    ],
+)
+def test_file_arguments_follow_no_link_of_a_sandbox(
+    inline: Run, workspace: Path, project: Path, command: str
+) -> None:
+    (workspace / "out").symlink_to("../private")
+    assert inline("cp", "web:.", str(project)).returncode == 0
+    done = inline(*(word.format(project) for word in command.split()))
+    assert (project / "out/key").read_text() == "KEY=secret"
+    assert b"that a sandbox has made" in done.stderr
 
 
 # ── Errors ───────────────────────────────────────────────────────────────────────────────────────

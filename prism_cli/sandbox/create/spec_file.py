@@ -17,6 +17,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.create.flags import FLAGS, Flag
 from prism_cli.terminal import quantities
+from prism_contract.archive import links
 from prism_contract.names import shorten
 
 #: Three times the size of a file with 100,000 sandboxes and their labels.
@@ -52,6 +53,7 @@ def _read(path: str) -> str:
         if path == "-":
             data = sys.stdin.buffer.read(_FILE_BYTES_MAX + 1)
         else:
+            links.resolve(path)
             with Path(path).open("rb") as file:
                 data = file.read(_FILE_BYTES_MAX + 1)
         if len(data) > _FILE_BYTES_MAX:
