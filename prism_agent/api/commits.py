@@ -24,6 +24,7 @@ from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.secrets.trust import TRUST_DIRECTORY
 from prism_agent.snapshots.snapshot import SourceDisk
 from prism_contract.errors import SandboxGoneError, WrongStateError
+from prism_contract.names import HOST_IMAGE
 from prism_daemon_base.capabilities import Capability
 
 
@@ -76,7 +77,9 @@ class Committer:
                 sandbox_id, accepts_directory=True, may_change=True, for_files=True
             )
             async with holding as (record, disk):
-                base = store.load(record.image) if record.image else None
+                base = store.load(record.image, name.owner) if record.image else None
+                if base is None and record.image not in ("", HOST_IMAGE):
+                    raise WrongStateError("the image of the sandbox was removed from its node")
                 if base is None:
                     sandbox = record.wanted.name or sandbox_id
                     raise WrongStateError(

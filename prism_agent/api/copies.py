@@ -130,7 +130,7 @@ class ImageTransferService(
             return self.find_moving(request.move_id, request.blob)
         if (snapshot := self._snapshots.find(key_of(request.image))) is not None:
             return await run(self._snapshots.blob, snapshot)
-        image = self._store.load(request.digest)
+        image = self._store.load(request.digest, None)  # the id of the blob proves the right
         if image is not None and request.blob in self._store.record(image).blobs:
             kept.enter_context(self._store.keep(image))
             with contextlib.suppress(FileNotFoundError):

@@ -95,8 +95,12 @@ class Index:
 
     def check(self) -> None:
         """Raise a ValueError if a chunk has a wrong size, or the extents are not in order."""
-        if not all(0 < self.size(number) <= CHUNK_BYTES for number in range(self.count)):
-            raise ValueError("the index has chunks of a wrong size")
+        # A chunk with two sizes would count as damaged, and be fetched again, for ever.
+        sizes: dict[str, int] = {}
+        for number in range(self.count):
+            size = self.size(number)
+            if not 0 < size <= CHUNK_BYTES or sizes.setdefault(self.name(number), size) != size:
+                raise ValueError("the index has chunks of a wrong size")
         if self.content_bytes > self.size_bytes:
             raise ValueError("the index has too few chunks")
         # One read must not meet so many extents that it delays all others.

@@ -90,7 +90,7 @@ class ClusterImages:
         """Return an image that is on this node, or None."""
         return self._images.find(reference)
 
-    def load(self, digest: str, owner: str | None = None) -> Image | None:
+    def load(self, digest: str, owner: str) -> Image | None:
         """Return the image of a sandbox or snapshot, or None if it is not on this node."""
         return self._images.load(digest, owner)
 

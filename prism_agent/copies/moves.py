@@ -157,7 +157,8 @@ class Moves:
                 offer.disks[key].image = record.image
                 if record.has_memory:
                     offer.disks[key].authority = read_authority(disks[key].parent)
-                if (image := self._cluster.load(record.image)) is None:
+                owner = split_owner(parse_spec(record.wanted.spec).image)[0]
+                if (image := self._cluster.load(record.image, owner)) is None:
                     raise WrongStateError(f"the image of sandbox {record.wanted.name} was removed")
                 images[image.digest] = image
                 # A node with a full disk must still get rid of its sandboxes.
@@ -230,7 +231,7 @@ class Moves:
         """Get all of the image that belongs to the disk of a sandbox, and keep it for now."""
         reference, offer = parse_spec(record.wanted.spec).image, request.offer
         if record.image in ("", HOST_IMAGE):
-            host = self._cluster.load(HOST_IMAGE)
+            host = self._cluster.find(HOST_IMAGE)
             is_same = host is not None and [*host.directories] == offer.host_directories
             if offer.disks[record.sandbox_id].blob and not is_same:
                 raise WrongStateError(

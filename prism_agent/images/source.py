@@ -26,7 +26,7 @@ class ImageSource(Protocol):
             ImageError: The image is damaged.
         """
 
-    def load(self, digest: str, owner: str | None = None) -> Image | None:
+    def load(self, digest: str, owner: str) -> Image | None:
         """Return the image of a sandbox or snapshot, or None if it is not on this node.
 
         Args:
@@ -64,7 +64,7 @@ class HostImage:
         """Return the image `host`, and None for other images."""
         return self._image if reference in ("", HOST_IMAGE) else None
 
-    def load(self, digest: str, owner: str | None = None) -> Image | None:
+    def load(self, digest: str, owner: str) -> Image | None:
         """Return the image `host`, and None for other images."""
         return self.find(digest)
 
@@ -87,7 +87,7 @@ class NodeImages(HostImage):
         """Return an image that is on this node, or None."""
         return super().find(reference) or self._store.find(reference)
 
-    def load(self, digest: str, owner: str | None = None) -> Image | None:
+    def load(self, digest: str, owner: str) -> Image | None:
         """Return the image of a sandbox or snapshot, or None."""
         return super().find(digest) or self._store.load(digest, owner)
 

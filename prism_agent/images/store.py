@@ -185,13 +185,13 @@ class ImageStore:
         record = self._search(OwnedName.parse(reference))
         return self._describe(record, self._in_use()) if record else None
 
-    def load(self, digest: str, owner: str | None = None) -> Image | None:
+    def load(self, digest: str, owner: str | None) -> Image | None:
         """Return the image of a sandbox or snapshot, also if it has lost its references.
 
         Args:
             digest: Its digest.
-            owner: Only return it if this project has, or had, a reference. None is for callers
-                that have checked the right, such as for a sandbox that has used the image before.
+            owner: Only return it if this project has, or had, a reference. None: the caller checks
+                the right in another way.
 
         Raises:
             ImageError: The image is damaged.

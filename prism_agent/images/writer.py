@@ -126,13 +126,15 @@ class ImageWriter:
     ) -> list[Layer]:
         """Get what a start needs of the layers that other nodes offer, and return these layers."""
         record = self._table.records.get(config.digest)
-        if record and [each.blob for each in record.layers] != offer.blobs:
+        is_disputed = record is not None and [each.blob for each in record.layers] != offer.blobs
+        if record and is_disputed and record.is_complete:
             raise damaged(transfer.name, "other nodes disagree about its files")
         claims = zip(config.layers, offer.blobs, strict=False)
         if any(map(self._checks.is_known_as_forged, claims)):
             raise ImageForgedError(transfer.name)
         # All projects can use a shared image as soon as it has its name here.
-        is_whole = offer.is_far or bool(self._files.problem) or transfer.name.owner == SHARED
+        checks_first = is_disputed or transfer.name.owner == SHARED
+        is_whole = checks_first or offer.is_far or bool(self._files.problem)
         layers = await self._loader.take(transfer, config, offer, packed)
         transfer.asked_as = offer.asked_as
         if is_whole:

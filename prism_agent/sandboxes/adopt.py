@@ -20,6 +20,7 @@ from prism_agent.sandboxes.supplies import Supplies
 from prism_agent.storage.journal import boot_id
 from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError, SandboxGoneError
+from prism_contract.image_names import split_owner
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +58,8 @@ class AdoptHandler:
         """Return the settings of a sandbox's image; the default if the image is damaged or gone."""
         try:
             images, digest = self._supplies.images, handle.record.image
-            image = images.load(digest) if digest else images.find(handle.spec.image)
+            owner = split_owner(handle.spec.image)[0]
+            image = images.load(digest, owner) if digest else images.find(handle.spec.image)
         except PrismError as error:
             logger.warning("an image is damaged", extra={"error": error.message})
             image = None

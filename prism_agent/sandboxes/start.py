@@ -33,7 +33,7 @@ from prism_agent.sandboxes.volume_writers import VolumeWriters
 from prism_agent.storage.journal import boot_id
 from prism_contract.causes import DATA_UNAVAILABLE
 from prism_contract.errors import PrismError, SandboxGoneError
-from prism_contract.image_names import SNAPSHOT, without_owner
+from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
 from prism_contract.names import HOST_IMAGE
 from prism_daemon_base import tracing
 from prism_daemon_base.capabilities import Capability, explain_lack, needed_capabilities
@@ -146,7 +146,7 @@ class StartHandler:
         """Return the image of a sandbox, and note it in the record; None: it must be pulled."""
         record, reference, images = handle.record, handle.spec.image, self._supplies.images
         if record.image and not is_copy:  # it has run before, and needs the same image again
-            image = images.load(record.image)
+            image = images.load(record.image, split_owner(reference)[0])
             if image is None:
                 raise StartError(f"image {without_owner(reference)} was removed from this node")
         elif (image := images.find(reference)) is None:

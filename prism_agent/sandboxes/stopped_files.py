@@ -23,6 +23,7 @@ from prism_agent.sandboxes.monitor import kill
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.supplies import Supplies
 from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
+from prism_contract.image_names import split_owner
 
 
 @dataclass(slots=True)
@@ -133,7 +134,8 @@ class StoppedFiles:
 
     async def _start(self, handle: SandboxHandle, runtime: Runtime) -> RunningSandbox:
         record, images = handle.record, self._supplies.images
-        image = images.load(record.image) if record.image else images.find(handle.spec.image)
+        owner = split_owner(handle.spec.image)[0]
+        image = images.load(record.image, owner) if record.image else images.find(handle.spec.image)
         if image is None:
             raise StartError("its image was removed from this node")
         spec = sandbox_pb2.SandboxSpec(image=handle.spec.image, limits=handle.spec.limits)

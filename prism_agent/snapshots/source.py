@@ -93,7 +93,7 @@ class ImagesAndSnapshots:
             )
         return replace(image, reference=reference, disk=self._snapshots.disk(snapshot))
 
-    def load(self, digest: str, owner: str | None = None) -> Image | None:
+    def load(self, digest: str, owner: str) -> Image | None:
         """Return the image of a sandbox or snapshot, or None if it is not on this node."""
         return self._images.load(digest, owner)
 

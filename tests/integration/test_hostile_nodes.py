@@ -162,3 +162,15 @@ async def test_neighbours_send_nothing_to_a_removed_node(lazy: Cluster) -> None:
         assert not harness.reason_of_stream(calls[0](timeout=30))
         await asyncio.to_thread(lazy.control.call, "DeleteNode", node="hostile", force=True)
         assert {harness.reason_of_stream(each(timeout=30)) for each in calls} == {"NODE_LOCKED_OUT"}
+
+
+async def test_a_node_passes_on_a_shared_image_that_it_has_got_for_a_project(lazy: Cluster) -> None:
+    await lazy.add("first", "replica")
+    assert not (await lazy.prismctl("image", "pull", "--shared", lazy.image)).returncode
+    await wait_until(lambda: lazy.control.call("ListImages").images[0].redundancy.reachable == 2)
+    await lazy.add("cache", "last")
+    assert not (await lazy.prismctl("image", "pull", "--node=cache", lazy.image)).returncode
+    lazy.proxy.is_down = True
+    for name in ("first", "replica"):
+        await lazy.agents[name].kill()
+    await (await lazy.create("last")).exec("true", check=True)

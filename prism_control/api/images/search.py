@@ -146,7 +146,8 @@ async def find_images(
     if not digest:
         return []
     known = row or _with_digest(machine, split_owner(request.image)[0], digest)
-    wanted = request if row is None else pb.FindImageRequest(image=row.reference, digest=digest)
+    # Nodes can have a shared image under the name of the project that asks.
+    wanted = request if row is None else pb.FindImageRequest(image=request.image, digest=digest)
     of_snapshot = _base_of(api, machine, snapshot, digest)
     content_digest = of_snapshot or (known.content_digest if known else "")
     references = (known.reference if known else "", snapshot)

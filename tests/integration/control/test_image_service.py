@@ -124,7 +124,7 @@ async def test_image_is_removed_unless_a_sandbox_uses_it(
     only_name = pb.DeleteImageRequest(image=reference, reference_only=True)
     await cluster.api.DeleteImage(only_name)
     assert [store.find(reference) for store in cluster.stores] == [None, None]
-    assert all(store.load(pulled[0].image.digest) for store in cluster.stores)
+    assert all(store.load(pulled[0].image.digest, "") for store in cluster.stores)
     cluster.in_use.clear()
     await cluster.pull(image=reference, all_nodes=True)
     assert (await cluster.api.DeleteImage(request)).node_names == ["name-n1", "name-n2"]

@@ -3,15 +3,18 @@
 import gzip
 import hashlib
 import os
+from array import array
 from pathlib import Path
 from typing import Any, Final
 from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
+from prism.image.v1 import image_pb2
 
-from prism_agent.chunks.blob import CHUNK_BYTES
+from prism_agent.chunks.blob import CHUNK_BYTES, Index
 from prism_agent.chunks.store import Draft, IndexBuilder
+from prism_agent.images.image import OwnedName
 from prism_agent.images.layers import index_layer
 from prism_agent.images.store import ImageStore
 from prism_agent.images.worker.process import WorkerError
@@ -139,6 +142,28 @@ async def test_a_digest_opens_an_image_only_for_projects_that_have_had_its_name(
         await store.remove(name, reference_only=True)
         allowed = {each for each in projects if store.load(digest, each)}
         assert allowed == (projects if owner == SHARED else {owner})
+
+
+async def test_the_genuine_image_replaces_a_forged_one_and_inherits_none_of_its_projects(
+    store: ImageStore, other: OtherNode, tmp_path: Path
+) -> None:
+    (record,), request = store.records(), image_pb2.FindImageRequest(image=LOCAL)
+    genuine = record.layers
+    forge(store, "a file")
+    async with run_node(tmp_path, other) as node:
+        hooks, found = watch(node.store), await other.FindImage(request, None)
+        planted = OwnedName.parse("red.8//bait:1")
+        await node.store.adopt(planted, found.config, node.offer(found), None, lambda _: None)
+        record.layers = genuine
+        store.cache.on_remove(record.digest)
+        assert await read_file(await node.fetch(), "a") == FILES["a"]
+        hooks.stop_users.assert_called_once_with(record.digest)
+        assert node.store.load(record.digest, "red.8") is None
+
+
+def test_an_index_cannot_give_one_chunk_two_sizes() -> None:
+    with pytest.raises(ValueError, match="wrong size"):
+        Index(Index.encode(array("Q", [100, 199]), bytes(64), 199, 0, b"")).check()
 
 
 def blob_of(archive: bytes, part_bytes: int) -> str:
