@@ -152,11 +152,12 @@ class Results:
         self.file(kind, "json").write_text(json.dumps((result, "; ".join(remarks))))
 
     def print(self, kinds: Sequence[Kind]) -> None:
-        """Print the table."""
-        print(f"\nResults for {self.version}; logs in {self.directory.relative_to(self.root)}")
+        """Print the table in one piece, so that `head` can read it."""
+        text = f"\nResults for {self.version}; logs in {self.directory.relative_to(self.root)}\n"
         for kind in kinds:
             result, remark = self.get(kind)
-            print(f"{kind.target:<17}{result:<13}{remark}".rstrip())
+            text += f"{kind.target:<17}{result:<13}{remark}".rstrip() + "\n"
+        sys.stdout.write(text)
 
 
 def _try_lock(file: IO[str], mode: int) -> bool:
