@@ -28,7 +28,7 @@ async def target(path: Path) -> AsyncIterator[tuple[Node, Moves, agent_pb2.Recei
     for key in (SANDBOX, "vol-1"):
         request.offer.disks[key].blob = sender.blob.id
     store = Mock(fetcher=Fetcher(ChunkStore(path / "chunks"), lambda _: ()))
-    cluster = Mock(sources_of_move=lambda *_: [sender], load=lambda _: Mock(directories=()))
+    cluster = Mock(sources_of_move=lambda *_: [sender], find=lambda _: Mock(directories=()))
     async with Node(path).running() as node:
         moves = Moves(Mock(path=path), node.sandboxes, Volumes(path), store, cluster, Mock())
         moves.update(["m"], ())

@@ -246,7 +246,7 @@ async def test_only_the_image_of_the_catalogue_is_passed_on(
     ("snapshot", "saved_as", "asked"),
     [
         ("a.1/gone", "a.1//app:1", ("a.1//app:1", DIGEST)),
-        ("a.1/gone", "shared//app:1", ("shared//app:1", DIGEST)),
+        ("a.1/gone", "shared//app:1", ("a.1//app:1", DIGEST)),
         ("a.1/gone", "b.2//app:1", (f"a.1//{DIGEST}", "")),
         ("b.2/gone", "a.1//app:1", None),
     ],
