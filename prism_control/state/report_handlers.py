@@ -251,6 +251,14 @@ def _record_leaving(tables: Tables, row: SandboxRow, report: Report, state: Sand
 
 def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     """Record an end. The reason of a command, such as a TTL, stays unless the agent has one."""
+    if (
+        state is SandboxState.DELETED
+        and not report.reason
+        and row.desired is not DesiredState.DELETED
+    ):
+        # A leader has ordered that, such as after a move, and a recovery has lost the order.
+        message = f"its node {row.node_name!r} deleted it before the control plane was recovered"
+        report = replace(report, reason=NODE_FORGOT, message=message)
     # If it could not go on from its copy, that copy is all that is left.
     keeps_copy = is_restoring(row) and state is SandboxState.FAILED
     advice = copy_advice(row) if keeps_copy else ""

@@ -65,6 +65,12 @@ def test_the_data_belongs_to_the_source_until_the_move_is_finished():
     assert (driver.sandbox().state, places(driver)) == (S.STOPPED, ("n2", "n2"))
 
 
+def test_a_state_that_has_lost_the_end_of_a_move_says_why_the_sandbox_is_gone():
+    driver = moving()
+    driver.report(ObservedState.DELETED)
+    assert driver.sandbox().reason == "NODE_FORGOT"
+
+
 STOPPED = (c.Report("s1", 1, ObservedState.STOPPED),)
 
 
