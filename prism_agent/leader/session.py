@@ -359,8 +359,6 @@ class Session:
     async def _read_responses(self, call: "_Call") -> None:
         while True:
             response = await _read(call)
-            for committed in response.committed_reports:
-                self._sandboxes.acknowledge(committed)
             match response.WhichOneof("response"):
                 case "assignments":
                     self._apply_assignments(response.assignments)
@@ -371,6 +369,8 @@ class Session:
                         self._renew_lease(sent_s)
                     self._sandboxes.expiry.set_time(response.heartbeat_ack.time_ms)
                     self._remember_members(response.heartbeat_ack.control_addresses)
+                case "report_ack":
+                    self._sandboxes.acknowledge(response.report_ack.sequence)
                 case "registry_credentials":
                     of_cluster = response.registry_credentials
                     self._credentials.set_logins(_logins(of_cluster.credentials))

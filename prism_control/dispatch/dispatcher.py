@@ -61,8 +61,6 @@ logger = logging.getLogger(__name__)
 #: Report batches of one agent that may wait for their commit. At the limit the leader stops reading
 #: the agent's stream.
 _REPORT_BATCHES_IN_FLIGHT_MAX: Final = 16
-#: Acknowledgements that may wait for the next message, such as the answer to a heartbeat.
-_COMMITTED_REPORTS_MAX: Final = 64
 #: Reports in one batch.
 _REPORTS_MAX: Final = 1000
 #: Pause after a message of assignments, so that later ones share the next message. The longer pause
@@ -233,7 +231,7 @@ class Dispatcher:
         session.images = parse_images(agent_pb2.NodeImages(images=register.images))
         session.originals, session.left_out = reported, left_out
         session.control_addresses = context.control_addresses()
-        write = LockedWriter(write, session)
+        write = LockedWriter(write)
         try:
             await write(welcome(context, self._leadership, heartbeat_ms, lease_ms))
             async with asyncio.TaskGroup() as tasks:
@@ -565,7 +563,7 @@ class Dispatcher:
         write: Write,
         slots: asyncio.Semaphore,
     ) -> None:
-        """Propose a batch of reports, and acknowledge it with the next message after its commit.
+        """Propose a batch of reports, and acknowledge it after its commit.
 
         If it is not committed, the session ends. The agent then registers again and reports all its
         sandboxes.
@@ -581,11 +579,9 @@ class Dispatcher:
                 reports=parse_reports(batch.reports),
             )
             await context.submit(command, batch.ByteSize())
-            session.committed_reports.append(batch.sequence)
-            # An agent keeps the record of a sandbox that has ended by itself until it gets this.
-            is_awaited = any(each.reason for each in batch.reports)
-            if is_awaited or len(session.committed_reports) >= _COMMITTED_REPORTS_MAX:
-                await write(agent_pb2.SessionResponse())
+            await write(
+                agent_pb2.SessionResponse(report_ack=agent_pb2.ReportAck(sequence=batch.sequence))
+            )
         except PrismError as error:
             session.end(error)
         finally:

@@ -79,8 +79,6 @@ class Session:
         self.incarnation = incarnation
         #: The projects whose sandboxes the agent has got. Some may be deleted by now.
         self.projects: set[str] = set()
-        #: Numbers of the batches of reports that the next message acknowledges.
-        self.committed_reports: list[int] = []
         #: Wakes the sender.
         self.wake = Notifier()
         #: Wakes the sender from its pause between two messages.
@@ -135,16 +133,13 @@ class Session:
 class LockedWriter:
     """Writes to a session's stream. The lock is needed because gRPC allows one write at a time."""
 
-    def __init__(self, write: Write, session: Session) -> None:
-        self._committed = session.committed_reports
+    def __init__(self, write: Write) -> None:
         self._write = write
         self._lock = asyncio.Lock()
 
     async def __call__(self, response: agent_pb2.SessionResponse) -> None:
-        """Send a message, with the acknowledgements that wait."""
+        """Send a message."""
         async with self._lock:
-            response.committed_reports.extend(self._committed)
-            self._committed.clear()
             await self._write(response)
 
 

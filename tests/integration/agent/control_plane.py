@@ -104,8 +104,8 @@ class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
             elif request.HasField("reports"):
                 await self._add_reports(request.reports.reports)
                 if self.acknowledges:
-                    done = [request.reports.sequence]
-                    outbox.put_nowait(agent_pb2.SessionResponse(committed_reports=done))
+                    done = agent_pb2.ReportAck(sequence=request.reports.sequence)
+                    outbox.put_nowait(agent_pb2.SessionResponse(report_ack=done))
 
     async def _add_reports(self, reports: Iterable[agent_pb2.SandboxReport]) -> None:
         async with self.changed:

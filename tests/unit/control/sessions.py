@@ -175,11 +175,6 @@ class Agent:
         assert response.WhichOneof("response") == kind
         return getattr(response, kind)
 
-    async def get_committed(self) -> tuple[str | None, list[int]]:
-        """Return the kind of the next message, and the batches of reports that it acknowledges."""
-        response = await self._responses.get()
-        return response.WhichOneof("response"), [*response.committed_reports]
-
     async def get_after_assignments(self, kind: str) -> Any:
         while not (response := await self._responses.get()).HasField(kind):
             assert response.HasField("assignments")

@@ -30,7 +30,6 @@ from prism_control.state.model import (
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
 from prism_control.state.secrets import PutSecret, RemoveSecret, SecretRow
 from prism_control.state.volumes import CreateVolume, RemoveVolume
-from tests.integration.agent.steps import wait_until
 from tests.unit.control.sessions import (
     NODE_ID,
     READY,
@@ -92,19 +91,6 @@ async def test_report_that_is_not_committed_is_not_acknowledged(control: Control
     assert agent.has_read_all
 
 
-async def test_acknowledgements_of_reports_share_the_next_message(control: Control) -> None:
-    agent = await joined(control)
-    await agent.get("assignments")
-    before = len(control.submitted)
-    for sequence in range(1, 67):
-        agent.report(sequence, agent_pb2.SandboxReport(sandbox_id="sb-1", state=READY))
-    assert await agent.get_committed() == (None, [*range(1, 65)])
-    await wait_until(lambda: len(control.submitted) == before + 66)
-    for sequence, committed in ((1, [65, 66]), (2, [])):
-        agent.heartbeat(sequence)
-        assert await agent.get_committed() == ("heartbeat_ack", committed)
-
-
 async def test_texts_and_times_of_reports_are_cut_to_their_limits(control: Control) -> None:
     agent = await joined(control)
     await agent.get("assignments")
@@ -119,7 +105,7 @@ async def test_texts_and_times_of_reports_are_cut_to_their_limits(control: Contr
             for seconds in (2**63 - 1, -(2**63))
         ),
     )
-    assert await agent.get_committed() == (None, [1])
+    await agent.get("report_ack")
     command = control.submitted[-1]
     assert isinstance(command, commands.ReportSandboxes)
     report, late, early = command.reports

@@ -1202,6 +1202,28 @@ class HeartbeatAck(_message.Message):
 Global___HeartbeatAck: _TypeAlias = HeartbeatAck  # noqa: Y015
 
 @_typing.final
+class ReportAck(_message.Message):
+    """Acknowledges a batch of reports, which is now committed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    sequence: _builtins.int
+    """Number of the batch."""
+    def __init__(
+        self,
+        *,
+        sequence: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["sequence", b"sequence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportAck: _TypeAlias = ReportAck  # noqa: Y015
+
+@_typing.final
 class RegistryCredentials(_message.Message):
     """Credentials for one image registry."""
 
@@ -1393,20 +1415,14 @@ class SessionResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    COMMITTED_REPORTS_FIELD_NUMBER: _builtins.int
     WELCOME_FIELD_NUMBER: _builtins.int
     ASSIGNMENTS_FIELD_NUMBER: _builtins.int
     HEARTBEAT_ACK_FIELD_NUMBER: _builtins.int
+    REPORT_ACK_FIELD_NUMBER: _builtins.int
     REGISTRY_CREDENTIALS_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
     PROJECT_CREDENTIALS_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def committed_reports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Numbers of the batches of reports that were committed since the last message. They count before the
-        rest of this message.
-        """
-
     @_builtins.property
     def welcome(self) -> Global___Welcome:
         """Accepts the session. Always the first message."""
@@ -1418,6 +1434,10 @@ class SessionResponse(_message.Message):
     @_builtins.property
     def heartbeat_ack(self) -> Global___HeartbeatAck:
         """Acknowledges one heartbeat."""
+
+    @_builtins.property
+    def report_ack(self) -> Global___ReportAck:
+        """Acknowledges one batch of reports."""
 
     @_builtins.property
     def registry_credentials(self) -> Global___RegistryCredentialsList:
@@ -1440,20 +1460,20 @@ class SessionResponse(_message.Message):
     def __init__(
         self,
         *,
-        committed_reports: _abc.Iterable[_builtins.int] | None = ...,
         welcome: Global___Welcome | None = ...,
         assignments: Global___AssignmentBatch | None = ...,
         heartbeat_ack: Global___HeartbeatAck | None = ...,
+        report_ack: Global___ReportAck | None = ...,
         registry_credentials: Global___RegistryCredentialsList | None = ...,
         volumes: Global___VolumeList | None = ...,
         project_credentials: Global___ProjectCredentials | None = ...,
         secret: Global___SecretValue | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "heartbeat_ack", b"heartbeat_ack", "project_credentials", b"project_credentials", "registry_credentials", b"registry_credentials", "response", b"response", "secret", b"secret", "volumes", b"volumes", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "heartbeat_ack", b"heartbeat_ack", "project_credentials", b"project_credentials", "registry_credentials", b"registry_credentials", "report_ack", b"report_ack", "response", b"response", "secret", b"secret", "volumes", b"volumes", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "committed_reports", b"committed_reports", "heartbeat_ack", b"heartbeat_ack", "project_credentials", b"project_credentials", "registry_credentials", b"registry_credentials", "response", b"response", "secret", b"secret", "volumes", b"volumes", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "heartbeat_ack", b"heartbeat_ack", "project_credentials", b"project_credentials", "registry_credentials", b"registry_credentials", "report_ack", b"report_ack", "response", b"response", "secret", b"secret", "volumes", b"volumes", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["welcome", "assignments", "heartbeat_ack", "registry_credentials", "volumes", "project_credentials", "secret"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["welcome", "assignments", "heartbeat_ack", "report_ack", "registry_credentials", "volumes", "project_credentials", "secret"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 
