@@ -142,8 +142,9 @@ compare-builds: install-dev ## Build Dockerfiles with Prism and with Docker, and
 compare-compose: install-dev ## Read compose files with Prism and with docker-compose, and compare: make compare-compose FILES=DIRECTORY.
 	$(BIN)/python -m tests.compose.compare --seed $(SEED) $(FILES)
 
-sim: install-dev ## Run the Raft simulator: make sim SEEDS=1000.
+sim: install-dev ## Simulate Raft, the control plane and saved data: make sim SEEDS=1000.
 	$(BIN)/python -m tests.sim.run --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.data --seeds $(SEEDS)
 
 mutants: install-dev ## Check that tests find known bugs and broken promises: make mutants ONLY=security.
 	$(BIN)/python -m tests.sim.mutants $(ONLY)

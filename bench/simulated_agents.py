@@ -31,8 +31,8 @@ from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.node.v1 import node_pb2
 from prometheus_client import CollectorRegistry
 
-from prism_agent.disks.volumes import Volumes
-from prism_agent.images.credentials import Credentials
+from prism_agent.data.disks.volumes import Volumes
+from prism_agent.data.images.credentials import Credentials
 from prism_agent.leader.registration import registration_messages
 from prism_agent.leader.session import WELCOME_TIMEOUT_S, Session
 from prism_agent.metrics import AgentMetrics

@@ -10,9 +10,10 @@ from typing import Any, Final
 import click
 
 from prism_agent import limits
-from prism_agent.images.credentials import check_credentials
-from prism_agent.images.registries import Registries, read_registries
-from prism_agent.images.settings import ImageSettings
+from prism_agent.data.images.credentials import check_credentials
+from prism_agent.data.images.registries import Registries, read_registries
+from prism_agent.data.images.settings import ImageSettings
+from prism_agent.data.object_store.bucket import parse_location
 from prism_agent.linux import user_namespace
 from prism_agent.linux.capacity import CapacityFlags
 from prism_agent.linux.missing_calls import add_missing_calls
@@ -29,7 +30,6 @@ from prism_agent.node.settings import (
     parse_size,
     split_list,
 )
-from prism_agent.object_store.bucket import parse_location
 from prism_agent.runtime.registry import ACCELERATORS, AUTO, RUNTIMES, runs_programs, vm_settings
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.supervisor.processes import find_supervisors

@@ -6,8 +6,8 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from prism_agent.chunks.fetcher import Fetcher
-from prism_agent.chunks.store import ChunkStore
+from prism_agent.data.chunks.fetcher import Fetcher
+from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.linux.cgroups import CgroupUsage
 
 

@@ -30,7 +30,6 @@ _FORK: Final = "fork-of-"
 _FORK_NAME: Final = re.compile(rf"{SNAPSHOT}{_FORK}(.+)-[0-9a-f]{{12}}")
 #: The same for the copies of sandboxes that are paused to disk.
 _PAUSED: Final = "paused-"
-_PAUSED_NAME: Final = re.compile(rf"{SNAPSHOT}{_PAUSED}.+-[0-9a-f]{{12}}")
 
 _LENGTH_MAX: Final = 512
 _DEFAULT_TAG: Final = "latest"
@@ -197,11 +196,6 @@ def paused_copy_name(sandbox: str) -> str:
     return f"{_PAUSED}{sandbox[:40].rstrip('-')}-{secrets.token_hex(6)}"
 
 
-def is_paused_copy(reference: str) -> bool:
-    """Return whether a reference without owner is that of the copy of a saved sandbox."""
-    return _PAUSED_NAME.fullmatch(reference) is not None
-
-
 def parse_registry(address: str, field: str = "registry") -> str:
     """Return the address of a registry as `ImageName.registry` has it.
 
@@ -225,12 +219,13 @@ def parse_registry(address: str, field: str = "registry") -> str:
     return host
 
 
+@functools.lru_cache(maxsize=_CACHED_MAX)
 def short_name(reference: str) -> str:
     """Return the short form of a reference. One that is not valid is returned unchanged.
 
-    References of snapshots are returned unchanged too, and owners remain.
+    References of snapshots and `host` are returned unchanged too, and owners remain.
     """
-    if reference.startswith(SNAPSHOT):
+    if reference.startswith(SNAPSHOT) or reference == HOST_IMAGE:
         return reference
     owner, plain = split_owner(reference)
     try:

@@ -127,3 +127,5 @@ def project_limit(total: int, of_others: int) -> int:
 
 #: Earlier folders of the object store that one copy can need. The replicated state has their names.
 STORED_NEEDS_MAX: Final = 32
+#: References that one archive may give to its images. They are committed together.
+IMPORTED_MAX: Final = 1000

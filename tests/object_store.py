@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 from unittest import mock
 
-from prism_agent.object_store.bucket import Bucket, parse_location
+from prism_agent.data.object_store.bucket import Bucket, parse_location
 
 SECRET = "secret-of-the-object-store"
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": SECRET}

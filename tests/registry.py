@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from prism_agent.images.registries import Registries, RegistrySettings
-from prism_agent.images.settings import ImageSettings
+from prism_agent.data.images.registries import Registries, RegistrySettings
+from prism_agent.data.images.settings import ImageSettings
 from tests.installed import need
 
 USER: Final = "prism"

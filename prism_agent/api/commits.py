@@ -7,22 +7,22 @@ from collections.abc import Generator, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from prism_agent.disks.disk import (
+from prism_agent.data.disks.disk import (
     Disks,
     discard,
     mount_again,
     wait_until_released,
 )
-from prism_agent.disks.freeze import thaw
-from prism_agent.images import imports
-from prism_agent.images.changes import read_changes
-from prism_agent.images.image import Image, OwnedName, StoredImage
-from prism_agent.images.store import ImageStore
-from prism_agent.images.worker.process import configure
-from prism_agent.runtime.guest import Guest
+from prism_agent.data.disks.freeze import thaw
+from prism_agent.data.disks.user import DiskUser
+from prism_agent.data.images import imports
+from prism_agent.data.images.changes import read_changes
+from prism_agent.data.images.image import Image, OwnedName, StoredImage
+from prism_agent.data.images.store import ImageStore
+from prism_agent.data.images.worker.process import configure
+from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.secrets.trust import TRUST_DIRECTORY
-from prism_agent.snapshots.snapshot import SourceDisk
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.names import HOST_IMAGE
 from prism_daemon_base.capabilities import Capability
@@ -50,6 +50,8 @@ class Committer:
         settings: str = "",
         exclude: Sequence[str] = (),
         size_bytes_max: int = 0,
+        *,
+        is_cache: bool = False,
     ) -> StoredImage:
         """Store the image of a sandbox with one more layer: all changes in the sandbox.
 
@@ -60,6 +62,7 @@ class Committer:
             settings: Settings of the new image, as JSON; empty: those of the sandbox's image.
             exclude: Absolute paths in the sandbox whose changes are left out.
             size_bytes_max: What the quota of the project leaves for the image; 0: no limit.
+            is_cache: Whether this node may evict it.
 
         Raises:
             NotFoundError: The sandbox is not on this node.
@@ -92,7 +95,7 @@ class Committer:
                 config = await store.workers.run(
                     name.owner, configure, store.read_config(base).decode(), changes, settings
                 )
-                transfer.size_bytes_max = size_bytes_max
+                transfer.size_bytes_max, transfer.is_cache = size_bytes_max, is_cache
                 read = partial(self._read, disk, base, exclude)
                 layer = await store.transfers.store(transfer, read, is_of_guest=disk.is_of_guest)
             return await imports.commit(store, transfer, base, config, layer)
@@ -139,7 +142,7 @@ class Committer:
         return Path(f"/proc/self/fd/{mount}")
 
     @contextlib.contextmanager
-    def _frozen(self, guest: Guest, disk: Path) -> Iterator[None]:
+    def _frozen(self, guest: DiskUser, disk: Path) -> Iterator[None]:
         """Freeze a disk. If the agent is killed meanwhile, `thaw_disks` ends that."""
         self._directory.mkdir(mode=0o700, exist_ok=True)
         note = self._directory / disk.parent.name

@@ -11,17 +11,17 @@ import grpc.aio
 import zstandard
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
-from prism_agent.chunks.blob import Blob
-from prism_agent.chunks.fetcher import SourceError
-from prism_agent.chunks.store import ID
-from prism_agent.images.manifests import digest_of
-from prism_agent.images.records import content_digest
-from prism_agent.images.store import ImageStore
-from prism_agent.object_store.bucket import Bucket, ObjectStoreError
-from prism_agent.object_store.folders import FOLDER, StoreSource, read_record
-from prism_agent.snapshots.messages import timestamp
-from prism_agent.snapshots.snapshot import key_of
-from prism_agent.snapshots.store import SnapshotStore
+from prism_agent.data.chunks.blob import Blob
+from prism_agent.data.chunks.fetcher import SourceError
+from prism_agent.data.chunks.store import ID
+from prism_agent.data.images.manifests import digest_of
+from prism_agent.data.images.records import content_digest
+from prism_agent.data.images.store import ImageStore
+from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
+from prism_agent.data.object_store.folders import FOLDER, StoreSource, read_record
+from prism_agent.data.snapshots.messages import timestamp
+from prism_agent.data.snapshots.snapshot import key_of
+from prism_agent.data.snapshots.store import SnapshotStore
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import split_owner, without_owner
 from prism_contract.limits import AMOUNT_MAX, CHUNK_BYTES_MAX
@@ -73,10 +73,9 @@ class ImageTransferService(
             image = self._store.load(request.digest, split_owner(request.image)[0])
         else:
             image = self._store.find(request.image)
-        origin = None if image is None else self._store.origin(image, request.image)
-        if image is None or (request.local_only and origin is None):
+        if image is None:
             raise self._not_here(f"image {shorten(without_owner(request.image))}")
-        record, named = self._store.record(image), self._store.get(request.image)
+        record = self._store.record(image)
         return image_pb2.FindImageResponse(
             config=self._store.read_config(image),
             content_digest=record.content_digest,
@@ -84,9 +83,6 @@ class ImageTransferService(
             layer_blobs=[each.blob for each in record.layers],
             is_complete=record.is_complete,
             create_time=timestamp(record.created_s),
-            is_local=origin is not None,
-            origin=origin or "",
-            lacks_reference=named is None or named.image.digest != image.digest,
         )
 
     async def ReportForgery(

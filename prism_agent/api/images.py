@@ -11,21 +11,28 @@ import grpc.aio
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.api.commits import Committer
-from prism_agent.images import imports, sending
-from prism_agent.images.errors import ImageDiskFullError, RegistryError
-from prism_agent.images.image import Image, OwnedName, StoredImage
-from prism_agent.images.pull import OnProgress, PullProgress
-from prism_agent.images.store import ImageStore
-from prism_agent.snapshots.messages import timestamp
+from prism_agent.data.images import imports, sending
+from prism_agent.data.images.errors import ImageDiskFullError, RegistryError
+from prism_agent.data.images.image import Image, StoredImage
+from prism_agent.data.images.pull import OnProgress, PullProgress
+from prism_agent.data.images.store import ImageStore
+from prism_agent.data.snapshots.messages import timestamp
 from prism_contract.downloads import parse_version
-from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
-from prism_contract.image_names import SNAPSHOT, add_owner, parse_image, split_owner, without_owner
+from prism_contract.errors import (
+    InvalidArgumentError,
+    NotFoundError,
+    NotLeaderError,
+    PermissionDeniedError,
+    PrismError,
+)
+from prism_contract.image_names import SNAPSHOT, parse_image, split_owner, without_owner
 from prism_contract.limits import KIB, MIB
 from prism_contract.names import shorten
+from prism_daemon_base.objects import is_object
 
 _Context = grpc.aio.ServicerContext[Any, Any]
-#: Takes a reference, a function for the progress, and what the quota leaves for an image.
-Refresh: TypeAlias = Callable[[str, Callable[[PullProgress], None], int], Awaitable[Image]]
+#: Gets an object from other nodes.
+FetchObject: TypeAlias = Callable[[str, OnProgress], Awaitable[Image]]
 
 #: Time between two messages about the progress of a pull.
 _PROGRESS_INTERVAL_S: Final = 0.5
@@ -44,8 +51,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         store: The images.
         node: The node's id and name.
         committer: Makes images of sandboxes.
-        refresh: Gets an image or a snapshot from wherever the leader finds it; None: this node
-            only pulls from registries.
+        fetch: Gets objects; None: this node only pulls from registries.
     """
 
     def __init__(
@@ -53,12 +59,12 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         store: ImageStore,
         node: tuple[str, str],
         committer: Committer,
-        refresh: Refresh | None = None,
+        fetch: FetchObject | None = None,
     ) -> None:
         self._store = store
         self._node_id, self._node_name = node
         self._committer = committer
-        self._refresh = refresh
+        self._fetch = fetch
 
     async def PullImage(  # type: ignore[override]  # uses context.write and yields nothing
         self, request: image_pb2.PullImageRequest, context: _Context
@@ -78,7 +84,12 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 found, registry_problem = await self._pull(request, record)
                 if found.digest:  # not the image `host` of a snapshot
                     await self._store.complete(found, record)
+                if request.save_as:
+                    await self._store.save_as(found, request.save_as)
             except PrismError as error:
+                if error.reason == PermissionDeniedError.reason and is_object(request.image):
+                    # Only the former leader knows of this pull. The client repeats it.
+                    return NotLeaderError("the leader has changed", retry_after_s=1.0)
                 return error
             return None
 
@@ -110,8 +121,8 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         """Return the image for a request, and the `registry_problem`."""
         image, bytes_max = request.image, request.size_bytes_max
         try:
-            if request.ask_leader and self._refresh is not None:
-                return await self._refresh(image, on_progress, bytes_max), ""
+            if is_object(image) and self._fetch is not None:
+                return await self._fetch(image, on_progress), ""
             return await self._store.pull(image, on_progress, size_bytes_max=bytes_max), ""
         except RegistryError as error:
             accepts = request.accept_cached and not image.startswith(SNAPSHOT)
@@ -150,11 +161,9 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     async def DeleteImage(
         self, request: image_pb2.DeleteImageRequest, context: _Context
     ) -> image_pb2.DeleteImageResponse:
-        """Remove an image, or one of its references."""
+        """Remove an object or a tag."""
         self._check_node(request.node)
-        await self._store.remove(
-            request.image, reference_only=request.reference_only, only_digest=request.only_digest
-        )
+        await self._store.remove(request.image)
         return image_pb2.DeleteImageResponse(node_names=[self._node_name])
 
     async def ImportImage(
@@ -179,40 +188,22 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             size = await self._receive(archive, first.data, request_iterator, count)
             if not size:
                 raise InvalidArgumentError("data: the archive is empty", field="data")
-            before = {
-                (name, each.image.digest)
-                for each in self._store.list()
-                for name in each.references
-                if self._store.origin(each.image, name) is not None
-            }
-            arguments = (self._store, Path(archive.name), first.image, first.size_bytes_max)
+            path = Path(archive.name)
+            arguments = (self._store, path, first.image, first.size_bytes_max, first.lease)
             if first.rootfs:
                 stored = [await imports.import_rootfs(*arguments)]
             else:
                 stored = await imports.import_archive(*arguments)
         images = [self._proto(each) for each in stored]
-        named = {OwnedName.parse(first.image).reference} if given else set()
         if parse_version(first.image)[0]:  # the catalogue gets the gaps of a recording
             for image, each in zip(images, stored, strict=True):
                 image.config_json = self._store.read_config(each.image).decode(errors="replace")
-        for image in images:
-            own = {name for name in image.references if split_owner(name)[0] == owner}
-            # The image may have been here before, with other references.
-            new = named or {name for name in own if (name, image.digest) not in before} or own
-            del image.references[:]
-            image.references.extend(sorted(new))
         return image_pb2.ImportImageResponse(images=images)
 
     async def CommitSandbox(
         self, request: image_pb2.CommitSandboxRequest, context: _Context
     ) -> image_pb2.Image:
         """Make an image of the disk of a sandbox."""
-        owner, given = split_owner(request.image)
-        name = parse_image(given)
-        if name.digest:
-            raise InvalidArgumentError(
-                f"image: {name} has a digest, which is computed: use NAME:TAG", field="image"
-            )
         size = sum(map(len, (*request.changes, request.settings_json, *request.exclude)))
         if (
             max(len(request.changes), len(request.exclude)) > _CHANGES_MAX
@@ -225,11 +216,12 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             )
         stored = await self._committer.commit(
             request.sandbox,
-            add_owner(owner, str(name)),
+            request.image,
             request.changes,
             request.settings_json,
             request.exclude,
             request.size_bytes_max,
+            is_cache=request.is_cache,
         )
         return self._proto(stored)
 
@@ -238,7 +230,9 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     ) -> AsyncIterator[image_pb2.ExportImageResponse]:
         """Stream an image as an archive."""
         self._check_node(request.node)
-        async with contextlib.aclosing(sending.export(self._store, request.image)) as parts:
+        async with contextlib.aclosing(
+            sending.export(self._store, request.image, request.tag)
+        ) as parts:
             async for data in parts:
                 yield image_pb2.ExportImageResponse(data=data)
 

@@ -9,7 +9,7 @@ from prism.volume.v1 import volume_pb2, volume_pb2_grpc
 
 from prism_agent.api.health import Health
 from prism_agent.api.resources import Resources
-from prism_agent.disks.volumes import Volumes
+from prism_agent.data.disks.volumes import Volumes
 from prism_contract.errors import NotServedError
 
 _Context = grpc.aio.ServicerContext[Any, Any]

@@ -12,15 +12,14 @@ import grpc.aio
 import msgspec
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 
-from prism_agent.chunks.blob import Blob
-from prism_agent.images.store import ImageStore
-from prism_agent.object_store.bucket import Bucket, ObjectStoreError
-from prism_agent.object_store.folders import FOLDER, Record
-from prism_agent.object_store.upload import remove_folder, write_folder
-from prism_agent.snapshots.snapshot import key_of
-from prism_agent.snapshots.store import SnapshotStore
+from prism_agent.data.chunks.blob import Blob
+from prism_agent.data.images.store import ImageStore
+from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
+from prism_agent.data.object_store.folders import FOLDER, Record
+from prism_agent.data.object_store.upload import remove_folder, write_folder
+from prism_agent.data.snapshots.snapshot import key_of
+from prism_agent.data.snapshots.store import SnapshotStore
 from prism_contract.errors import InvalidArgumentError, NotFoundError
-from prism_contract.image_names import split_owner
 from prism_daemon_base.cancellation import join_thread
 
 logger = logging.getLogger(__name__)
@@ -48,34 +47,28 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
     async def WriteFolder(
         self, request: agent_pb2.WriteFolderRequest, context: _Context
     ) -> agent_pb2.WriteFolderResponse:
-        """Write an image, or a snapshot with its image."""
+        """Write an object. The image of a snapshot is an object of its own."""
         bucket = self._check(request.store, (request.folder, *request.bases))
-        record, blobs = Record(reference=request.reference), list[Blob]()
         if name := key_of(request.reference):
             snapshot = self._snapshots.find(name)
             disk = None if snapshot is None else await self._snapshots.index(snapshot)
             if snapshot is None or disk is None or disk.id != request.content_digest:
                 raise NotFoundError("the node does not have it", reason="SNAPSHOT_NOT_FOUND")
-            fields = msgspec.to_builtins(msgspec.structs.replace(snapshot, request_id=""))
-            record = msgspec.structs.replace(record, disk=disk.id, snapshot=fields)
-            blobs.append(disk)
-        if not request.image_digest:
-            needs = await self._write(bucket, request, record, blobs)
+            fields = msgspec.to_builtins(snapshot)
+            record = Record(reference=request.reference, disk=disk.id, snapshot=fields)
+            needs = await self._write(bucket, request, record, [disk])
             return agent_pb2.WriteFolderResponse(needs=needs)
-        owner = split_owner(request.reference)[0]
-        if (image := self._images.load(request.image_digest, owner)) is None:
+        image = self._images.find(request.reference)
+        if image is None or image.content_digest != request.content_digest:
             raise NotFoundError("the node does not have the image", reason="IMAGE_NOT_FOUND")
         with self._images.keep(image):
             await self._images.complete(image)
-            stored = self._images.record(image)
-            content_digest = stored.content_digest
-            layers = [(each.blob, each.size_bytes) for each in stored.layers]
-            config = self._images.read_config(image)
-            record = msgspec.structs.replace(record, config=config, layers=layers)
-            for blob_id in dict(layers):
-                blobs.append(await self._images.loader.run(self._images.fetcher.open, blob_id))
+            layers = [(each.blob, each.size_bytes) for each in self._images.record(image).layers]
+            config, run = self._images.read_config(image), self._images.loader.run
+            record = Record(reference=request.reference, config=config, layers=layers)
+            blobs = [await run(self._images.fetcher.open, blob_id) for blob_id in dict(layers)]
             needs = await self._write(bucket, request, record, blobs)
-        return agent_pb2.WriteFolderResponse(needs=needs, image_content_digest=content_digest)
+        return agent_pb2.WriteFolderResponse(needs=needs)
 
     async def _write(
         self,

@@ -5,7 +5,7 @@ from pathlib import Path
 import psutil
 from prism.node.v1 import node_pb2
 
-from prism_agent.images.store import ImageStore
+from prism_agent.data.images.store import ImageStore
 from prism_agent.linux.capacity import cores, measure_total, shortage
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.reconciler.model import Phase

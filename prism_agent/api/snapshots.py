@@ -7,12 +7,12 @@ from typing import Any, Final
 import grpc.aio
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
-from prism_agent.images.source import ImageSource
+from prism_agent.data.images.source import ImageSource
+from prism_agent.data.snapshots.messages import to_proto
+from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotNotFoundError, key_of, plain_name
+from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.sandboxes.handle import parse_spec
 from prism_agent.sandboxes.manager import SandboxManager
-from prism_agent.snapshots.messages import to_proto
-from prism_agent.snapshots.snapshot import Snapshot, SnapshotNotFoundError, key_of, plain_name
-from prism_agent.snapshots.store import SnapshotStore
 from prism_agent.storage.journal import boot_id
 from prism_agent.storage.record import Record
 from prism_contract.errors import CopyInProgressError, WrongStateError
@@ -54,17 +54,10 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         """Save the disk of a sandbox."""
         holding = self._sandboxes.hold_disk(request.sandbox, accepts_directory=True)
         async with holding as (record, disk):
-            if request.request_id:
-                for snapshot in self._store.all():
-                    # Another sandbox can belong to another project, which has its own request ids.
-                    known = (snapshot.request_id, snapshot.sandbox_id)
-                    if known == (request.request_id, record.sandbox_id):
-                        return self._proto(snapshot)
             snapshot = self._new_snapshot(request, record)
             saved = await self._store.save(
                 snapshot,
                 disk,
-                request.uses,
                 request.data_bytes_max,
                 with_memory=not request.without_memory,
             )
@@ -79,18 +72,16 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         image = self._images.load(record.image, owner)
         if image is None:
             raise WrongStateError(f"image {plain} of the sandbox was removed from its node")
-        parent = key_of(spec.image)
         lifetime_s = request.ttl.ToNanoseconds() / 1e9
         now_s = time.time()
-        earlier = (
-            plain_name(each.name)
-            for each in self._store.all()
-            if each.sandbox_id == record.sandbox_id and not each.expire_time_s
-        )
         return Snapshot(
             id=snapshot_id,
             name=request.name or snapshot_id,
-            image=add_owner(owner, image.reference) if parent else spec.image or HOST_IMAGE,
+            kind=request.kind,
+            image=add_owner(owner, image.reference)
+            if key_of(spec.image)
+            else spec.image or HOST_IMAGE,
+            image_bytes=image.size_bytes,
             image_digest=image.digest,
             image_content_digest=image.content_digest,
             host_directories=tuple(image.directories),
@@ -98,13 +89,13 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
             data_bytes=0,
             sandbox_id=record.sandbox_id,
             sandbox_name=record.wanted.name,
-            parent=parent,
-            previous=next(earlier, ""),
+            parent=key_of(record.wanted.pin or spec.image),
             create_time_s=now_s,
             expire_time_s=now_s + lifetime_s if lifetime_s else 0.0,
             spec=record.wanted.spec,
-            request_id=request.request_id,
-            boot_id=boot_id() if lifetime_s else "",
+            boot_id=boot_id()
+            if lifetime_s or request.kind == snapshot_pb2.SNAPSHOT_KIND_FORK
+            else "",
         )
 
     async def ListSnapshots(
@@ -146,14 +137,6 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
     ) -> snapshot_pb2.DeleteSnapshotResponse:
         """Remove a snapshot from this node."""
         snapshot = self._find(request.name)
-        if request.only_id not in ("", snapshot.id):
-            raise _not_found(request.name, f"on node {self._node_name}")
-        if self._sandboxes.waits_for_image(snapshot.reference):
-            raise WrongStateError(
-                f"snapshot {plain_name(request.name)}: a sandbox is starting from it: "
-                "try again later",
-                reason="SNAPSHOT_IN_USE",
-            )
         await asyncio.to_thread(self._store.remove, snapshot)
         self._store.on_change()
         return snapshot_pb2.DeleteSnapshotResponse(node_names=[self._node_name])

@@ -11,8 +11,8 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from prism_agent.chunks.blob import Blob
-from prism_agent.chunks.fetcher import Fetcher
+from prism_agent.data.chunks.blob import Blob
+from prism_agent.data.chunks.fetcher import Fetcher
 from prism_agent.secrets.link import Head
 from prism_contract.errors import WrongStateError
 

@@ -14,12 +14,12 @@ from prism.agent.v1 import downloads_pb2 as pb
 from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.images.store import ImageStore
 from prism_agent.downloads.cluster import Cluster
 from prism_agent.downloads.recording import FetchVersion, Recording
 from prism_agent.downloads.rules import SecretFinder
 from prism_agent.downloads.serving import SILENCE_S, Request, Shared, User
 from prism_agent.downloads.store import Answer, AnswerFailedError, AnswerStore
-from prism_agent.images.store import ImageStore
 from prism_agent.network.connection_log import ConnectionLogs
 from prism_agent.network.policy import Policy
 from prism_agent.secrets.channel import Note
@@ -27,7 +27,7 @@ from prism_agent.secrets.headers import HTTP_PORT, HTTPS_PORT
 from prism_agent.secrets.link import Link
 from prism_agent.secrets.store import SecretStore
 from prism_agent.secrets.trust import CERTIFICATES
-from prism_contract.downloads import Downloads, Mode, owned_downloads, parse_version
+from prism_contract.downloads import Downloads, Mode, owned_downloads
 from prism_contract.errors import NotFoundError, PermissionDeniedError, PrismError
 from prism_contract.image_names import split_owner
 from prism_daemon_base.recording_gaps import Gap
@@ -230,7 +230,7 @@ class DownloadManager:
         Raises:
             NotFoundError: No sandbox of this node has the recording.
         """
-        owner, name = split_owner(request.reference)[0], parse_version(request.reference)[0]
+        owner, name = split_owner(request.reference)[0], request.recording
         recording = self._recordings.get(Downloads(Mode.RECORD, name, owner).scope)
         if recording is None:
             raise NotFoundError(f"this node does not record {name}")

@@ -10,13 +10,13 @@ import msgspec
 from prism.agent.v1 import downloads_pb2 as pb
 from prism.image.v1 import image_pb2
 
+from prism_agent.data.images.image import Image, OwnedName
+from prism_agent.data.images.manifests import add_layer, config_of_rootfs, parse_config
+from prism_agent.data.images.records import Layer
+from prism_agent.data.images.store import ImageStore
 from prism_agent.downloads import archive
 from prism_agent.downloads.archive import Item, Listing, NoRecordingError, Recorded
 from prism_agent.downloads.store import Answer, AnswerFailedError, AnswerStore
-from prism_agent.images.image import Image, OwnedName
-from prism_agent.images.manifests import add_layer, config_of_rootfs, parse_config
-from prism_agent.images.records import Layer
-from prism_agent.images.store import ImageStore
 from prism_contract.errors import QuotaExceededError, WrongStateError
 from prism_contract.image_names import split_owner
 from prism_daemon_base.recording_gaps import FIELD, GAPS_MAX, Gap, read_gaps

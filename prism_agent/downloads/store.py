@@ -13,8 +13,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from prism_agent.chunks.blob import CHUNK_BYTES, open_chunk
-from prism_agent.chunks.store import ChunkStore, Draft
+from prism_agent.data.chunks.blob import CHUNK_BYTES, open_chunk
+from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.secrets.link import Head
 from prism_contract.image_names import split_owner
 from prism_daemon_base.cancellation import join_thread

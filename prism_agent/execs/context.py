@@ -3,10 +3,10 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
+from prism_agent.data.images.image import ImageConfig
 from prism_agent.devices.cdi import Edits
 from prism_agent.devices.pool import NO_EDITS
 from prism_agent.devices.pool import environment as device_environment
-from prism_agent.images.image import ImageConfig
 from prism_agent.runtime.guest import ID_TOO_LARGE, Guest, User
 from prism_contract.errors import InvalidArgumentError, SandboxGoneError
 from prism_contract.names import shorten

@@ -12,6 +12,7 @@ from signal import SIGKILL
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
+from prism_agent.data.images.image import ImageConfig
 from prism_agent.execs.activity import Activity
 from prism_agent.execs.context import ExecContext, RunningSandbox, find_context
 from prism_agent.execs.control import ExecControl
@@ -19,7 +20,6 @@ from prism_agent.execs.exec import Exec, ExecRecord, request_digest, truncate_ar
 from prism_agent.execs.launch import launch
 from prism_agent.execs.start_command import MAIN_ID, main_request, stop_signal, with_image_command
 from prism_agent.execs.table import ExecTable
-from prism_agent.images.image import ImageConfig
 from prism_agent.metrics import AgentMetrics
 from prism_agent.runtime.guest import ExecChannel
 from prism_agent.secrets.store import SecretStore

@@ -5,8 +5,8 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.images.image import ImageConfig
 from prism_agent.errors import StartError
-from prism_agent.images.image import ImageConfig
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import without_owner
 

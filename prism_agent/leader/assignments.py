@@ -62,4 +62,5 @@ def to_wanted(message: agent_pb2.Assignment) -> WantedSandbox:
         spec is not None and spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESCHEDULE,
         message.project,
         message.resumes,
+        message.pin,
     )

@@ -21,11 +21,11 @@ import msgspec
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.node.v1 import node_pb2
 
-from prism_agent.disks.disk import DISK
-from prism_agent.disks.rescue import set_aside
-from prism_agent.disks.volumes import Volumes
+from prism_agent.data.disks.disk import DISK
+from prism_agent.data.disks.rescue import set_aside
+from prism_agent.data.disks.volumes import Volumes
+from prism_agent.data.images.credentials import Credentials
 from prism_agent.errors import first_exception
-from prism_agent.images.credentials import Credentials
 from prism_agent.leader.assignments import read_assignments
 from prism_agent.leader.registration import ReportedImages, ReportedUsage, registration_messages
 from prism_agent.metrics import AgentMetrics

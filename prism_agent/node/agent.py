@@ -11,7 +11,6 @@ from functools import partial
 from typing import Final, TypeAlias, cast
 
 from prism.agent.v1 import agent_pb2, downloads_pb2
-from prism.image.v1 import image_pb2
 from prism.node.v1 import node_pb2
 from prometheus_client import CollectorRegistry
 
@@ -21,7 +20,7 @@ from prism_agent.api.copies import ImageTransferService
 from prism_agent.api.downloads import DownloadService
 from prism_agent.api.execs import AgentService
 from prism_agent.api.health import Health
-from prism_agent.api.images import ImageService, Refresh
+from prism_agent.api.images import FetchObject, ImageService
 from prism_agent.api.moves import MoveService
 from prism_agent.api.node import NodeService, VolumeService
 from prism_agent.api.object_store import ObjectStoreService
@@ -29,44 +28,42 @@ from prism_agent.api.peers import PeerCheck, ask_leader
 from prism_agent.api.resources import Resources
 from prism_agent.api.services import CallerCheck, add_services
 from prism_agent.api.snapshots import SnapshotService
-from prism_agent.copies.cluster_images import ClusterImages
-from prism_agent.copies.moves import Moves
-from prism_agent.disks.rescue import describe_rescued
-from prism_agent.disks.shared_volumes import SharedVolumes, open_directory
-from prism_agent.disks.volumes import Volumes, keep_releasing, release_last
+from prism_agent.data.disks.rescue import describe_rescued
+from prism_agent.data.disks.shared_volumes import SharedVolumes, open_directory
+from prism_agent.data.disks.volumes import Volumes, keep_releasing, release_last
+from prism_agent.data.images.host import remove_old_copies
+from prism_agent.data.images.image import Image
+from prism_agent.data.images.manifests import ARCHITECTURE
+from prism_agent.data.images.source import NodeImages, names_to_report
+from prism_agent.data.images.store import ImageStore
+from prism_agent.data.object_store.bucket import Bucket
+from prism_agent.data.replicas.cluster_images import ClusterImages
+from prism_agent.data.replicas.originals import originals_to_report
+from prism_agent.data.snapshots.fetch import SnapshotFetcher
+from prism_agent.data.snapshots.source import ImagesAndSnapshots
+from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.downloads.cluster import Cluster
 from prism_agent.downloads.manager import DownloadManager
 from prism_agent.downloads.store import AnswerStore
-from prism_agent.images.host import remove_old_copies
-from prism_agent.images.image import Image
-from prism_agent.images.manifests import ARCHITECTURE
-from prism_agent.images.pull import PullProgress
-from prism_agent.images.source import NodeImages, names_to_report
-from prism_agent.images.store import ImageStore
-from prism_agent.leader.originals import originals_to_report
 from prism_agent.leader.session import Session
 from prism_agent.linux import cgroup_discovery, user_namespace, zram
 from prism_agent.linux.capacity import capacity, measure_total, protect_system, usable_memory_bytes
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.metrics import AgentMetrics, DataMetrics
+from prism_agent.moves import Moves
 from prism_agent.network.connection_log import ConnectionLogs
 from prism_agent.network.egress import NetworkManager
 from prism_agent.node.certificate import AgentCertificate
 from prism_agent.node.machine import Machine, prepare_machine
 from prism_agent.node.settings import PORT, Settings
-from prism_agent.object_store.bucket import Bucket
 from prism_agent.ports.direct import DirectPorts
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.runtime.registry import runs_programs
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
-from prism_agent.snapshots.fetch import SnapshotFetcher
-from prism_agent.snapshots.source import ImagesAndSnapshots
-from prism_agent.snapshots.store import SnapshotStore
 from prism_agent.storage.directory import DataDirectory, SharedDirectory
 from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import StartupError
-from prism_contract.image_names import SNAPSHOT
 from prism_contract.rpc import tls
 from prism_daemon_base import tracing
 from prism_daemon_base.listening import own_host
@@ -183,7 +180,7 @@ class Agent:
         metrics = machine.create_metrics(registry)
         DataMetrics(registry, store.chunks, store.fetcher)
         node_images = NodeImages(machine.image, store)
-        images, refresh = self._image_source(node_id, node_images, store, snapshots)
+        images = self._image_source(node_id, node_images, store, snapshots)
         reports = ReportQueue()
         sandboxes = self._create_sandboxes(data, machine, images, reports, metrics)
         _pass_on_failed_reads(store, sandboxes)
@@ -218,7 +215,7 @@ class Agent:
             server,
             AgentService(sandboxes, direct, machine.networks.connections),
             NodeService(resources, health),
-            self._image_service(data, store, sandboxes, refresh),
+            self._image_service(data, store, sandboxes, images.pull),
             SnapshotService(snapshots, sandboxes, images, (node_id, settings.name)),
             transfers,
             ObjectStoreService(self._bucket, store, snapshots),
@@ -277,8 +274,9 @@ class Agent:
         self, data: DataDirectory, machine: Machine, store: ImageStore
     ) -> DownloadManager:
         async def fetch(version: downloads_pb2.RecordingVersion) -> Image:
-            request = image_pb2.FindImageRequest(image=version.reference, local_only=True)
-            return await cast("ClusterImages", self._cluster_images).fetch(request, lambda _: None)
+            return await cast("ClusterImages", self._cluster_images).pull(
+                version.reference, lambda _: None
+            )
 
         networks = machine.networks
         self._downloads = networks.proxied_hosts.store = DownloadManager(
@@ -317,13 +315,13 @@ class Agent:
         return self._sandboxes
 
     def _image_service(
-        self, data: DataDirectory, store: ImageStore, sandboxes: SandboxManager, refresh: Refresh
+        self, data: DataDirectory, store: ImageStore, sandboxes: SandboxManager, fetch: FetchObject
     ) -> ImageService:
         return ImageService(
             store,
             (data.state.node_id, self._settings.name),
             Committer(store, sandboxes, data.path / _FROZEN),
-            refresh,
+            fetch,
         )
 
     def _background(
@@ -341,7 +339,7 @@ class Agent:
         yield machine.networks.connections.run
         yield partial(machine.devices.watch, partial(_offer_devices, node.capacity))
         yield machine.secret_proxy.run
-        yield partial(snapshots.remove_expired, lambda it: sandboxes.waits_for_image(it.reference))
+        yield store.delete_unused
         if self.session is not None:
             yield partial(self.session.run, node, partial(self._images_to_report, store, snapshots))
             yield partial(AgentCertificate(self._settings, data).keep, self.session)
@@ -350,25 +348,14 @@ class Agent:
 
     def _image_source(
         self, node_id: str, node_images: NodeImages, store: ImageStore, snapshots: SnapshotStore
-    ) -> tuple[ImagesAndSnapshots, Refresh]:
-        """Return what gets images and snapshots for sandboxes, and what gets them for pulls."""
+    ) -> ImagesAndSnapshots:
+        """Return what gets images and snapshots."""
         store.on_change = self._report_images
         cluster_images = self._cluster_images = ClusterImages(
             node_images, store, node_id, self._leader_address, self._bucket
         )
         fetcher = SnapshotFetcher(snapshots, store.fetcher, cluster_images.locate)
-        images = ImagesAndSnapshots(
-            cluster_images, snapshots, fetcher.fetch, cluster_images.pull_exact, store
-        )
-
-        async def refresh(
-            reference: str, on_progress: Callable[[PullProgress], None], size_bytes_max: int
-        ) -> Image:
-            if reference.startswith(SNAPSHOT):
-                return await images.pull(reference, on_progress)
-            return await cluster_images.refresh(reference, on_progress, size_bytes_max)
-
-        return images, refresh
+        return ImagesAndSnapshots(cluster_images, snapshots, fetcher.fetch, store)
 
     def _describe_node(
         self, data: DataDirectory, machine: Machine, store: ImageStore

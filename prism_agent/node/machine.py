@@ -9,9 +9,9 @@ from pathlib import Path
 from prism.node.v1 import node_pb2
 from prometheus_client import CollectorRegistry
 
+from prism_agent.data.images.host import load_host_image
+from prism_agent.data.images.image import Image
 from prism_agent.devices.pool import DevicePool
-from prism_agent.images.host import load_host_image
-from prism_agent.images.image import Image
 from prism_agent.linux import cgroup_discovery
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.metrics import AgentMetrics, UsageMetrics

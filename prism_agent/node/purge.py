@@ -8,6 +8,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry
 
 from prism_agent import limits
+from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.linux import cgroup_discovery, user_namespace, zram
 from prism_agent.linux.mounts import unmount_below
 from prism_agent.metrics import AgentMetrics
@@ -15,7 +16,6 @@ from prism_agent.reconciler.core import Reconciler
 from prism_agent.runtime import registry
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
-from prism_agent.snapshots.store import SnapshotStore
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal

@@ -6,9 +6,9 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final, Literal
 
-from prism_agent.images.settings import ImageSettings
+from prism_agent.data.images.settings import ImageSettings
+from prism_agent.data.object_store.bucket import Location
 from prism_agent.linux.capacity import CapacityFlags
-from prism_agent.object_store.bucket import Location
 from prism_agent.runtime.base import VmSettings
 from prism_contract import limits
 from prism_contract.addresses import Address, parse_address

@@ -181,7 +181,7 @@ class Reconciler(Transitions):
             new = new.with_spec_of(old)
         sandbox.wanted = new
         actions: list[Action] = []
-        if new.expire_time_s != old.expire_time_s:
+        if new.expire_time_s != old.expire_time_s or new.pin != old.pin:
             actions.append(Update(sandbox.sandbox_id))
         if new.spec != old.spec:
             actions.append(self._resize(sandbox))
@@ -193,6 +193,8 @@ class Reconciler(Transitions):
             # A delayed copy of an older assignment.
             sandbox.wanted = old
             return actions
+        if new.pin != old.pin and sandbox.phase is Phase.PULLING:
+            actions += CancelPull(sandbox.sandbox_id), PullImage(sandbox.sandbox_id)
         if new.desired is Desired.PAUSED:
             return actions + self._converge_paused(sandbox)
         if sandbox.phase is Phase.READY and old.desired in (Desired.PAUSED, Desired.SAVED):

@@ -59,7 +59,7 @@ class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
     `spec` is a serialized SandboxSpec, which the reconciler only compares. `expire_time_s` is wall
     clock time; 0 means never. `reschedules`: if this node is lost, the leader starts the sandbox on
     another one. `project` only decides in which order sandboxes start. `resumes`: the start goes on
-    with saved programs; otherwise they are dropped.
+    with saved programs; otherwise they are dropped. `pin`: the object from which it starts, if any.
     """
 
     sandbox_id: str
@@ -73,6 +73,7 @@ class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
     reschedules: bool = False
     project: str = ""
     resumes: bool = False
+    pin: str = ""
 
     def deleted(self, grace_s: float) -> "WantedSandbox":
         """Return a copy whose desired state is DELETED."""
@@ -88,7 +89,12 @@ class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
         The leader sends the spec only in assignments that can start a sandbox.
         """
         return replace(
-            self, name=old.name, spec=old.spec, reschedules=old.reschedules, project=old.project
+            self,
+            name=old.name,
+            spec=old.spec,
+            reschedules=old.reschedules,
+            project=old.project,
+            pin=old.pin,
         )
 
 

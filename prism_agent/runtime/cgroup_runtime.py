@@ -12,12 +12,12 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.disks.disk import DISK, Disks, discard, mount_again, wait_until_discarded
+from prism_agent.data.disks.shared_volumes import SharedVolumes
+from prism_agent.data.disks.volumes import Volumes
+from prism_agent.data.images.image import Image
 from prism_agent.devices.pool import NO_EDITS
-from prism_agent.disks.disk import DISK, Disks, discard, mount_again, wait_until_discarded
-from prism_agent.disks.shared_volumes import SharedVolumes
-from prism_agent.disks.volumes import Volumes
 from prism_agent.errors import StartError
-from prism_agent.images.image import Image
 from prism_agent.linux import seccomp
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.network.egress import namespace_path, resolv_conf

@@ -10,15 +10,21 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.disks.disk import GUEST_HEADER
+from prism_agent.data.disks.saved_machine import (
+    SavedMachine,
+    find_saved,
+    forget_memory,
+    write_header,
+)
+from prism_agent.data.disks.user import GuestMemory
+from prism_agent.data.images.image import Image
 from prism_agent.devices.cdi import Edits
-from prism_agent.disks.disk import GUEST_HEADER
-from prism_agent.disks.saved_machine import SavedMachine, find_saved, forget_memory, write_header
 from prism_agent.errors import StartError
 from prism_agent.files.base import FileAccess, Files
-from prism_agent.images.image import Image
 from prism_agent.ports.forward import PortForward
 from prism_agent.runtime.base import Probe, SandboxDisks
-from prism_agent.runtime.guest import ROOT, ExecChannel, Footprint, Guest, GuestMemory, Usage, User
+from prism_agent.runtime.guest import ROOT, ExecChannel, Footprint, Guest, Usage, User
 from prism_agent.storage.record import Record
 from prism_agent.supervisor.link import SupervisorLink
 from prism_contract.errors import NotServedError

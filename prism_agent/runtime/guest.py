@@ -4,19 +4,20 @@ A runtime (`base.py`) returns a guest for each sandbox that it starts or finds. 
 of each guest is Prism's supervisor. All that a guest says is hostile input.
 """
 
-from collections.abc import Callable, Generator, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol
 
+from prism_agent.data.disks.user import DiskUser
 from prism_agent.files.base import FileAccess, Files
 from prism_agent.ports.forward import PortForward
 from prism_agent.supervisor.client import SupervisorClient
 from prism_agent.supervisor.link import SupervisorLink
 
 
-class Guest(Protocol):
+class Guest(DiskUser, Protocol):
     """A running sandbox. A call raises `SandboxGoneError` if it needs one that has ended."""
 
     @property
@@ -26,10 +27,6 @@ class Guest(Protocol):
     @property
     def footprint(self) -> "Footprint | None":
         """What it takes of the node; None if nothing measures that."""
-
-    @property
-    def memory(self) -> "GuestMemory | None":
-        """Saves it with its programs; None if the runtime lacks `MEMORY`."""
 
     async def find_user(self, text: str) -> "User":
         """Return NAME, UID, NAME:GROUP or UID:GID as Docker finds it; empty: root."""
@@ -52,22 +49,6 @@ class Guest(Protocol):
     async def thaw(self) -> None:
         """Let its processes run, if they are frozen. After an OSError they still are."""
 
-    def share_disk(self, target: Path) -> bool:
-        """Copy its disk in an instant, to a new file; False if the node cannot. Blocking."""
-
-    def freeze_disk(self) -> AbstractContextManager[None]:
-        """Keep its disk complete and unchanged during the block. Blocking."""
-
-    def read_own_disk(
-        self, parts: Generator[bytes, None, None], is_stopped: Callable[[], bool]
-    ) -> Generator[bytes, None, None]:
-        """Yield what `parts` reads of a disk that the node never mounts. Blocking.
-
-        Its calls of `system` run in the guest, which must not be frozen. Relative paths begin at
-        the top of the disk, and nothing writes to it meanwhile. Only a guest with such a disk has
-        this; see `is_guest_disk`.
-        """
-
     async def kill_programs(self) -> None:
         """Kill all but the supervisor, without its help. OSError: EOPNOTSUPP if nothing can."""
 
@@ -76,31 +57,6 @@ class Guest(Protocol):
 
     def close(self) -> None:
         """Free what the agent holds for it. It continues to run."""
-
-
-class GuestMemory(Protocol):
-    """Saves a guest with all that runs in it, in the file of a disk (`disks/saved_machine.py`).
-
-    The caller holds the sandbox's disk lock. The guest may be frozen. The methods block, and call
-    `on_part` again and again: an error in it ends them. After an error the guest is as before.
-    """
-
-    @property
-    def obstacle(self) -> str:
-        """Why this guest cannot be saved, such as "it has volumes"; empty: it can."""
-
-    @property
-    def is_resumed(self) -> bool:
-        """Whether `Runtime.start` has made this guest of a saved one. Then its execs run."""
-
-    def save_copy(self, target: Path, on_part: Callable[[], None]) -> None:
-        """Create a file with its disk and its memory of one moment. Raises OSError."""
-
-    def save_and_end(self, on_part: Callable[[], None]) -> None:
-        """Add its memory to its own disk, sync that, and end it. Raises OSError.
-
-        No program gets a signal. Call `Runtime.kill` afterwards, as after each end.
-        """
 
 
 class ExecChannel(Protocol):

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from prism_agent.images.image import Image
+from prism_agent.data.images.image import Image
 from prism_agent.linux.mounts import create_mount
 from prism_agent.linux.user_namespace import owner_in_sandboxes
 from prism_contract.limits import SECRET_BYTES_MAX, SECRETS_PER_SANDBOX_MAX

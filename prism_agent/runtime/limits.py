@@ -5,7 +5,7 @@ from pathlib import Path
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.disks.disk import DISK
+from prism_agent.data.disks.disk import DISK
 from prism_agent.linux.cgroups import CgroupLimits
 from prism_contract import limits as common_limits
 

@@ -13,12 +13,13 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from prism_agent.disks import freeze
+from prism_agent.data.disks import freeze
+from prism_agent.data.disks.user import GuestMemory
 from prism_agent.files.base import FileAccess, Files
 from prism_agent.linux.cgroups import Cgroups, read_field
 from prism_agent.linux.process import Process
 from prism_agent.ports.forward import PortForward
-from prism_agent.runtime.guest import ROOT, ExecChannel, Footprint, GuestMemory, Usage, User
+from prism_agent.runtime.guest import ROOT, ExecChannel, Footprint, Usage, User
 from prism_agent.runtime.namespace_forward import NamespaceForward
 from prism_agent.runtime.node_files.files import NodeFiles
 from prism_agent.runtime.node_files.user_database import find_user, is_root

@@ -9,7 +9,7 @@ from typing import Final
 
 from prism.node.v1 import node_pb2
 
-from prism_agent.images.image import Image
+from prism_agent.data.images.image import Image
 from prism_agent.linux import user_namespace
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.network.dns_server import DnsServers

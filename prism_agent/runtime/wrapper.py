@@ -2,8 +2,8 @@
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.images.image import Image
 from prism_agent.devices.cdi import Edits
-from prism_agent.images.image import Image
 from prism_agent.runtime.base import Probe, Runtime, SandboxDisks
 from prism_agent.runtime.guest import Guest, Usage
 from prism_agent.storage.record import Record

@@ -7,10 +7,10 @@ import time
 from pathlib import Path
 
 from prism_agent import limits
-from prism_agent.disks.disk import DISK
-from prism_agent.disks.saved_machine import find_saved
+from prism_agent.data.disks.disk import DISK
+from prism_agent.data.disks.saved_machine import find_saved
+from prism_agent.data.images.image import ImageConfig
 from prism_agent.execs.context import RunningSandbox
-from prism_agent.images.image import ImageConfig
 from prism_agent.reconciler.model import UP, Phase
 from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes import usage

@@ -10,8 +10,8 @@ from typing import Final
 
 import psutil
 
-from prism_agent.disks.disk import DISK
-from prism_agent.disks.volumes import measure_volume
+from prism_agent.data.disks.disk import DISK
+from prism_agent.data.disks.volumes import measure_volume
 from prism_agent.metrics import AgentMetrics
 from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.disk_pressure import (

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import TypeAlias
 
-from prism_agent.chunks.fetcher import DataUnavailableError
+from prism_agent.data.chunks.fetcher import DataUnavailableError
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_contract.causes import unread

@@ -15,13 +15,14 @@ from typing import Final, assert_never
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.disks.disk import DISK
+from prism_agent.data.images.errors import ImageForgedError
+from prism_agent.data.images.source import HostImage, ImageSource
+from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.devices.pool import DevicePool
-from prism_agent.disks.disk import DISK
 from prism_agent.execs.context import RunningSandbox
 from prism_agent.execs.manager import ExecManager
 from prism_agent.files.base import FileAccess, Files
-from prism_agent.images.errors import ImageForgedError
-from prism_agent.images.source import HostImage, ImageSource
 from prism_agent.metrics import AgentMetrics
 from prism_agent.ports.forward import PortForward
 from prism_agent.ports.node_share import (
@@ -56,7 +57,7 @@ from prism_agent.sandboxes.adopt import AdoptHandler, note_memory
 from prism_agent.sandboxes.connections import track
 from prism_agent.sandboxes.disk_guard import DiskGuard
 from prism_agent.sandboxes.failed_reads import FailedReads
-from prism_agent.sandboxes.handle import SandboxHandle, parse_spec
+from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.leases import Leases
 from prism_agent.sandboxes.memory_guard import MemoryGuard
 from prism_agent.sandboxes.monitor import SandboxMonitor, end_at_once
@@ -72,7 +73,6 @@ from prism_agent.sandboxes.stop import StopHandler
 from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_agent.sandboxes.supplies import Supplies
 from prism_agent.secrets.store import SecretStore
-from prism_agent.snapshots.snapshot import SourceDisk
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_contract.errors import (
@@ -88,7 +88,6 @@ from prism_daemon_base.capabilities import Capability, explain_lack
 
 #: Phases in which a sandbox has a disk that can be copied.
 _WITH_DISK: Final = frozenset({Phase.READY, Phase.PAUSED, Phase.STOPPED})
-_WAITING: Final = frozenset({Phase.QUEUED, Phase.PULLING, Phase.STARTING})
 _ENDING: Final = frozenset({Phase.STOPPING, Phase.STOPPED, Phase.FAILED})
 #: Metadata of an error for which the control node must find the cause.
 _ENDED: Final = {"ended": "true"}
@@ -481,13 +480,6 @@ class SandboxManager:
         if runtime is not None and capability not in runtime.capabilities:
             note = runtime.notes.get(capability, "")
             raise WrongStateError(explain_lack(runtime.name, capability, note))
-
-    def waits_for_image(self, reference: str) -> bool:
-        """Return whether a sandbox that has not started yet needs an image or a snapshot."""
-        return any(
-            sandbox.phase in _WAITING and parse_spec(sandbox.wanted.spec).image == reference
-            for sandbox in self.reconciler.sandboxes.values()
-        )
 
     def _find(self, sandbox_id: str, phases: frozenset[Phase] | None) -> SandboxHandle:
         """Return the handle of a sandbox in one of the phases; None: in any phase but DELETED."""

@@ -6,16 +6,17 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from prism_agent.disks.disk import DISK
-from prism_agent.disks.disk_copy import disk_data_bytes
-from prism_agent.disks.snapshot_disk import copy_for_sandbox
+from prism_agent.data.disks.disk import DISK
+from prism_agent.data.disks.disk_copy import disk_data_bytes
+from prism_agent.data.disks.snapshot_disk import copy_for_sandbox
+from prism_agent.data.images.pull import PullProgress
+from prism_agent.data.images.source import ImageSource
 from prism_agent.errors import StartError
-from prism_agent.images.pull import PullProgress
-from prism_agent.images.source import ImageSource
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.errors import PrismError
 from prism_contract.image_names import without_owner
 from prism_daemon_base import tracing
+from prism_daemon_base.objects import known_as
 
 logger = logging.getLogger(__name__)
 
@@ -35,8 +36,9 @@ class PullHandler:
     def pull(self, sandbox_id: str) -> None:
         """Begin to fetch the image of a sandbox."""
         if self._state.batch.group is not None:
-            image = self._state.handles[sandbox_id].spec.image
-            task = self._state.batch.group.create_task(self._pull(sandbox_id, image))
+            handle = self._state.handles[sandbox_id]
+            image, pin = handle.spec.image, handle.record.wanted.pin
+            task = self._state.batch.group.create_task(self._pull(sandbox_id, image, pin))
             self._tasks[sandbox_id] = task
 
     def cancel(self, sandbox_id: str) -> None:
@@ -45,7 +47,7 @@ class PullHandler:
         if task is not None:
             task.cancel()
 
-    async def _pull(self, sandbox_id: str, image: str) -> None:
+    async def _pull(self, sandbox_id: str, image: str, pin: str) -> None:
         state = self._state
         latest = PullProgress(0, 0)
 
@@ -62,11 +64,10 @@ class PullHandler:
         async with asyncio.TaskGroup() as tasks:
             reporter = tasks.create_task(report())
             try:
-                with tracing.sandbox_span("pull image", sandbox_id):
-                    found = await self._images.pull(image, record)
+                with tracing.sandbox_span("pull image", sandbox_id), known_as(image):
+                    found = await self._images.pull(pin or image, record)
                 if found.disk is not None:
                     await self._copy_disk(sandbox_id, found.disk, record)
-                    self._images.disk_copied(image)
             except PrismError as error:
                 reason, message = error.reason, error.message
             except StartError as error:

@@ -95,6 +95,8 @@ class Reporter:
         phase_time_s = handle.record.phase_time_s if handle else time.time()
         phase = sandbox.phase if self._can_report_phase(sandbox) else Phase.STARTING
         report = build_report(sandbox, phase_time_s, phase)
+        if handle and handle.record.image.startswith("sha256:"):
+            report.image_digest = handle.record.image
         if handle and handle.failed_read and phase is Phase.READY and not report.reason:
             report.reason, report.message = DATA_UNAVAILABLE, handle.failed_read
         return report

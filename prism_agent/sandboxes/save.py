@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from prism_agent.disks.disk_copy import run_copy
+from prism_agent.data.disks.disk_copy import run_copy
 from prism_agent.reconciler.actions import Save
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes import usage

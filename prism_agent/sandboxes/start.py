@@ -14,12 +14,17 @@ from pathlib import Path
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
-from prism_agent.disks.disk import DISK
-from prism_agent.disks.saved_machine import find_saved, forget_memory, link_of, remove_old_links
-from prism_agent.disks.snapshot_disk import SlowCopyError, copy_quickly
+from prism_agent.data.disks.disk import DISK
+from prism_agent.data.disks.saved_machine import (
+    find_saved,
+    forget_memory,
+    link_of,
+    remove_old_links,
+)
+from prism_agent.data.disks.snapshot_disk import SlowCopyError, copy_quickly
+from prism_agent.data.images.image import Image
 from prism_agent.errors import StartError, first_exception
 from prism_agent.execs.context import RunningSandbox
-from prism_agent.images.image import Image
 from prism_agent.metrics import AgentMetrics
 from prism_agent.reconciler.model import Phase
 from prism_agent.runtime.base import Runtime, SandboxDisks
@@ -37,6 +42,7 @@ from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
 from prism_contract.names import HOST_IMAGE
 from prism_daemon_base import tracing
 from prism_daemon_base.capabilities import Capability, explain_lack, needed_capabilities
+from prism_daemon_base.objects import known_as
 
 logger = logging.getLogger(__name__)
 
@@ -149,8 +155,11 @@ class StartHandler:
             image = images.load(record.image, split_owner(reference)[0])
             if image is None:
                 raise StartError(f"image {without_owner(reference)} was removed from this node")
-        elif (image := images.find(reference)) is None:
-            return None
+        else:
+            with known_as(reference):
+                image = images.find(record.wanted.pin or reference)
+            if image is None:
+                return None
         # The disk can also be a copy from another node, which came like an image.
         is_of_snapshot = reference.startswith(SNAPSHOT)
         record.image = image.digest or (HOST_IMAGE if is_of_snapshot else record.image)
@@ -172,7 +181,6 @@ class StartHandler:
                 await copy_quickly(image.disk, disk, handle.spec)
         except SlowCopyError:
             return False
-        self._supplies.images.disk_copied(handle.spec.image)
         return True
 
     async def _launch(

@@ -5,8 +5,8 @@ from collections.abc import Coroutine, Sequence
 from typing import Any, Final
 
 from prism_agent import limits
-from prism_agent.disks.disk import DISK
-from prism_agent.disks.saved_machine import forget_memory
+from prism_agent.data.disks.disk import DISK
+from prism_agent.data.disks.saved_machine import forget_memory
 from prism_agent.reconciler.actions import Delete, ShortenGrace, Stop
 from prism_agent.reconciler.model import Desired, Phase
 from prism_agent.sandboxes import usage

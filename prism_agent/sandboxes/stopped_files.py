@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.disks.disk import DISK
 from prism_agent.devices.pool import NO_EDITS
-from prism_agent.disks.disk import DISK
 from prism_agent.errors import StartError
 from prism_agent.execs.context import RunningSandbox
 from prism_agent.reconciler.model import Phase
@@ -135,7 +135,8 @@ class StoppedFiles:
     async def _start(self, handle: SandboxHandle, runtime: Runtime) -> RunningSandbox:
         record, images = handle.record, self._supplies.images
         owner = split_owner(handle.spec.image)[0]
-        image = images.load(record.image, owner) if record.image else images.find(handle.spec.image)
+        source = record.wanted.pin or handle.spec.image
+        image = images.load(record.image, owner) if record.image else images.find(source)
         if image is None:
             raise StartError("its image was removed from this node")
         spec = sandbox_pb2.SandboxSpec(image=handle.spec.image, limits=handle.spec.limits)

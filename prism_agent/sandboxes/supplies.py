@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from prism_agent.data.images.source import ImageSource
 from prism_agent.devices.pool import DevicePool
-from prism_agent.images.source import ImageSource
 from prism_agent.runtime.base import Runtime
 from prism_agent.secrets.store import SecretStore
 

@@ -120,10 +120,11 @@ def ls(
     """List the images with their sizes, copies and nodes.
 
     COPIES is set for images that were built, committed, imported or shared. They are listed also
-    while their nodes are away. The others are a cache of their registries.
+    while their nodes are away. The others are a cache of their registries. An image without a
+    name was removed or replaced, and is deleted after its last sandbox or snapshot.
     """
     with Client(settings.client_config()) as client:
-        images, failures = run(list_images(client.connection, node))
+        images, failures = run(list_images(client.connection, node, with_unnamed=True))
     write_list(
         settings.format,
         images,
@@ -169,7 +170,7 @@ def rm(
         ),
     ] = False,
 ) -> None:
-    """Remove images from all nodes. An image that sandboxes or snapshots use stays on all nodes."""
+    """Remove the names of images. The files are deleted after their last sandbox or snapshot."""
 
     def remove(client: Client, image: str) -> tuple[bool, Sequence[NodeFailure]]:
         request = image_pb2.DeleteImageRequest(image=image, node=node, shared=shared)

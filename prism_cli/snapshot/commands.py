@@ -86,7 +86,7 @@ def rm(
         ),
     ],
 ) -> None:
-    """Remove snapshots from all nodes. Sandboxes that were started from them are not affected."""
+    """Remove snapshots from all nodes. Sandboxes that were created from them are not affected."""
 
     def remove(client: Client, name: str) -> tuple[bool, Sequence[NodeFailure]]:
         return True, run(delete_snapshot(client.connection, name)).failures

@@ -27,13 +27,14 @@ COPY_TIMEOUT_S: Final = 600.0
 
 
 async def list_images(
-    connection: Connection, node: str = ""
+    connection: Connection, node: str = "", *, with_unnamed: bool = False
 ) -> tuple[list[pb.Image], list[pb.NodeFailure]]:
     """Return the images of a node, or of all nodes if `node` is empty.
 
-    The second list has the nodes that did not answer.
+    The second list has the nodes that did not answer. `with_unnamed` adds the images that have
+    lost their names, but are still in use.
     """
-    request = pb.ListImagesRequest(node=node)
+    request = pb.ListImagesRequest(node=node, with_unnamed=with_unnamed)
     pages = [
         page async for page in connection.pages(lambda stubs: stubs.images.ListImages, request)
     ]

@@ -71,10 +71,11 @@ def to_status(error: errors.PrismError) -> status_pb2.Status:
     """Return the google.rpc.Status to send to a caller.
 
     The details are ErrorInfo, BadRequest if a field is wrong, and RetryInfo if a retry can help. A
-    RemoteError keeps the status that the other process sent.
+    RemoteError keeps the code and the details that the other process sent.
     """
     if isinstance(error, RemoteError):
-        return error.status
+        sent = error.status
+        return status_pb2.Status(code=sent.code, message=error.message, details=sent.details)
     message = error.message
     if len(message) > _MESSAGE_LENGTH_MAX:
         message = message[:_MESSAGE_LENGTH_MAX] + "…"

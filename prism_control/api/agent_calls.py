@@ -16,8 +16,10 @@ from prism_contract.errors import (
     InvalidArgumentError,
     NodeUnreachableError,
     NotLeaderError,
+    PermissionDeniedError,
     PrismError,
 )
+from prism_contract.rpc import tls
 from prism_contract.rpc.call_end import CallEnd
 from prism_contract.rpc.status import RemoteError, failure_from_metadata, from_rpc_error, to_status
 from prism_control.api import validation
@@ -306,3 +308,14 @@ async def for_each_node(
     async with asyncio.TaskGroup() as tasks:
         for node in nodes:
             tasks.create_task(run(node))
+
+
+def authenticate_node(node: NodeRow, context: Context) -> None:
+    """Check that the caller is the agent of a node, as far as certificates can prove it.
+
+    Raises:
+        PermissionDeniedError: Its certificate is for another node, or for none.
+    """
+    is_named = caller.require_node(context, node.name)
+    if tls.is_enabled() and not is_named and node.is_certified:
+        raise PermissionDeniedError(f"this certificate does not name the node {node.name}")

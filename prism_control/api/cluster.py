@@ -221,7 +221,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
 
 
 def _contents(machine: Machine) -> cluster_pb2.BackupContents:
-    rows = [row for row in machine.catalogue.rows.values() if not row.origin]
+    rows = [row for row in machine.catalogue.rows.values() if row.is_named and row.is_durable]
     copies = [redundancy(machine, row) for row in rows]
     snapshots = sum(row.is_snapshot for row in rows)
     return cluster_pb2.BackupContents(

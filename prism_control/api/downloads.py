@@ -18,16 +18,16 @@ from prism_contract.downloads import Downloads, Mode, owned_downloads, parse_ver
 from prism_contract.errors import NotLeaderError, PermissionDeniedError
 from prism_contract.image_names import add_owner, without_owner
 from prism_control.api import records, validation
-from prism_control.api.agent_calls import call_agent, call_options
+from prism_control.api.agent_calls import authenticate_node, call_agent, call_options
 from prism_control.api.context import ApiContext, latest_machine
 from prism_control.api.forward import Context
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.recordings import settle, usable_heads, versions_of
-from prism_control.api.snapshots.disk_sources import authenticate_node
-from prism_control.state.catalogue import SavedRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState
+from prism_control.state.objects import FinishSave, SavedRow
 from prism_control.state.recordings import details_for, heads
+from prism_daemon_base.objects import known_as, object_reference
 
 #: Answers that are remembered, the most recently needed ones. Each takes up to 2 KiB.
 _ANSWERS_MAX: Final = 100_000
@@ -105,22 +105,28 @@ class DownloadServicer(downloads_pb2_grpc.DownloadServiceServicer):
     ) -> None:
         versions = versions_of(machine, downloads.owner, downloads.recording)
         bases = usable_heads(machine, versions)
-        number = parse_version(versions[-1].reference)[1] + 1 if versions else 1
-        reference = add_owner(downloads.owner, version_name(downloads.recording, number))
-        replaced = without_owner(versions[-1].reference) if versions else ""
+        number = parse_version(versions[-1].name)[1] + 1 if versions else 1
+        name = add_owner(downloads.owner, version_name(downloads.recording, number))
+        replaced = without_owner(versions[-1].name) if versions else ""
         stub: downloads_pb2_grpc.RecorderServiceAsyncStub
         stub = downloads_pb2_grpc.RecorderServiceStub(self._api.channel_to(node))
-        with self._api.memory.saving(node.id, reference):
-            async with self._quota.image(machine, project, replaced) as room:
-                request = pb.ExtendRecordingRequest(
-                    reference=reference, bases=_versions(bases), size_bytes_max=room.bytes_max
-                )
-                call = stub.ExtendRecording(request, **call_options(_EXTEND_S))
+        async with (
+            self._quota.image(machine, project, replaced) as room,
+            records.leased(self._api) as lease,
+        ):
+            request = pb.ExtendRecordingRequest(
+                reference=object_reference(downloads.owner, lease),
+                recording=downloads.recording,
+                bases=_versions(bases),
+                size_bytes_max=room.bytes_max,
+            )
+            call = stub.ExtendRecording(request, **call_options(_EXTEND_S))
+            with known_as(name):
                 stored = await call_agent(call, node.name)
-                if stored.HasField("image"):
-                    row = records.image_row(self._api, reference, stored.image, node)
-                    details = details_for(bases, versions) + row.details
-                    room.rows.append(replace(row, details=details))
+            if stored.HasField("image"):
+                row = records.image_row(self._api, lease, name, stored.image, node)
+                row = replace(row, details=details_for(bases, versions) + row.details)
+                await self._quota.record(FinishSave(lease, (row,)))
 
     async def _check(
         self, request: pb.FindAnswerRequest | pb.SaveRecordingRequest, context: Context

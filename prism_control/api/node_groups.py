@@ -13,7 +13,7 @@ from prism_control.api.forward import Context
 from prism_control.api.validation import parse_duration_ms
 from prism_control.encoding.rows import amounts_proto, duration, timestamp
 from prism_control.scaling.schedules import parse_schedule
-from prism_control.scheduler.copies import count_moving
+from prism_control.scheduler.replicas import count_moving
 from prism_control.state.machine import Machine
 from prism_control.state.model import pairs
 from prism_control.state.node_groups import GroupNote, NodeGroupRow, PutNodeGroup, RemoveNodeGroup

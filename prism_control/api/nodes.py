@@ -23,7 +23,7 @@ from prism_control.api.context import (
 from prism_control.api.forward import Context, time_left_s
 from prism_control.batching.rates import WatchRates
 from prism_control.encoding.rows import node_proto
-from prism_control.scheduler.copies import count_moving
+from prism_control.scheduler.replicas import count_moving
 from prism_control.state import commands
 from prism_control.state.commands import Command
 from prism_control.state.events import NodeChanged, NodeRemoved
@@ -224,7 +224,13 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         last_seen_ms = self._api.last_seen_ms(row.id)
         if row.state is not NodeState.READY:
             last_seen_ms = max(row.last_seen_ms, last_seen_ms)
-        node = node_proto(row, machine.allocated(row.id), last_seen_ms, image_owner(machine))
+        node = node_proto(
+            row,
+            machine.allocated(row.id),
+            last_seen_ms,
+            image_owner(machine),
+            machine.catalogue.name_of,
+        )
         self._add_reported(node)
         return node
 

@@ -22,9 +22,9 @@ from prism_control.api.context import (
 )
 from prism_control.api.forward import Context
 from prism_control.encoding.rows import timestamp
-from prism_control.state.catalogue import SavedRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeState, SandboxRow, SandboxState
+from prism_control.state.objects import SavedRow
 from prism_control.state.recordings import by_recording, heads, not_recorded
 
 _ENDING: Final = (SandboxState.STOPPING, SandboxState.DELETING)
@@ -73,9 +73,7 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
                     f"recording {name}: sandbox {users[0].name} has it; delete that first",
                     reason="RECORDING_IN_USE",
                 )
-            # The oldest first: if this call is interrupted, what is left is the whole recording.
-            for row in rows:
-                await records.remove(self._api, row)
+            await records.remove_names(self._api, rows)
             return empty_pb2.Empty()
 
         return await self._api.forwarder.call(request, context, remove)
@@ -149,7 +147,7 @@ def _describe(machine: Machine, name: str, versions: list[SavedRow]) -> pb.Recor
         size_bytes=row.size_bytes,
         update_time=timestamp(row.create_ms),
         redundancy=records.redundancy(machine, row),
-        image=without_owner(row.reference),
+        image=without_owner(row.name),
         problem=problem,
         not_recorded=dict.fromkeys(text for it in usable or [row] for text in not_recorded(it)),
     )

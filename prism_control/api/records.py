@@ -1,30 +1,29 @@
-"""Adds and removes rows of the catalogue on the leader, and finds the nodes with their copies."""
+"""Saves objects and removes names on the leader, and finds the replicas (docs/data.md)."""
 
 import asyncio
 import contextlib
-import random
 import re
 import time
-from collections.abc import Awaitable, Callable, Iterable
-from typing import Final
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Final, cast
 
 from msgspec.structs import replace
 from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
 from prism_contract.downloads import parse_version
-from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.errors import PrismError
 from prism_contract.image_names import (
     BUILD_CACHE,
-    SHARED,
     SNAPSHOT,
     add_owner,
     short_name,
+    split_owner,
     without_owner,
 )
+from prism_contract.names import generate_id
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import (
-    AGENT_TIMEOUT_S,
     Answer,
     ask_some,
     call_agent,
@@ -32,68 +31,95 @@ from prism_control.api.agent_calls import (
     ready_nodes,
 )
 from prism_control.api.context import ApiContext, commit
-from prism_control.state.catalogue import PutSaved, RemoveSaved, SavedRow
+from prism_control.state.catalogue import Status
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, NodeState, object_store_of, plain_name
-from prism_control.state.stored import StoredCopy
+from prism_control.state.model import IMAGE_LABEL, NodeRow, NodeState
+from prism_control.state.objects import BeginSave, FinishSave, Kind, RemoveNames, SavedRow
+from prism_control.state.results import Leased
+from prism_daemon_base.objects import object_reference
 from prism_daemon_base.recording_gaps import describe_gaps, read_gaps
 
 #: Reasons of an agent that does not have an image or a snapshot.
 NOT_THERE: Final = frozenset({"IMAGE_NOT_FOUND", "SNAPSHOT_NOT_FOUND"})
 #: How long to wait until the report of a node is committed.
 _REPORT_TIMEOUT_S: Final = 2.0
-#: Timeout for the removal of a snapshot. Its disk may be large.
+#: Timeout for the removal of an object. It may be large.
 _REMOVE_TIMEOUT_S: Final = 60.0
-#: Nodes that are asked to read the object store for one request, one after the other.
-_STORE_READERS_MAX: Final = 3
-#: Nodes to which a node is sent. If all of them fail, it asks the leader.
-_NEIGHBOURS_MAX: Final = 3
-READ_CHUNKS: Final = "/prism.image.v1.ChunkService/ReadChunks"
 #: Digests and ids from agents. They are replicated and shown to users.
 _ID: Final = re.compile(r"[-:a-z0-9]{0,140}")
 
 
+@contextlib.asynccontextmanager
+async def leased(api: ApiContext, sandbox_id: str = "") -> AsyncIterator[str]:
+    """Return a new lease. Unless the block commits a `FinishSave`, the collector ends it.
+
+    So a call can fail or be cancelled at any moment, and needs to clean up nothing.
+
+    Args:
+        api: The leader.
+        sandbox_id: The sandbox that is saved; empty: none.
+    """
+    holder = generate_id("save")
+    api.memory.holders.add(holder)
+    try:
+        begin = BeginSave(api.memory.series, holder, sandbox_id, salt=holder[-16:])
+        result = await commit(api, begin, 128)
+        yield cast("Leased", result).lease
+    finally:
+        api.memory.holders.remove(holder)
+
+
 def image_row(
-    api: ApiContext,
-    reference: str,
-    image: image_pb2.Image,
-    node: NodeRow,
-    *,
-    is_pulled: bool = False,
+    api: ApiContext, lease: str, name: str, image: image_pb2.Image, node: NodeRow, part: int = 0
 ) -> SavedRow:
-    """Return the row for an image that a node has stored.
+    """Return the row for an image that a node has stored. The name has its owner.
 
     Raises:
         WrongAnswerError: Its digests are invalid.
     """
     check_ids(node.name, image.digest, image.content_digest)
-    gaps = describe_gaps(read_gaps(image.config_json)) if parse_version(reference)[0] else []
+    kind, copies, gaps = Kind.IMAGE, api.copies_wanted, []
+    if is_build_cache(name):
+        kind, copies = Kind.BUILD_CACHE, 1
+    elif parse_version(name)[0]:
+        kind, gaps = Kind.RECORDING, describe_gaps(read_gaps(image.config_json))
     return SavedRow(
-        short_name(reference), image.digest, image.content_digest, image.size_bytes,
-        time.time_ns() // 1_000_000, node.id, api.copies_wanted, is_pulled=is_pulled,
+        object_reference(split_owner(name)[0], lease, part), short_name(name), kind, image.digest,
+        image.content_digest, image.size_bytes, time.time_ns() // 1_000_000, node.id, copies,
         details="".join(f"\n{each}" for each in gaps).encode(),
     )  # fmt: skip
 
 
-def snapshot_row(
-    api: ApiContext, name: str, snapshot: snapshot_pb2.Snapshot, node: NodeRow, request_id: str = ""
-) -> SavedRow:
-    """Return the row for a snapshot with a name, which has its owner. Errors: as `image_row`."""
-    check_ids(node.name, snapshot.id, snapshot.content_digest)
+def snapshot_save(
+    api: ApiContext, lease: str, name: str, snapshot: snapshot_pb2.Snapshot, node: NodeRow
+) -> FinishSave:
+    """Return the command that adds a snapshot with its image. Errors: as `image_row`."""
+    digests = snapshot.image_digest, snapshot.image_content_digest
+    check_ids(node.name, snapshot.id, snapshot.content_digest, *digests)
+    owner, now_ms = split_owner(name)[0], time.time_ns() // 1_000_000
     details = snapshot_pb2.Snapshot()
     details.CopyFrom(snapshot)
-    details.name = name
+    details.name, details.spec.image = name.removeprefix(SNAPSHOT), name
+    # A node or a region can name any image, but not choose the owner.
+    details.image = add_owner(owner, without_owner(snapshot.image).removeprefix(SNAPSHOT)[:512])
     for field in ("copies", "content_digest", "redundancy"):
         details.ClearField(field)
-    expire_ms, owner = snapshot.expire_time.ToMilliseconds(), name.rpartition("/")[0]
-    previous = plain_name(snapshot.previous or snapshot.parent)[:63]
-    return SavedRow(
-        f"{SNAPSHOT}{name}", snapshot.id, snapshot.content_digest, snapshot.data_bytes,
-        time.time_ns() // 1_000_000, node.id,
-        1 if expire_ms or snapshot.origin else api.copies_wanted, snapshot.origin, expire_ms,
-        details=details.SerializeToString(), request_id=request_id,
-        previous=previous and add_owner(owner, SNAPSHOT + previous),
+    row = SavedRow(
+        object_reference(owner, lease, is_snapshot=True), name, Kind(snapshot.kind), snapshot.id,
+        snapshot.content_digest, snapshot.data_bytes, now_ms, node.id, origin=snapshot.origin,
+        expire_ms=snapshot.expire_time.ToMilliseconds(), details=details.SerializeToString(),
     )  # fmt: skip
+    base = SavedRow(
+        object_reference(owner, lease, 1), details.image, Kind.BASE, *digests,
+        snapshot.image_bytes, now_ms, node.id, is_named=False,
+    )  # fmt: skip
+    row = replace(row, copies=api.copies_wanted if row.is_durable else 1)
+    return FinishSave(lease, (row,), base if snapshot.image_digest else None)
+
+
+def size_of(save: FinishSave) -> int:
+    """Return the approximate size of a command, in bytes."""
+    return sum(row.row_bytes for row in save.rows)
 
 
 def check_ids(node_name: str, *texts: str) -> None:
@@ -107,82 +133,54 @@ def is_build_cache(reference: str) -> bool:
     return without_owner(reference).startswith(f"{BUILD_CACHE}:")
 
 
-async def record_all(api: ApiContext, rows: Iterable[SavedRow]) -> None:
-    """Commit rows. If their project is gone, nodes drop all of them. Errors: as `record`."""
-    gone = None
-    for row in rows:
-        try:
-            await record(api, row)
-        except NotFoundError as error:
-            gone = error
-    if gone is not None:
-        raise gone
+async def announce(api: ApiContext, rows: Sequence[SavedRow]) -> None:
+    """Let new objects get their replicas soon, and wait until the state shows the first ones."""
+    catalogue = api.machine().catalogue
+    for row in filter(None, (catalogue.rows.get(each.reference) for each in rows)):
+        api.memory.new_rows.update((row.reference, row.parent))
+    api.memory.has_garbage.set()  # older images may have lost their names
+    await drop_tags(api, rows)
+
+    def is_reported(machine: Machine) -> bool:
+        # A copy from another region is recorded before it arrives.
+        made = (row for row in rows if not row.origin and row.reference in machine.catalogue.rows)
+        return all(row.node_id in machine.catalogue.holders(row) for row in made)
+
+    await wait_for_report(api, is_reported)
 
 
-async def record(api: ApiContext, row: SavedRow) -> None:
-    """Commit a row. Afterwards no node that answers starts sandboxes from an older image.
+async def drop_tags(api: ApiContext, rows: Sequence[SavedRow]) -> None:
+    """Let nodes remove what they have pulled under the names of objects. Nothing would use it."""
+    labels = {(IMAGE_LABEL + row.name, "") for row in rows if not row.is_snapshot}
+
+    async def drop(node: NodeRow) -> None:
+        for label, _ in labels.intersection(node.labels):
+            await drop_copy(api, node, label.removeprefix(IMAGE_LABEL))
+
+    nodes = ready_nodes(api.machine()) if labels else []
+    await ask_some((node for node in nodes if not labels.isdisjoint(node.labels)), drop)
+
+
+async def remove_names(api: ApiContext, rows: Sequence[SavedRow]) -> None:
+    """Take their names from objects. Wait a moment until the space of the unused ones is free.
 
     Raises:
-        NotFoundError: Its project was removed meanwhile. Then the nodes drop their copies.
-        PrismError: The row was refused, or not committed.
+        NotFoundError: None of them has its name any more.
     """
-    if is_build_cache(row.reference):
-        api.memory.remember(row)
-        return
-    with api.memory.passing_on(row):
-        await commit(api, PutSaved(row), row.row_bytes)
-    api.memory.forget(row.reference)
-    project = row.owner.rpartition(".")[0]
-    if row.owner != SHARED and api.machine().image_owner(project) != row.owner:
-        await remove(api, row)  # nobody could do that later
-        raise NotFoundError(f"project: {project!r} was removed meanwhile", field="project")
-    api.memory.new_rows.add(row.reference)
-    if not row.is_snapshot:
-        await _forget_older(api, row)
-    if not row.origin:  # a copy from another region is recorded before it arrives
-        await wait_for_report(api, lambda machine: row.node_id in machine.catalogue.holders(row))
+    await commit(api, RemoveNames(tuple(row.reference for row in rows)), 128 * len(rows))
+    api.memory.has_garbage.set()
+    catalogue = api.machine().catalogue
+    gone = [row.reference for row in rows if row.reference not in catalogue.rows]
+
+    def is_free(machine: Machine) -> bool:
+        having = {each for reference in gone for each in machine.catalogue.reporters(reference)}
+        return all(machine.find_node(each).state is not NodeState.READY for each in having)
+
+    await wait_for_report(api, is_free)
 
 
-async def record_copy(
-    api: ApiContext,
-    reference: str,
-    image: image_pb2.FindImageResponse,
-    digest: str,
-    node: NodeRow,
-    region: str,
-) -> None:
-    """Record the image that a node is about to get from another region. Errors: as `record`."""
-    found = image_pb2.Image(
-        digest=digest, content_digest=image.content_digest, size_bytes=sum(image.layer_sizes)
-    )
-    row = replace(image_row(api, reference, found, node), copies=1, origin=region)
-    known = api.machine().catalogue.rows.get(row.reference)
-    if known is None or not known.matches(row):
-        await record(api, row)
-
-
-async def _forget_older(api: ApiContext, row: SavedRow) -> None:
-    """Take the name of a new image from what other nodes have, or have pulled a moment ago."""
-
-    async def forget(node: NodeRow) -> None:
-        catalogue = api.machine().catalogue
-        reported = catalogue.reported(node.id).get(row.reference)
-        if catalogue.rows.get(row.reference) != row or (reported and row.matches(reported)):
-            return
-        if not api.memory.is_saving(node.id, row.reference):
-            await drop_copy(api, node, row.reference)
-
-    # A node that fails is told again as soon as its report is compared with the row.
-    await ask_some((node for node in ready_nodes(api.machine()) if node.id != row.node_id), forget)
-
-
-async def remove(api: ApiContext, row: SavedRow) -> None:
-    """Commit that something is removed. Each node drops its copy, at the latest when it returns."""
-    await commit(api, RemoveSaved(row.reference, row.id), len(row.reference) + len(row.id))
-
-
-async def drop_copy(api: ApiContext, node: NodeRow, reference: str, only_id: str = "") -> None:
-    """Let a node drop a snapshot or the name of an image, if it has it. Sandboxes go on.
+async def drop_copy(api: ApiContext, node: NodeRow, reference: str) -> None:
+    """Let a node delete its replica of an object, or a tag, if it has it.
 
     Raises:
         PrismError: The node has failed.
@@ -191,15 +189,13 @@ async def drop_copy(api: ApiContext, node: NodeRow, reference: str, only_id: str
     call: Awaitable[object]
     if reference.startswith(SNAPSHOT):
         call = snapshot_pb2_grpc.SnapshotServiceStub(channel).DeleteSnapshot(
-            snapshot_pb2.DeleteSnapshotRequest(
-                name=reference.removeprefix(SNAPSHOT), only_id=only_id
-            ),
+            snapshot_pb2.DeleteSnapshotRequest(name=reference.removeprefix(SNAPSHOT)),
             **call_options(_REMOVE_TIMEOUT_S),
         )
     else:
         call = image_pb2_grpc.ImageServiceStub(channel).DeleteImage(
-            image_pb2.DeleteImageRequest(image=reference, reference_only=True, only_digest=only_id),
-            **call_options(AGENT_TIMEOUT_S),
+            image_pb2.DeleteImageRequest(image=reference),
+            **call_options(_REMOVE_TIMEOUT_S),
         )
     try:
         await call_agent(call, node.name)
@@ -234,20 +230,11 @@ def redundancy(machine: Machine, row: SavedRow) -> image_pb2.Redundancy:
     )
 
 
-def store_readers(machine: Machine, copy: StoredCopy) -> list[NodeRow]:
-    """Return some nodes that can read a copy in the object store, in a random order."""
-    nodes = [node for node in ready_nodes(machine) if object_store_of(node) == copy.folder.store]
-    return random.sample(nodes, min(len(nodes), _STORE_READERS_MAX))
-
-
-def add_stored(machine: Machine, reference: str, found: image_pb2.FindImageResponse) -> None:
-    """Tell a node where the object store has a row of the catalogue, if it has it."""
-    if (copy := machine.catalogue.stored.copies.get(reference)) is not None:
-        found.stored.store, found.stored.folder = copy.folder.store, copy.folder.name
-
-
 async def ask_for_copy(
-    machine: Machine, row: SavedRow, ask: Callable[[NodeRow], Awaitable[Answer]]
+    machine: Machine,
+    row: SavedRow,
+    ask: Callable[[NodeRow], Awaitable[Answer]],
+    is_enough: Callable[[Answer], bool] = lambda _: True,
 ) -> list[Answer]:
     """Return the answers of the nodes that have a copy; first that of the node that made it.
 
@@ -255,6 +242,7 @@ async def ask_for_copy(
         machine: The replicated state.
         row: The image or the snapshot.
         ask: Asks one node. Raises a PrismError if it does not have what the row describes.
+        is_enough: Unless it accepts an answer, all other nodes are asked too.
     """
     likely = {row.node_id, *machine.catalogue.holders(row)}
     nodes = ready_nodes(machine)
@@ -263,8 +251,9 @@ async def ask_for_copy(
         return node.id != row.node_id, await ask(node)
 
     found, _ = await ask_some((node for node in nodes if node.id in likely), ask_one)
-    if not found:  # a node may have got a copy a moment ago, or have more than it can report
-        found, _ = await ask_some((node for node in nodes if node.id not in likely), ask_one)
+    # A node may have got a copy a moment ago, have pulled the same, or have more than it reports.
+    if not any(is_enough(answer) for _, answer in found):
+        found += (await ask_some((node for node in nodes if node.id not in likely), ask_one))[0]
     return [answer for _, answer in sorted(found, key=lambda each: each[0])]
 
 
@@ -279,19 +268,7 @@ def why_unreachable(machine: Machine, row: SavedRow) -> str:
     return f"it is on node {nodes[0].name}, which {state}: bring the node back"
 
 
-def with_neighbours(
-    image: image_pb2.FindImageResponse,
-    found: Iterable[tuple[image_pb2.FindImageResponse, NodeRow]],
-    reader: NodeRow,
-) -> image_pb2.FindImageResponse:
-    """Return an image or a snapshot with some nodes that have it, first those with all of it."""
-    having = [
-        (not each.is_complete, random.random(), node)  # noqa: S311 - spreads the load
-        for each, node in found
-        if each.content_digest == image.content_digest and node.id != reader.id
-        if not each.is_from_store
-    ]
-    image.ClearField("neighbours")
-    for _, _, node in sorted(having, key=lambda each: each[:2])[:_NEIGHBOURS_MAX]:
-        image.neighbours.add(name=node.name, address=node.address, is_certified=node.is_certified)
-    return image
+def unknown_snapshots(machine: Machine, owner: str) -> set[str]:
+    """Return the references of an owner's snapshots that only nodes know."""
+    unknown = machine.catalogue.reported_as(Status.UNKNOWN)
+    return {it for it in unknown if it.startswith(SNAPSHOT) and split_owner(it)[0] == owner}

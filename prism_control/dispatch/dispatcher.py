@@ -224,12 +224,10 @@ class Dispatcher:
         await self._admission.admit_registration(len(register.sandboxes))
         self._check_leads(context)
         heartbeat_ms, lease_ms = context.liveness.intervals()
-        reported = parse_originals(register.originals)
-        originals, left_out = _of_concern(context, register.node_id, reported)
+        originals = parse_originals(register.originals)
         await self._register(context, register, originals, heartbeat_ms, lease_ms)
         session = self._open_session(context, register)
         session.images = parse_images(agent_pb2.NodeImages(images=register.images))
-        session.originals, session.left_out = reported, left_out
         session.control_addresses = context.control_addresses()
         write = LockedWriter(write)
         try:
@@ -495,8 +493,7 @@ class Dispatcher:
                         session.images = parse_images(request.heartbeat.images)
                         session.originals = parse_originals(request.heartbeat.images.originals)
                         session.has_new_images = True
-                    rows = context.machine.catalogue.rows
-                    if session.has_new_images or not rows.keys().isdisjoint(session.left_out):
+                    if session.has_new_images:
                         start(self._record_images(context, session))
                 case "reports":
                     await slots.acquire()
@@ -545,7 +542,7 @@ class Dispatcher:
     async def _record_images(self, context: LeaderContext, session: Session) -> None:
         """Propose the images of a node. If this fails, the next heartbeat tries again."""
         node_id = session.agent.node_id
-        originals, session.left_out = _of_concern(context, node_id, session.originals)
+        originals = session.originals
         session.has_new_images = False
         command = commands.SetNodeImages(node_id, session.incarnation, session.images, originals)
         size = sum(map(len, session.images)) + _ORIGINAL_BYTES * (len(originals.listed) + 1)
@@ -595,16 +592,6 @@ def _measured(amounts: node_pb2.ResourceAmounts) -> node_pb2.ResourceAmounts:
         memory_bytes=max(0, amounts.memory_bytes),
         disk_bytes=max(0, amounts.disk_bytes),
     )
-
-
-def _of_concern(
-    context: LeaderContext, node_id: str, originals: Originals
-) -> tuple[Originals, frozenset[str]]:
-    """Return what the state must know of a report, and the references of the rest."""
-    catalogue = context.machine.catalogue
-    listed = tuple(each for each in originals.listed if catalogue.concerns(node_id, each))
-    references = frozenset(each.reference for each in originals.listed)
-    return Originals(listed, originals.unlisted), references - {each.reference for each in listed}
 
 
 def _monotonic_ms() -> int:

@@ -1,13 +1,13 @@
 """Converts the messages of sessions to commands and back."""
 
 import itertools
+import re
 from collections.abc import Iterable
 from typing import Final
 
 from prism.agent.v1 import agent_pb2
 
 from prism_contract import limits
-from prism_contract.image_names import SNAPSHOT
 from prism_control.dispatch.session import LeaderContext
 from prism_control.encoding.rows import MEMORY_FORMAT_LENGTH_MAX, agent_text, duration
 from prism_control.state.commands import Report
@@ -38,6 +38,9 @@ def welcome(
     )
 
 
+_DIGEST: Final = re.compile("sha256:[0-9a-f]{64}")
+
+
 def parse_images(message: agent_pb2.NodeImages) -> tuple[str, ...]:
     """Return the images of a node, cut to the limits."""
     images = message.images[: limits.NODE_IMAGES_MAX]
@@ -50,19 +53,16 @@ def parse_images(message: agent_pb2.NodeImages) -> tuple[str, ...]:
 
 
 def parse_originals(message: agent_pb2.Originals) -> Originals:
-    """Return the originals of a node. Those beyond the limits are only counted, except caches."""
+    """Return the originals of a node. Those beyond the limits are only counted, if whole."""
     listed: list[Original] = []
     size = 0
     unlisted = message.unlisted + len(message.listed[limits.NODE_ORIGINALS_MAX :])
     for each in message.listed[: limits.NODE_ORIGINALS_MAX]:
-        size += len(each.reference) + len(each.id) + len(each.content_digest)
+        size += len(each.reference)
         if size <= limits.NODE_ORIGINALS_BYTES_MAX and each.reference.isprintable():
-            key = each.id
-            if not each.reference.startswith(SNAPSHOT):
-                key = f"sha256:{key.removeprefix('sha256:')}"
-            listed.append(Original(each.reference, key, each.content_digest, each.is_cache))
+            listed.append(Original(each.reference, each.is_partial))
         else:
-            unlisted += not each.is_cache
+            unlisted += not each.is_partial
     return Originals(tuple(listed), unlisted)
 
 
@@ -84,6 +84,7 @@ def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ..
                     proto.start_count,
                     min(max(time_.seconds, 0), _TIME_S_MAX) * 1000 + time_.nanos // 1_000_000,
                     agent_text(proto.memory_format, MEMORY_FORMAT_LENGTH_MAX),
+                    digest if (digest := proto.image_digest) and _DIGEST.fullmatch(digest) else "",
                 )
             )
     return tuple(reports)

@@ -114,8 +114,6 @@ class Session:
         self.images: tuple[str, ...] = ()
         self.originals = NO_ORIGINALS
         self.has_new_images = False
-        #: References of its cached images that were not proposed, because no row had their names.
-        self.left_out: frozenset[str] = frozenset()
 
     def schedule_send(self, send_at_s: float) -> None:
         """Send new assignments at a loop time, or earlier with those already scheduled."""

@@ -102,6 +102,11 @@ def _project(name: str) -> str:
     return _encoded(sandbox_pb2.Sandbox(project=name))
 
 
+@functools.lru_cache(maxsize=_PROJECTS_MAX)
+def _image_digest(digest: str) -> str:
+    return _encoded(sandbox_pb2.Sandbox(image_digest=digest))
+
+
 def _encoded_rows(rows: Iterable[SandboxRow], bytes_max: int) -> list[str]:
     """Return each row as an encoded `Sandbox`. Stop after the row that exceeds `bytes_max`.
 
@@ -138,6 +143,8 @@ def _encoded_rows(rows: Iterable[SandboxRow], bytes_max: int) -> list[str]:
                 f"{place}"
                 f"{_times(row.create_ms, row.schedule_ms, row.ready_ms, row.end_ms, row.expire_ms)}"
             )
+            if row.image_digest:
+                text += _image_digest(row.image_digest)
             if row.project:
                 text += _project(row.project)
         texts.append(text)

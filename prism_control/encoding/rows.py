@@ -2,6 +2,7 @@
 
 import functools
 import re
+from collections.abc import Callable
 from typing import Final
 
 from google.protobuf import duration_pb2, timestamp_pb2
@@ -9,7 +10,7 @@ from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_contract.image_names import SHARED, split_owner, without_owner
+from prism_contract.image_names import SHARED, SNAPSHOT, add_owner, split_owner, without_owner
 from prism_control.scheduler.assignments import needs_spec
 from prism_control.state.model import (
     CERTIFIED_LABEL,
@@ -186,6 +187,8 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
         proto.node_id, proto.node_name = row.node_id, row.node_name
     if row.runtime:
         proto.runtime = row.runtime
+    if row.image_digest:
+        proto.image_digest = row.image_digest
     if row.project:
         proto.project = row.project
     if row.reason:
@@ -233,7 +236,11 @@ def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.A
     if spec is not None:
         # Clients see names without the project, but agents must tell the projects apart.
         sent = proto.spec  # each access to a message field creates an object
-        sent.image, sent.downloads = start_image(row), spec.downloads
+        sent.image, sent.downloads = spec.image, spec.downloads
+        if (image := start_image(row)) != spec.image:
+            proto.pin = image
+        if row.saved is not None and image == row.saved.copy:
+            sent.image = add_owner(split_owner(image)[0], SNAPSHOT + row.saved.name)
         if spec.private is not None:
             sent.network.private.name = spec.private.name
         for number, use in enumerate(spec.secrets):
@@ -302,7 +309,11 @@ def _egress_status(row: NodeRow) -> node_pb2.EgressStatus:
 
 
 def node_proto(
-    row: NodeRow, allocated: ResourceAmounts, last_seen_ms: int, owner: str = ""
+    row: NodeRow,
+    allocated: ResourceAmounts,
+    last_seen_ms: int,
+    owner: str = "",
+    name_of: Callable[[str], str] = str,
 ) -> node_pb2.Node:
     """Convert a node row.
 
@@ -312,9 +323,10 @@ def node_proto(
         last_seen_ms: When the leader last heard from the node, in milliseconds since 1970. It is
             newer than the time in the row.
         owner: Whose images to list, besides those that all projects share.
+        name_of: See `Catalogue.name_of`.
     """
     images = (
-        split_owner(key.removeprefix(IMAGE_LABEL))
+        split_owner(name_of(key.removeprefix(IMAGE_LABEL)))
         for key, _ in row.labels
         if key.startswith(IMAGE_LABEL)
     )
@@ -342,7 +354,7 @@ def node_proto(
             for key, value in row.labels
             if key not in _INTERNAL_LABELS and not key.startswith(IMAGE_LABEL)
         },
-        images=sorted({image for each, image in images if each in (owner, SHARED)}),
+        images=sorted({image for each, image in images if image and each in (owner, SHARED)}),
         pulls_images=any(key == PULLS_IMAGES_LABEL for key, _ in row.labels),
         egress=_egress_status(row),
         sandboxes=allocated.slots,

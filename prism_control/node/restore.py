@@ -111,7 +111,10 @@ def restore(
             SnapshotMeta(index, _TERM, configuration),
         )
     return RestoreResult(
-        cluster_id, machine.sandbox_count, len(machine.nodes()), len(machine.catalogue.rows)
+        cluster_id,
+        machine.sandbox_count,
+        len(machine.nodes()),
+        sum(row.is_named for row in machine.catalogue.rows.values()),
     )
 
 

@@ -4,7 +4,6 @@ The catalogue then brings it to a second node or the object store, like each oth
 """
 
 import asyncio
-import contextlib
 import logging
 import time
 from typing import Final
@@ -12,16 +11,14 @@ from typing import Final
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_contract.errors import PrismError
-from prism_contract.image_names import SNAPSHOT, paused_copy_name
+from prism_contract.image_names import paused_copy_name
 from prism_contract.limits import MIB
 from prism_control.api import records
 from prism_control.api.agent_answers import WrongAnswerError
-from prism_control.api.agent_calls import call_agent, call_options
 from prism_control.api.context import ApiContext, commit
-from prism_control.api.snapshots.search import snapshots_of, with_owner
+from prism_control.api.snapshots.saving import save_disk
 from prism_control.scheduler.saved_copies import needing_copy
-from prism_control.state.catalogue import RemoveSaved
-from prism_control.state.model import SandboxRow, SandboxState
+from prism_control.state.model import SandboxRow
 from prism_control.state.saved_copies import PutCopy
 
 logger = logging.getLogger(__name__)
@@ -31,12 +28,10 @@ _INTERVAL_S: Final = 1.0
 _COPIES_MAX: Final = 8
 #: A copy may take this long, and a second more for each MiB. After a failure, its sandbox waits.
 _COPY_S, _RETRY_S = 600.0, 30.0
-#: Outdated copies that one pass removes.
-_REMOVED_MAX: Final = 256
 
 
 class SavedCopies:
-    """Makes and removes the copies. Each new leader creates a new one."""
+    """Makes the copies. Each new leader creates a new one."""
 
     def __init__(self, api: ApiContext) -> None:
         self._api = api
@@ -57,7 +52,6 @@ class SavedCopies:
                     is_free = row.node_id not in copying and len(copying) < _COPIES_MAX
                     if is_free and row.id not in self._retry_s:
                         copying[row.node_id] = group.create_task(self._try(row))
-                await self._remove_outdated()
 
     async def _try(self, row: SandboxRow) -> None:
         try:
@@ -69,34 +63,16 @@ class SavedCopies:
                 logger.warning("saved sandbox %s has got no copy: %s", row.id, error)
 
     async def _copy(self, row: SandboxRow) -> None:
-        """Record a snapshot of a sandbox. `CatalogueKeeper` has one dropped that gets no row."""
-        api, machine = self._api, self._api.machine()
-        node = machine.find_node(row.node_id)
-        name = with_owner(machine.image_owner(row.project), paused_copy_name(row.name))
-        request = snapshot_pb2.CreateSnapshotRequest(sandbox=row.id, name=name)
-        options = call_options(_COPY_S + (row.spec.disk_bytes + row.spec.memory_bytes) / MIB)
-        with api.memory.saving(node.id, f"{SNAPSHOT}{name}"):
-            call = snapshots_of(api, node).CreateSnapshot(request, **options)
-            snapshot = await call_agent(call, node.name)
-            if snapshot.name != name or snapshot.memory_format != row.memory_format:
+        """Record a snapshot of a sandbox. The sandbox is its only reference."""
+        api, node = self._api, self._api.machine().find_node(row.node_id)
+        request = snapshot_pb2.CreateSnapshotRequest(
+            name=paused_copy_name(row.name), kind=snapshot_pb2.SNAPSHOT_KIND_PAUSED
+        )
+        timeout_s = _COPY_S + (row.spec.disk_bytes + row.spec.memory_bytes) / MIB
+        async with records.leased(api, row.id) as lease:
+            snapshot, save = await save_disk(api, lease, row, request, timeout_s)
+            if snapshot.memory_format != row.memory_format:
                 raise WrongAnswerError(f"node {node.name} has saved something else")
-            snapshot.origin = ""
-            snapshot.ClearField("expire_time")
-            copy = records.snapshot_row(api, name, snapshot, node, row.id)
-            await commit(
-                api, PutCopy(row.id, row.generation, row.start_count, copy), copy.row_bytes
-            )
-        api.memory.new_rows.add(copy.reference)
-
-    async def _remove_outdated(self) -> None:
-        """Remove the copies of sandboxes that have gone on, or were stopped or deleted."""
-        machine = self._api.machine()
-        outdated = []
-        for row in machine.catalogue.paused_copies.values():
-            owner = machine.sandbox_by_id(row.request_id)
-            saved = None if owner is None or owner.state is SandboxState.DELETED else owner.saved
-            if saved is None or saved.copy != row.reference:
-                outdated.append((RemoveSaved(row.reference, row.id), 256))
-        with contextlib.suppress(PrismError):  # the next pass finds them again
-            if outdated:
-                await self._api.submit_all(outdated[:_REMOVED_MAX])
+            copy = PutCopy(row.id, row.generation, row.start_count, save)
+            await commit(api, copy, records.size_of(save))
+        api.memory.new_rows.add(save.rows[0].reference)

@@ -22,9 +22,9 @@ from prism_control.api.context import ApiContext
 from prism_control.api.copies.regions import OtherRegions
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.downloads import DownloadServicer
-from prism_control.api.images.image_sources import ImageTransferServicer
 from prism_control.api.images.registries import RegistryServicer
 from prism_control.api.images.service import ImageServicer
+from prism_control.api.images.transfers import ImageTransferServicer
 from prism_control.api.joining import JoinServicer
 from prism_control.api.login.service import LoginServicer
 from prism_control.api.node_groups import NodeGroupServicer

@@ -46,7 +46,7 @@ _UNDER_WAY: Final = frozenset({SandboxState.SCHEDULED, SandboxState.STARTING})
 
 #: The parts of an assignment that can change. An assignment is sent again only if they differ.
 _SentState: TypeAlias = tuple[
-    int, DesiredState, int, int, int, int, int, int, int, int | None, int | None, Egress | None
+    int, DesiredState, int, int, int, int, int, int, int, int | None, int | None, Egress | None, str
 ]
 
 
@@ -263,6 +263,7 @@ def _sent_state(row: SandboxRow) -> _SentState:
         spec.reserved_cpu_millicores,
         spec.reserved_memory_bytes,
         spec.egress,
+        spec.image_object,
     )
 
 

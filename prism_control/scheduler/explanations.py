@@ -134,7 +134,7 @@ class Explainer:
                 unsuitable.append(view)
                 continue
             beginning = "waiting for a node"
-            if not view.is_schedulable or view.shortage or view.is_outdated(shape.image):
+            if not view.is_schedulable or view.shortage:
                 closed.append(view)
             elif not view.fits(shape):
                 full.append(view)

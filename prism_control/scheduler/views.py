@@ -6,9 +6,8 @@ from collections import Counter, deque
 from typing import Final, NamedTuple, TypeAlias
 
 from prism_contract.downloads import Mode, owned_downloads
-from prism_contract.image_names import SNAPSHOT, forked_from, short_name, split_owner
+from prism_contract.image_names import SNAPSHOT, forked_from, short_name, without_owner
 from prism_contract.names import HOST_IMAGE
-from prism_control.state.catalogue import shared_name
 from prism_control.state.model import (
     EGRESS_LABEL,
     EGRESS_READY,
@@ -59,7 +58,7 @@ class Shape(NamedTuple):
     disk_bytes: int
     runtime: str
     node_selector: Pairs
-    #: The image as in the spec; empty for `host`, which every node has.
+    #: The object, or else the name of the image; empty for `host`, which every node has.
     image: str = ""
     #: The private network of the sandbox. Its sandboxes must all be on one node.
     private: PrivateNetwork | None = None
@@ -76,6 +75,8 @@ class Shape(NamedTuple):
     capabilities: tuple[Capability, ...] = ()
     #: The kind of machine on which its programs were saved; empty: it starts without any.
     memory_format: str = ""
+    #: The name of `image`, for messages.
+    image_name: str = ""
 
     @property
     def is_queued(self) -> bool:
@@ -121,8 +122,9 @@ def shape_of(spec: Spec, project: str = "") -> Shape:
     )
     return Shape(
         needed.cpu_millicores, needed.memory_bytes, spec.disk_bytes, spec.runtime, selector,
-        "" if spec.image == HOST_IMAGE else spec.image, spec.private, project, volumes,
-        spec.devices, spec.gang, capabilities=capabilities, memory_format=spec.memory_format,
+        "" if spec.image == HOST_IMAGE else spec.image_object or spec.image, spec.private, project,
+        volumes, spec.devices, spec.gang, capabilities=capabilities,
+        memory_format=spec.memory_format, image_name=spec.image,
     )  # fmt: skip
 
 
@@ -130,7 +132,7 @@ def shape_of_resting(row: SandboxRow) -> Shape:
     """Return the shape of a sandbox that has run. It keeps its runtime, and has its image."""
     kind = "" if row.saved is None else row.memory_format
     return shape_of(row.spec, row.project)._replace(
-        runtime=row.runtime, image="", memory_format=kind
+        runtime=row.runtime, image="", image_name="", memory_format=kind
     )
 
 
@@ -138,12 +140,12 @@ def shape_of_waiting(row: SandboxRow) -> Shape:
     """Return the shape of a sandbox that waits. A QUEUED one has its files on a node already."""
     shape = shape_of(row.spec, row.project)
     if row.saved is not None:
-        shape = shape_of_resting(row)._replace(image=start_image(row))
+        shape = shape_of_resting(row)._replace(image=start_image(row), image_name=row.saved.name)
     elif row.state is not SandboxState.PENDING:
         shape = shape._replace(memory_format="")
     if row.state is SandboxState.PENDING:
         return shape
-    shape = shape._replace(disk_bytes=0, image="", volumes=())
+    shape = shape._replace(disk_bytes=0, image="", image_name="", volumes=())
     if row.displaced_by and gang_of(row):
         return shape._replace(returns=True)
     selector = (*shape.node_selector, (NODE_LABEL, row.node_id))
@@ -154,9 +156,9 @@ def _without_memory(shape: Shape) -> str:
     """Return the commands that leave out saved programs which no node can run."""
     if not shape.image.startswith(SNAPSHOT):
         return "`prismctl stop`, then `prismctl start`"
-    if forked_from(shape.image):
+    if forked_from(without_owner(shape.image_name)):
         return "`prismctl sandbox fork --without-memory`"
-    name = shape.image.rpartition("/")[2][:200]
+    name = shape.image_name.rpartition("/")[2][:200]
     return f"`prismctl create --snapshot {name} --without-memory`"
 
 
@@ -206,10 +208,6 @@ class NodeView:
         return self.row.state is NodeState.READY and not self.row.cordoned
 
     def matches(self, shape: Shape) -> bool:
-        """Whether the node has what the shape requires, and may use its image now."""
-        return self._offers(shape) and not self.is_outdated(shape.image)
-
-    def _offers(self, shape: Shape) -> bool:
         """Whether the node has the runtime, image and labels that the shape requires."""
         if not (shape.runtime in self.runtimes if shape.runtime else self.runtimes):
             return False
@@ -237,13 +235,6 @@ class NodeView:
                 )
         return lacks[0]
 
-    def is_outdated(self, image: str) -> bool:
-        """Whether the node has something under the name of an image that it must not use."""
-        if not self.row.outdated or not image:
-            return False
-        name = short_name(image)
-        return name in self.row.outdated or shared_name(name) in self.row.outdated
-
     def gets_image(self, image: str) -> bool:
         """Whether the node can get an image or a snapshot that it does not have."""
         is_snapshot = image.startswith(SNAPSHOT)
@@ -257,9 +248,7 @@ class NodeView:
     def has_image(self, image: str) -> bool:
         """Whether the node has an image."""
         name = short_name(image)
-        if IMAGE_LABEL + name in self.labels or name in self.expected_images:
-            return True
-        return IMAGE_LABEL + shared_name(name) in self.labels
+        return IMAGE_LABEL + name in self.labels or name in self.expected_images
 
     def fits(self, shape: Shape) -> bool:
         """Whether the node has enough free capacity for a sandbox of this shape."""
@@ -319,7 +308,7 @@ class NodeView:
 
     def could_run(self, shape: Shape) -> bool:
         """Whether a sandbox of this shape could run on the node if it were empty and READY."""
-        return self._offers(shape) and self._is_large_enough(shape)
+        return self.matches(shape) and self._is_large_enough(shape)
 
     def _is_large_enough(self, shape: Shape) -> bool:
         capacity = self.capacity
@@ -375,7 +364,7 @@ class NodeView:
         What the node can never offer comes before its state, which can change.
         """
         row = self.row
-        if not self._offers(shape):
+        if not self.matches(shape):
             return self._unsuitable(shape)
         if self._is_large_enough(shape):
             if row.state is not NodeState.READY:
@@ -384,9 +373,6 @@ class NodeView:
                 return "is cordoned"
             if self.shortage:
                 return self.shortage[:200]
-            if self.is_outdated(shape.image):
-                name = split_owner(shape.image)[1][:200]
-                return f"has a {name} that is not the one in the catalogue"
         total = row.capacity
         amounts = (
             ("CPU", _cores, shape.cpu_millicores, self.cpu_free, total.cpu_millicores),
@@ -429,7 +415,7 @@ class NodeView:
         if directory and self.labels.get(SHARED_VOLUMES_LABEL) != directory:
             return "does not have the shared volumes: see prism-agent --shared-volumes"
         if shape.image and not self.pulls_images and not self.has_image(shape.image):
-            return f"has no image {split_owner(shape.image)[1][:200]}, and cannot pull images"
+            return f"has no image {without_owner(shape.image_name)[:200]}, and cannot pull images"
         if shape.image and not (self.gets_image(shape.image) or self.has_image(shape.image)):
             return "cannot get snapshots: its agent does not run as root"
         if dict(shape.node_selector).get(NODE_LABEL, self.row.id) != self.row.id:

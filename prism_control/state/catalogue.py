@@ -1,170 +1,60 @@
-"""The catalogue: which saved images and snapshots exist, and who has copies (docs/adr/0138).
+"""The catalogue: which objects exist, what refers to them, and who has replicas (docs/data.md).
 
-Only the leader's own acts change a row. A node's report is compared with the rows, and decides
-nothing. See `state.commands` before you change a command, and `state.model` before you change a
-row.
+One rule removes, in `_collect`: an object without a reference loses its row for ever. A node's
+report is compared with the rows, and decides nothing.
 """
 
 from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from msgspec import Struct
 from msgspec.structs import replace
 
-from prism_contract.image_names import (
-    PREPARED,
-    SHARED,
-    SNAPSHOT,
-    add_owner,
-    forked_from,
-    is_paused_copy,
-    split_owner,
-    without_owner,
-)
+from prism_contract.image_names import SHARED, add_owner, short_name, split_owner
 from prism_contract.limits import MIB
 from prism_control.state.model import Original, Originals
+from prism_control.state.objects import OF_SANDBOXES, Kind, Lease, NodeReport, SavedRow, Series
 from prism_control.state.stored import StoredCopies
+from prism_daemon_base.objects import (
+    is_object,
+    lease_of,
+    split_lease,
+    unknown_name,
+    unknown_reference,
+)
 
 #: Size of all rows, which each control node has in memory, and of those of one owner.
 CATALOGUE_BYTES_MAX: Final = 256 * MIB
 OWNER_BYTES_MAX: Final = 32 * MIB
-_ROW_BYTES: Final = 1024
-#: Removals that are remembered, for copies that were on their way. Copies that nodes had reported
-#: are marked instead, for any time.
-REMOVALS_MAX: Final = 10_000
 
 
-class SavedRow(Struct, frozen=True, array_like=True, gc=False):
-    """A snapshot, or an image that no registry supplies under its name.
+class Status(enum.Enum):
+    """What the catalogue says about the reference of an object."""
 
-    Attributes:
-        reference: The short reference, or snapshot://NAME, with its owner.
-        id: Digest of the image, or id of the snapshot.
-        content_digest: As in prism.image.v1.Image or prism.snapshot.v1.Snapshot.
-        node_id: The node that had the first copy.
-        copies: How many nodes should have it.
-        origin: The region in which it was made, if that is another one. Then it is a cache here.
-        expire_ms: When a snapshot is removed; 0: never.
-        is_pulled: Whether it is a shared image that an operator has pulled from a registry.
-        details: For a snapshot: its prism.snapshot.v1.Snapshot, encoded, without the copies.
-        request_id: Of the call that has created a snapshot; for the copy of a sandbox, its id.
-        previous: The reference of a snapshot that probably has most chunks of this one.
-    """
-
-    reference: str
-    id: str
-    content_digest: str = ""
-    size_bytes: int = 0
-    create_ms: int = 0
-    node_id: str = ""
-    copies: int = 1
-    origin: str = ""
-    expire_ms: int = 0
-    is_pulled: bool = False
-    details: bytes = b""
-    request_id: str = ""
-    previous: str = ""
-
-    @property
-    def owner(self) -> str:
-        """The owner in the reference."""
-        return split_owner(self.reference)[0]
-
-    @property
-    def is_snapshot(self) -> bool:
-        """Whether it is a snapshot, and not an image."""
-        return self.reference.startswith(SNAPSHOT)
-
-    @property
-    def is_prepared(self) -> bool:
-        """Whether it is the snapshot of a template's program, which the gateway can make again."""
-        is_named = without_owner(self.reference).startswith(SNAPSHOT + PREPARED)
-        return is_named and bool(self.expire_ms)
-
-    @property
-    def row_bytes(self) -> int:
-        """About how much memory the row takes."""
-        return _ROW_BYTES + len(self.details)
-
-    def matches(self, other: Original | SavedRow) -> bool:
-        """Return whether something has the content that the row describes."""
-        # A snapshot gets its digest later, and its id is never used again.
-        return self.id == other.id and (
-            self.is_snapshot or self.content_digest == other.content_digest
-        )
-
-
-class PutSaved(Struct, frozen=True, array_like=True, gc=False, tag=90):
-    """Adds a row, or replaces that of an image. Result: Applied, or Refused.
-
-    A copy from another region never replaces what was made in this one.
-    """
-
-    row: SavedRow
-
-
-class RemoveSaved(Struct, frozen=True, array_like=True, gc=False, tag=91):
-    """Removes a row, if it still has this id. Result: Applied.
-
-    Attributes:
-        discards: Whether nodes must drop their copies.
-    """
-
-    reference: str
-    id: str
-    discards: bool = True
-
-
-class SetContentDigest(Struct, frozen=True, array_like=True, gc=False, tag=110):
-    """Gives a snapshot its digest, if it still has this id and no digest. Result: Applied."""
-
-    reference: str
-    id: str
-    content_digest: str
-
-
-class Removal(Struct, frozen=True, array_like=True, gc=False):
-    """An image or a snapshot that was removed or replaced."""
-
-    reference: str
-    id: str
-
-
-class NodeReport(Struct, frozen=True, array_like=True, gc=False):
-    """What a node has reported last, for a snapshot of the state."""
-
-    node_id: str
-    originals: Originals
-
-
-class Standing(enum.Enum):
-    """What the catalogue says about something that a node has reported."""
-
-    #: A whole copy of what a row describes.
-    COPY = enum.auto()
-    #: The node may use it and may lose it.
-    CACHE = enum.auto()
-    #: It was removed or replaced. The node must not use it, and drops it.
-    STALE = enum.auto()
-    #: No row has its name. It may be somebody's data, so it stays, but no other node gets it.
+    #: It is being saved.
+    LEASED = enum.auto()
+    #: It has a row.
+    LIVE = enum.auto()
+    #: It was removed, or never committed. Nodes delete it, and it never comes back.
+    TOMBSTONE = enum.auto()
+    #: It may have been saved after the backup from which this state comes, so it stays.
     UNKNOWN = enum.auto()
-    #: As UNKNOWN, but a row gives its name to something else. So the node must not use it.
-    CONFLICT = enum.auto()
 
 
 class Catalogue:
-    """The rows, and the reports of the nodes. Only commands may change them."""
+    """The objects, the leases, and the reports of the nodes. Only commands may change them."""
 
     def __init__(self) -> None:
         # Durable.
-        #: By reference.
+        #: By reference, each parent before its children.
         self.rows: dict[str, SavedRow] = {}
-        #: As keys, the oldest first. None of them has a row.
-        self._removals: dict[Removal, None] = {}
+        #: By id.
+        self.leases: dict[str, Lease] = {}
+        #: By id. Each start of a control node adds at most one.
+        self.series: dict[str, Series] = {}
         #: By node id and reference.
         self._reports: dict[str, dict[str, Original]] = {}
         #: By node id: the number of things for which its report had no room.
@@ -172,34 +62,98 @@ class Catalogue:
         self.stored = StoredCopies()
 
         # Derived.
+        #: The references by the names that point to them.
+        self._names: dict[str, str] = {}
+        #: By reference: the number of sandboxes and leases that refer to an object.
+        self._pins = Counter[str]()
+        #: By reference: as keys, the references of the objects whose parent it is.
+        self._children: dict[str, dict[str, None]] = {}
+        #: The objects of the kind BASE, by their owners and digests.
+        self._bases: dict[tuple[str, str, str], str] = {}
         self._by_owner: dict[str, dict[str, SavedRow]] = {}
         self._bytes = Counter[str]()
         self._all_bytes = 0
         #: By reference: the ids of the nodes that report it.
         self._reporters: dict[str, set[str]] = {}
-        #: The references of the snapshots of forks and of saved sandboxes that nodes report.
-        self.forks: set[str] = set()
-        #: The rows that are copies of saved sandboxes, by reference.
-        self.paused_copies: dict[str, SavedRow] = {}
+        #: The references that nodes report, and that have no rows.
+        self._without_rows: set[str] = set()
 
-    # ── Reading ──────────────────────────────────────────────────────────────────────────────
+    # ── Names ────────────────────────────────────────────────────────────────────────────────
 
-    def resolve(self, reference: str) -> SavedRow | None:
-        """Return the row that a short reference means: its owner's, or else a shared image."""
-        return self.rows.get(reference) or self.rows.get(shared_name(reference))
+    def named(self, name: str) -> SavedRow | None:
+        """Return the object to which a name of an owner points."""
+        return self.rows.get(self._names.get(short_name(name), ""))
+
+    def resolve(self, name: str) -> SavedRow | None:
+        """Return the object that a name means: its owner's, or else a shared image."""
+        return self.named(name) or self.named(add_owner(SHARED, split_owner(name)[1]))
+
+    def reference_of(self, name: str) -> str:
+        """Return the reference of the object that a name means, also an UNKNOWN one; or empty."""
+        if self._names and (row := self.resolve(name)) is not None:
+            return row.reference
+        return self.unknown(name)
+
+    def unknown(self, name: str) -> str:
+        """Return the reference of the UNKNOWN object that users see under a name; or empty."""
+        if self._without_rows and (reference := unknown_reference(name)) in self._without_rows:
+            return reference if self.status(reference) is Status.UNKNOWN else ""
+        return ""
+
+    def name_of(self, reference: str) -> str:
+        """Return the name under which users see an object or a pulled image; empty: none."""
+        if (row := self.rows.get(reference)) is not None:
+            return row.name if row.is_named else ""
+        if is_object(reference):
+            return unknown_name(reference) if self.status(reference) is Status.UNKNOWN else ""
+        return "" if split_owner(reference)[0] == SHARED or self.resolve(reference) else reference
+
+    # ── Objects ──────────────────────────────────────────────────────────────────────────────
+
+    def status(self, reference: str) -> Status:
+        """Return where an object is in its life."""
+        if reference in self.rows:
+            return Status.LIVE
+        if (lease := lease_of(reference)) in self.leases:
+            return Status.LEASED
+        key, number = split_lease(lease)
+        series = self.series.get(key)
+        if series is None or number > series.count or number in series.undecided:
+            return Status.UNKNOWN
+        return Status.TOMBSTONE
 
     def of_owner(self, owner: str) -> Collection[SavedRow]:
-        """Return the rows of an owner, in any order."""
+        """Return the objects of an owner, with and without names, the oldest first."""
         return self._by_owner.get(owner, {}).values()
 
-    def has_room(self, row: SavedRow) -> bool:
-        """Return whether the limits of the catalogue allow a row."""
-        known = self.rows.get(row.reference)
-        more = row.row_bytes - (known.row_bytes if known else 0)
+    def children(self, row: SavedRow) -> Iterable[SavedRow]:
+        """Return the objects whose parent an object is."""
+        return map(self.rows.__getitem__, self._children.get(row.reference, ()))
+
+    def is_pinned(self, row: SavedRow) -> bool:
+        """Return whether a sandbox or a lease refers to an object."""
+        return row.reference in self._pins
+
+    def image_of(self, reference: str) -> str:
+        """Return the reference of the image of a snapshot, or of an image itself; empty: none."""
+        row = self.rows.get(reference)
+        return "" if row is None else row.parent if row.is_snapshot else reference
+
+    def find_base(self, base: SavedRow, pin: str) -> SavedRow | None:
+        """Return the object that has the image of a new snapshot, whose sandbox has a pin."""
+        pinned = self.rows.get(self.image_of(pin))
+        if pinned is not None and pinned.content == base.content:
+            return pinned
+        return self.rows.get(self._bases.get((base.owner, *base.content), ""))
+
+    def has_room(self, owner: str, more_bytes: int) -> bool:
+        """Return whether the limits of the catalogue allow more rows."""
         return (
-            self._bytes[row.owner] + more <= OWNER_BYTES_MAX
-            and self._all_bytes + more <= CATALOGUE_BYTES_MAX
+            self._bytes[owner] + more_bytes <= OWNER_BYTES_MAX
+            and self._all_bytes + more_bytes <= CATALOGUE_BYTES_MAX
         )
+
+    # ── Replicas ─────────────────────────────────────────────────────────────────────────────
 
     def reported(self, node_id: str) -> Mapping[str, Original]:
         """Return what a node has reported, by reference."""
@@ -210,146 +164,148 @@ class Catalogue:
         return self._unlisted.get(node_id, 0)
 
     def reporters(self, reference: str) -> list[str]:
-        """Return the ids of the nodes that report anything under a reference."""
+        """Return the ids of the nodes that have an object, or a part of it."""
         return sorted(self._reporters.get(reference, ()))
 
     def holders(self, row: SavedRow) -> list[str]:
-        """Return the ids of the nodes that have a copy, also of those that are away."""
-        return [
-            node_id
-            for node_id in self.reporters(row.reference)
-            if _is_copy(row, self._reports[node_id][row.reference])
-        ]
+        """Return the ids of the nodes that have a whole replica, also of those that are away."""
+        reporters = self.reporters(row.reference)
+        return [each for each in reporters if not self._reports[each][row.reference].is_partial]
+
+    def unreported(self) -> list[SavedRow]:
+        """Return the objects in use that only their first nodes have, without saying so yet.
+
+        A node reports the snapshot of forks late, and has a base at first only as a pulled image.
+        """
+        pinned = filter(None, map(self.rows.get, self._pins))
+        return [it for it in pinned if it.kind in (Kind.BASE, Kind.FORK) and not self.holders(it)]
 
     def store_of(self, row: SavedRow) -> str:
-        """Return the object store that has a copy; empty: none has."""
+        """Return the object store that has a replica; empty: none has."""
         copy = self.stored.copies.get(row.reference)
         return "" if copy is None else copy.folder.store
 
-    def standing(self, item: Original) -> Standing:
-        """Compare something that a node has reported with the rows."""
-        row = self.rows.get(item.reference)
-        if row is not None and row.matches(item):
-            return Standing.COPY if _is_copy(row, item) else Standing.CACHE
-        if item.is_removed or (item.is_cache and row is not None):
-            return Standing.STALE
-        if item.is_cache:
-            return Standing.CACHE
-        if Removal(item.reference, item.id) in self._removals:
-            return Standing.STALE
-        if row is not None:
-            return Standing.CONFLICT
-        # A node that gets a shared image for a sandbox may store it under the project's name.
-        shared = shared_name(item.reference)
-        if shared in self.rows and self.rows[shared].matches(item):
-            return Standing.CACHE
-        return Standing.STALE if Removal(shared, item.id) in self._removals else Standing.UNKNOWN
-
-    def outdated(self, node_id: str) -> tuple[str, ...]:
-        """Return the references from which a node must not start sandboxes."""
-        return tuple(
-            sorted(
-                reference
-                for reference, item in self.reported(node_id).items()
-                if self.standing(item) in (Standing.STALE, Standing.CONFLICT)
-            )
-        )
-
-    def concerns(self, node_id: str, item: Original) -> bool:
-        """Return whether the state must know something that a node reports. Most caches: no."""
-        return (
-            not item.is_cache
-            or self.resolve(item.reference) is not None
-            or item.reference in self.reported(node_id)
-        )
+    def reported_as(self, status: Status) -> list[str]:
+        """Return the references that nodes report, and that have a status other than LIVE."""
+        return sorted(each for each in self._without_rows if self.status(each) is status)
 
     # ── Writing ──────────────────────────────────────────────────────────────────────────────
 
-    def put(self, row: SavedRow) -> list[str]:
-        """Add or replace a row. Return the ids of the nodes for which `outdated` may change."""
-        if (known := self.rows.get(row.reference)) is not None:
-            if known.matches(row):
-                row = replace(row, content_digest=known.content_digest or row.content_digest)
-            self.remove(known, discards=True, keeps_stored=known.matches(row))
-        self._add(row)
-        self._removals.pop(Removal(row.reference, row.id), None)
-        found = list(self._named(row.reference))
-        for node_id, item in found:
-            if item.is_removed and row.matches(item):
-                self._reports[node_id][item.reference] = replace(item, is_removed=False)
-        return sorted({node_id for node_id, _ in found})
+    def begin_lease(self, series_id: str, holder: str, pin: str, salt: str = "") -> Lease:
+        """Return a new lease."""
+        series = self.series.get(series_id, Series(series_id))
+        self.series[series_id] = replace(series, count=series.count + 1)
+        lease = Lease(f"{series_id}-{series.count + 1}" + (salt and f"x{salt}"), holder, pin)
+        self.leases[lease.id] = lease
+        self.pin(pin)
+        return lease
+
+    def end_lease(self, lease_id: str, added: Iterable[SavedRow] = ()) -> None:
+        """End a lease, if it is open. What was added under it now needs another reference."""
+        if (lease := self.leases.pop(lease_id, None)) is not None:
+            for row in added:
+                self._collect(row.reference)
+            self.unpin(lease.pin)
+
+    def forget_leases(self) -> None:
+        """End all leases without tombstones, because the state does not know how they ended."""
+        for lease_id in list(self.leases):
+            key, number = split_lease(lease_id)
+            series = self.series[key]
+            self.series[key] = replace(series, undecided=(*series.undecided, number))
+            self.end_lease(lease_id)
+
+    def add(self, row: SavedRow) -> None:
+        """Add an object. It takes its name from an older one."""
+        self._put(row)
+        self._count(row, 1)
+        self._without_rows.discard(row.reference)
+        if row.parent:
+            self._children.setdefault(row.parent, {})[row.reference] = None
+        if row.kind is Kind.BASE:
+            self._bases[row.owner, *row.content] = row.reference
+        if row.is_named:
+            self.remove_name(self._names.get(row.name, ""))
+            self._names[row.name] = row.reference
+
+    def remove_name(self, reference: str) -> bool:
+        """Take its name from an object. Return whether it had one."""
+        row = self.rows.get(reference)
+        if row is None or not row.is_named:
+            return False
+        del self._names[row.name]
+        self._put(replace(row, is_named=False))
+        self._collect(reference)
+        return True
+
+    def pin(self, reference: str) -> None:
+        """Count a sandbox or a lease that refers to an object; empty: to none."""
+        if reference:
+            self._pins[reference] += 1
+
+    def unpin(self, reference: str) -> None:
+        """Undo `pin`."""
+        if reference:
+            self._pins[reference] -= 1
+            if not self._pins[reference]:
+                del self._pins[reference]
+                self._collect(reference)
+
+    def _collect(self, reference: str) -> None:
+        """Remove an object if nothing refers to it, and then its parent in the same way."""
+        while (row := self.rows.get(reference)) is not None:
+            has_name = row.is_named and row.kind not in OF_SANDBOXES
+            if has_name or reference in self._pins or reference in self._children:
+                return
+            self._remove(row)
+            reference = row.parent
+
+    def _remove(self, row: SavedRow) -> None:
+        del self.rows[row.reference], self._by_owner[row.owner][row.reference]
+        self._count(row, -1)
+        if not self._by_owner[row.owner]:
+            del self._by_owner[row.owner], self._bytes[row.owner]
+        if row.is_named:
+            del self._names[row.name]
+        if row.kind is Kind.BASE:
+            del self._bases[row.owner, *row.content]
+        if row.parent:
+            del self._children[row.parent][row.reference]
+            if not self._children[row.parent]:
+                del self._children[row.parent]
+        if row.reference in self._reporters:
+            self._without_rows.add(row.reference)
+        self.stored.remove(row.reference)
 
     def set_content_digest(self, row: SavedRow, content_digest: str) -> None:
         """Give a snapshot its digest."""
-        row = replace(row, content_digest=content_digest)
-        self.rows[row.reference] = self._by_owner[row.owner][row.reference] = row
+        self._put(replace(row, content_digest=content_digest))
 
-    def remove(self, row: SavedRow, *, discards: bool, keeps_stored: bool = False) -> list[str]:
-        """Remove a row. The result is that of `put`."""
-        if not keeps_stored:
-            self.stored.remove(row.reference)
-        del self.rows[row.reference], self._by_owner[row.owner][row.reference]
-        self.paused_copies.pop(row.reference, None)
-        self._bytes[row.owner] -= row.row_bytes
-        self._all_bytes -= row.row_bytes
-        if not self._by_owner[row.owner]:
-            del self._by_owner[row.owner], self._bytes[row.owner]
-        found = list(self._named(row.reference))
-        if discards:
-            self._removals[Removal(row.reference, row.id)] = None
-            if len(self._removals) > REMOVALS_MAX:
-                del self._removals[next(iter(self._removals))]
-            for node_id, item in found:
-                if item.id == row.id:
-                    self._reports[node_id][item.reference] = replace(item, is_removed=True)
-        return sorted({node_id for node_id, _ in found})
+    def _put(self, row: SavedRow) -> None:
+        self.rows[row.reference] = self._by_owner.setdefault(row.owner, {})[row.reference] = row
+
+    def _count(self, row: SavedRow, sign: int) -> None:
+        self._bytes[row.owner] += sign * row.row_bytes
+        self._all_bytes += sign * row.row_bytes
 
     def set_report(self, node_id: str, originals: Originals) -> None:
-        """Replace the report of a node. What was marked as removed keeps its mark."""
+        """Replace the report of a node."""
         before = self._reports.pop(node_id, {})
         now = {item.reference: item for item in originals.listed}
-        for reference, item in before.items():
-            if item.is_removed and reference in now and now[reference].id == item.id:
-                now[reference] = replace(now[reference], is_removed=True)
         for reference in before.keys() - now.keys():
             self._reporters[reference].remove(node_id)
             if not self._reporters[reference]:
                 del self._reporters[reference]
-                self.forks.discard(reference)
+                self._without_rows.discard(reference)
         for reference in now.keys() - before.keys():
             self._reporters.setdefault(reference, set()).add(node_id)
-            if forked_from(plain := without_owner(reference)) or is_paused_copy(plain):
-                self.forks.add(reference)
+            if reference not in self.rows and is_object(reference):
+                self._without_rows.add(reference)
         self._unlisted.pop(node_id, None)
         if now or originals.unlisted:
             self._reports[node_id], self._unlisted[node_id] = now, originals.unlisted
 
-    def _add(self, row: SavedRow) -> None:
-        self.rows[row.reference] = self._by_owner.setdefault(row.owner, {})[row.reference] = row
-        if is_paused_copy(without_owner(row.reference)) and not row.origin:
-            self.paused_copies[row.reference] = row
-        self._bytes[row.owner] += row.row_bytes
-        self._all_bytes += row.row_bytes
-
-    def _named(self, reference: str) -> Iterator[tuple[str, Original]]:
-        """Yield what nodes report under a reference; for a shared one, also for projects."""
-        names = [reference]
-        if split_owner(reference)[0] == SHARED:
-            plain = split_owner(reference)[1]
-            names += (
-                each
-                for each in self._reporters
-                if each.endswith(plain) and each not in self.rows and shared_name(each) == reference
-            )
-        for name in set(names):
-            for node_id in self.reporters(name):
-                yield node_id, self._reports[node_id][name]
-
     # ── Snapshots of the state ───────────────────────────────────────────────────────────────
-
-    def removals(self) -> tuple[Removal, ...]:
-        """Return the removals that are remembered, the oldest first."""
-        return tuple(self._removals)
 
     def node_reports(self) -> tuple[NodeReport, ...]:
         """Return the reports of all nodes."""
@@ -359,20 +315,18 @@ class Catalogue:
         )
 
     def load(
-        self, rows: Iterable[SavedRow], removals: Iterable[Removal], reports: Iterable[NodeReport]
+        self,
+        rows: Iterable[SavedRow],
+        leases: Iterable[Lease],
+        series: Iterable[Series],
+        reports: Iterable[NodeReport],
     ) -> None:
-        """Fill an empty catalogue."""
+        """Fill an empty catalogue. The pins of sandboxes follow."""
         for row in rows:
-            self._add(row)
-        self._removals = dict.fromkeys(removals)
+            self.add(row)
+        for lease in leases:
+            self.leases[lease.id] = lease
+            self.pin(lease.pin)
+        self.series = {each.id: each for each in series}
         for report in reports:
             self.set_report(report.node_id, report.originals)
-
-
-def shared_name(reference: str) -> str:
-    """Return the reference that an image would have if all projects shared it."""
-    return add_owner(SHARED, split_owner(reference)[1])
-
-
-def _is_copy(row: SavedRow, item: Original) -> bool:
-    return row.matches(item) and (bool(row.origin) or not item.is_cache)

@@ -5,53 +5,111 @@ Messages written here are part of the replicated state; see `machine` before you
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from prism_contract.image_names import SNAPSHOT, without_owner
-from prism_control.state.catalogue import PutSaved, RemoveSaved, SetContentDigest
-from prism_control.state.results import Applied, RefusalKind, Refused
-from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders, ReleaseCopies
+from prism_contract.image_names import SHARED, project_of_owner
+from prism_control.state.model import looks_up_name
+from prism_control.state.objects import (
+    BeginSave,
+    EndLeases,
+    FinishSave,
+    PinSandboxes,
+    RemoveNames,
+    SetContentDigest,
+)
+from prism_control.state.results import Applied, Leased, RefusalKind, Refused, Result
+from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
 from prism_control.state.tables import Tables
 
 
-def put(tables: Tables, command: PutSaved) -> Applied | Refused:
-    """Add a row, or give the name of an image to another one."""
-    row = command.row
-    known = tables.catalogue.rows.get(row.reference)
-    name = without_owner(row.reference).removeprefix(SNAPSHOT)
-    if known is not None and row.origin and not known.origin:
-        return Refused(RefusalKind.ALREADY_EXISTS, f"this region has its own {name}", "name")
-    if known is not None and row.is_snapshot and known.id != row.id and not row.origin:
-        return snapshot_exists(name)
-    if not tables.catalogue.has_room(row):
-        text = "the cluster cannot record more images and snapshots: remove some"
-        return Refused(RefusalKind.QUOTA_EXCEEDED, text)
-    _update_nodes(tables, tables.catalogue.put(row))
+def begin_save(tables: Tables, command: BeginSave) -> Leased:
+    """Take a lease."""
+    sandbox = tables.sandboxes.get(command.sandbox_id)
+    pin = "" if sandbox is None else sandbox.pin
+    return Leased(
+        tables.catalogue.begin_lease(command.series, command.holder, pin, command.salt).id
+    )
+
+
+def finish_save(tables: Tables, command: FinishSave, use: Callable[[], Result] = Applied) -> Result:
+    """Add objects. `use` can pin them before their lease ends, and gives the result."""
+    catalogue, base = tables.catalogue, command.base
+    if (refused := _check_save(tables, command)) is not None:
+        catalogue.end_lease(command.lease)
+        return refused
+    if base is not None:
+        base = catalogue.find_base(base, catalogue.leases[command.lease].pin) or base
+        if base.reference not in catalogue.rows:
+            catalogue.add(base)
+    for row in command.rows:
+        known = catalogue.named(row.name)
+        if known is None or known.reference != row.previous:
+            catalogue.add(row if base is None else replace(row, parent=base.reference))
+    result = use()
+    catalogue.end_lease(command.lease, command.rows)
+    return result
+
+
+def _check_save(tables: Tables, command: FinishSave) -> Refused | None:
+    if command.lease not in tables.catalogue.leases:
+        return Refused(RefusalKind.WRONG_STATE, "the leader has changed meanwhile: save it again")
+    size_bytes = sum(row.row_bytes for row in (*command.rows, command.base) if row is not None)
+    for old in filter(None, map(tables.catalogue.named, {row.name for row in command.rows})):
+        if not (tables.catalogue.is_pinned(old) or any(tables.catalogue.children(old))):
+            size_bytes -= old.row_bytes  # it goes with its name
+    for row in command.rows:
+        project, known = project_of_owner(row.owner), tables.catalogue.named(row.name)
+        if row.owner not in (SHARED, tables.image_owner(project)):
+            text = f"project: {project!r} was removed meanwhile"
+            return Refused(RefusalKind.NOT_FOUND, text, "project")
+        if known is not None and row.origin and not known.origin:
+            text = f"this region has its own {row.plain_name}"
+            return Refused(RefusalKind.ALREADY_EXISTS, text, "name")
+        if known is not None and row.is_snapshot:
+            return snapshot_exists(row.plain_name)
+        if not tables.catalogue.has_room(row.owner, size_bytes):
+            text = "the cluster cannot record more images and snapshots: remove some"
+            return Refused(RefusalKind.QUOTA_EXCEEDED, text)
+    return None
+
+
+def end_leases(tables: Tables, command: EndLeases) -> Applied:
+    """Give up saves."""
+    for lease in command.leases:
+        tables.catalogue.end_lease(lease)
     return Applied()
 
 
-def remove(tables: Tables, command: RemoveSaved) -> Applied:
-    """Remove a row, unless its name belongs to something else by now."""
-    row = tables.catalogue.rows.get(command.reference)
-    if row is not None and row.id == command.id:
-        _update_nodes(tables, tables.catalogue.remove(row, discards=command.discards))
+def remove_names(tables: Tables, command: RemoveNames) -> Applied | Refused:
+    """Remove names, unless they point to other objects by now."""
+    if not sum(map(tables.catalogue.remove_name, command.references)):
+        return Refused(RefusalKind.NOT_FOUND, "it was removed or replaced meanwhile")
+    return Applied()
+
+
+def pin_sandboxes(tables: Tables, command: PinSandboxes) -> Applied:
+    """Look up the names again that meant no object when some sandboxes were created."""
+    for row in filter(None, map(tables.sandboxes.get, command.sandbox_ids)):
+        if looks_up_name(row):
+            spec = tables.with_image_object(row.spec)
+            if spec.image_object:
+                tables.update_sandbox(row, spec=spec, pin=spec.image_object)
     return Applied()
 
 
 def set_content_digest(tables: Tables, command: SetContentDigest) -> Applied:
     """Give a snapshot its digest. It never changes afterwards."""
     row = tables.catalogue.rows.get(command.reference)
-    if row is not None and row.id == command.id and not row.content_digest:
+    if row is not None and not row.content_digest:
         tables.catalogue.set_content_digest(row, command.content_digest)
     return Applied()
 
 
 def begin_upload(tables: Tables, command: BeginUpload) -> Applied | Refused:
     """Reserve a folder of the object store for a row."""
-    row = tables.catalogue.rows.get(command.folder.reference)
-    if row is None or row.id != command.id:
+    if command.folder.reference not in tables.catalogue.rows:
         return Refused(RefusalKind.NOT_FOUND, "it was removed or replaced")
     if not tables.catalogue.stored.begin(command.folder):
         return Refused(RefusalKind.WRONG_STATE, "too many folders wait for their removal")
@@ -65,12 +123,6 @@ def finish_upload(tables: Tables, command: FinishUpload) -> Applied | Refused:
     return Applied()
 
 
-def release_copies(tables: Tables, command: ReleaseCopies) -> Applied:
-    """Let the folders of retired copies go."""
-    tables.catalogue.stored.release(command.names)
-    return Applied()
-
-
 def forget_folders(tables: Tables, command: ForgetFolders) -> Applied:
     """Forget garbage that the object store no longer has."""
     tables.catalogue.stored.forget(command.names)
@@ -78,9 +130,9 @@ def forget_folders(tables: Tables, command: ForgetFolders) -> Applied:
 
 
 def remove_owner(tables: Tables, owner: str) -> None:
-    """Remove all rows of a project that is deleted."""
-    for reference, key in sorted((r.reference, r.id) for r in tables.catalogue.of_owner(owner)):
-        remove(tables, RemoveSaved(reference, key))
+    """Remove all names of a project that is deleted."""
+    for row in list(tables.catalogue.of_owner(owner)):
+        tables.catalogue.remove_name(row.reference)
 
 
 def snapshot_exists(name: str) -> Refused:
@@ -91,10 +143,3 @@ def snapshot_exists(name: str) -> Refused:
         f"`prismctl snapshot rm {name}`",
         "name",
     )
-
-
-def _update_nodes(tables: Tables, node_ids: Iterable[str]) -> None:
-    for node_id in node_ids:
-        node, outdated = tables.nodes[node_id], tables.catalogue.outdated(node_id)
-        if outdated != node.outdated:
-            tables.put_node(replace(node, outdated=outdated))

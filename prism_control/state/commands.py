@@ -18,7 +18,6 @@ import msgspec
 from msgspec import Struct
 
 from prism_contract.errors import PrismError
-from prism_control.state.catalogue import PutSaved, RemoveSaved, SetContentDigest
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.model import (
     NO_ORIGINALS,
@@ -35,11 +34,19 @@ from prism_control.state.model import (
 )
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove
 from prism_control.state.node_groups import ChangeInstances, PutNodeGroup, RemoveNodeGroup
+from prism_control.state.objects import (
+    BeginSave,
+    EndLeases,
+    FinishSave,
+    PinSandboxes,
+    RemoveNames,
+    SetContentDigest,
+)
 from prism_control.state.projects import CreateProject, DeleteProject, UpdateProject
 from prism_control.state.regions import LeaveRegions, PassOn, PutRegions, RegionAccess, SetRegionUse
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
 from prism_control.state.secrets import PutSecret, ReencryptSecret, RemoveSecret
-from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders, ReleaseCopies
+from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
 from prism_control.state.tokens import PutToken, RemoveToken
 from prism_control.state.usage import RecordUsage
 from prism_control.state.volumes import CreateVolume, RemoveVolume
@@ -82,11 +89,16 @@ class Member(Struct, frozen=True, array_like=True, gc=False):
 
 
 class CreateGang(Struct, frozen=True, array_like=True, gc=False, tag=51):
-    """Creates equal sandboxes: all or none. Result: Created, or Refused as for `CreateSandbox`."""
+    """Creates equal sandboxes: all or none. Result: Created, or Refused as for `CreateSandbox`.
+
+    Attributes:
+        snapshot: For forks: adds the snapshot from which they start.
+    """
 
     members: tuple[Member, ...]
     spec: Spec
     project: str = ""
+    snapshot: FinishSave | None = None
 
     @property
     def creates(self) -> list[CreateSandbox]:
@@ -215,6 +227,7 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
     start_count: int = 1
     at_ms: int = 0
     memory_format: str = ""
+    image_digest: str = ""
 
 
 class ReportSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=6):
@@ -459,12 +472,14 @@ Command: TypeAlias = (
     | BeginMove
     | FinishMove
     | CancelMove
-    | PutSaved
-    | RemoveSaved
+    | BeginSave
+    | FinishSave
+    | EndLeases
+    | RemoveNames
+    | PinSandboxes
     | SetContentDigest
     | BeginUpload
     | FinishUpload
-    | ReleaseCopies
     | ForgetFolders
     | PutNodeGroup
     | RemoveNodeGroup
@@ -505,6 +520,8 @@ INTERNAL: Final[frozenset[type]] = frozenset(
         CancelMove,
         RaiseVersion,
         SetNodeImages,
+        EndLeases,
+        PinSandboxes,
         RecordUsage,
         ChangeInstances,
         PutRegions,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from prism_control.state import (
@@ -20,7 +21,6 @@ from prism_control.state import (
     secret_handlers,
     volume_handlers,
 )
-from prism_control.state.catalogue import PutSaved, RemoveSaved, SetContentDigest
 from prism_control.state.commands import Command
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove
@@ -28,6 +28,14 @@ from prism_control.state.node_groups import (
     ChangeInstances,
     PutNodeGroup,
     RemoveNodeGroup,
+)
+from prism_control.state.objects import (
+    BeginSave,
+    EndLeases,
+    FinishSave,
+    PinSandboxes,
+    RemoveNames,
+    SetContentDigest,
 )
 from prism_control.state.projects import (
     CreateProject,
@@ -56,7 +64,7 @@ from prism_control.state.secrets import (
     ReencryptSecret,
     RemoveSecret,
 )
-from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders, ReleaseCopies
+from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
 from prism_control.state.tables import Tables
 from prism_control.state.tokens import PutToken, RemoveToken
 from prism_control.state.usage import RecordUsage
@@ -120,12 +128,14 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     CancelMove: move_handlers.cancel,
     PutCopy: saving_handlers.put_copy,
     DistrustCopies: saving_handlers.distrust,
-    PutSaved: catalogue_handlers.put,
-    RemoveSaved: catalogue_handlers.remove,
+    BeginSave: catalogue_handlers.begin_save,
+    FinishSave: catalogue_handlers.finish_save,
+    EndLeases: catalogue_handlers.end_leases,
+    RemoveNames: catalogue_handlers.remove_names,
+    PinSandboxes: catalogue_handlers.pin_sandboxes,
     SetContentDigest: catalogue_handlers.set_content_digest,
     BeginUpload: catalogue_handlers.begin_upload,
     FinishUpload: catalogue_handlers.finish_upload,
-    ReleaseCopies: catalogue_handlers.release_copies,
     ForgetFolders: catalogue_handlers.forget_folders,
     PutSecret: secret_handlers.put,
     RemoveSecret: secret_handlers.remove,
@@ -138,9 +148,9 @@ LISTS: Final[dict[type, str]] = {
     commands.LoseNode: "images",
     commands.ReviveNode: "images",
     commands.SetNodeImages: "images",
-    PutSaved: "images",
+    FinishSave: "images",
     PutCopy: "images",
-    RemoveSaved: "images",
+    RemoveNames: "images",
     FinishUpload: "images",
     PutToken: "tokens",
     RemoveToken: "tokens",
@@ -159,7 +169,10 @@ LISTS: Final[dict[type, str]] = {
 def execute(tables: Tables, item: Command) -> Result:
     """Apply one command, and return its result."""
     if isinstance(item, commands.CreateGang):
-        return _create_gang(tables, item)
+        create = partial(_create_gang, tables, item)
+        if item.snapshot is None:
+            return create()
+        return catalogue_handlers.finish_save(tables, item.snapshot, create)
     if type(item) in _USER_HANDLERS:
         return _execute_once(tables, item)
     return _OTHER_HANDLERS[type(item)](tables, item)

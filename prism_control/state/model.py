@@ -272,6 +272,8 @@ class Spec(Struct, frozen=True, array_like=True, gc=False):
         downloads: As in prism.sandbox.v1.SandboxSpec, with the owner; see `owned_downloads`.
         memory_format: What a node needs for the programs in its snapshot; empty: there are none.
         privileged: Whether its programs need all rights over their kernel.
+        image_object: The reference of the object that `image` meant at the create; empty: none. In
+            a command it is only a hint for the scheduler: the state machine looks the name up.
     """
 
     image: str
@@ -298,6 +300,7 @@ class Spec(Struct, frozen=True, array_like=True, gc=False):
     downloads: str = ""
     memory_format: str = ""
     privileged: bool = False
+    image_object: str = ""
 
 
 class PlacementRefusal(Struct, frozen=True, array_like=True, gc=False):
@@ -339,10 +342,12 @@ class SavedMemory(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         copy: Reference of a snapshot with the same disk and memory; empty: there is none yet.
         may_have_run: Whether a node may have let the programs go on. Then the copy must not.
+        name: The name under which users find the copy.
     """
 
     copy: str = ""
     may_have_run: bool = False
+    name: str = ""
 
 
 class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
@@ -372,6 +377,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         memory_format: What a node needs to go on with its memory; empty: it cannot be saved.
         saved: Set from when its programs are saved until they run again.
         wakes: While it is being saved: whether it goes on afterwards without a request.
+        pin: The object that it keeps: `spec.image_object`, later perhaps only its image.
+        image_digest: The digest of its image, as its node has reported it.
     """
 
     id: str
@@ -405,6 +412,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
     memory_format: str = ""
     saved: SavedMemory | None = None
     wakes: bool = False
+    pin: str = ""
+    image_digest: str = ""
 
 
 #: The first generation of a sandbox.
@@ -427,6 +436,7 @@ def new_sandbox(
         now_ms,
         now_ms + spec.ttl_ms if spec.ttl_ms else 0,
         project=project,
+        pin=spec.image_object,
     )
 
 
@@ -461,17 +471,10 @@ class RuntimeRow(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Original(Struct, frozen=True, array_like=True, gc=False):
-    """A snapshot or an image that a node reports; see prism.agent.v1.Original.
-
-    Attributes:
-        is_removed: Set by the state, never by the node: its row was removed or replaced.
-    """
+    """An object that a node reports; see prism.agent.v1.Original."""
 
     reference: str
-    id: str
-    content_digest: str = ""
-    is_cache: bool = False
-    is_removed: bool = False
+    is_partial: bool = False
 
 
 class Originals(Struct, frozen=True, array_like=True, gc=False):
@@ -498,8 +501,6 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
         heartbeat_ms: Heartbeat interval that the node has received.
         last_seen_ms: When a leader last heard from the node, as of the last change of this row.
         drain_ms: If the node is draining: when its remaining sandboxes are deleted; otherwise 0.
-        outdated: References under which the node has something that the catalogue contradicts. It
-            gets no sandboxes with these images or snapshots.
     """
 
     id: str
@@ -518,7 +519,6 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     last_seen_ms: int
     cordoned: bool = False
     drain_ms: int = 0
-    outdated: tuple[str, ...] = ()
 
     @property
     def is_certified(self) -> bool:
@@ -585,8 +585,32 @@ def is_away(row: SandboxRow) -> bool:
 
 
 def start_image(row: SandboxRow) -> str:
-    """Return the image or the snapshot that a node needs to start a sandbox."""
-    return row.saved.copy if row.saved is not None and is_restoring(row) else row.spec.image
+    """Return the object, or else the name of the image, that a node needs to start a sandbox."""
+    if row.saved is not None and is_restoring(row):
+        return row.saved.copy
+    return row.spec.image_object or row.spec.image
+
+
+def is_beginning(row: SandboxRow) -> bool:
+    """Return whether a sandbox may still have to get its image or its snapshot."""
+    return row.state in _BEGINNING
+
+
+def looks_up_name(row: SandboxRow) -> bool:
+    """Return whether a sandbox is to start from a name that has meant no object so far."""
+    has_image = row.start_count > 1 and bool(row.image_digest)
+    return is_beginning(row) and not has_image and start_image(row) == row.spec.image
+
+
+def may_begin_anew(spec: Spec) -> bool:
+    """Return whether a sandbox can start from its image or its snapshot a second time."""
+    return spec.on_node_loss is OnNodeLoss.RESCHEDULE or spec.on_preemption is OnPreemption.REQUEUE
+
+
+def pins_of(row: SandboxRow) -> tuple[str, str]:
+    """Return the references of the objects that a sandbox keeps. Each can be empty."""
+    has_copy = row.saved is not None and row.state is not SandboxState.DELETED
+    return row.pin, row.saved.copy if row.saved and has_copy else ""
 
 
 def is_moving(row: SandboxRow) -> bool:

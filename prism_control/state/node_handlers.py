@@ -117,7 +117,6 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             last_seen_ms=tables.now_ms,
             cordoned=is_leaving or any(each.cordoned for each in before),
             drain_ms=max((each.drain_ms for each in before), default=0),
-            outdated=tables.catalogue.outdated(command.node_id),
         )
     )
     if previous is None or _offer(previous) != _offer(node):
@@ -286,9 +285,8 @@ def set_images(tables: Tables, command: SetNodeImages) -> Applied:
     others = {label for label in node.labels if not label[0].startswith(IMAGE_LABEL)}
     labels = tuple(sorted(others | {(IMAGE_LABEL + image, "") for image in command.images}))
     tables.catalogue.set_report(node.id, command.originals)
-    outdated = tables.catalogue.outdated(node.id)
-    if (labels, outdated) != (node.labels, node.outdated):
-        tables.put_node(replace(node, labels=labels, outdated=outdated))
+    if labels != node.labels:
+        tables.put_node(replace(node, labels=labels))
     return Applied()
 
 

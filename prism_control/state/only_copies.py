@@ -1,20 +1,23 @@
-"""Finds the data that would be lost with a node (docs/adr/0138).
+"""Finds the data that would be lost with a node (docs/data.md).
 
 Messages written here are part of the replicated state; see `machine` before you change one.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from typing import Final
 
 from prism_contract.downloads import parse_version
 from prism_contract.image_names import BUILD_CACHE_VOLUME, OTHER_DATA, SHARED, SNAPSHOT, split_owner
-from prism_control.state.catalogue import Standing
+from prism_control.state.catalogue import Status
 from prism_control.state.model import NodeRow, NodeState, Original, object_store_of, plain_name
 from prism_control.state.node_groups import InstanceState
+from prism_control.state.objects import Kind
 from prism_control.state.tables import Tables
 from prism_control.state.volumes import VolumeRow
+from prism_daemon_base.objects import unknown_name
 
 #: Things that are named for one node. The others are only counted, to keep messages readable.
 _NAMED_MAX: Final = 10
@@ -31,6 +34,8 @@ class OnlyCopies:
     def __init__(self, tables: Tables) -> None:
         self._catalogue = tables.catalogue
         self._nodes = tables.nodes
+        self._sandboxes = tables.sandboxes
+        self._unreported = tables.catalogue.unreported()
         #: By the id of the node.
         self._volumes: dict[str, list[VolumeRow]] = {}
         for row in tables.volumes.values():
@@ -49,26 +54,43 @@ class OnlyCopies:
     def on(self, node: NodeRow) -> list[str]:
         """Return what would be lost with a node, such as "volume data"; empty: nothing."""
         found = sorted(map(_describe_volume, self._volumes.get(node.id, ())))
-        reported = self._catalogue.reported(node.id).values()
+        reported = [*self._catalogue.reported(node.id).values()]
+        reported += (Original(it.reference) for it in self._unreported if it.node_id == node.id)
         found += sorted(text for each in reported if (text := self._loss(node.id, each)))
         more = len(found[_NAMED_MAX:]) + self._catalogue.unlisted(node.id)
         return [*found[:_NAMED_MAX], f"{more} more"] if more else found
 
     def _loss(self, node_id: str, item: Original) -> str:
         """Return the name of something that a node reports, if it would be lost with the node."""
-        standing = self._catalogue.standing(item)
-        if standing in (Standing.CACHE, Standing.STALE):
-            return ""
         if item.reference.startswith(OTHER_DATA):
             return item.reference.removeprefix(OTHER_DATA)
-        if standing is not Standing.COPY:
-            return f"{_describe(item)} (not in the catalogue)"
-        row = self._catalogue.rows[item.reference]
-        others = [each for each in self._catalogue.holders(row) if each != node_id]
-        is_stored = self._catalogue.store_of(row) in self._stores
-        if is_stored or row.origin or row.is_prepared or not self._staying.isdisjoint(others):
+        catalogue, status = self._catalogue, self._catalogue.status(item.reference)
+        if item.is_partial or status is Status.TOMBSTONE:
             return ""
-        return _describe(item) + (_why_not_counted(self._nodes[others[0]]) if others else "")
+        if status is Status.LEASED:
+            return "data that is being saved"
+        if status is Status.UNKNOWN:
+            return f"{_describe(unknown_name(item.reference))} (not in the catalogue)"
+        row = catalogue.rows[item.reference]
+        others = [each for each in catalogue.holders(row) if each != node_id]
+        # Each replica of a snapshot has its base too. So a base counts only while a node loads it.
+        is_covered = row.kind is Kind.BASE and not (
+            catalogue.is_pinned(row) and self._users.get(row.reference, set()) - {node_id, *others}
+        )
+        is_stored = catalogue.store_of(row) in self._stores
+        if is_stored or row.is_cache or is_covered or not self._staying.isdisjoint(others):
+            return ""
+        text = _describe(row.name) + ("" if row.is_named else " (still in use)")
+        return text + (_why_not_counted(self._nodes[others[0]]) if others else "")
+
+    @functools.cached_property
+    def _users(self) -> dict[str, set[str]]:
+        """By reference: the ids of the nodes whose sandboxes pin it. Their reports can be late."""
+        users: dict[str, set[str]] = {}
+        for row in self._sandboxes.values():
+            if row.pin:
+                users.setdefault(row.pin, set()).add(row.node_id)
+        return users
 
     def let_go(self, node: NodeRow) -> None:
         """Do not count the copies of a node any more, because it was chosen to leave."""
@@ -97,8 +119,8 @@ def _describe_volume(row: VolumeRow) -> str:
     return f"volume {name}{of_project(project)}"
 
 
-def _describe(original: Original) -> str:
-    owner, name = split_owner(original.reference)
+def _describe(owned_name: str) -> str:
+    owner, name = split_owner(owned_name)
     kind = "snapshot" if name.startswith(SNAPSHOT) else "image"
     if recording := parse_version(name)[0]:
         kind, name = "recording", recording

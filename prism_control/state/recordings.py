@@ -7,20 +7,20 @@ a *head*, and the recording is the sum of its heads.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from prism_contract.downloads import parse_version
-from prism_control.state.catalogue import SavedRow
+from prism_control.state.objects import Kind, SavedRow
 
 
 def by_recording(rows: Iterable[SavedRow]) -> dict[tuple[str, str], list[SavedRow]]:
     """Return the versions among some rows, the oldest first, by the owner and the recording."""
     found: dict[tuple[str, str], list[SavedRow]] = {}
     for row in rows:
-        if name := parse_version(row.reference)[0]:
-            found.setdefault((row.owner, name), []).append(row)
+        if row.kind is Kind.RECORDING and row.is_named:
+            found.setdefault((row.owner, parse_version(row.name)[0]), []).append(row)
     for versions in found.values():
-        versions.sort(key=lambda row: (parse_version(row.reference)[1], row.reference))
+        versions.sort(key=lambda row: (parse_version(row.name)[1], row.name))
     return found
 
 
@@ -69,20 +69,14 @@ def superseded(
     ]
 
 
-def uncounted(references: Mapping[str, str], rows: Iterable[SavedRow]) -> set[str]:
-    """Return the digests of the versions that a quota leaves out, because they soon go.
+def uncounted(rows: Iterable[SavedRow]) -> set[str]:
+    """Return the references of the versions that a quota leaves out, because they soon go.
 
     All heads count. Users can give any image the name of a version, and then nothing replaces it.
-
-    Args:
-        references: The digests of a project's images, also of those without a row.
-        rows: Its rows.
     """
-    recordings = {name: versions for (_, name), versions in by_recording(rows).items()}
-    counted = {row.id for versions in recordings.values() for row in heads(versions)}
-    counted |= {it for name, it in references.items() if parse_version(name)[0] not in recordings}
-    return set(references.values()) - counted
+    found = by_recording(rows).values()
+    return {row.reference for versions in found for row in {*versions} - {*heads(versions)}}
 
 
 def _tag(row: SavedRow) -> bytes:
-    return row.reference.rpartition(":")[2].encode()
+    return row.name.rpartition(":")[2].encode()

@@ -104,7 +104,7 @@ def _release_projects(tables: Tables, command: RegionAccess) -> None:
             continue
         owner = tables.image_owner(row.name)
         tables.drop_project(row.name)
-        if all(each.origin for each in tables.catalogue.of_owner(owner)):
+        if all(each.is_cache or not each.is_named for each in tables.catalogue.of_owner(owner)):
             remove_owner(tables, owner)
         else:
             tables.put_project(replace(row, region=""))

@@ -239,6 +239,7 @@ def _record_state(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
         acknowledged=True,
         memory_format=intern(report.memory_format) or (row.memory_format if is_starting else ""),
         saved=row.saved if is_starting else None,
+        image_digest=intern(report.image_digest) or row.image_digest,
     )
 
 
@@ -272,6 +273,7 @@ def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxS
         end_ms=tables.now_ms if state is SandboxState.DELETED else row.end_ms or tables.now_ms,
         acknowledged=True,
         saved=row.saved if keeps_copy else None,
+        image_digest=intern(report.image_digest) or row.image_digest,
     )
 
 

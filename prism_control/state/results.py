@@ -100,6 +100,12 @@ class Applied(Struct, frozen=True, gc=False):
     """The command was applied. Parts that were outdated or changed nothing were ignored."""
 
 
+class Leased(Struct, frozen=True, gc=False):
+    """The id of a new lease."""
+
+    lease: str
+
+
 class Created(Struct, frozen=True, array_like=True, gc=False, tag=3):
     """The stored result of a create, from which the first answer can be rebuilt.
 
@@ -134,7 +140,7 @@ class Created(Struct, frozen=True, array_like=True, gc=False, tag=3):
 
 #: The result of a user's command.
 UserResult: TypeAlias = Ok | Refused
-Result: TypeAlias = Ok | Refused | GangOk | NodeOk | ProjectOk | Assigned | Applied
+Result: TypeAlias = Ok | Refused | GangOk | NodeOk | ProjectOk | Assigned | Leased | Applied
 
 
 class RequestRow(Struct, frozen=True, array_like=True, gc=False):

@@ -82,7 +82,7 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
         )
     if index.isolation and (refused := check_isolation(tables, project, command.spec)):
         return refused
-    spec = tables.intern(command.spec)
+    spec = tables.with_image_object(command.spec)
     if index.quota is not NO_QUOTA:
         refused = check_quota(index.quota, tables.used_everywhere(project), project, spec, None)
         if refused is not None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from prism_control.state.catalogue import SavedRow
+from prism_control.state.objects import FinishSave
 
 
 class PutCopy(Struct, frozen=True, array_like=True, gc=False, tag=120):
@@ -19,7 +19,7 @@ class PutCopy(Struct, frozen=True, array_like=True, gc=False, tag=120):
     sandbox_id: str
     generation: int
     start_count: int
-    snapshot: SavedRow
+    snapshot: FinishSave
 
 
 class DistrustCopies(Struct, frozen=True, array_like=True, gc=False, tag=121):

@@ -9,9 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from prism_contract.image_names import SNAPSHOT, without_owner
 from prism_control.state import catalogue_handlers
-from prism_control.state.catalogue import PutSaved
 from prism_control.state.model import (
     DesiredState,
     NodeRow,
@@ -24,7 +22,7 @@ from prism_control.state.model import (
     object_store_of,
     offers,
 )
-from prism_control.state.results import Applied, RefusalKind, Refused
+from prism_control.state.results import Applied, RefusalKind, Refused, Result
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
 from prism_control.state.tables import Tables
 from prism_daemon_base.capabilities import Capability
@@ -51,24 +49,28 @@ def rests(row: SandboxRow) -> bool:
     return is_idle and row.saved is not None and is_placed(row)
 
 
-def put_copy(tables: Tables, command: PutCopy) -> Applied | Refused:
+def put_copy(tables: Tables, command: PutCopy) -> Result:
     """Record a snapshot as the copy of a saved sandbox."""
     row = tables.sandboxes.get(command.sandbox_id)
     wanted = command.generation, command.start_count
     saved = row.saved if row is not None and rests(row) else None
     if row is None or saved is None or (row.generation, row.start_count) != wanted:
         return Refused(RefusalKind.WRONG_STATE, "the sandbox is not saved any more")
-    result = catalogue_handlers.put(tables, PutSaved(command.snapshot))
-    if isinstance(result, Applied):
-        tables.update_sandbox(row, saved=replace(saved, copy=command.snapshot.reference))
-    return result
+
+    def pin() -> Applied:
+        copy = command.snapshot.rows[0]
+        tables.update_sandbox(row, saved=replace(saved, copy=copy.reference, name=copy.plain_name))
+        return Applied()
+
+    return catalogue_handlers.finish_save(tables, command.snapshot, pin)
 
 
 def distrust(tables: Tables, command: DistrustCopies) -> Applied:
     """Let no copy run until the node of its sandbox has said that this is still saved.
 
-    Also keep the machines of node groups that the state has forgotten.
+    Also keep the machines of node groups, and the objects, that the state has forgotten.
     """
+    tables.catalogue.forget_leases()
     for group in list(tables.node_groups.values()):
         tables.put_node_group(replace(group, may_lack_machines=True))
     for row in [row for row in tables.sandboxes.values() if row.saved is not None]:
@@ -97,6 +99,7 @@ def fall_back_on_copy(tables: Tables, row: SandboxRow, message: str) -> bool:
         desired=DesiredState.RUNNING if waits else DesiredState.SAVED,
         generation=row.generation + 1,
         start_count=1,
+        pin=row.pin or tables.catalogue.image_of(row.saved.copy),  # it outlives the copy
         node_id="",
         node_name="",
         reason="",
@@ -129,8 +132,7 @@ def copy_advice(row: SandboxRow) -> str:
     """Return the end of the message of a LOST sandbox whose copy must not run by itself."""
     if row.saved is None or not row.saved.copy or not row.saved.may_have_run:
         return ""
-    name = without_owner(row.saved.copy).removeprefix(SNAPSHOT)
-    return f"; `prismctl create --snapshot {name}` goes on from where it was saved"
+    return f"; `prismctl create --snapshot {row.saved.name}` goes on from where it was saved"
 
 
 def can_be_saved(row: SandboxRow, node: NodeRow) -> bool:

@@ -20,7 +20,6 @@ from msgspec import Struct
 from msgspec.structs import force_setattr, replace
 
 from prism_contract.errors import PrismError
-from prism_control.state.catalogue import NodeReport, Removal, SavedRow
 from prism_control.state.commands import VERSION
 from prism_control.state.joining import Admission, JoinToken
 from prism_control.state.model import (
@@ -32,6 +31,7 @@ from prism_control.state.model import (
 )
 from prism_control.state.moves import MoveRow
 from prism_control.state.node_groups import InstanceRow, NodeGroupRow
+from prism_control.state.objects import Lease, NodeReport, SavedRow, Series
 from prism_control.state.projects import ProjectRow
 from prism_control.state.regions import RegionAccess, RegionRow
 from prism_control.state.results import Created, RequestRow
@@ -83,12 +83,12 @@ class SnapshotView(Struct, frozen=True):
     join_tokens: Sequence[JoinToken] = ()
     admissions: Sequence[Admission] = ()
     saved: Sequence[SavedRow] = ()
-    removals: Sequence[Removal] = ()
+    leases: Sequence[Lease] = ()
+    series: Sequence[Series] = ()
     node_reports: Sequence[NodeReport] = ()
     moves: Sequence[MoveRow] = ()
     stored: Sequence[StoredCopy] = ()
     uploads: Sequence[Folder] = ()
-    retired: Sequence[StoredCopy] = ()
     garbage: Sequence[Folder] = ()
 
 
@@ -127,12 +127,12 @@ _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {
     20: ("join_tokens", JoinToken),
     21: ("admissions", Admission),
     30: ("saved", SavedRow),
-    31: ("removals", Removal),
     32: ("node_reports", NodeReport),
     33: ("stored", StoredCopy),
     34: ("uploads", Folder),
     35: ("garbage", Folder),
-    36: ("retired", StoredCopy),
+    37: ("leases", Lease),
+    38: ("series", Series),
     40: ("moves", MoveRow),
 }
 

@@ -2,8 +2,7 @@
 
 A folder is first an upload, then needed by copies, and then garbage. It never goes back, and its
 name is never used again. So any node can remove garbage at any time, however late, and however
-many nodes write meanwhile. A copy whose row is gone is retired: it keeps its folders until the
-leader releases it, because sandboxes may still read them.
+many nodes write meanwhile.
 
 See `state.commands` before you change a command.
 """
@@ -19,8 +18,8 @@ from msgspec.structs import replace
 
 from prism_contract.image_names import split_owner
 
-#: Folders of one store that wait for their removal. Each failed upload adds one, so above this
-#: number no upload begins. It also limits the retired copies, for each owner by itself.
+#: Folders of one owner in one store that wait for their removal. Each failed upload adds one, so
+#: above this number no upload of this owner begins.
 GARBAGE_MAX: Final = 50_000
 
 
@@ -29,14 +28,12 @@ class Folder(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         store: BUCKET[/PREFIX].
-        reference: The row of the catalogue for which it is written. Empty for garbage.
-        create_ms: When this row was created.
+        reference: The row of the catalogue for which it is written.
     """
 
     name: str
     store: str
     reference: str
-    create_ms: int = 0
 
     @property
     def owner(self) -> str:
@@ -50,14 +47,11 @@ class StoredCopy(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         needs: Names of the other folders that have some of its chunks.
         marks: Copies with equal marks probably have equal chunks.
-        image_digest: Of the image, or of the image of the snapshot; so is the next one.
     """
 
     folder: Folder
     needs: tuple[str, ...] = ()
     marks: tuple[int, ...] = ()
-    image_digest: str = ""
-    image_content_digest: str = ""
 
     @property
     def names(self) -> set[str]:
@@ -66,29 +60,18 @@ class StoredCopy(Struct, frozen=True, array_like=True, gc=False):
 
 
 class BeginUpload(Struct, frozen=True, array_like=True, gc=False, tag=111):
-    """Reserves a new folder for a row, if it still has this id. Result: Applied, or Refused.
+    """Reserves a new folder for a row, if that still exists. Result: Applied, or Refused.
 
     The folder of an earlier upload of the row becomes garbage.
     """
 
     folder: Folder
-    id: str
 
 
 class FinishUpload(Struct, frozen=True, array_like=True, gc=False, tag=112):
     """Records a copy, unless one of its folders has become garbage. Result: Applied, or Refused."""
 
     copy: StoredCopy
-
-
-class ReleaseCopies(Struct, frozen=True, array_like=True, gc=False, tag=114):
-    """Forgets retired copies that no sandbox reads any more. Result: Applied.
-
-    Attributes:
-        names: Of their own folders.
-    """
-
-    names: tuple[str, ...]
 
 
 class ForgetFolders(Struct, frozen=True, array_like=True, gc=False, tag=113):
@@ -105,32 +88,23 @@ class StoredCopies:
         #: By reference.
         self.copies: dict[str, StoredCopy] = {}
         self.uploads: dict[str, Folder] = {}
-        #: By the name of their own folder.
-        self.retired: dict[str, StoredCopy] = {}
         #: By name, the oldest first.
         self.garbage: dict[str, Folder] = {}
 
         # Derived.
-        #: By store and name: the number of copies that need a folder, with the retired ones.
+        #: By store and name: the number of copies that need a folder.
         self._users = Counter[tuple[str, str]]()
-        #: By store.
-        self._garbage_counts = Counter[str]()
-        #: By owner.
-        self._retired_counts = Counter[str]()
+        #: By store and owner.
+        self._garbage_counts = Counter[tuple[str, str]]()
 
     def begin(self, folder: Folder) -> bool:
         """Begin an upload; return False if too much garbage waits."""
-        waiting = self._garbage_counts[folder.store], self._retired_counts[folder.owner]
-        if max(waiting) >= GARBAGE_MAX:
+        if self._garbage_counts[folder.store, folder.owner] >= GARBAGE_MAX:
             return False
         if self.uploads.get(folder.reference, folder) != folder:
             self._discard(self.uploads[folder.reference])
         self.uploads[folder.reference] = folder
         return True
-
-    def has_little_garbage(self, store: str) -> bool:
-        """Return whether copies may be released. Too much garbage stops the uploads of all."""
-        return self._garbage_counts[store] < GARBAGE_MAX // 2
 
     def finish(self, copy: StoredCopy) -> bool:
         """End an upload; return False if it was given up, or needs a folder that is garbage."""
@@ -143,7 +117,7 @@ class StoredCopies:
         earlier = self.copies.get(folder.reference)
         self._add(copy)
         if earlier is not None:
-            self._retire(earlier)
+            self._release(earlier)
         return True
 
     def remove(self, reference: str) -> None:
@@ -151,53 +125,40 @@ class StoredCopies:
         if (upload := self.uploads.pop(reference, None)) is not None:
             self._discard(upload)
         if (copy := self.copies.pop(reference, None)) is not None:
-            self._retire(copy)
+            self._release(copy)
 
-    def release(self, names: Iterable[str]) -> None:
-        """Forget retired copies. The folders that only they have needed become garbage."""
-        for copy in filter(None, (self.retired.pop(name, None) for name in names)):
-            store = copy.folder.store
-            self._retired_counts[copy.folder.owner] -= 1
-            for name in sorted(copy.names):
-                self._users[store, name] -= 1
-                if not self._users[store, name]:
-                    del self._users[store, name]
-                    self._discard(replace(copy.folder, name=name))
+    def _release(self, copy: StoredCopy) -> None:
+        """Let the folders become garbage that only this copy has needed."""
+        store = copy.folder.store
+        for name in sorted(copy.names):
+            self._users[store, name] -= 1
+            if not self._users[store, name]:
+                del self._users[store, name]
+                self._discard(replace(copy.folder, name=name))
 
     def forget(self, names: Iterable[str]) -> None:
         """Forget garbage."""
         for name in names:
             if (folder := self.garbage.pop(name, None)) is not None:
-                self._garbage_counts[folder.store] -= 1
+                self._garbage_counts[folder.store, folder.owner] -= 1
 
     def load(
         self,
         copies: Iterable[StoredCopy],
         uploads: Iterable[Folder],
-        retired: Iterable[StoredCopy],
         garbage: Iterable[Folder],
     ) -> None:
         """Fill an empty table."""
         for copy in copies:
             self._add(copy)
         self.uploads = {each.reference: each for each in uploads}
-        for copy in retired:
-            self._use(copy)
-            self._retire(copy)
         for each in garbage:
             self._discard(each)
 
     def _add(self, copy: StoredCopy) -> None:
         self.copies[copy.folder.reference] = copy
-        self._use(copy)
-
-    def _use(self, copy: StoredCopy) -> None:
         self._users.update((copy.folder.store, name) for name in copy.names)
 
-    def _retire(self, copy: StoredCopy) -> None:
-        self.retired[copy.folder.name] = replace(copy, marks=())
-        self._retired_counts[copy.folder.owner] += 1
-
     def _discard(self, folder: Folder) -> None:
-        self.garbage[folder.name] = Folder(folder.name, folder.store, "")
-        self._garbage_counts[folder.store] += 1
+        self.garbage[folder.name] = folder
+        self._garbage_counts[folder.store, folder.owner] += 1

@@ -14,6 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from prism_contract.limits import MIB
+from prism_contract.names import HOST_IMAGE
 from prism_control.state.catalogue import Catalogue
 from prism_control.state.events import (
     Event,
@@ -42,6 +43,8 @@ from prism_control.state.model import (
     Spec,
     holds_all_resources,
     is_placed,
+    may_begin_anew,
+    pins_of,
 )
 from prism_control.state.moves import MoveRow, is_at_rest
 from prism_control.state.node_groups import InstanceRow, NodeGroupRow
@@ -248,6 +251,13 @@ class Tables:
             self._specs[spec] = shared = spec
         return shared
 
+    def with_image_object(self, spec: Spec) -> Spec:
+        """Return the shared spec that has the object to which the name of its image points now."""
+        found = "" if spec.image == HOST_IMAGE else self.catalogue.reference_of(spec.image)
+        return self.intern(
+            spec if found == spec.image_object else replace(spec, image_object=found)
+        )
+
     def create_sandbox(self, row: SandboxRow, index: ProjectIndex) -> SandboxRow:
         """Add a new row to the table and to the index of its project.
 
@@ -260,6 +270,8 @@ class Tables:
     def update_sandbox(self, row: SandboxRow, **changes: object) -> SandboxRow:
         """Change fields of a row, and give it the next revision."""
         fresh = replace(row, revision=self.revision + 1, **changes)
+        if fresh.pin or row.saved is not None or fresh.saved is not None:
+            fresh = self._update_pins(row, fresh)
         self._emit(SandboxChanged(fresh, row))
         self.sandboxes[fresh.id] = fresh
         self._reindex(row, fresh)
@@ -269,6 +281,23 @@ class Tables:
             for move in [each for each in self.moves.values() if each.concerns(fresh)]:
                 if not is_at_rest(fresh, self.nodes[move.source_id]):
                     self.drop_move(move, is_done=False)
+        return fresh
+
+    def _update_pins(self, row: SandboxRow, fresh: SandboxRow) -> SandboxRow:
+        """Return a changed sandbox that pins only what it still needs, and tell the catalogue."""
+        state, pin, before = fresh.state, fresh.pin, pins_of(row)
+        has_failed = state is SandboxState.FAILED
+        if state is SandboxState.DELETED or (has_failed and not fresh.image_digest):
+            pin = ""
+        elif has_failed or (state is SandboxState.READY and not may_begin_anew(fresh.spec)):
+            pin = self.catalogue.image_of(pin)  # it has its own copy of a snapshot's disk
+        if pin != fresh.pin:
+            fresh = replace(fresh, pin=pin)
+        if (after := pins_of(fresh)) != before:
+            for reference in after:
+                self.catalogue.pin(reference)
+            for reference in before:
+                self.catalogue.unpin(reference)
         return fresh
 
     def _release_volumes(self, row: SandboxRow) -> None:
@@ -465,12 +494,12 @@ class Tables:
             join_tokens=tuple(self.joining.tokens.values()),
             admissions=tuple(self.joining.admissions.values()),
             saved=tuple(self.catalogue.rows.values()),
-            removals=self.catalogue.removals(),
+            leases=tuple(self.catalogue.leases.values()),
+            series=tuple(self.catalogue.series.values()),
             node_reports=self.catalogue.node_reports(),
             moves=tuple(self.moves.values()),
             stored=tuple(self.catalogue.stored.copies.values()),
             uploads=tuple(self.catalogue.stored.uploads.values()),
-            retired=tuple(self.catalogue.stored.retired.values()),
             garbage=tuple(self.catalogue.stored.garbage.values()),
         )
 
@@ -481,8 +510,8 @@ class Tables:
         self.joining.tokens.update((token.digest, token) for token in view.join_tokens)
         self.joining.admissions.update((each.name, each) for each in view.admissions)
         self.usage.load(view.usage, view.node_totals)
-        self.catalogue.load(view.saved, view.removals, view.node_reports)
-        self.catalogue.stored.load(view.stored, view.uploads, view.retired, view.garbage)
+        self.catalogue.load(view.saved, view.leases, view.series, view.node_reports)
+        self.catalogue.stored.load(view.stored, view.uploads, view.garbage)
         for project in view.projects:
             self._load_project(project)
         for row in view.sandboxes:
@@ -528,6 +557,8 @@ class Tables:
             index.names[name] = key
             index.prefixes.add(name, key)
             self._count(index, row, 1)
+            for reference in pins_of(row) if row.pin or row.saved else ():
+                self.catalogue.pin(reference)
             for mount in row.spec.volumes:
                 self.volume_users.setdefault(mount.name, set()).add(key)
         if is_placed(row):

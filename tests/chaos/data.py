@@ -16,7 +16,7 @@ from typing import Final
 
 import psutil
 
-from prism_agent.chunks.blob import mark_checked
+from prism_agent.data.chunks.blob import mark_checked
 from prism_client import AsyncSandbox, DataUnavailableError, Result
 from prism_contract.limits import MIB
 from tests.chaos.cluster import REGISTRY_HOST, ChaosCluster, Worker

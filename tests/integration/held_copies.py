@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from prism_agent.chunks.disks import receive_disk
-from prism_agent.copies import moves
-from prism_agent.disks.saved_machine import copy_without_memory
-from prism_agent.snapshots import store
+from prism_agent import moves
+from prism_agent.data.chunks.disks import receive_disk
+from prism_agent.data.disks.saved_machine import copy_without_memory
+from prism_agent.data.snapshots import store
 from tests.integration.agent.process import AgentProcess
 from tests.integration.harness import wait_for
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_client import AsyncPrism, BuildError
 from prism_client.aio.building import build
 from prism_contract.dockerfile.parser import DockerfileError
@@ -331,4 +331,4 @@ async def test_a_stage_has_the_files_and_the_settings_of_one_image_though_it_is_
     await build_base("old")
     monkeypatch.setattr(build, "create_sandbox", create_and_replace)
     dockerfile = "FROM replaced:1\nRUN echo $VERSION $(cat /version)"
-    assert await run_build(prism, directory, dockerfile) == ["new new"]
+    assert await run_build(prism, directory, dockerfile) == ["old old"]

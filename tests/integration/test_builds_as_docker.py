@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_client.aio.connection import Connection
 from tests.docker_parity.cases import CASES, Case, connect, read
 from tests.integration import harness

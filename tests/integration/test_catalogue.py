@@ -17,7 +17,7 @@ import pytest
 from prism.image.v1 import image_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_agent.chunks.disks import index_disk
+from prism_agent.data.chunks.disks import index_disk
 from prism_client import AsyncPrism, PrismError
 from tests.image_builder import busybox_image, file, layer
 from tests.integration import harness
@@ -35,9 +35,9 @@ pytestmark = pytest.mark.skipif(
 BASE, APP = "127.0.0.1:9/base:1", "127.0.0.1:9/app:1"
 #: For agents whose transfers must fail: they make all attempts, but ten times as fast.
 QUICK_RETRIES = """
-from prism_agent.chunks import fetcher
-from prism_agent.copies import cluster_images
-from prism_agent.snapshots import fetch
+from prism_agent.data.chunks import fetcher
+from prism_agent.data.replicas import cluster_images
+from prism_agent.data.snapshots import fetch
 cluster_images._RETRY_S /= 10
 fetch._RETRY_S /= 10
 fetcher._FAILED_S /= 10
@@ -199,7 +199,7 @@ async def test_a_node_that_returns_drops_what_was_removed_or_replaced(tmp_path: 
             snapshots = await away.snapshots.ListSnapshots(snapshot_pb2.ListSnapshotsRequest())
             images = await away.images.ListImages(image_pb2.ListImagesRequest())
             names = [name for image in images.images for name in image.references]
-            return not snapshots.snapshots and names == [APP]
+            return not snapshots.snapshots and len(names) == len(images.images) == 1
 
         await harness.until(has_dropped)
         assert await prism.snapshots.list() == []
@@ -208,7 +208,7 @@ async def test_a_node_that_returns_drops_what_was_removed_or_replaced(tmp_path: 
 #: The first transfer of an image creates a file before its end, and waits until that has a text.
 _ARRIVES_LATE = """
 import asyncio, pathlib
-from prism_agent.images.writer import ImageWriter
+from prism_agent.data.images.writer import ImageWriter
 take, mark = ImageWriter.take, pathlib.Path({mark!r})
 async def take_slowly(*arguments):
     layers = await take(*arguments)
@@ -241,12 +241,14 @@ async def test_a_copy_that_was_on_its_way_does_not_bring_a_removed_image_back(
             return "READY" if sandbox.HasField("ready_time") else sandbox.reason
 
         wait_for("the end of the start", lambda: outcome() not in ("", "PULLING_IMAGE"))
-        assert outcome() == "IMAGE_NOT_FOUND"
+        assert outcome() == "READY"
         assert not cluster.control.call("ListImages").images
+        with pytest.raises(PrismError, match="app:1"):
+            await cluster.version(APP, "two")
 
 
 @pytest.mark.parametrize("importer", ["one", "two"])
-async def test_a_sandbox_gets_the_new_image_if_the_old_one_is_replaced_on_its_way(
+async def test_a_sandbox_keeps_its_image_if_that_is_replaced_on_its_way(
     tmp_path: Path, importer: str
 ) -> None:
     mark = tmp_path / "on-its-way"
@@ -258,8 +260,55 @@ async def test_a_sandbox_gets_the_new_image_if_the_old_one_is_replaced_on_its_wa
             await asyncio.to_thread(wait_for, "the transfer", mark.exists)
             cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node {importer}")
             mark.write_text("go on")
-        assert version.result() == "v2"
-        assert await cluster.version(APP, "one") == "v2"
+        assert version.result() == "v1"
+        assert [await cluster.version(APP, node) for node in ("one", "two")] == ["v2"] * 2
+
+
+async def test_a_sandbox_that_is_older_than_its_image_pins_it_when_its_node_asks(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+        cluster.control.call("CordonNode", node="two")
+        spec = {"image": APP, "node_selector": {"n": "two"}}
+        cluster.control.call("CreateSandbox", name="early", spec=spec)
+        cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one")
+        cluster.control.call("UncordonNode", node="two")
+        early = await cluster.prism.connect("early")
+        await harness.until_result(early.info, lambda info: info.state == "READY")
+        await cluster.prism.images.delete(APP)
+        (kept,) = cluster.control.call("ListImages", with_unnamed=True).images
+        assert kept.digest == cluster.control.call("GetSandbox", sandbox="early").image_digest
+
+
+async def test_the_same_image_again_keeps_its_replicas_or_repairs_them(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two", "three", flags=("--copies=1",)) as cluster:
+        path = archive(tmp_path, "v1")
+        for node in ("one", "two"):
+            cluster.run(f"image import {path} {APP} --node {node}")
+        assert cluster.having(APP) == ["one", "two"]
+        for node in ("one", "two"):
+            await cluster.agents[node].kill()
+        cluster.run(f"image import {path} {APP} --node three")
+        assert await cluster.version(APP, "three") == "v1"
+        # The first name has no owner, and the complete form of the second one is too long.
+        async with cluster.prism.create(APP, node_selector={"n": "three"}) as sandbox:
+            for name in ("host", "localhost/" + "a" * 500):
+                with pytest.raises(PrismError, match=r"choose another name|is longer than"):
+                    await sandbox.commit(name)
+
+
+async def test_a_sandbox_that_was_stopped_during_its_pull_starts_later(
+    tmp_path: Path, registry: Registry
+) -> None:
+    image, mark = registry.push(busybox_image(tmp_path / "app"), "stopped:1"), tmp_path / "mark"
+    prelude = _ARRIVES_LATE.format(mark=str(mark))
+    async with start(tmp_path, "one", "two", prelude=prelude) as cluster:
+        await cluster.version(image, "one")
+        spec = {"image": image, "node_selector": {"n": "two"}}
+        cluster.control.call("CreateSandbox", name="slow", spec=spec)
+        wait_for("the transfer", mark.exists)
+        cluster.run("stop slow")
+        cluster.run("start slow")
 
 
 async def test_one_agent_cannot_give_its_image_to_the_sandboxes_of_other_nodes(
@@ -271,9 +320,12 @@ async def test_one_agent_cannot_give_its_image_to_the_sandboxes_of_other_nodes(
         # It is newer than the true one. One name exists, and the others do not.
         false = archive(tmp_path, "false").read_bytes()
         names = (f"shared//{APP}", APP, f"shared//{BASE}")
-        for name in names:
+        for number, name in enumerate(names * 2, 1):
+            lease = f"{'0' * 12}-{number}" if number <= len(names) else ""  # objects, and tags
             parts = [
-                image_pb2.ImportImageRequest(image=name, data=false[begin : begin + 2**20])
+                image_pb2.ImportImageRequest(
+                    image=name, lease=lease, data=false[begin : begin + 2**20]
+                )
                 for begin in range(0, len(false), 2**20)
             ]
             await cluster.agents["evil"].images.ImportImage(iter(parts))

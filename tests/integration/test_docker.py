@@ -23,7 +23,7 @@ from docker.errors import APIError, ContainerError, ImageNotFound, NotFound
 from docker.types import Mount
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_cli.docker import server  # noqa: F401 - it adds the routes
 from prism_cli.docker.box import Box
 from prism_cli.docker.door import DOOR_LABEL, Door

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from tests.image_builder import debian_image
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess

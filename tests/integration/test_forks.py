@@ -6,9 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from prism.snapshot.v1 import snapshot_pb2
+from prism.sandbox.v1.sandbox_pb2 import ForkSandboxRequest
 
-from prism_contract.image_names import fork_name
 from tests.integration import harness
 from tests.integration.harness import wait_for
 from tests.integration.held_copies import PRELUDE, holding, wait_until_held
@@ -24,7 +23,7 @@ def snapshots(directory: Path) -> list[Path]:
 
 
 async def test_a_client_that_is_killed_leaves_no_snapshot(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with start(tmp_path, "one", prelude=PRELUDE) as cluster:
         web, agent = await cluster.prism.create(name="web"), cluster.agents["one"]
         await web.files.write("/opt/file", "original")
         # The fork waits for a node, so its snapshot must stay although nobody asks for it.
@@ -40,11 +39,11 @@ async def test_a_client_that_is_killed_leaves_no_snapshot(tmp_path: Path) -> Non
             finally:
                 client.send_signal(signal.SIGKILL)
         (needed,) = snapshots(tmp_path)
-        # This is what remains of a call that ends between the copy and the commit.
-        left = snapshot_pb2.CreateSnapshotRequest(
-            sandbox=web.id, name=fork_name("web"), ttl={"seconds": 3600}, uses=1
-        )
-        await agent.snapshots.CreateSnapshot(left)
+        # This call ends between the copy and the commit.
+        with holding(agent):
+            call = cluster.control.sandboxes.ForkSandbox.future(ForkSandboxRequest(sandbox="web"))
+            wait_until_held(agent)
+            call.cancel()
         wait_for("only the needed one stays", lambda: snapshots(tmp_path) == [needed])
 
         async with run_agents(cluster.control, tmp_path, names=["two"], is_labeled=True):

@@ -1,7 +1,9 @@
 """A node that was taken over can neither forge images unnoticed, nor read those of others."""
 
 import asyncio
+import os
 import re
+import shutil
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -11,7 +13,7 @@ import pytest
 from prism.agent.v1 import downloads_pb2, downloads_pb2_grpc
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
-from prism_agent.chunks import mounts
+from prism_agent.data.chunks import mounts
 from prism_client import AsyncPrism, AsyncSandbox, PrismError
 from prism_contract.rpc import tls
 from tests.image_builder import busybox_image, file, layer
@@ -28,7 +30,7 @@ pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem())
 #: An agent that changes a file of each layer that it pulls, and reports the most free disk.
 FORGER: Final = """
 import gzip, hashlib, msgspec, sys
-import prism_agent.images.storing as storing
+import prism_agent.data.images.storing as storing
 index = storing.index_layer
 
 def forge(draft, parts, check):
@@ -41,7 +43,7 @@ sys.argv.append("--disk=4096Gi")
 """
 #: An agent that loads the rest of an image only if the file DATA_DIR.load exists.
 ON_SIGNAL: Final = """
-import os, sys, prism_agent.images.writer as w
+import os, sys, prism_agent.data.images.writer as w
 w._REST_AFTER_S, complete = 0.1, w.ImageWriter.complete
 signal = next(it for it in sys.argv if it.startswith("--data-dir=")).partition("=")[2] + ".load"
 
@@ -107,6 +109,24 @@ async def test_a_forged_image_is_noticed_removed_everywhere_and_reported(
         assert await tool_of(await lazy.create(name, tool)) == "is honest"
 
 
+async def test_a_shared_import_needs_two_nodes_that_agree(
+    lazy: Cluster, tool: str, tmp_path: Path
+) -> None:
+    async def share(layout: Path) -> str:
+        archive = shutil.make_archive(str(layout), "tar", layout)
+        done = await lazy.prismctl("image", "import", "--shared", archive, "localhost/app:1")
+        return " ".join(done.stderr.split()) if done.returncode else ""
+
+    await lazy.add("hostile", prelude=FORGER)
+    await lazy.add("honest", prelude="import sys; sys.argv.append('--disk=100Gi')")
+    assert "nodes hostile and honest have got different files" in await share(tmp_path / "tool")
+    assert not await lazy.prism.images.list()
+    large = busybox_image(tmp_path / "large", layers=[layer([file("data", os.urandom(20 << 20))])])
+    assert not await share(large)
+    await lazy.agents["honest"].kill()
+    assert "no second node has confirmed it" in await share(large)
+
+
 async def test_a_shared_image_needs_two_nodes_that_agree(lazy: Cluster, tool: str) -> None:
     await lazy.add("hostile", prelude=FORGER)
     await lazy.add("honest", prelude="import sys; sys.argv.append('--disk=100Gi')")
@@ -137,7 +157,8 @@ async def test_a_snapshot_gives_no_right_to_the_image_that_it_names(
     snapshot = await (await lazy.create("hostile")).snapshot("bait")
     # The second time, the honest node has the snapshot already.
     for node in ("honest", "honest", "hostile"):
-        with pytest.raises(PrismError, match="no other node has the old one"):
+        why = "no node has a copy of it" if node == "honest" else "or its image was removed"
+        with pytest.raises(PrismError, match=why):
             await tool_of(await lazy.prism.create(snapshot=snapshot, node_selector={"n": node}))
 
 

@@ -16,7 +16,7 @@ import pytest
 from prism.access.v1 import access_pb2
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
-from prism_agent.chunks import mounts
+from prism_agent.data.chunks import mounts
 from prism_client import AsyncPrism, AsyncSandbox, DataUnavailableError, PrismError, WarmedImage
 from prism_contract.limits import MIB
 from prism_contract.rpc import tls
@@ -27,7 +27,7 @@ from tests.integration.agent.conftest import needs_sandboxes, running, runtime
 from tests.integration.agent.process import MAIN, AgentProcess
 from tests.integration.gateway.conftest import run_gateway
 from tests.registry import Registry, write_settings
-from tests.unit.agent.images.servers import Proxy, run_proxy
+from tests.unit.agent.data.images.servers import Proxy, run_proxy
 
 __all__ = ["needs_sandboxes", "runtime"]  # fixtures
 
@@ -36,11 +36,11 @@ pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem())
 FILES: Final = {name: random.Random(name).randbytes(2 * MIB) for name in "abcdef"}
 IMAGE_BYTES: Final = sum(map(len, FILES.values()))
 #: An agent that does not load the rest of an image by itself.
-ON_DEMAND: Final = "import prism_agent.images.writer as w; w._REST_AFTER_S += 3600"
+ON_DEMAND: Final = "import prism_agent.data.images.writer as w; w._REST_AFTER_S += 3600"
 #: An agent that answers for each image with the layers of the image `evil`.
 HOSTILE: Final = """
 from prism_agent.api.copies import ImageTransferService as Service
-from prism_agent.images.records import content_digest
+from prism_agent.data.images.records import content_digest
 find, read = Service.FindImage, Service.ReadChunks
 
 def evil(self):
@@ -303,7 +303,7 @@ async def test_warm_notices_images_that_a_node_has_removed_again(
 ) -> None:
     # The flag --image-disk does not take so little.
     limit = f"c.ImageCache.limit_bytes = property(lambda _: {IMAGE_BYTES + 13 * MIB}, lambda *_: 0)"
-    await lazy.add("small", prelude=f"import prism_agent.images.cache as c; {limit}")
+    await lazy.add("small", prelude=f"import prism_agent.data.images.cache as c; {limit}")
     images = push_suite(lazy, registry, 4, 4, 4)
     results = await lazy.prism.images.warm(images, disk="1Gi", jobs=1)
     there = {name for each in await lazy.prism.images.list() for name in each.references}

@@ -10,7 +10,7 @@ import psutil
 import pytest
 from prism.node.v1 import node_group_pb2 as pb
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_client import AsyncPrism
 from tests.image_builder import busybox_image
 from tests.integration.agent.conftest import why_no_sandboxes

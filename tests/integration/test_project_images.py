@@ -23,7 +23,7 @@ from prism.image.v1 import image_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2 as snapshots
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_contract.rpc.status import RemoteError, from_rpc_error
 from prism_daemon_base.caller import Role
 from tests.image_builder import busybox_image
@@ -162,7 +162,7 @@ async def test_same_names_in_two_projects_do_not_affect_each_other(
     teams.red.call("ForkSandbox", sandbox="web", name="fork")
     for name in ("saved", made):
         teams.red.call("DeleteSnapshot", name=name)
-    teams.red.call("DeleteImage", image=APP, reference_only=True)
+    teams.red.call("DeleteImage", image=APP)
     assert teams.red.references() == []
     found = teams.blue.call("GetImage", image=APP)
     assert found.digest == teams.image.digest
@@ -195,12 +195,12 @@ async def test_all_projects_use_a_shared_image_and_only_operators_change_it(
     for team in (teams.red, teams.operator):
         assert name in team.references()
         team.create("from-shared", name)
-        assert team.call("DeleteImage", image=name).failures[0].reason == "IMAGE_SHARED"
+        assert "IMAGE_SHARED" in refusal(team.call, "DeleteImage", image=name)
     # An image of its own hides the shared one, only for this project.
     own = teams.red.import_image(busybox_image(tmp_path / "own", command=["own"]), name)
     assert teams.red.call("GetImage", image=name).digest == own.digest
     assert teams.blue.call("GetImage", image=name).digest == image.digest
-    remove = {"image": name, "shared": True, "reference_only": True}
+    remove = {"image": name, "shared": True}
     assert "PERMISSION_DENIED" in refusal(teams.blue.call, "DeleteImage", **remove)
     assert teams.operator.call("DeleteImage", **remove).node_names
     assert name not in teams.blue.references()

@@ -14,7 +14,7 @@ import pytest_asyncio
 from prism.image.v1 import image_pb2
 from prism.region.v1 import transfer_pb2_grpc
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_client import AsyncPrism, NotFoundError, PrismError
 from prism_daemon_base.caller import Role
 from tests.image_builder import busybox_image
@@ -38,7 +38,7 @@ APP = "127.0.0.1:9/team/app:1"
 #: comes while the node gets the new version, as it does if the image is large.
 _DROPS_DURING_TRANSFER = """
 import asyncio
-from prism_agent.images.writer import ImageWriter
+from prism_agent.data.images.writer import ImageWriter
 take = ImageWriter.take
 async def take_slowly(self, transfer, *arguments):
     layers = await take(self, transfer, *arguments)

@@ -15,8 +15,8 @@ import pytest
 import pytest_asyncio
 from click.testing import CliRunner
 
-from prism_agent.disks.disk_copy import data_ranges
-from prism_agent.images import store as image_store
+from prism_agent.data.disks.disk_copy import data_ranges
+from prism_agent.data.images import store as image_store
 from prism_cli.app import app
 from prism_client import AsyncPrism, AsyncSandbox
 from tests.image_builder import busybox_image

@@ -3,12 +3,12 @@
 import asyncio
 import contextlib
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import grpc
 import pytest
 from prism.image.v1 import image_pb2, image_pb2_grpc
-from prism.sandbox.v1 import sandbox_pb2
 
 from prism_client import AsyncPrism, AsyncSandbox
 from prism_contract.errors import AlreadyExistsError, NotFoundError, PrismError
@@ -54,7 +54,7 @@ async def test_forks_run_beside_the_original_and_leave_no_snapshot(prism: AsyncP
         await prism.delete_many(forks)
 
 
-async def test_another_node_fetches_the_snapshot_and_pulls_its_image(
+async def test_another_node_fetches_the_snapshot_and_its_image(
     prism: AsyncPrism, cluster: harness.Cluster, registry: Registry, tmp_path: Path
 ) -> None:
     layout = busybox_image(tmp_path / "layout", environment={"FROM": "image"})
@@ -64,16 +64,16 @@ async def test_another_node_fetches_the_snapshot_and_pulls_its_image(
         await original.exec("head -c 5000000 /dev/urandom > /data", check=True)
         expected, node = (await original.exec(show, check=True)).stdout, await node_of(original)
         await original.snapshot("ready")
-    with pytest.raises(PrismError, match="used by snapshot ready on"):
-        control.call("DeleteImage", image=image, node=node)
+    control.call("DeleteImage", image=image)  # the snapshot keeps it
     for name in ("ready", "snapshot://ready"):
         with pytest.raises(grpc.RpcError, match=r"ready is a snapshot.*sandbox commit"):
             list(control.call("ExportImage", image=name))
     with cordoned(cluster, node):
         async with prism.create(snapshot="ready") as copy:
             assert (await copy.exec(show)).stdout == expected
-            found = control.call("GetSnapshot", name="ready")
-            assert sorted(each.node_name for each in found.copies) == ["one", "two"]
+            get = partial(control.call, "GetSnapshot", name="ready")
+            harness.wait_for("both nodes have all of it", lambda: len(get().copies) == 2)
+            found = get()
             # A node reads only what one of its sandboxes needs.
             asked = {"image": "snapshot://ready", "node_id": found.copies[0].node_id}
             read = image_pb2.ReadChunksRequest(blob=found.content_digest, **asked)
@@ -109,12 +109,12 @@ async def test_snapshot_names_are_unique_in_the_cluster(
             with pytest.raises(AlreadyExistsError, match="there is a snapshot 'same' already"):
                 await other.snapshot("same")
     # A sandbox that waits for a node still needs the snapshot.
-    spec = sandbox_pb2.SandboxSpec(image="snapshot://same", node_selector={"has": "nobody"})
-    waiting = cluster.nodes[0].sandboxes.CreateSandbox(sandbox_pb2.CreateSandboxRequest(spec=spec))
-    with pytest.raises(PrismError, match="is still to start from it"):
+    with cordoned(cluster, "one"), cordoned(cluster, "two"):
+        cluster.nodes[0].call("CreateSandbox", name="waits", spec={"image": "snapshot://same"})
         await prism.snapshots.delete("same")
-    await (await prism.connect(waiting.name)).delete()
-    await prism.snapshots.delete("same")
+    waiting = await prism.connect("waits")
+    await harness.until_result(waiting.info, lambda info: info.state == "READY")
+    await waiting.delete()
 
 
 async def test_other_nodes_get_committed_images_from_the_node_that_made_them(

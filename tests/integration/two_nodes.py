@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_client import AsyncPrism
 from tests.integration import harness
 from tests.integration.agent.conftest import running, why_no_sandboxes

@@ -6,9 +6,9 @@ Other tests import these constants, so they pass with any value.
 import pytest
 
 from prism_agent import limits as agent
-from prism_agent.images.manifests import LAYERS_MAX
-from prism_agent.images.worker import main as worker
-from prism_agent.images.worker.tree import FILES_MAX
+from prism_agent.data.images.manifests import LAYERS_MAX
+from prism_agent.data.images.worker import main as worker
+from prism_agent.data.images.worker.tree import FILES_MAX
 from prism_agent.linux.capacity import DISK_OVERCOMMIT
 from prism_agent.runtime.vm import qemu
 from prism_agent.sandboxes.save import SAVE_S

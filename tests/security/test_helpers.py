@@ -31,8 +31,8 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to have r
 #: and a file that its children would inherit.
 _AGENT: Final = """
 import os, sys
-from prism_agent.images.archive import read_all
-from prism_agent.images.worker import process
+from prism_agent.data.images.archive import read_all
+from prism_agent.data.images.worker import process
 from prism_agent.linux import user_namespace
 if os.geteuid():
     user_namespace.enter(user_namespace.create())

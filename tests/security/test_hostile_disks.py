@@ -16,7 +16,7 @@ from prism.agent.v1 import agent_pb2
 from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.disks.disk import DISK, Disks, wait_until_released
+from prism_agent.data.disks.disk import DISK, Disks, wait_until_released
 from prism_contract.limits import MIB
 from tests.image_builder import busybox_image
 from tests.integration.agent.conftest import runtime

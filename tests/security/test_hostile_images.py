@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from tests.image_builder import busybox_image, directory, file, layer, link, member
 from tests.integration.agent.conftest import agent, running, why_no_sandboxes
 from tests.integration.agent.control_plane import FakeControlPlane

@@ -14,8 +14,8 @@ import pytest
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.disks.disk import DISK
-from prism_agent.images import store as image_store
+from prism_agent.data.disks.disk import DISK
+from prism_agent.data.images import store as image_store
 from tests.image_builder import busybox_image, file, layer, link
 from tests.integration.agent.conftest import runtime
 from tests.integration.agent.control_plane import FakeControlPlane

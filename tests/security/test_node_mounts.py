@@ -16,7 +16,7 @@ import pytest_asyncio
 from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_contract.archive.entry import END, Entry, Kind, encode
 from prism_contract.limits import MIB
 from tests.image_builder import busybox_image

@@ -9,7 +9,7 @@ from types import ModuleType
 from typing import Any
 
 from tests.sim.raft.options import Options
-from tests.sim.run import Result, run_plane, run_seed
+from tests.sim.run import Result, run_seed
 
 
 @dataclass(frozen=True)
@@ -27,8 +27,8 @@ class Mutant:
     patch: Callable[..., Any]
     #: Options of the Raft simulator; None: each seed draws its own.
     options: Options | None = None
-    #: Whether the simulator of the whole control plane must find the bug, not that of the core.
-    in_plane: bool = False
+    #: Runs the simulator that must find the bug with a seed; None: that of the Raft core.
+    simulate: Callable[[int], Result] | None = None
 
     @property
     def is_quick(self) -> bool:
@@ -52,7 +52,7 @@ class Mutant:
 
     def run(self, seed: int) -> Result:
         """Run the simulator that must find the bug."""
-        return run_plane(seed) if self.in_plane else run_seed(seed, self.options)
+        return self.simulate(seed) if self.simulate else run_seed(seed, self.options)
 
     def seeds_needed(self) -> int:
         """Return how many seeds it took to find the bug; 0: it was not found."""
@@ -60,7 +60,9 @@ class Mutant:
             return next((seed + 1 for seed in range(self.seeds_max) if self.run(seed).failure), 0)
 
 
-def collect(mutants: list[Mutant], *, in_plane: bool = False) -> Callable[..., Callable[..., None]]:
+def collect(
+    mutants: list[Mutant], simulate: Callable[[int], Result] | None = None
+) -> Callable[..., Callable[..., None]]:
     """Return a decorator that adds a patch to `mutants`."""
 
     def known_bug(
@@ -71,7 +73,7 @@ def collect(mutants: list[Mutant], *, in_plane: bool = False) -> Callable[..., C
         options: Options | None = None,
     ) -> Callable[..., None]:
         return lambda patch: mutants.append(
-            Mutant(title, seeds_max, owner, name, patch, options, in_plane)
+            Mutant(title, seeds_max, owner, name, patch, options, simulate)
         )
 
     return known_bug

@@ -1,6 +1,6 @@
 """Checks that the tests find every known bug: `python -m tests.sim.mutants [NAME ...]`.
 
-The simulators must find the bugs in Raft and the control plane. For each promise in
+The simulators must find the bugs in Raft, the control plane and saved data. For each promise in
 `tests/promises`, its test must find the change that breaks it.
 """
 
@@ -11,11 +11,12 @@ from collections.abc import Iterator, Sequence
 
 from tests.promises.run import FOUND, check
 from tests.promises.table import read_promises
+from tests.sim.data.mutants import DATA_MUTANTS
 from tests.sim.mutant import Mutant
 from tests.sim.plane.mutants import PLANE_MUTANTS
 from tests.sim.raft.mutants import RAFT_MUTANTS
 
-ALL = (*RAFT_MUTANTS, *PLANE_MUTANTS)
+ALL = (*RAFT_MUTANTS, *PLANE_MUTANTS, *DATA_MUTANTS)
 
 
 def _simulate(mutant: Mutant) -> tuple[str, str]:

@@ -10,7 +10,7 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.disks.disk import DISK, Disks
+from prism_agent.data.disks.disk import DISK, Disks
 from prism_agent.errors import StartError
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.runtime.id_ranges import IdRanges, OnlyRange

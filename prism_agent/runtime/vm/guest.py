@@ -14,15 +14,16 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from prism_agent import limits
-from prism_agent.disks.disk import GUEST_HEADER
-from prism_agent.disks.saved_machine import read_header
+from prism_agent.data.disks.disk import GUEST_HEADER
+from prism_agent.data.disks.saved_machine import read_header
+from prism_agent.data.disks.user import GuestMemory
 from prism_agent.files.base import FileAccess, Files
 from prism_agent.linux.kernel import current
 from prism_agent.linux.network_namespace import run_in_new_thread
 from prism_agent.linux.process import Process
 from prism_agent.ports.forward import PortForward
 from prism_agent.runtime.framed_forward import FramedForward
-from prism_agent.runtime.guest import ROOT, GuestMemory, User
+from prism_agent.runtime.guest import ROOT, User
 from prism_agent.runtime.namespaces.guest import DescriptorChannel, open_rings_bytes
 from prism_agent.runtime.namespaces.sandbox_directory import CONTROL_SOCKET
 from prism_agent.runtime.node_files.files import NodeFiles

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from prism_agent.data.images.image import Image
 from prism_agent.errors import StartError
-from prism_agent.images.image import Image
 from prism_agent.network import namespace
 from prism_agent.network.policy import PROXY_ADDRESS
 from prism_agent.network.private_networks import listen_on_all_ports

@@ -11,9 +11,9 @@ from array import array
 from pathlib import Path
 from typing import Final
 
+from prism_agent.data.images.worker import erofs
+from prism_agent.data.images.worker.tree import Tree
 from prism_agent.errors import StartError
-from prism_agent.images.worker import erofs
-from prism_agent.images.worker.tree import Tree
 from prism_contract.archive.entry import Entry, Kind
 
 #: All modules but those for hardware that a machine does not have.

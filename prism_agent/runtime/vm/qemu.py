@@ -6,7 +6,7 @@ import subprocess
 from dataclasses import dataclass, field
 from typing import Final
 
-from prism_agent.disks.disk import GUEST_HEADER
+from prism_agent.data.disks.disk import GUEST_HEADER
 from prism_agent.errors import StartError
 from prism_contract.limits import MIB
 from prism_daemon_base.isolation import MACHINE_OVERHEAD_BYTES

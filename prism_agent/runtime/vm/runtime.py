@@ -18,10 +18,9 @@ from typing import Final
 import msgspec
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.devices.cdi import Edits
-from prism_agent.disks.disk import DISK, Disks, is_guest_disk
-from prism_agent.disks.disk_copy import run_copy
-from prism_agent.disks.saved_machine import (
+from prism_agent.data.disks.disk import DISK, Disks, is_guest_disk
+from prism_agent.data.disks.disk_copy import run_copy
+from prism_agent.data.disks.saved_machine import (
     SHARED,
     SavedMachine,
     find_saved,
@@ -30,8 +29,9 @@ from prism_agent.disks.saved_machine import (
     link_of,
     remove_old_links,
 )
+from prism_agent.data.images.image import Image
+from prism_agent.devices.cdi import Edits
 from prism_agent.errors import StartError
-from prism_agent.images.image import Image
 from prism_agent.limits import START_TIMEOUT_S
 from prism_agent.linux import seccomp
 from prism_agent.linux.cgroups import Cgroups

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from prism_agent import limits
-from prism_agent.disks.disk_copy import copy_range
+from prism_agent.data.disks.disk_copy import copy_range
 from prism_agent.supervisor import protocol, wire
 from prism_agent.supervisor.output_ring import Ring
 from prism_agent.supervisor.protocol import RING_HEADER_BYTES, ProtocolError

@@ -16,10 +16,15 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from prism_agent.disks import saved_machine
-from prism_agent.disks.disk import DISK
-from prism_agent.disks.disk_copy import check_space, copy_range, range_data_bytes
-from prism_agent.disks.saved_machine import STATE_BYTES_MAX, SavedMachine, mark_used, write_header
+from prism_agent.data.disks import saved_machine
+from prism_agent.data.disks.disk import DISK
+from prism_agent.data.disks.disk_copy import check_space, copy_range, range_data_bytes
+from prism_agent.data.disks.saved_machine import (
+    STATE_BYTES_MAX,
+    SavedMachine,
+    mark_used,
+    write_header,
+)
 from prism_agent.errors import StartError
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.runtime.traces import Traces

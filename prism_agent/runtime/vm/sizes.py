@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.disks.saved_machine import SavedMachine
+from prism_agent.data.disks.saved_machine import SavedMachine
 from prism_agent.errors import StartError
 from prism_agent.linux.cgroups import CgroupLimits, Cgroups
 from prism_agent.runtime.limits import limits_with_defaults

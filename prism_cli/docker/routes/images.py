@@ -337,7 +337,7 @@ async def remove(door: Door, call: Call, name: str) -> Any:
 async def _delete(door: Door, image: pb.Image, references: list[str]) -> list[dict[str, str]]:
     done = []
     for reference in references:
-        request = pb.DeleteImageRequest(image=reference, reference_only=True)
+        request = pb.DeleteImageRequest(image=reference)
         await door.connection.call(lambda stubs: stubs.images.DeleteImage, request)
         tell(door, "untag", image.digest, reference)
         if short_name(reference) in tags_of(image):

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final, TypedDict
 
 from prism.image.v1 import image_pb2
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_client.aio.batches import fork_sandbox, start_all
 from prism_client.aio.building import cache
@@ -31,6 +32,7 @@ from prism_client.aio.images import (
 from prism_client.aio.lifecycle import create_sandbox
 from prism_client.aio.options import SandboxOptions, make_request, start_timeout_s
 from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.watching import READY, wait_until
 from prism_client.errors import ClientError
 from prism_client.spec_texts import parse_network
 from prism_contract.archive import links
@@ -170,6 +172,9 @@ class _Build:
         self._keys: dict[int, str] = {}
         #: Sandboxes of images from which only files are copied.
         self._images: dict[str, AsyncSandbox] = {}
+        #: The digests that the keys assume for these images, and whether the sandboxes have them.
+        self._digests: dict[str, str] = {}
+        self._keys_are_true = True
 
     async def find_platform(self) -> dict[str, str]:
         """Return the ARGs that describe the platform of the nodes."""
@@ -209,7 +214,7 @@ class _Build:
             finally:
                 if (duration_s := time.monotonic() - begin_s) > _SHOWN_S:
                     self.say(f"{title} {how} {duration_s:.1f} s\n")
-            if number < len(keys) and time.monotonic() - kept_s > SLOW_S:
+            if self._keys_are_true and number < len(keys) and time.monotonic() - kept_s > SLOW_S:
                 self.say(f"{title} keeping the files for later builds\n")
                 await self.commit(builder, cache.reference(keys[number]))
                 kept_s = time.monotonic()
@@ -269,7 +274,7 @@ class _Build:
         if stage is not None:
             return self._keys[id(stage)]
         image = str(parse_image(name))
-        return f"{image} {self._stored.get(image)}"
+        return f"{image} {self._digests.setdefault(name, self._stored.get(image, ''))}"
 
     async def _continue_earlier(self, builder: StageBuilder, keys: Sequence[str]) -> int:
         """Continue with the files of an earlier build; return how many instructions it did."""
@@ -372,23 +377,26 @@ class _Build:
 
         Old files with a new configuration would stay in the cache under the key of the new image.
         """
-        for _ in range(_FROM_ATTEMPTS):
-            before = None
-            with suppress(PrismError, ValueError):  # no node has it yet
-                before = await self._read_config(image)
-            sandbox = await self._create(image)
-            config = await self._read_config(image)
-            if not before or before == config:
-                return sandbox, config
-            await sandbox.delete()
-        raise ClientError(f"{image} is replaced again and again: name it by its digest")
-
-    async def _read_config(self, image: str) -> dict[str, Any]:
         if image == HOST_IMAGE:
             raise ClientError(
                 "host is the system of each node, and not an image to build on: use another one, "
                 "or scratch"
             )
+        for _ in range(_FROM_ATTEMPTS):
+            sandbox = await self._create(image)
+            with suppress(NotFoundError):  # a pulled image has lost its tag
+                return sandbox, await self._read_config(await self._digest_of(sandbox))
+            await sandbox.delete()
+        raise ClientError(f"{image} is replaced again and again: name it by its digest")
+
+    async def _digest_of(self, sandbox: AsyncSandbox) -> str:
+        """Return the digest of the image from which a sandbox has started."""
+        request = sandbox_pb2.GetSandboxRequest(sandbox=sandbox.id)
+        found = await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+        timeout_s = start_timeout_s(self._sandbox_options)
+        return (await wait_until(self._connection, found, READY, timeout_s=timeout_s)).image_digest
+
+    async def _read_config(self, image: str) -> dict[str, Any]:
         request = image_pb2.GetImageRequest(image=_EMPTY_IMAGE if image == _SCRATCH else image)
         found = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
         return dict(json.loads(found.config_json))
@@ -400,6 +408,8 @@ class _Build:
             return self._built[id(stage)].sandbox
         if name not in self._images:
             self._images[name] = await self._create(name)
+            digest = await self._digest_of(self._images[name])
+            self._keys_are_true &= self._digests.setdefault(name, digest) == digest
         return self._images[name]
 
     async def _import_empty_image(self) -> None:

@@ -22,7 +22,7 @@ from prism_control.api.agent_calls import (
     ready_nodes,
 )
 from prism_control.api.context import ApiContext
-from prism_control.api.images.first_pulls import FirstPulls
+from prism_control.api.copies.first_pulls import FirstPulls
 from prism_control.state.model import NodeRow
 
 logger = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ class Forgeries:
             return
         machine, name = self._api.machine(), short_name(request.image)
         indexer_id = self._first_pulls.forget(name, request.digest, request.content_digest)
-        row = machine.catalogue.resolve(name) or self._api.memory.find(name)
+        row = machine.catalogue.rows.get(name)
         # The node of a copy from another region has only received it.
         if row is not None and row.content_digest == request.content_digest and not row.origin:
             indexer_id = indexer_id or row.node_id
@@ -63,7 +63,7 @@ class Forgeries:
         logger.error(
             "a node has found a forged image: one of these two nodes is broken or hostile",
             extra={
-                "image": shorten(name, 300),
+                "image": shorten(row.name if row else name, 300),
                 "digest": request.digest,
                 "indexed_by": indexer.name if indexer else indexer_id or _UNKNOWN,
                 "reported_by": reporter.name,

@@ -1,18 +1,31 @@
 """Lets nodes get an image or a snapshot before a sandbox needs it."""
 
 import asyncio
-import contextlib
 import random
 from typing import Final
 
+from msgspec.structs import replace
 from prism.image.v1 import image_pb2 as pb
-from prism.snapshot.v1 import snapshot_pb2
 
-from prism_contract.errors import InvalidArgumentError, WrongStateError
-from prism_contract.image_names import SNAPSHOT, add_owner, short_name, snapshot_name, split_owner
+from prism_contract.errors import (
+    CopyInProgressError,
+    InvalidArgumentError,
+    PrismError,
+    WrongStateError,
+)
+from prism_contract.image_names import (
+    SHARED,
+    SNAPSHOT,
+    add_owner,
+    parse_image,
+    short_name,
+    snapshot_name,
+    split_owner,
+)
 from prism_control.api import records
-from prism_control.api.agent_answers import check_answer
+from prism_control.api.agent_answers import WrongAnswerError, check_answer
 from prism_control.api.agent_calls import (
+    ask_some,
     call_leader,
     call_options,
     find_node,
@@ -21,21 +34,27 @@ from prism_control.api.agent_calls import (
     pass_on,
     ready_nodes,
 )
-from prism_control.api.context import ApiContext, current_project
+from prism_control.api.context import ApiContext, commit, current_project
+from prism_control.api.copies.sources import not_found
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import Context
-from prism_control.api.images.references import agent_of, show
+from prism_control.api.images.references import agent_of, confirm, nearest_name, show
 from prism_control.api.projects.quota import Room, StoredQuota
 from prism_control.scheduler.views import NodeView
-from prism_control.state.catalogue import SavedRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import PULLS_IMAGES_LABEL, NodeRow
+from prism_control.state.objects import FinishSave, Kind, SavedRow
+from prism_daemon_base.objects import known_as, object_reference
 
 _PULL: Final = "/prism.image.v1.ImageService/PullImage"
 #: Nodes that pull an image at the same time, so that they do not overload its registry.
 _PULLS_MAX: Final = 16
 #: Nodes that are asked to confirm a shared image, each if the one before has failed.
 _WITNESSES_MAX: Final = 3
+#: What registries answer for a name that they do not have.
+_NOT_IN_REGISTRY: Final = ("IMAGE_NOT_FOUND", "IMAGE_DENIED")
+#: How often another region is asked while it computes the digest of a snapshot.
+_ASK_EVERY_S: Final = 0.25
 
 
 class Pulls:
@@ -57,134 +76,188 @@ class Pulls:
             async for response in call_leader(leader, _PULL, request, context):
                 await context.write(response)
             return
-        snapshot, reference = snapshot_name(request.image), add_owner(owner, request.image)
-        if snapshot:
-            await self._check_latest(machine, owner, snapshot)
-        row = machine.catalogue.rows.get(short_name(reference))
-        has_regions = bool(self._copies.regions.to_ask(machine, owner))
-        has_no_registry = bool(snapshot) or request.image.startswith("localhost/")
-        wanted = pb.PullImageRequest(
-            image=reference, ask_leader=not row.is_pulled if row else has_no_registry or has_regions
-        )
-        wanted.accept_cached = request.accept_cached and not request.shared
+        name = short_name(add_owner(owner, request.image))
         if request.shared:
-            await self._share(request, wanted, machine, context)
-            return
-        quota = self._quota.unlimited()
-        if not snapshot:
-            quota = self._quota.image(machine, current_project(), request.image)
-        async with quota as room:
-            wanted.size_bytes_max = room.bytes_max
+            nodes = [find_node(machine, request.node) if request.node else choose_node(machine)]
+        else:
             nodes = (
                 ready_nodes(machine) if request.all_nodes else [_choose(machine, request, owner)]
             )
-            pulled = await self._pull(
-                wanted, nodes, room, context, reports_failures=request.all_nodes
+        if not nodes:
+            return
+        has_no_registry = request.image.startswith((SNAPSHOT, "localhost/"))
+        row, note = await self._look_up(name, nodes[0], is_patient=has_no_registry)
+        if request.shared and (row is None or row.kind is Kind.PULLED):
+            row = await self._share(name, nodes[0], context, is_trusted=bool(request.node))
+            nodes = [
+                it for it in ready_nodes(machine) if request.all_nodes and it.id != nodes[0].id
+            ]
+        elif request.all_nodes:
+            nodes = ready_nodes(machine)
+        if row is None and name.startswith(SNAPSHOT):
+            raise not_found(name, note)
+        if row is None:
+            try:
+                await self._pull_tag(request, name, nodes, context)
+            except PrismError as error:
+                if note and not has_no_registry:  # now it is worth waiting for a slow region
+                    row, note = await self._look_up(name, nodes[0], is_patient=True)
+                if row is None:
+                    if error.reason in _NOT_IN_REGISTRY and (
+                        similar := nearest_name(machine, name)
+                    ):
+                        error.message += f"; did you mean {similar}?"
+                    error.message += note and f"; {note}"
+                    raise
+        if row is not None and nodes:
+            wanted = pb.PullImageRequest(image=row.reference)
+            await self._pull(wanted, name, nodes, Room(), context, request.all_nodes)
+
+    async def _look_up(
+        self, name: str, node: NodeRow, *, is_patient: bool
+    ) -> tuple[SavedRow | None, str]:
+        """Return the latest object with a name, also of another region, and the `Search.note`."""
+        row = self._api.machine().catalogue.resolve(name)
+        while row is None or (row.origin and row.name == name):
+            try:
+                waits = is_patient or row is not None
+                note = await self._copies.imports.look_up(name, node, is_patient=waits)
+                return self._api.machine().catalogue.resolve(name), note
+            except PrismError as error:
+                if error.reason != CopyInProgressError.reason:
+                    raise
+            await asyncio.sleep(_ASK_EVERY_S)
+        return row, ""
+
+    async def _pull_tag(
+        self, request: pb.PullImageRequest, name: str, nodes: list[NodeRow], context: Context
+    ) -> None:
+        """Let nodes get an image from its registry, for their caches."""
+        async with self._quota.image(self._api.machine(), current_project(), request.image) as room:
+            wanted = pb.PullImageRequest(
+                image=name, accept_cached=request.accept_cached, size_bytes_max=room.bytes_max
             )
+            pulled = await self._pull(wanted, name, nodes, room, context, request.all_nodes)
         # If the registry fails later, other nodes can get this image from these.
-        if not snapshot and len(room.added) == 1:
-            self._api.memory.remember(records.image_row(self._api, reference, *pulled[0]))
+        if len(room.pulled) == 1:
+            image, node = pulled[0]
+            records.check_ids(node.name, image.digest)
+            self._copies.first_pulls.note(node, name, image.digest)
 
     async def _share(
-        self,
-        request: pb.PullImageRequest,
-        wanted: pb.PullImageRequest,
-        machine: Machine,
-        context: Context,
-    ) -> None:
-        """Let one node pull an image for all projects, and another confirm it. Then record it."""
-        node = find_node(machine, request.node) if request.node else choose_node(machine)
-        # An operator who names a node trusts it.
-        witnesses = [] if request.node else _choose_witnesses(machine, node)
-        with contextlib.ExitStack() as stack:
-            for each in (node, *witnesses):
-                stack.enter_context(self._api.memory.saving(each.id, short_name(wanted.image)))
-            async with self._quota.unlimited() as room:
-                pulled = await self._pull(wanted, [node], room, context, reports_failures=False)
-                known = self._api.machine().catalogue.rows.get(short_name(wanted.image))
-                for image, _ in pulled[:1]:
-                    row = records.image_row(self._api, wanted.image, image, node, is_pulled=True)
-                    if known is None or (known.is_pulled and not known.matches(row)):
-                        await self._confirm(wanted, row, node, witnesses, context)
-                        room.rows.append(row)
-        if request.all_nodes:
-            wanted.ask_leader = True
-            others = [each for each in ready_nodes(machine) if each.id != node.id]
-            await self._pull(wanted, others, Room(), context, reports_failures=True)
+        self, name: str, node: NodeRow, context: Context, *, is_trusted: bool
+    ) -> SavedRow:
+        """Let a node pull an image for all projects. Unless it is trusted, another confirms it."""
+        api = self._api
+        witnesses = [] if is_trusted else choose_witnesses(api.machine(), node)
+        try:
+            async with records.leased(api) as lease:
+                wanted = pb.PullImageRequest(image=name, save_as=object_reference(SHARED, lease))
+                pulled = await self._pull(wanted, name, [node], Room(), context, False)
+                if not pulled:
+                    raise WrongAnswerError(f"node {node.name} has pulled nothing")
+                row = replace(records.image_row(api, lease, name, *pulled[0]), kind=Kind.PULLED)
+                known = api.machine().catalogue.named(name)
+                if known is not None and known.content == row.content:
+                    row, witness = known, node
+                else:
+                    witness = await self._confirm(row, node, witnesses, context)
+                    await commit(api, FinishSave(lease, (row,)), row.row_bytes)
+                # It has the data, so this replica costs nothing.
+                await or_failure(witness, self._pull_quietly(witness, row.reference, context))
+                await records.announce(api, [row])
+                return row
+        finally:
+            await ask_some((node, *witnesses), lambda each: records.drop_copy(api, each, name))
+
+    async def keep_equal(self, row: SavedRow, node: NodeRow, context: Context) -> SavedRow:
+        """Return the row of a new image, with `previous` if its name has the same image already.
+
+        Then the node gets a replica of that object, from its own data. Replacing the object would
+        leave a single replica for a while.
+        """
+        known = self._api.machine().catalogue.named(row.name)
+        if known is None or known.origin or (known.kind, known.content) != (row.kind, row.content):
+            return row
+        pulled = await or_failure(node, self._pull_quietly(node, known.reference, context))
+        if isinstance(pulled, pb.NodeFailure):
+            return row
+        await records.wait_for_report(self._api, lambda it: node.id in it.catalogue.holders(known))
+        return replace(row, previous=known.reference)
+
+    async def _pull_quietly(self, node: NodeRow, reference: str, context: Context) -> pb.Image:
+        request, image = pb.PullImageRequest(image=reference), pb.Image()
+        options = call_options(context.time_remaining())
+        with self._copies.pulling(node.id, reference):
+            call = agent_of(self._api, node).PullImage(request, **options)
+            async for response in pass_on(call, node.name):
+                image = image if response is None else response.image
+        return image
 
     async def _confirm(
         self,
-        wanted: pb.PullImageRequest,
         row: SavedRow,
         first: NodeRow,
         witnesses: list[NodeRow],
         context: Context,
-    ) -> None:
-        """Check that one of some further nodes gets the same image as the first (docs/adr/0179).
+    ) -> NodeRow:
+        """Return a witness that gets the same image as the first node; without any, that node.
 
         Raises:
             WrongStateError: One gets another image, or all fail.
         """
-
-        async def pull(node: NodeRow) -> pb.Image:
-            options, image = call_options(context.time_remaining()), pb.Image()
-            with self._copies.pulling(node.id, wanted.image):
-                call = agent_of(self._api, node).PullImage(wanted, **options)
-                async for response in pass_on(call, node.name):
-                    image = image if response is None else response.image
-            return image
-
-        problem, having = "", [(first, row.id)]
+        problem = ""
         for node in witnesses:
-            found = await or_failure(node, pull(node))
+            found = await or_failure(node, self._pull_quietly(node, row.name, context))
             if isinstance(found, pb.NodeFailure):
                 problem = (
                     f"no second node has confirmed it (node {node.name}: {found.message}): to "
                     "trust one node alone, name it with --node"
                 )
-            elif (found.digest, found.content_digest) == (row.id, row.content_digest):
-                return
+            elif (found.digest, found.content_digest) == row.content:
+                return node
             else:
                 problem = (
                     f"the nodes {first.name} and {node.name} have got different files: if the tag "
                     "has just changed, pull again; if their architectures differ, use --node; "
                     "otherwise one of them is broken or hostile"
                 )
-                having.append((node, found.digest))
                 break
         if problem:
-            known = self._api.machine().catalogue.rows.get(row.reference)
-            for node, digest in having:
-                if known is None or known.id != digest:  # the replicas of the old version stay
-                    await or_failure(
-                        node, records.drop_copy(self._api, node, row.reference, digest)
-                    )
-            text = f"image {split_owner(wanted.image)[1]}: {problem}"
+            text = f"image {row.plain_name}: {problem}"
             raise WrongStateError(text, reason="IMAGE_NOT_CONFIRMED")
+        return first
 
     async def _pull(
         self,
         request: pb.PullImageRequest,
+        name: str,
         nodes: list[NodeRow],
         room: Room,
         context: Context,
-        *,
         reports_failures: bool,
     ) -> list[tuple[pb.Image, NodeRow]]:
         """Let nodes pull, write their progress, and return what each one has got."""
         pulled: dict[str, tuple[pb.Image, NodeRow]] = {}
-        owner, options = split_owner(request.image)[0], call_options(context.time_remaining())
+        owner, plain = split_owner(name)
+        shown = add_owner(
+            split_owner(request.image)[0],
+            plain if snapshot_name(plain) else str(parse_image(plain)),
+        )
+        options = call_options(context.time_remaining())
         # gRPC allows one write at a time.
         lock = asyncio.Lock()
 
         async def pull(node: NodeRow) -> None:
-            with self._copies.pulling(node.id, request.image):
+            with self._copies.pulling(node.id, request.image), known_as(name):
                 call = agent_of(self._api, node).PullImage(request, **options)
                 async for response in pass_on(call, node.name):
                     await check_answer(response, node.name)
                     if response.HasField("image"):
-                        room.added.add(response.image.digest)
+                        room.pulled.add(response.image.digest)
                         pulled[node.id] = response.image, node
+                        confirm(self._api.machine(), response.image)
+                        response.image.references[:] = {*response.image.references, shown}
                         show(response.image, owner)
                     async with lock:
                         await context.write(response)
@@ -202,26 +275,6 @@ class Pulls:
         else:
             await pull(nodes[0])
         return list(pulled.values())
-
-    async def _check_latest(self, machine: Machine, owner: str, name: str) -> None:
-        """Check that this region has no copy of a snapshot whose name now belongs to another one.
-
-        Raises:
-            WrongStateError: It has one. Snapshots do not change, so it is not replaced.
-        """
-        here = machine.catalogue.rows.get(add_owner(owner, SNAPSHOT + name))
-        if here is None or not here.origin:
-            return
-        request = snapshot_pb2.GetSnapshotRequest(name=name)
-        search = await self._copies.regions.search(
-            machine, owner, "GetSnapshot", request, is_patient=True
-        )
-        if search.found is not None and search.found[0].id != here.id:
-            raise WrongStateError(
-                f"snapshot {name}: the region {search.found[1].region} has another one with this "
-                f"name now: first remove the copy with `prismctl --region {self._api.region()} "
-                f"snapshot rm {name}`"
-            )
 
 
 def choose_node(machine: Machine) -> NodeRow:
@@ -242,7 +295,7 @@ def choose_node(machine: Machine) -> NodeRow:
     return node
 
 
-def _choose_witnesses(machine: Machine, first: NodeRow) -> list[NodeRow]:
+def choose_witnesses(machine: Machine, first: NodeRow) -> list[NodeRow]:
     """Return other nodes in a random order, so that no node can make itself the witness."""
     others = [
         node
@@ -256,10 +309,10 @@ def _choose(machine: Machine, request: pb.PullImageRequest, owner: str) -> NodeR
     """Return the node of a request; if it names none, one that suits new sandboxes best."""
     if request.node:
         return find_node(machine, request.node)
-    image = add_owner(owner, request.image)
+    name = add_owner(owner, request.image)
+    image = machine.catalogue.reference_of(name) or name
     views = (NodeView(row, machine.allocated(row.id), "") for row in machine.nodes())
     suitable = [view for view in views if view.is_schedulable and view.gets_image(image)]
-    suitable = [view for view in suitable if not view.is_outdated(image)] or suitable
     if not suitable:
         what = "snapshots" if image.startswith(SNAPSHOT) else "images"
         raise WrongStateError(

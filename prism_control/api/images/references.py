@@ -7,20 +7,21 @@ from typing import Final
 
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
+from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import (
     SHARED,
-    SNAPSHOT,
+    ImageName,
     add_owner,
     parse_image,
-    short_name,
     split_owner,
 )
+from prism_contract.names import HOST_IMAGE
 from prism_control.api import records
 from prism_control.api.context import ApiContext
 from prism_control.encoding.rows import timestamp
-from prism_control.state.catalogue import SavedRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, NodeState
+from prism_control.state.objects import SavedRow
 
 #: The leader compares a missing name with so many neighbours on each side, in alphabetical order
 #: from the front and from the end, and only so many characters. A comparison takes quadratic time.
@@ -50,29 +51,38 @@ def show(image: image_pb2.Image, owner: str) -> bool:
 
 
 def confirm(machine: Machine, image: image_pb2.Image) -> image_pb2.Image:
-    """Take the references from an agent's image that the catalogue contradicts, and return it."""
+    """Give an agent's image the names that the catalogue has for its objects, and return it."""
 
-    def is_confirmed(reference: str) -> bool:
-        name = short_name(reference)
-        if (row := machine.catalogue.rows.get(name)) is not None:
-            return (row.id, row.content_digest) == (image.digest, image.content_digest)
-        nodes = (machine.node(copy.node_id) for copy in image.copies[:1])
-        return split_owner(name)[0] != SHARED and not any(n and name in n.outdated for n in nodes)
+    def name_of(reference: str) -> str:
+        row = machine.catalogue.rows.get(reference)
+        if row is None:
+            return machine.catalogue.name_of(reference)
+        return complete_name(row) if row.content == (image.digest, image.content_digest) else ""
 
     image.ClearField("create_time")
     image.ClearField("redundancy")
     image.ClearField("shared_references")
     parts: list[image_pb2.Image | image_pb2.ImageCopy] = [image, *image.copies]
     for part in parts:
-        part.references[:] = list(filter(is_confirmed, part.references))
+        part.references[:] = list(filter(None, map(name_of, part.references)))
     return image
+
+
+def complete_name(row: SavedRow) -> str:
+    """Return the name of an image in its complete form, with the owner; empty if it has none."""
+    has_name = row.is_named and not row.is_snapshot
+    return add_owner(row.owner, str(parse_image(row.plain_name))) if has_name else ""
 
 
 def rows_named(machine: Machine, owner: str, image: str) -> list[SavedRow]:
     """Return the rows of an owner's images that have a reference or a digest."""
     if image.startswith("sha256:"):
-        return [row for row in machine.catalogue.of_owner(owner) if row.id == image]
-    row = machine.catalogue.rows.get(short_name(add_owner(owner, image)))
+        return [
+            row
+            for row in machine.catalogue.of_owner(owner)
+            if row.id == image and not row.is_snapshot
+        ]
+    row = machine.catalogue.named(add_owner(owner, image))
     return [] if row is None else [row]
 
 
@@ -83,7 +93,7 @@ def nearest_name(machine: Machine, reference: str) -> str:
     """
     owner, wanted = split_owner(reference)
     rows = (row for each in {owner, SHARED} for row in machine.catalogue.of_owner(each))
-    plain = {split_owner(it.reference)[1] for it in rows if not it.reference.startswith(SNAPSHOT)}
+    plain = {it.plain_name for it in rows if it.is_named and not it.is_snapshot}
     names = [name for name in plain - {wanted} if not name.startswith(_INTERNAL)]
     near = set(_neighbours(names, wanted))
     near.update(it[::-1] for it in _neighbours((name[::-1] for name in names), wanted[::-1]))
@@ -115,14 +125,13 @@ def from_rows(machine: Machine, rows: Iterable[SavedRow], owner: str) -> list[im
     """Return images as the catalogue describes them, for a project with an owner."""
     images = []
     for row in rows:
-        own, plain = split_owner(row.reference)
-        references = [add_owner(own, str(parse_image(plain)))]
+        references = [complete_name(row)] if row.is_named else []
         image = image_pb2.Image(
             digest=row.id,
             content_digest=row.content_digest,
             references=references,
             size_bytes=row.size_bytes,
-            redundancy=records.redundancy(machine, row),
+            redundancy=records.redundancy(machine, row) if row.is_durable or row.origin else None,
             create_time=timestamp(row.create_ms),
         )
         for node in records.holders(machine, row):
@@ -141,3 +150,21 @@ def from_rows(machine: Machine, rows: Iterable[SavedRow], owner: str) -> list[im
 def agent_of(api: ApiContext, node: NodeRow) -> "image_pb2_grpc.ImageServiceAsyncStub":
     """Return the service of a node for images."""
     return image_pb2_grpc.ImageServiceStub(api.channel_to(node))
+
+
+def as_saved(image: image_pb2.Image, row: SavedRow) -> image_pb2.Image:
+    """Return an image that a node has just stored, with the name of its row, for the client."""
+    image.references[:] = [complete_name(row)]
+    for copy in image.copies:
+        copy.references[:] = image.references
+    show(image, row.owner)
+    return image
+
+
+def parse_new_name(image: str) -> ImageName:
+    """Return a name for a saved image. Its complete form must be valid too, which is longer."""
+    if image == HOST_IMAGE:
+        raise InvalidArgumentError(
+            "image: host is the node's own system: choose another name", field="image"
+        )
+    return parse_image(str(parse_image(image)))

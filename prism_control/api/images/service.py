@@ -3,9 +3,11 @@
 The leader serves all calls that store or remove something, because it records them.
 """
 
+import asyncio
 import contextlib
 import hashlib
 from collections.abc import AsyncIterator, Iterable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from prism.image.v1 import image_pb2, image_pb2_grpc
@@ -22,14 +24,12 @@ from prism_contract.image_names import (
     SHARED,
     SNAPSHOT,
     add_owner,
+    check_digest,
     parse_image,
-    short_name,
     snapshot_name,
-    split_owner,
 )
 from prism_contract.names import HOST_IMAGE, shorten
 from prism_control.api import records, validation
-from prism_control.api.agent_answers import WrongAnswerError, check_answer
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
     ask_nodes,
@@ -53,26 +53,32 @@ from prism_control.api.context import (
     image_owner,
     latest_machine,
 )
+from prism_control.api.copies.sources import find_object, unreachable
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import Context, time_left_s
-from prism_control.api.images.pulls import Pulls, choose_node
-from prism_control.api.images.references import agent_of, confirm, from_rows, rows_named, show
-from prism_control.api.images.search import find_images, not_found
-from prism_control.api.images.users import wait_unused
+from prism_control.api.images.imports import Imports
+from prism_control.api.images.pulls import Pulls
+from prism_control.api.images.references import (
+    agent_of,
+    as_saved,
+    confirm,
+    from_rows,
+    parse_new_name,
+    rows_named,
+    show,
+)
 from prism_control.api.projects.quota import Room, StoredQuota
 from prism_control.api.waiter import SandboxWaiter
-from prism_control.state.catalogue import SavedRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow
-from prism_control.state.node_groups import InstanceState
+from prism_control.state.objects import FinishSave, SavedRow
 from prism_daemon_base import caller
+from prism_daemon_base.objects import known_as, object_reference
 from prism_grpc_server.call import ServerCall
 
 _SERVICE: Final = "/prism.image.v1.ImageService/"
 #: Timeout for the removal of an image. Its files may be many.
 _REMOVE_TIMEOUT_S: Final = 120.0
-#: References that one archive may give to its images. Each needs a commit.
-_IMPORTED_MAX: Final = 1000
 
 
 class ImageServicer(image_pb2_grpc.ImageServiceServicer):
@@ -82,6 +88,9 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         self._api = api
         self._quota = quota
         self._pulls = Pulls(api, quota, copies)
+        self._imports = Imports(api, quota, self._pulls)
+        #: Otherwise two calls could each leave the last replica to the node of the other one.
+        self._removing_replica = asyncio.Lock()
 
     async def PullImage(  # type: ignore[override]  # uses context.write and yields nothing
         self, request: image_pb2.PullImageRequest, context: Context
@@ -117,8 +126,15 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         answers, failures = await ask_some(_nodes(machine, request.node), ask)
         rows = [*machine.catalogue.of_owner(owner), *machine.catalogue.of_owner(SHARED)]
         node_id = _node_id(machine, request.node)
-        saved = from_rows(machine, _on_node(machine, rows, node_id), owner)
+        saved = from_rows(
+            machine, _on_node(machine, (it for it in rows if it.is_named), node_id), owner
+        )
         merged = _merge([*(image for answer in answers for image in answer), *saved], node_id)
+        if request.with_unnamed:
+            listed = {image.digest for image in merged}
+            rows = [row for row in machine.catalogue.of_owner(owner) if row.id not in listed]
+            unnamed = _on_node(machine, (row for row in rows if not row.is_named), node_id)
+            merged = _merge([*merged, *from_rows(machine, unnamed, owner)], node_id)
         images = (it for it in merged if _position(it) > after and not _is_recording(it))
         page, token = validation.cut_page(images, size, _position)
         return image_pb2.ListImagesResponse(images=page, next_page_token=token, failures=failures)
@@ -131,8 +147,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         if not image.config_json and image.redundancy.in_object_store and not request.node:
             machine = self._api.machine()
             for row in _rows_of(machine, image_owner(machine), request.image)[:1]:
-                wanted = image_pb2.FindImageRequest(image=row.reference, digest=image.digest)
-                for found, _ in await find_images(self._api, machine, wanted):
+                for found, _ in await find_object(self._api, row):
                     image.config_json = found.config.decode(errors="replace")
         return image
 
@@ -140,16 +155,17 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         self, request: image_pb2.GetImageRequest, context: Context
     ) -> image_pb2.Image:
         """Return an image as the catalogue and the nodes with a copy describe it."""
-        _check_image(request.image)
+        request.image = _check_image(request.image)
         timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
 
         async def ask(node: NodeRow) -> image_pb2.Image:
             call = agent_of(self._api, node).GetImage(
-                image_pb2.GetImageRequest(image=add_owner(owner, request.image)),
+                image_pb2.GetImageRequest(image=wanted),
                 **call_options(timeout_s),
             )
-            image = await call_agent(call, node.name)
-            if not show(confirm(machine, image), owner) or not _is_named(image, rows):
+            with known_as(request.image):
+                image = await call_agent(call, node.name)
+            if not (show(confirm(machine, image), owner) or rows) or not _is_named(image, rows):
                 raise NotFoundError(
                     f"image {request.image} is not on node {node.name}", reason="IMAGE_NOT_FOUND"
                 )
@@ -157,6 +173,8 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
 
         machine, owner = await self._read(context)
         rows = _rows_of(machine, owner, request.image)
+        name = add_owner(owner, request.image)
+        wanted = machine.catalogue.reference_of(name) or name
         if request.node:
             found, failures = await ask_nodes(machine, request.node, ask)
         elif rows:
@@ -173,7 +191,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         self, request: image_pb2.DeleteImageRequest, context: Context
     ) -> image_pb2.DeleteImageResponse:
         """Remove an image from one node or from the cluster."""
-        _check_image(request.image)
+        request.image = _check_image(request.image)
         return await self._api.forwarder.call(
             request, context, lambda request, _left_s: self._remove(request, context)
         )
@@ -183,45 +201,62 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     ) -> image_pb2.DeleteImageResponse:
         timeout_s = min(time_left_s(context), _REMOVE_TIMEOUT_S)
         machine, owner = await self._read(context, shared=request.shared)
-        agent_request = image_pb2.DeleteImageRequest(
-            image=add_owner(owner, request.image), reference_only=request.reference_only
-        )
-
-        async def find(node: NodeRow) -> image_pb2.Image:
-            request = image_pb2.GetImageRequest(image=agent_request.image)
-            call = agent_of(self._api, node).GetImage(request, **call_options(AGENT_TIMEOUT_S))
-            return await call_agent(call, node.name)
+        name = add_owner(owner, request.image)
+        having = await self._remove_saved(owner, request)
+        if having is not None and not request.image.startswith("sha256:"):
+            return image_pb2.DeleteImageResponse(node_names=having)
+        # What is left are tags of registries, and objects that the catalogue does not know.
+        unknown = machine.catalogue.unknown(name)
+        agent_request = image_pb2.DeleteImageRequest(image=unknown or name)
 
         async def remove(node: NodeRow) -> str:
             call = agent_of(self._api, node).DeleteImage(agent_request, **call_options(timeout_s))
             await call_agent(call, node.name)
             return node.name
 
-        rows = rows_named(machine, owner, request.image)
-        if not request.reference_only:
-            await wait_unused(
-                self._api.machine, agent_request.image,
-                lambda: ask_nodes(machine, request.node, find),
-                lambda: any(row.reference in self._api.memory.copying for row in rows),
-            )  # fmt: skip
-            # The nodes remove what has the name now, which may have been saved during the wait.
-            rows = rows_named(self._api.machine(), owner, request.image)
-        if request.node:  # the image goes with its last copy
-            last = [find_node(machine, request.node).id]
-            rows = [row for row in rows if machine.catalogue.holders(row) == last]
-        else:
-            self._api.memory.forget(short_name(agent_request.image))
-        having = {node.name for row in rows for node in records.holders(machine, row)}
-        for row in rows:
-            await records.remove(self._api, row)
-        if rows:  # nodes that fail now drop it later
+        is_shared = any(row.is_named for row in rows_named(machine, SHARED, request.image))
+        if having is not None or (is_shared and owner != SHARED):
             removed, _ = await ask_some(_nodes(machine, request.node), remove)
-            return image_pb2.DeleteImageResponse(node_names=sorted({*removed, *having}))
+            if having is None and not removed:
+                raise WrongStateError(
+                    f"image {request.image}: all projects share it, so only an operator can remove "
+                    "it, with `prismctl image rm --shared`",
+                    reason="IMAGE_SHARED",
+                )
+            return image_pb2.DeleteImageResponse(node_names=sorted({*removed, *(having or ())}))
         removed, failures = await ask_nodes(machine, request.node, remove)
         others = [each for each in failures if each.reason != "IMAGE_NOT_FOUND"]
         if not removed and not others:
             raise _not_found(request.image, failures)
         return image_pb2.DeleteImageResponse(node_names=removed, failures=others)
+
+    async def _remove_saved(
+        self, owner: str, request: image_pb2.DeleteImageRequest
+    ) -> list[str] | None:
+        """Remove names or replicas. Return the nodes that had them; None if nothing is saved."""
+        api = self._api
+        while rows := [it for it in rows_named(api.machine(), owner, request.image) if it.is_named]:
+            if request.node:
+                return await self._remove_replicas(rows, find_node(api.machine(), request.node))
+            having = {node.name for row in rows for node in records.holders(api.machine(), row)}
+            await records.drop_tags(api, rows)  # otherwise the name would mean them again
+            with contextlib.suppress(NotFoundError):  # the name points to another image by now
+                await records.remove_names(api, rows)
+                return sorted(having)
+        return None
+
+    async def _remove_replicas(self, rows: list[SavedRow], node: NodeRow) -> list[str] | None:
+        """Remove images from one node. With its last replica, an image loses its name instead."""
+        async with self._removing_replica:
+            catalogue = self._api.machine().catalogue
+            rows = [row for row in rows if node.id in catalogue.reporters(row.reference)]
+            for row in rows:
+                if catalogue.holders(row) == [node.id] and not catalogue.store_of(row):
+                    await records.remove_names(self._api, [row])
+                else:
+                    await records.drop_copy(self._api, node, row.reference)
+                    await records.wait_for_report(self._api, partial(_lacks, node, row))
+        return [node.name] if rows else None
 
     async def ImportImage(  # type: ignore[override]  # leaves messages encoded
         self, request_iterator: AsyncIterator[Any], context: ServerCall
@@ -229,7 +264,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         """Send an archive to one node. Others get their copies from there."""
         first = await read_first(request_iterator, context)
         if first.image:
-            parse_image(first.image)
+            parse_new_name(first.image)
         requests = chain(first, request_iterator)
         if leader := await self._api.forwarder.leader_channel(context):
             answer: bytes = await only(
@@ -237,66 +272,19 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             )
             return answer
         machine, owner = await self._read(context, shared=first.shared)
-        given, named_node = first.image, first.node
-        node = find_node(machine, named_node) if named_node else choose_node(machine)
-        first.image, first.node = add_owner(owner, given), ""
-
-        async def send(node: NodeRow) -> Sequence[image_pb2.Image]:
-            call = open_call(
-                self._api.channel_to(node), _SERVICE + "ImportImage", requests, context
-            )
-            imported = image_pb2.ImportImageResponse.FromString(
-                await only(pass_on(call, node.name))
-            )
-            await check_answer(imported, node.name)
-            await self._check_stays(node, context)
-            room.added.update(image.digest for image in imported.images)
-            room.rows += self._imported_rows(imported.images, first.image, node)
-            return [image for image in imported.images if show(image, owner)]
-
-        with self._api.memory.saving(node.id, short_name(first.image)):
-            async with self._room(machine, given, shared=first.shared) as room:
-                first.size_bytes_max = room.bytes_max
-                answers, failures = (
-                    ([await send(node)], []) if named_node else await ask_some([node], send)
-                )
-        images = _merge(image for each in answers for image in each)
-        return image_pb2.ImportImageResponse(images=images, failures=failures)
-
-    def _imported_rows(
-        self, images: Sequence[image_pb2.Image], wanted: str, node: NodeRow
-    ) -> list[SavedRow]:
-        """Return the rows of imported images, of which `wanted` is the reference or the owner.
-
-        Raises:
-            WrongAnswerError: The node has given them other names.
-        """
-        owner, given = split_owner(wanted)
-        named = {short_name(name): image for image in images for name in image.references}
-        for name in named:
-            parse_image(split_owner(name)[1])
-            if split_owner(name)[0] != owner or (given and name != short_name(wanted)):
-                raise WrongAnswerError(f"node {node.name} has stored the image under another name")
-        if len(named) > _IMPORTED_MAX:
-            raise InvalidArgumentError(
-                f"data: the archive has more than {_IMPORTED_MAX} references: split it",
-                field="data",
-            )
-        return [records.image_row(self._api, name, image, node) for name, image in named.items()]
-
-    async def _check_stays(self, node: NodeRow, context: Context) -> None:
-        """Check that a node group has not given up a node, which was empty, during an import."""
-        if self._api.machine().instance(node.name) is None:
-            return
-        instance = (await latest_machine(self._api, context)).instance(node.name)
-        if instance is None or instance.state is InstanceState.STOPPING:
-            raise WrongStateError(f"node {node.name} is being stopped: import the image again")
+        async with self._room(machine, first.image, shared=first.shared) as room:
+            first.image, first.size_bytes_max = add_owner(owner, first.image), room.bytes_max
+            images, failures = await self._imports.serve(first, requests, context)
+        return image_pb2.ImportImageResponse(images=_merge(images), failures=failures)
 
     async def CommitSandbox(
         self, request: image_pb2.CommitSandboxRequest, context: Context
     ) -> image_pb2.Image:
         """Make an image of a sandbox, on its node."""
-        parse_image(request.image)
+        if (name := parse_new_name(request.image)).digest:
+            raise InvalidArgumentError(
+                f"image: {name} has a digest, which is computed: use NAME:TAG", field="image"
+            )
         return await self._api.forwarder.call(
             request, context, lambda request, _left_s: self._commit(request, context)
         )
@@ -314,29 +302,34 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             )
         request = image_pb2.CommitSandboxRequest()
         request.CopyFrom(given)
-        request.sandbox, request.image = row.id, add_owner(owner, given.image)
-        with self._api.memory.saving(node.id, short_name(request.image)):
-            async with self._room(machine, given.image) as room:
-                request.size_bytes_max = room.bytes_max
-                call = agent_of(self._api, node).CommitSandbox(
-                    request, **call_options(context.time_remaining())
-                )
+        name = add_owner(owner, given.image)
+        async with (
+            self._room(machine, given.image) as room,
+            records.leased(self._api, row.id) as lease,
+        ):
+            request.sandbox, request.image = row.id, object_reference(owner, lease)
+            request.size_bytes_max, request.is_cache = room.bytes_max, records.is_build_cache(name)
+            call = agent_of(self._api, node).CommitSandbox(
+                request, **call_options(context.time_remaining())
+            )
+            with known_as(name):
                 image: image_pb2.Image = await call_agent(call, node.name)
-                room.added.add(image.digest)
-                room.rows.append(records.image_row(self._api, request.image, image, node))
-        show(image, owner)
-        return image
+            saved = records.image_row(self._api, lease, name, image, node)
+            saved = await self._pulls.keep_equal(saved, node, context)
+            await self._quota.record(FinishSave(lease, (saved,)))
+        return as_saved(image, saved)
 
     async def ExportImage(  # type: ignore[override]  # encoded already
         self, request: image_pb2.ExportImageRequest, context: Context
     ) -> AsyncIterator[bytes]:
         """Stream an image of one node as an archive."""
-        node, owner = await self._find_copy(request.image, request.node, context)
-        agent_request = image_pb2.ExportImageRequest(image=add_owner(owner, request.image))
+        node, image, name = await self._find_copy(request.image, request.node, context)
+        agent_request = image_pb2.ExportImageRequest(image=image, tag=name)
         channel = self._api.channel_to(node)
         call = open_call(channel, _SERVICE + "ExportImage", agent_request, context)
-        async for response in pass_on(call, node.name):
-            yield response
+        with known_as(request.image):
+            async for response in pass_on(call, node.name):
+                yield response
 
     async def PushImage(
         self, request: image_pb2.PushImageRequest, context: Context
@@ -346,13 +339,13 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         The credentials of the cluster are for the images of all projects, so only an operator may
         overwrite images with them.
         """
-        node, owner = await self._find_copy(request.image, request.node, context)
+        node, image, name = await self._find_copy(request.image, request.node, context)
         is_limited = (
             request.project_logins_only or caller.identity.get().role < caller.Role.OPERATOR
         )
         agent_request = image_pb2.PushImageRequest(
-            image=add_owner(owner, request.image),
-            target=request.target,
+            image=image,
+            target=request.target or name,
             project_logins_only=is_limited,
         )
         call = agent_of(self._api, node).PushImage(
@@ -365,11 +358,11 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     ) -> contextlib.AbstractAsyncContextManager[Room]:
         """Let the current project store an image; see `StoredQuota.image`."""
         if shared:
-            return self._quota.unlimited()
+            return contextlib.nullcontext(Room())
         return self._quota.image(machine, current_project(), image)
 
-    async def _find_copy(self, image: str, node: str, context: Context) -> tuple[NodeRow, str]:
-        """Return a node that has an image, and the owner for the call.
+    async def _find_copy(self, image: str, node: str, context: Context) -> tuple[NodeRow, str, str]:
+        """Return a node that has an image, the digest with the owner, and a complete name.
 
         It is the named node, or the one that got the image last.
         """
@@ -385,13 +378,16 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                     f"image {image}: only the object store has it now: first let a node get it, "
                     f"with `prismctl image pull {image}`"
                 )
-            raise not_found(machine, add_owner(image_owner(machine), image))
+            rows = _rows_of(machine, image_owner(machine), image)
+            raise unreachable(machine, rows[0]) if rows else _not_found(image, ())
         # A node that has answered says when it has last used the image.
         copy = max(
             found.copies,
             key=lambda each: (each.HasField("last_use_time"), each.create_time.ToNanoseconds()),
         )
-        return machine.find_node(copy.node_id), image_owner(machine)
+        is_digest = image.startswith("sha256:")
+        name = next(iter(found.references), "") if is_digest else str(parse_image(image))
+        return machine.find_node(copy.node_id), add_owner(image_owner(machine), found.digest), name
 
     async def _read(self, context: Context, *, shared: bool = False) -> tuple[Machine, str]:
         """Return the latest state, and the owner of the images of the current project.
@@ -412,6 +408,10 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         machine = await latest_machine(self._api, context)
         check_project(machine, current_project())
         return machine, SHARED if shared else image_owner(machine)
+
+
+def _lacks(node: NodeRow, row: SavedRow, machine: Machine) -> bool:
+    return row.reference not in machine.catalogue.reported(node.id)
 
 
 def _nodes(machine: Machine, node: str) -> list[NodeRow]:
@@ -449,10 +449,13 @@ def _is_recording(image: image_pb2.Image) -> bool:
     return bool(image.references) and all(parse_version(each)[0] for each in image.references)
 
 
-def _check_image(image: str) -> None:
-    """Check that a text is a reference or a digest of an image."""
+def _check_image(image: str) -> str:
+    """Check that a text is a reference or a digest. Return it in a form that can have an owner."""
     if not image.startswith("sha256:"):
         parse_image(image)
+    elif "/" in image:
+        check_digest(image)
+    return f"{image}:latest" if image == HOST_IMAGE else image
 
 
 def _merge(images: Iterable[image_pb2.Image], node_id: str = "") -> list[image_pb2.Image]:
@@ -491,9 +494,9 @@ def _position(image: image_pb2.Image) -> str:
 
 def _with_snapshot_hint(machine: Machine, image: str, error: PrismError) -> PrismError:
     """Return the error for a missing image. If the name is that of a snapshot, say what helps."""
-    name, rows = image.removeprefix(SNAPSHOT), machine.catalogue.rows
+    name = image.removeprefix(SNAPSHOT)
     # With a slash, it could name the snapshot of another project.
-    if "/" in name or add_owner(image_owner(machine), SNAPSHOT + name) not in rows:
+    if "/" in name or not machine.catalogue.named(add_owner(image_owner(machine), SNAPSHOT + name)):
         return error
     return NotFoundError(
         f"image: {name} is a snapshot, not an image: to make an image of it, run `prismctl create "

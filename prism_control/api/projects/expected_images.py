@@ -7,7 +7,7 @@ import time
 from collections import deque
 from typing import Final, TypeAlias
 
-from prism_contract.image_names import SHARED, add_owner, short_name, split_owner
+from prism_contract.image_names import short_name
 from prism_control.state.machine import Machine
 from prism_control.state.model import IMAGE_LABEL, Pairs, SandboxState
 
@@ -49,16 +49,13 @@ class ExpectedImages:
     def is_on_node(self, machine: Machine, image: str) -> bool:
         """Return whether a node has an image for a project, or one that all projects share."""
         name = short_name(image)
-        if (row := machine.catalogue.resolve(name)) is not None and not row.origin:
+        if machine.catalogue.reference_of(name):
             return True
-        wanted = {
-            (f"{IMAGE_LABEL}{each}", "") for each in (name, add_owner(SHARED, split_owner(name)[1]))
-        }
         for node in machine.nodes():
             known = self._labels.get(node.id)
             if known is None or known[0] is not node.labels:
                 known = self._labels[node.id] = node.labels, frozenset(node.labels)
-            if not wanted.isdisjoint(known[1]):
+            if (IMAGE_LABEL + name, "") in known[1]:
                 return True
         return False
 

@@ -1,27 +1,33 @@
 """Checks the quotas for the images and snapshots of projects.
 
-The catalogue has what is saved, also on nodes that are away. Pulled images and the snapshots of
-forks count too, and only their nodes know them. So the nodes are asked before something is added,
-if the project has such a limit. A node also refuses what is larger than the rest of the quota.
-Calls that add something at the same time can exceed it together. So the nodes are asked again
-afterwards, and the call that finds too much removes what it has added. The others get their rows.
+The catalogue has the objects, also those of nodes that are away. Pulled images count too, and only
+their nodes know them. So the nodes are asked before something is added, if the project has such a
+limit. A node also refuses what is larger than the rest of the quota.
+
+Calls that add something at the same time could exceed it together. So each one is checked again
+before its commit, one after the other. A pull has no commit: its image is removed afterwards.
 """
 
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Final
 from weakref import WeakValueDictionary
 
 from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
 from prism_contract.errors import PrismError
-from prism_contract.image_names import SNAPSHOT, add_owner, parse_image, split_owner, without_owner
-from prism_contract.limits import MIB
+from prism_contract.image_names import (
+    SHARED,
+    SNAPSHOT,
+    add_owner,
+    parse_image,
+    project_of_owner,
+    split_owner,
+)
 from prism_contract.names import HOST_IMAGE
 from prism_control.api import records
 from prism_control.api.agent_calls import (
@@ -29,23 +35,19 @@ from prism_control.api.agent_calls import (
     ask_nodes,
     call_agent,
     call_options,
-    or_failure,
 )
-from prism_control.api.context import ApiContext, image_owner
+from prism_control.api.context import ApiContext, commit, image_owner
 from prism_control.api.projects.expected_images import ExpectedImages
-from prism_control.api.records import NOT_THERE
-from prism_control.state.catalogue import SavedRow
+from prism_control.state.catalogue import Status
 from prism_control.state.commands import Command, CreateSandbox
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow
+from prism_control.state.objects import FinishSave, Kind, SavedRow
 from prism_control.state.project_handlers import format_amount, over_quota
 from prism_control.state.projects import NO_QUOTA, Quota
 from prism_control.state.recordings import uncounted
 
 logger = logging.getLogger(__name__)
-
-#: Timeout for the removal of something that exceeds the quota. Its files may be many.
-_REMOVE_TIMEOUT_S: Final = 60.0
 
 
 @dataclass(slots=True)
@@ -54,14 +56,11 @@ class Room:
 
     Attributes:
         bytes_max: Its maximum size; 0: there is no limit.
-        added: What was stored: images by their digests, snapshots by their names with the owner.
-            The caller adds it.
-        rows: Their rows, which the caller adds too. They are committed if the quota has room.
+        pulled: The digests of the images that nodes have pulled. The caller adds them.
     """
 
     bytes_max: int = 0
-    added: set[str] = field(default_factory=set)
-    rows: list[SavedRow] = field(default_factory=list)
+    pulled: set[str] = field(default_factory=set)
 
 
 @dataclass(slots=True)
@@ -74,8 +73,29 @@ class StoredAmounts:
     references: dict[str, str] = field(default_factory=dict)
     #: Size of the data of each snapshot by its name with the owner.
     snapshots: dict[str, int] = field(default_factory=dict)
-    #: Size of the removed snapshots whose memory machines still use. Each node counts its own.
+    #: Size of the removed snapshots that sandboxes still use.
     removed_bytes: int = 0
+    #: Size of each image that has no name but is still used, by its digest.
+    unnamed: dict[str, int] = field(default_factory=dict)
+
+    def add(self, row: SavedRow) -> None:
+        """Count an object. Without a name, it counts only for the size limits."""
+        if row.kind is Kind.PAUSED:  # the disk quota pays for it
+            return
+        if row.is_snapshot and row.is_named:
+            self.snapshots[row.name.removeprefix(SNAPSHOT)] = row.size_bytes
+        elif row.is_snapshot:
+            self.removed_bytes += row.size_bytes
+        elif row.is_named:
+            self.images[row.id] = row.size_bytes
+            self.references[str(parse_image(row.plain_name))] = row.id
+        else:
+            self.unnamed[row.id] = row.size_bytes
+
+    @property
+    def image_bytes(self) -> int:
+        """What counts for the size limit of images."""
+        return sum((self.unnamed | self.images).values())
 
     @property
     def snapshot_bytes(self) -> int:
@@ -92,16 +112,25 @@ class StoredQuota:
         self._new_images: Counter[str] = Counter()
         self._new_snapshots: Counter[str] = Counter()
         self._expected = ExpectedImages()
-        #: By project: held while a call checks whether it has exceeded a size limit. Otherwise two
-        #: calls could both remove what they have added, although there is room for one.
+        #: By project: held while a call checks the limits again, and commits.
         self._checking: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         #: Checks that go on although their clients have cancelled the calls.
         self._checks: set[asyncio.Task[None]] = set()
 
     async def measure(
-        self, machine: Machine, project: str, *, images: bool = True, snapshots: bool = True
+        self,
+        machine: Machine,
+        project: str,
+        *,
+        images: bool = True,
+        snapshots: bool = True,
+        new: Sequence[SavedRow] = (),
     ) -> StoredAmounts:
-        """Return what the catalogue has of a project, and what else the nodes that answer have."""
+        """Return what the catalogue has of a project, and what else the nodes that answer have.
+
+        Objects in `new` count as if they were committed. An image that they replace makes room.
+        """
+        catalogue = machine.catalogue
         owner, found = image_owner(machine, project), StoredAmounts()
 
         async def ask(node: NodeRow) -> None:
@@ -110,9 +139,9 @@ class StoredQuota:
                 list_images = image_pb2_grpc.ImageServiceStub(channel).ListImages
                 image_call = list_images(image_pb2.ListImagesRequest(), **options)
                 for image in (await call_agent(image_call, node.name)).images:
-                    own = [
-                        name for each, name in map(split_owner, image.references) if each == owner
-                    ]
+                    others = (each for each in image.references if each not in catalogue.rows)
+                    names = map(split_owner, filter(None, map(catalogue.name_of, others)))
+                    own = [name for each, name in names if each == owner]
                     if own:
                         found.images[image.digest] = image.size_bytes
                         found.references |= dict.fromkeys(own, image.digest)
@@ -122,34 +151,20 @@ class StoredQuota:
                 answer = await call_agent(snapshot_call, node.name)
                 found.removed_bytes += max(0, answer.removed_bytes.get(owner, 0))
                 for each in answer.snapshots:
-                    if each.name.rpartition("/")[0] == owner:
+                    is_unknown = catalogue.status(SNAPSHOT + each.name) is Status.UNKNOWN
+                    if is_unknown and each.name.rpartition("/")[0] == owner:
                         found.snapshots[each.name] = each.data_bytes
 
         await ask_nodes(machine, "", ask)
-        for row in machine.catalogue.of_owner(owner):
-            if row.origin:  # it counts when a node has it; until then, see `check_copy`
-                continue
-            if row.is_snapshot:
-                found.snapshots[row.reference.removeprefix(SNAPSHOT)] = row.size_bytes
-            else:
-                found.images[row.id] = row.size_bytes
-                found.references[str(parse_image(without_owner(row.reference)))] = row.id
-        for digest in uncounted(found.references, machine.catalogue.of_owner(owner)):
-            found.images.pop(digest, None)
-        # The disk quota pays for the copies of saved sandboxes.
-        for reference in machine.catalogue.paused_copies:
-            found.snapshots.pop(reference.removeprefix(SNAPSHOT), None)
+        rows = [*catalogue.of_owner(owner), *new]
+        left_out = uncounted(rows)
+        for row in rows:
+            if row.reference not in left_out:
+                found.add(row)
+        if new:
+            named = set(found.references.values())
+            found.images = {key: size for key, size in found.images.items() if key in named}
         return found
-
-    @asynccontextmanager
-    async def unlimited(self) -> AsyncIterator[Room]:
-        """Yield the room for something that no quota limits. Its rows are committed afterwards."""
-        room = Room()
-        try:
-            yield room
-        finally:
-            recorded = self._start_check(self._api.machine(), "", room.rows)
-        await asyncio.shield(recorded)
 
     @asynccontextmanager
     async def image(self, machine: Machine, project: str, reference: str) -> AsyncIterator[Room]:
@@ -166,8 +181,7 @@ class StoredQuota:
         """
         quota = _quota_of(machine, project)
         if not quota.images and not quota.image_bytes:
-            async with self.unlimited() as room:
-                yield room
+            yield Room()
             return
         found = await self.measure(machine, project, snapshots=False)
         self._expected.update(machine, project)
@@ -178,8 +192,11 @@ class StoredQuota:
             yield room
         finally:
             self._new_images[project] -= not replaced
-            new = room.added - found.images.keys()
-            checked = self._start_check(machine, project, room.rows, images=new)
+            # A client that cancels its call cannot stop the check.
+            check = self._check_pulled(project, room.pulled - found.images.keys())
+            checked = asyncio.get_running_loop().create_task(check)
+            self._checks.add(checked)
+            checked.add_done_callback(self._finish_check)
         await asyncio.shield(checked)
 
     def _find_room(
@@ -195,7 +212,7 @@ class StoredQuota:
         count = len(found.images) + self._new_images[project] + self._expected.count(project)
         if quota.images and count >= quota.images and not replaced:
             raise _full(project, count, quota.images, "images")
-        used = sum(found.images.values())
+        used = found.image_bytes
         left = quota.image_bytes - used + found.images.get(replaced, 0)
         if quota.image_bytes and left <= 0:
             raise _full(project, used, quota.image_bytes, "images", is_size=True)
@@ -206,8 +223,7 @@ class StoredQuota:
         """Let a project store another snapshot during the block, as `image` does for images."""
         quota = _quota_of(machine, project)
         if not quota.snapshots and not quota.snapshot_bytes:
-            async with self.unlimited() as room:
-                yield room
+            yield Room()
             return
         found = await self.measure(machine, project, images=False)
         count = len(found.snapshots) + self._new_snapshots[project]
@@ -222,141 +238,76 @@ class StoredQuota:
             yield room
         finally:
             self._new_snapshots[project] -= 1
-            new = room.added - found.snapshots.keys()
-            checked = self._start_check(machine, project, room.rows, snapshots=new)
-        await asyncio.shield(checked)
 
-    async def check_copy(
-        self,
-        machine: Machine,
-        project: str,
-        key: str,
-        size_bytes: int,
-        others: Mapping[str, int],
-        *,
-        is_snapshot: bool,
-        replaces: str = "",
-    ) -> None:
-        """Check that a project has room for an image or a snapshot from another region.
-
-        Args:
-            machine: The replicated state.
-            project: The project.
-            key: The digest of the image, or the name of the snapshot with its owner.
-            size_bytes: Its size.
-            others: The sizes of the others of its kind that are being copied, by their keys.
-            is_snapshot: Whether it is a snapshot.
-            replaces: The reference of the image whose place it takes; empty: none.
+    async def record(self, save: FinishSave) -> None:
+        """Commit new objects, if the quota of their project has room.
 
         Raises:
-            QuotaExceededError: The quota has no room.
+            PrismError: They were refused, or not committed.
         """
-        quota = _quota_of(machine, project)
-        what, count_max, bytes_max = (
-            ("snapshots", quota.snapshots, quota.snapshot_bytes)
-            if is_snapshot
-            else ("images", quota.images, quota.image_bytes)
-        )
-        if not count_max and not bytes_max:
+        async with self.admitting(save):
+            await commit(self._api, save, records.size_of(save))
+        await records.announce(self._api, save.rows)
+
+    @asynccontextmanager
+    async def admitting(self, save: FinishSave) -> AsyncIterator[None]:
+        """Check that new objects fit, and admit no others of their project during the block.
+
+        Raises:
+            QuotaExceededError: They do not fit.
+        """
+        first, machine = save.rows[0], self._api.machine()
+        project = project_of_owner(first.owner)
+        quota = NO_QUOTA if first.owner == SHARED else _quota_of(machine, project)
+        # The image of a snapshot is new only if it comes from another region.
+        new = [*save.rows, *([save.base] if save.base and first.origin else [])]
+        images = not new[-1].is_snapshot and bool(quota.images or quota.image_bytes)
+        snapshots = first.is_snapshot and bool(quota.snapshots or quota.snapshot_bytes)
+        if not (images or snapshots):
+            yield
             return
-        found = await self.measure(machine, project, images=not is_snapshot, snapshots=is_snapshot)
-        stored = found.snapshots if is_snapshot else found.images
-        if key in stored:
-            return
-        if replaces:
-            stored.pop(found.references.get(str(parse_image(replaces)), ""), None)
-        sizes = [size for each, size in {**others, **stored}.items() if each != key]
-        if count_max and len(sizes) >= count_max:
-            raise _full(project, len(sizes), count_max, what)
-        used = sum(sizes) + found.removed_bytes
-        if bytes_max and used + size_bytes > bytes_max:
-            text = (
-                f"{format_amount(used)} of {format_amount(bytes_max)} of {what} in use, and "
-                f"the copy from another region needs {-(-size_bytes // MIB)} MiB"
+        async with self._checking.setdefault(project, asyncio.Lock()):
+            found = await self.measure(
+                machine, project, images=images, snapshots=snapshots, new=new
             )
-            raise over_quota(project, text).error()
-
-    def _start_check(
-        self,
-        machine: Machine,
-        project: str,
-        rows: Sequence[SavedRow],
-        images: Collection[str] = (),
-        snapshots: Collection[str] = (),
-    ) -> asyncio.Task[None]:
-        """Start to check and record what a call has added. A client that cancels cannot stop it."""
-
-        async def check() -> None:
-            await self._check_size(machine, project, rows, images, snapshots)
-            await records.record_all(self._api, rows)
-
-        task = asyncio.get_running_loop().create_task(check())
-        self._checks.add(task)
-        task.add_done_callback(self._finish_check)
-        return task
+            if snapshots and 0 < quota.snapshots < len(found.snapshots):
+                raise _full(project, len(found.snapshots) - 1, quota.snapshots, "snapshots")
+            if snapshots and 0 < quota.snapshot_bytes < (used := found.snapshot_bytes):
+                raise _full(project, used, quota.snapshot_bytes, _snapshots(found), is_size=True)
+            # `image` has checked the number for the first one, unless it is from another region.
+            is_more = len(save.rows) > 1 or (first.origin and not first.is_snapshot)
+            if images and is_more and 0 < quota.images < len(found.images):
+                raise _full(project, len(found.images) - 1, quota.images, "images")
+            if images and 0 < quota.image_bytes < found.image_bytes:
+                raise _full(project, found.image_bytes, quota.image_bytes, "images", is_size=True)
+            yield
 
     def _finish_check(self, task: asyncio.Task[None]) -> None:
         self._checks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.info("what a call has stored is not recorded: %s", error)
+            logger.info("what a call has pulled does not stay: %s", error)
 
-    async def _check_size(
-        self,
-        machine: Machine,
-        project: str,
-        rows: Sequence[SavedRow],
-        images: Collection[str],
-        snapshots: Collection[str],
-    ) -> None:
-        """Remove new images (by digest) or snapshots (by name) if they exceed the size limit.
+    async def _check_pulled(self, project: str, digests: Collection[str]) -> None:
+        """Remove pulled images from all nodes if they exceed the size limit.
 
         Raises:
             QuotaExceededError: They exceeded it, and were removed.
         """
-        quota = _quota_of(machine, project)
-        limit = quota.image_bytes if images else quota.snapshot_bytes
-        if not limit or not (images or snapshots):
+        machine = self._api.machine()
+        limit, owner = _quota_of(machine, project).image_bytes, image_owner(machine, project)
+        if not limit or not digests:
             return
-        async with self._checking.setdefault(project, asyncio.Lock()):
-            found = await self.measure(
-                machine, project, images=bool(images), snapshots=bool(snapshots)
-            )
-            # An image that loses its last name to a new one makes room.
-            names = {str(parse_image(without_owner(row.reference))) for row in rows if images}
-            kept = {*images, *(key for name, key in found.references.items() if name not in names)}
-            sizes = {key: size for key, size in found.images.items() if key in kept}
-            used = sum(sizes.values()) if images else found.snapshot_bytes
-            if used > limit:
-                owner = image_owner(machine, project)
-                await self._remove(machine, [add_owner(owner, each) for each in images], snapshots)
-                what = "images" if images else _snapshots(found)
-                raise _full(project, used, limit, what, is_size=True)
-
-    async def _remove(
-        self, machine: Machine, images: Iterable[str] = (), snapshots: Iterable[str] = ()
-    ) -> None:
-        """Remove images and snapshots, which are given with their owners, from all nodes."""
 
         async def remove(node: NodeRow) -> None:
-            channel, options = self._api.channel_to(node), call_options(_REMOVE_TIMEOUT_S)
-            calls: list[Awaitable[object]] = [
-                image_pb2_grpc.ImageServiceStub(channel).DeleteImage(
-                    image_pb2.DeleteImageRequest(image=each), **options
-                )
-                for each in images
-            ]
-            calls += (
-                snapshot_pb2_grpc.SnapshotServiceStub(channel).DeleteSnapshot(
-                    snapshot_pb2.DeleteSnapshotRequest(name=each), **options
-                )
-                for each in snapshots
-            )
-            for call in calls:
-                failure = await or_failure(node, call_agent(call, node.name))
-                if isinstance(failure, image_pb2.NodeFailure) and failure.reason not in NOT_THERE:
-                    logger.warning("node %s still has too much: %s", node.name, failure.message)
+            for digest in digests:
+                await records.drop_copy(self._api, node, add_owner(owner, digest))
 
-        await ask_nodes(machine, "", remove)
+        async with self._checking.setdefault(project, asyncio.Lock()):
+            used = (await self.measure(machine, project, snapshots=False)).image_bytes
+            if used > limit:
+                for each in (await ask_nodes(machine, "", remove))[1]:
+                    logger.warning("node %s still has too much: %s", each.node_name, each.message)
+                raise _full(project, used, limit, "images", is_size=True)
 
     async def check_creates(
         self, items: Sequence[tuple[Command, int] | PrismError]
@@ -430,7 +381,9 @@ def _snapshots(found: StoredAmounts) -> str:
     """Return the word for snapshots in an error. No list shows those that were removed."""
     if not found.removed_bytes:
         return "snapshots"
-    return f"snapshots ({format_amount(found.removed_bytes)} of them kept by running machines)"
+    return (
+        f"snapshots ({format_amount(found.removed_bytes)} of them removed, but kept by sandboxes)"
+    )
 
 
 def _full(project: str, used: int, limit: int, what: str, *, is_size: bool = False) -> PrismError:

@@ -26,11 +26,12 @@ from prism_control.api.context import (
 from prism_control.api.forward import Context, accept_missing
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.projects.usage import list_usage
+from prism_control.api.records import unknown_snapshots
 from prism_control.api.waiter import wait_if_leaving
 from prism_control.encoding.rows import timestamp
 from prism_control.state import projects
-from prism_control.state.catalogue import Standing
 from prism_control.state.machine import Machine
+from prism_control.state.objects import Kind
 from prism_control.state.projects import (
     NO_QUOTA,
     UNCHANGED,
@@ -42,6 +43,7 @@ from prism_control.state.projects import (
 from prism_control.state.results import ProjectOk
 from prism_daemon_base import caller
 from prism_daemon_base.isolation import ANY_ISOLATION, ISOLATIONS
+from prism_daemon_base.objects import unknown_name
 
 _WEIGHT_MAX: Final = 1000
 #: Snapshots that the refusal to delete a project names.
@@ -155,7 +157,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
         project = _proto(machine, machine.project(name) or _DEFAULT)
         project.independent_regions.extend(machine.namesakes(name))
         project.usage.images = len(stored.images)
-        project.usage.image_bytes = min(sum(stored.images.values()), _LIMIT_MAX)
+        project.usage.image_bytes = min(stored.image_bytes, _LIMIT_MAX)
         project.usage.snapshots = len(stored.snapshots)
         project.usage.snapshot_bytes = min(stored.snapshot_bytes, _LIMIT_MAX)
         return project
@@ -197,14 +199,10 @@ def _check_no_snapshots(machine: Machine, project: str) -> None:
     Raises:
         WrongStateError: It has some.
     """
-    prefix = add_owner(image_owner(machine, project), SNAPSHOT)
-    catalogue = machine.catalogue
-    rows = catalogue.of_owner(image_owner(machine, project))
-    found = {row.reference for row in rows if not row.is_prepared}
-    for node in machine.nodes():
-        reported = catalogue.reported(node.id).values()
-        found.update(it.reference for it in reported if catalogue.standing(it) is Standing.UNKNOWN)
-    if found := {key for key in found if key.startswith(prefix)}:
+    owner = image_owner(machine, project)
+    prefix, rows = add_owner(owner, SNAPSHOT), machine.catalogue.of_owner(owner)
+    found = {row.name for row in rows if row.kind is Kind.SNAPSHOT and row.is_named}
+    if found := found | set(map(unknown_name, unknown_snapshots(machine, owner))):
         names = ", ".join(sorted(key.removeprefix(prefix) for key in found)[:_NAMED_MAX])
         raise WrongStateError(f"project {project!r} has snapshots: remove {names} first")
 

@@ -19,11 +19,9 @@ from prism_contract.image_names import (
     add_owner,
     check_digest,
     parse_image,
-    short_name,
     snapshot_name,
 )
 from prism_contract.names import validate_name
-from prism_control.api.agent_calls import AGENT_TIMEOUT_S
 from prism_control.api.context import (
     ApiContext,
     check_project,
@@ -31,13 +29,13 @@ from prism_control.api.context import (
     image_owner,
     latest_machine,
 )
+from prism_control.api.copies import sources
 from prism_control.api.copies.regions import PROJECT_ID, check_policy
 from prism_control.api.forward import Context
-from prism_control.api.images.search import FoundImages, find_images, latest, not_found, read_layer
-from prism_control.api.snapshots import search
-from prism_control.api.snapshots.disk_sources import read_disk
+from prism_control.api.snapshots.messages import from_row, without_owners
 from prism_control.state.machine import Machine
-from prism_control.state.model import NODE_LABEL, NodeRow
+from prism_control.state.model import NODE_LABEL
+from prism_control.state.objects import SavedRow
 from prism_daemon_base import caller, tokens
 
 
@@ -46,107 +44,74 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
 
     def __init__(self, api: ApiContext) -> None:
         self._api = api
-        self._found = FoundImages()
+        self._relay = sources.ChunkRelay(api)
 
     async def FindImage(
         self, request: image_pb2.FindImageRequest, context: Context
     ) -> image_pb2.FindImageResponse:
         """Find an image of a project for another region."""
-        image, _ = await self._find_image(request, context)
-        image.ClearField("stored")
-        image.is_from_store = False
-        if image.is_local and not image.origin:
-            image.origin = self._api.region()
+        row = await self._find(request.image, context, request.digest, shared=request.shared)
+        if row.is_snapshot:
+            raise sources.not_found(row.name)
+        image = sources.only_data(await self._describe(row))
+        image.create_time.FromMilliseconds(row.create_ms)
         return image
 
     async def ReadChunks(  # type: ignore[override]  # encoded already
         self, request: image_pb2.ReadChunksRequest, context: Context
     ) -> AsyncIterator[bytes]:
         """Read chunks of a layer or of a disk from a node that has them."""
-        if name := snapshot_name(request.image):
-            machine, snapshot = await self._find_snapshot(name, context)
-            request.node_id = ""
-            async for response in read_disk(self._api, machine, snapshot.name, request, context):
-                yield response
-            return
-        wanted = image_pb2.FindImageRequest(
-            image=request.image,
-            digest=request.digest,
-            snapshot=request.snapshot,
-            shared=request.shared,
-        )
-        found = await self._find_image(wanted, context)
-        async for response in read_layer(self._api, found, request, context):
+        row = await self._find(request.image, context, request.digest, shared=request.shared)
+        request.node_id = ""
+        async for response in self._relay.read(row.owner, row, request, context):
             yield response
-
-    async def _find_image(
-        self, request: image_pb2.FindImageRequest, context: Context
-    ) -> tuple[image_pb2.FindImageResponse, NodeRow]:
-        parse_image(request.image)
-        check_digest(request.digest)
-        machine, reader = await self._admit(context)
-        owner = SHARED if request.shared else image_owner(machine)
-        name = short_name(add_owner(owner, request.image))
-        wanted = image_pb2.FindImageRequest(
-            image=name, digest=request.digest, local_only=request.local_only
-        )
-        snapshot = add_owner(owner, SNAPSHOT + request.snapshot) if request.snapshot else ""
-        found = await find_images(self._api, machine, wanted, snapshot=snapshot)
-        found = [each for each in found if each[0].is_complete]
-        if not request.digest:
-            # A copy can be older than its original, or the original was removed on purpose.
-            found = [each for each in found if not each[0].origin]
-        elif found and not self._found.has(reader, name, request.digest):
-            found = found if await self._owns(machine, owner, request) else []
-        if not found:
-            raise not_found(machine, name)
-        if not request.shared:
-            check_policy(machine, current_project(), reader)
-        image, node = latest(found)
-        self._found.add(reader, name, image)
-        return image, node
-
-    async def _owns(
-        self, machine: Machine, owner: str, request: image_pb2.FindImageRequest
-    ) -> bool:
-        """Return whether the image with a digest has a reference or a snapshot of an owner."""
-        own = image_pb2.FindImageRequest(image=add_owner(owner, request.digest))
-        if await find_images(self._api, machine, own):
-            return True
-        if not request.snapshot:
-            return False
-        name = search.with_owner(owner, validate_name(request.snapshot, "snapshot"))
-        snapshot, _ = await search.find_snapshot(self._api, machine, name, AGENT_TIMEOUT_S)
-        return snapshot.image_digest == request.digest
 
     async def GetSnapshot(
         self, request: snapshot_pb2.GetSnapshotRequest, context: Context
     ) -> snapshot_pb2.Snapshot:
         """Find a snapshot of a project for another region."""
-        machine, snapshot = await self._find_snapshot(request.name, context)
+        row = await self._find(SNAPSHOT + validate_name(request.name, "name"), context)
+        snapshot = from_row(self._api.machine(), row)
         if request.with_content_digest:
-            snapshot, _ = await search.find_disk(self._api, machine, snapshot.name)
-        return self._for_others(snapshot)
-
-    async def _find_snapshot(
-        self, name: str, context: Context
-    ) -> tuple[Machine, snapshot_pb2.Snapshot]:
-        validate_name(name, "name")
-        machine, reader = await self._admit(context)
-        name = search.with_owner(image_owner(machine), name)
-        snapshot, _ = await search.find_snapshot(self._api, machine, name, AGENT_TIMEOUT_S)
-        if snapshot.origin:
-            raise NotFoundError("this region has only a copy", reason=search.NOT_FOUND)
-        check_policy(machine, current_project(), reader)
-        return machine, snapshot
-
-    def _for_others(self, snapshot: snapshot_pb2.Snapshot) -> snapshot_pb2.Snapshot:
-        """Remove from a snapshot what has a meaning only in this region, and return it."""
+            snapshot.content_digest = (await self._describe(row)).content_digest
+        # The rest has a meaning only in this region.
         snapshot.origin = self._api.region()
         snapshot.ClearField("copies")
         snapshot.ClearField("redundancy")
         snapshot.spec.node_selector.pop(NODE_LABEL, None)
-        return search.without_owners(snapshot)
+        return without_owners(snapshot)
+
+    async def _find(
+        self, name: str, context: Context, digest: str = "", *, shared: bool = False
+    ) -> SavedRow:
+        """Return the object of the calling project that has a digest, or else a name.
+
+        Raises:
+            PrismError: There is none, or the calling region may not have it.
+        """
+        check_digest(digest)
+        if not (digest or snapshot_name(name)):
+            parse_image(name)
+        machine, reader = await self._admit(context)
+        catalogue, owner = machine.catalogue, SHARED if shared else image_owner(machine)
+        if digest:
+            rows = (row for each in (owner, SHARED) for row in catalogue.of_owner(each))
+            row = next((row for row in rows if row.id == digest and not row.is_snapshot), None)
+        else:
+            row = catalogue.resolve(add_owner(owner, name))
+        # A copy can be older than its original, or the original was removed on purpose.
+        if row is None or (row.origin and not digest):
+            raise sources.not_found(name)
+        if not shared:
+            check_policy(machine, current_project(), reader)
+        return row
+
+    async def _describe(self, row: SavedRow) -> image_pb2.FindImageResponse:
+        """Return the answer of a node that can send all of an object, or raise a PrismError."""
+        for found, _ in await sources.find_object(self._api, row):
+            if found.is_complete:
+                return found
+        raise sources.unreachable(self._api.machine(), row)
 
     async def _admit(self, context: Context) -> tuple[Machine, str]:
         """Return the latest state, and the name of the region that asks.

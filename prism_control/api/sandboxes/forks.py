@@ -1,17 +1,15 @@
 """ForkSandbox: saves a disk for a moment, and creates sandboxes from it (docs/adr/0144)."""
 
 import asyncio
-import contextlib
 from collections.abc import Sequence
 from typing import Final
 
-from google.protobuf.duration_pb2 import Duration
 from msgspec.structs import replace
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_contract import limits
-from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import SNAPSHOT, fork_name
 from prism_contract.specs import inherit
 from prism_control.api import records, validation
@@ -19,24 +17,19 @@ from prism_control.api.context import (
     ApiContext,
     commit,
     current_project,
-    image_owner,
     latest_machine,
 )
-from prism_control.api.forward import SAFE_TO_RESEND, Context, time_left_s
+from prism_control.api.forward import Context, time_left_s
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.sandboxes.name_holders import free_names
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, create_command, with_memory_of
 from prism_control.api.snapshots.saving import find_original, save_disk
-from prism_control.api.snapshots.search import with_owner
 from prism_control.api.waiter import SandboxWaiter
 from prism_control.encoding.rows import sandbox_proto, spec_proto
 from prism_control.state.commands import CreateGang, CreateSandbox, Member
-from prism_control.state.model import NodeRow, SandboxRow
+from prism_control.state.model import NodeRow, OnNodeLoss, SandboxRow
 from prism_control.state.results import GangOk, Ok
-from prism_daemon_base.cancellation import join_thread
 
-#: After this time a node removes the snapshot by itself, in case that no leader tells it to.
-_SNAPSHOT_TTL: Final = Duration(seconds=3600)
 #: The response repeats the spec for each fork, and must fit into a message of 4 MiB.
 _SPECS_BYTES_MAX: Final = 3 * limits.MIB
 
@@ -63,8 +56,7 @@ def check_fork(request: pb.ForkSandboxRequest) -> None:
 class ForkHandler:
     """Serves ForkSandbox on the leader.
 
-    A snapshot needs no row for this. `CatalogueKeeper` has each one removed that no call is saving
-    and for which no sandbox waits. So a call can end at any moment.
+    One command adds the snapshot and the forks, which are its only references.
     """
 
     def __init__(self, api: ApiContext, waiter: SandboxWaiter, quota: StoredQuota) -> None:
@@ -98,8 +90,6 @@ class ForkHandler:
         api, machine = self._api, self._api.machine()
         # Each attempt has its own snapshot. The forks keep its name, which says what they are.
         plain = fork_name(original.name)
-        name = with_owner(image_owner(machine), plain)
-        reference = f"{SNAPSHOT}{name}"
         inherited = pb.SandboxSpec() if request.only_disk else spec_proto(original.spec)
         spec = inherit(inherited, request.spec, is_near=bool(request.near))
         spec.image = f"{SNAPSHOT}{plain}"
@@ -108,36 +98,34 @@ class ForkHandler:
         await free_names(api, self._waiter, creates, deadline_s)
         self._check_quota(creates)
 
-        save = snapshot_pb2.CreateSnapshotRequest(
-            sandbox=original.id,
-            name=name,
-            ttl=_SNAPSHOT_TTL,
-            uses=request.count,
+        wanted = snapshot_pb2.CreateSnapshotRequest(
+            name=plain,
+            kind=snapshot_pb2.SNAPSHOT_KIND_FORK,
             without_memory=request.without_memory or request.only_disk or spec.without_memory,
         )
-        with api.memory.saving(node.id, reference):
-            async with self._quota.snapshot(machine, current_project()) as room:
-                saved = await save_disk(api, node, save, room, time_left_s(context), is_named=True)
-            try:
-                # `only_disk` inherits no limit, but a disk cannot shrink.
-                has_grown = saved.disk_bytes > creates[0].spec.disk_bytes
-                if has_grown and not request.spec.limits.disk_bytes:
-                    spec.limits.disk_bytes = saved.disk_bytes
-                    creates, size = self._commands(request, spec)
-                row = records.snapshot_row(api, name, saved, node)
-                api.memory.remember(row)
-                api.expect_image(node.id, reference)
-                members = [
-                    Member(it.request_id, it.fingerprint, it.sandbox_id, it.name) for it in creates
-                ]
-                wanted = with_memory_of(creates[0].spec, saved, api.machine())
-                command = CreateGang(tuple(members), wanted, creates[0].project)
-                with api.memory.passing_on(row):
-                    return await self._commit(command, size)
-            except PrismError as error:
-                if error.reason not in SAFE_TO_RESEND:  # otherwise the forks may exist
-                    await self._drop(node, reference)
-                raise
+        async with (
+            self._quota.snapshot(machine, current_project()) as room,
+            records.leased(api, original.id) as lease,
+        ):
+            wanted.data_bytes_max = room.bytes_max
+            saved, save = await save_disk(api, lease, original, wanted, time_left_s(context))
+            # `only_disk` inherits no limit, but a disk cannot shrink.
+            has_grown = saved.disk_bytes > creates[0].spec.disk_bytes
+            if has_grown and not request.spec.limits.disk_bytes:
+                spec.limits.disk_bytes = saved.disk_bytes
+                creates, size = self._commands(request, spec)
+            reference = save.rows[0].reference
+            api.expect_image(node.id, reference)
+            members = [
+                Member(it.request_id, it.fingerprint, it.sandbox_id, it.name) for it in creates
+            ]
+            common = with_memory_of(creates[0].spec, saved, api.machine())
+            common = replace(common, image_object=reference)
+            if common.on_node_loss is OnNodeLoss.RESCHEDULE:  # they need it without this node
+                save = replace(save, rows=(replace(save.rows[0], copies=api.copies_wanted),))
+            command = CreateGang(tuple(members), common, creates[0].project, save)
+            async with self._quota.admitting(save):
+                return await self._commit(command, size + records.size_of(save))
 
     def _commands(
         self, request: pb.ForkSandboxRequest, spec: pb.SandboxSpec
@@ -166,19 +154,8 @@ class ForkHandler:
             raise refused.error()
 
     async def _commit(self, command: CreateGang, size: int) -> Sequence[SandboxRow]:
-        # A cancelled call waits for the result too. Until then, the snapshot must stay.
-        committing = asyncio.get_running_loop().create_task(commit(self._api, command, size))
-        result = await join_thread(committing)
+        result = await commit(self._api, command, size)
         return result.sandboxes if isinstance(result, GangOk) else ()
-
-    async def _drop(self, node: NodeRow, reference: str) -> None:
-        """Remove a snapshot now, so that it does not count for the caller's next call."""
-        self._api.memory.forget(reference)
-        with contextlib.suppress(PrismError):  # then the leader tries again
-            await records.drop_copy(self._api, node, reference)
-            await records.wait_for_report(
-                self._api, lambda machine: not machine.catalogue.reporters(reference)
-            )
 
 
 def _request_id(request: pb.ForkSandboxRequest, number: int) -> str:

@@ -90,9 +90,11 @@ def create_command(
         # A privileged sandbox needs the strongest one anyway.
         spec = replace(spec, runtime=ISOLATIONS[-1] if spec.privileged else isolation)
     if machine is not None and spec.image.startswith(SNAPSHOT) and not request.spec.without_memory:
-        saved = machine.catalogue.rows.get(spec.image)
+        saved = machine.catalogue.named(spec.image)
         snapshot = snapshot_pb2.Snapshot.FromString(saved.details if saved else b"")
         spec = with_memory_of(spec, snapshot, machine)
+    if machine is not None and spec.image != names.HOST_IMAGE:
+        spec = _with_image_object(spec, machine.catalogue.reference_of(spec.image))
     if request.near:
         validation.check_reference(request.near, "near")
     if machine is not None and (request.near or spec.node_selector):
@@ -188,6 +190,12 @@ def _find_neighbour(reference: str, project: str, machine: Machine) -> SandboxRo
 def _own_image(spec: Spec, owner: str) -> Spec:
     """Return a spec whose image or snapshot belongs to a project."""
     return replace(spec, image=add_owner(owner, spec.image))
+
+
+@functools.lru_cache(maxsize=_SPECS_MAX)
+def _with_image_object(spec: Spec, reference: str) -> Spec:
+    """Return a spec with the object of its image, so that it is placed where that is."""
+    return replace(spec, image_object=reference) if reference else spec
 
 
 def delete_command(request: sandbox_pb2.DeleteSandboxRequest) -> commands.DeleteSandbox:

@@ -1,17 +1,21 @@
 """Lets a node save the disk of a sandbox, for a snapshot or for forks."""
 
+from msgspec.structs import replace
 from prism.snapshot.v1 import snapshot_pb2 as pb
 
 from prism_contract.errors import WrongStateError
-from prism_contract.names import validate_name
+from prism_contract.image_names import SNAPSHOT, add_owner
+from prism_contract.names import generate_id
+from prism_control.api import records
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import call_agent, call_options
-from prism_control.api.context import ApiContext, find_exact_sandbox, image_owner
-from prism_control.api.projects.quota import Room
-from prism_control.api.snapshots.search import snapshots_of
+from prism_control.api.context import ApiContext, find_exact_sandbox
+from prism_control.api.snapshots.messages import snapshots_of
 from prism_control.api.waiter import SandboxWaiter, condition_of
 from prism_control.state.machine import Machine
 from prism_control.state.model import NodeRow, SandboxRow, SandboxState
+from prism_control.state.objects import FinishSave
+from prism_daemon_base.objects import known_as, object_reference
 
 
 async def find_original(
@@ -35,31 +39,53 @@ async def find_original(
 
 async def save_disk(
     api: ApiContext,
-    node: NodeRow,
+    lease: str,
+    sandbox: SandboxRow,
     request: pb.CreateSnapshotRequest,
-    room: Room,
     timeout_s: float | None,
-    *,
-    is_named: bool,
-) -> pb.Snapshot:
-    """Return the snapshot that a node has made, with owners. It has no row yet.
+    snapshot_id: str = "",
+) -> tuple[pb.Snapshot, FinishSave]:
+    """Let a node write a snapshot. Return it with owners, and the command that adds it.
 
     Args:
         api: The leader.
-        node: The node of the sandbox.
-        request: The request for it, with the id of the sandbox, and the owner in the name.
-        room: What the quota leaves. The snapshot is added to it.
+        lease: The lease, which was taken for the sandbox.
+        sandbox: The sandbox.
+        request: The request, with a name that has no owner.
         timeout_s: For the node; None: no limit.
-        is_named: Whether it must get the name in the request. Otherwise a repeated request gets
-            the name that was chosen for the first one.
+        snapshot_id: The id that clients see; empty: a new one.
     """
-    request.data_bytes_max = room.bytes_max
-    call = snapshots_of(api, node).CreateSnapshot(request, **call_options(timeout_s))
-    snapshot = await call_agent(call, node.name)
-    owner, _, plain = snapshot.name.rpartition("/")
-    if owner != image_owner(api.machine()) or (is_named and snapshot.name != request.name):
+    machine = api.machine()
+    node, owner = machine.find_node(sandbox.node_id), machine.image_owner(sandbox.project)
+    name, catalogue = add_owner(owner, SNAPSHOT + request.name), machine.catalogue
+    image = catalogue.rows.get(catalogue.image_of(sandbox.pin))
+    wanted = pb.CreateSnapshotRequest()
+    wanted.CopyFrom(request)
+    wanted.sandbox = sandbox.id
+    wanted.name = object_reference(owner, lease, is_snapshot=True).removeprefix(SNAPSHOT)
+    call = snapshots_of(api, node).CreateSnapshot(wanted, **call_options(timeout_s))
+    with known_as(name):
+        snapshot = await call_agent(call, node.name)
+    if snapshot.name != wanted.name:
         raise WrongAnswerError(f"node {node.name} has stored the snapshot under another name")
-    validate_name(plain, "name")
-    room.added.add(snapshot.name)
-    snapshot.origin = ""
-    return snapshot
+
+    # The node describes the data. Everything else is the leader's word.
+    snapshot.id, snapshot.kind = snapshot_id or generate_id("snap"), request.kind
+    snapshot.origin = snapshot.parent = snapshot.previous = ""
+    if not request.ttl.ToNanoseconds():
+        snapshot.ClearField("expire_time")
+    if sandbox.spec.image.startswith(SNAPSHOT):
+        snapshot.parent = sandbox.spec.image.removeprefix(SNAPSHOT)
+        snapshot.image = snapshot.image if image is None else image.name
+    else:
+        snapshot.image = sandbox.spec.image
+    previous = sandbox.spec.image_object if snapshot.parent else ""
+    for row in catalogue.of_owner(owner):
+        if row.sandbox_id == sandbox.id and row.is_durable and row.is_named:
+            previous, snapshot.previous = row.reference, row.plain_name
+    save = records.snapshot_save(api, lease, name, snapshot, node)
+    row = replace(
+        save.rows[0], request_id=request.request_id, sandbox_id=sandbox.id, previous=previous
+    )
+    snapshot.name, snapshot.spec.image = name.removeprefix(SNAPSHOT), name
+    return snapshot, replace(save, rows=(row,))

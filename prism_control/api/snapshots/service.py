@@ -1,6 +1,7 @@
 """SnapshotService: the snapshots in the catalogue, whose disks the agents store."""
 
 import contextlib
+import hashlib
 from collections.abc import Sequence
 from typing import Final
 
@@ -9,13 +10,11 @@ from prism.snapshot.v1 import snapshot_pb2_grpc
 
 from prism_contract.errors import (
     AlreadyExistsError,
-    DeadlineError,
     InvalidArgumentError,
-    PrismError,
-    WrongStateError,
+    NotFoundError,
 )
-from prism_contract.image_names import SNAPSHOT, add_owner, forked_from, is_paused_copy
-from prism_contract.names import generate_id, validate_name
+from prism_contract.image_names import SNAPSHOT, add_owner
+from prism_contract.names import validate_name
 from prism_control.api import records, validation
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
@@ -32,35 +31,24 @@ from prism_control.api.context import (
     latest_machine,
 )
 from prism_control.api.copies.regions import OtherRegions
+from prism_control.api.copies.sources import not_found
 from prism_control.api.forward import Context, time_left_s
-from prism_control.api.projects.expected_images import WAITING
 from prism_control.api.projects.quota import StoredQuota
-from prism_control.api.snapshots.saving import find_original, save_disk
-from prism_control.api.snapshots.search import (
-    NOT_FOUND,
-    describe_snapshot,
-    find_in_regions,
+from prism_control.api.snapshots.messages import (
     from_row,
-    not_found,
     position,
-    row_of,
     snapshots_of,
-    with_owner,
     without_owners,
 )
-from prism_control.api.waiter import wait_if_leaving
-from prism_control.state.catalogue import Standing
+from prism_control.api.snapshots.saving import find_original, save_disk
 from prism_control.state.catalogue_handlers import snapshot_exists
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
+    NODE_LABEL,
     NodeRow,
-    SandboxState,
-    plain_name,
-    start_image,
 )
+from prism_daemon_base.objects import unknown_name
 
-#: Timeout for the removal of a snapshot. Its disk may be large.
-_REMOVE_TIMEOUT_S: Final = 60.0
 _TTL_S_MAX: Final = 86_400.0
 
 
@@ -71,10 +59,6 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         self._api = api
         self._regions = regions
         self._quota = quota
-        #: Names of the snapshots that are being created, with the request ids, once for each call.
-        #: Only the leader creates snapshots, so two of them cannot get the same name at the same
-        #: moment.
-        self._new: dict[str, list[str]] = {}
 
     async def CreateSnapshot(
         self, request: pb.CreateSnapshotRequest, context: Context
@@ -84,13 +68,9 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         if request.name:
             validate_name(request.name, "name")
         validation.parse_duration_ms(request.ttl, "ttl", 0.0, _TTL_S_MAX)
-        if request.uses:
-            raise InvalidArgumentError("uses: only for agents; call ForkSandbox", field="uses")
-        if forked_from(SNAPSHOT + request.name) or is_paused_copy(SNAPSHOT + request.name):
-            raise InvalidArgumentError(
-                "name: such names are for the snapshots of forks and pauses: choose another one",
-                field="name",
-            )
+        is_template = request.kind == pb.SNAPSHOT_KIND_TEMPLATE and request.ttl.ToNanoseconds()
+        if request.kind and not is_template:
+            raise InvalidArgumentError("kind: can only be TEMPLATE, with a ttl", field="kind")
         request.request_id = validation.check_request_id(request.request_id)
         return await self._api.forwarder.call(
             request, context, lambda request, _timeout_s: self._create(request, context)
@@ -98,46 +78,47 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
 
     async def _create(self, given: pb.CreateSnapshotRequest, context: Context) -> pb.Snapshot:
         machine = await latest_machine(self._api, context)
-        owner = image_owner(machine)
-        request, name = pb.CreateSnapshotRequest(), given.name
+        request = pb.CreateSnapshotRequest()
         request.CopyFrom(given)
-        if owner:
-            # An agent chooses the name if there is none, but without the owner.
-            request.name = with_owner(owner, name or generate_id("snap"))
-        key = request.name
-        if (known := machine.catalogue.rows.get(f"{SNAPSHOT}{key}")) is not None:
-            first = from_row(machine, known)
-            if request.request_id != known.request_id or request.sandbox not in (
-                first.sandbox_id,
-                first.sandbox_name,
-            ):
-                raise snapshot_exists(name).error()
-            return without_owners(first)
-        if key and request.request_id not in self._new.get(key, [request.request_id]):
-            raise AlreadyExistsError(
-                f"name: another snapshot {name!r} is being created: choose another name",
-                field="name",
-            )
-        # A client that repeats its request at once must not free the name for others too early.
-        calls = self._new.setdefault(key, [])
-        calls.append(request.request_id)
+        # A repeated request gets the same name, and so finds the first snapshot.
+        key = f"{image_owner(machine)} {given.sandbox} {given.request_id}"
+        snapshot_id = "" if given.name else f"snap-{hashlib.sha256(key.encode()).hexdigest()[:20]}"
+        request.name = given.name or snapshot_id
+        if (first := self._first_answer(request)) is not None:
+            return first
         try:
             async with self._quota.snapshot(machine, current_project()) as room:
-                sandbox, node = await find_original(
+                sandbox, _ = await find_original(
                     self._api, machine, request.sandbox, time_left_s(context)
                 )
-                request.sandbox = sandbox.id
-                saved = await save_disk(
-                    self._api, node, request, room, context.time_remaining(), is_named=bool(name)
-                )
-                row = records.snapshot_row(self._api, saved.name, saved, node, request.request_id)
-                room.rows.append(row)
-                saved.redundancy.wanted, saved.redundancy.reachable = row.copies, 1
-                return without_owners(saved)
-        finally:
-            calls.pop()
-            if not calls:
-                del self._new[key]
+                request.data_bytes_max = room.bytes_max
+                async with records.leased(self._api, sandbox.id) as lease:
+                    saved, save = await save_disk(
+                        self._api, lease, sandbox, request, context.time_remaining(), snapshot_id
+                    )
+                    await self._quota.record(save)
+        except AlreadyExistsError:
+            if (first := self._first_answer(request)) is None:
+                raise
+            return first
+        saved.redundancy.wanted, saved.redundancy.reachable = save.rows[0].copies, 1
+        return without_owners(saved)
+
+    def _first_answer(self, request: pb.CreateSnapshotRequest) -> pb.Snapshot | None:
+        """Return the snapshot of an earlier copy of a request; None if its name is free.
+
+        Raises:
+            AlreadyExistsError: Another snapshot has the name.
+        """
+        machine = self._api.machine()
+        row = machine.catalogue.named(add_owner(image_owner(machine), SNAPSHOT + request.name))
+        if row is None:
+            return None
+        first = from_row(machine, row)
+        is_same = request.sandbox in (first.sandbox_id, first.sandbox_name)
+        if request.request_id != row.request_id or not is_same:
+            raise snapshot_exists(request.name).error()
+        return without_owners(first)
 
     async def ListSnapshots(
         self, request: pb.ListSnapshotsRequest, context: Context
@@ -151,21 +132,17 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             request = pb.ListSnapshotsRequest()
             call = snapshots_of(self._api, node).ListSnapshots(request, **call_options(timeout_s))
             snapshots = (await call_agent(call, node.name)).snapshots
-            return [
-                without_owners(each)
-                for each in snapshots
-                if each.name == with_owner(owner, plain_name(each.name))
-            ]
+            return [_as_unknown(each) for each in snapshots if SNAPSHOT + each.name in unknown]
 
         machine, owner = await self._read(context)
         found = {
             each.name: each
             for row in machine.catalogue.of_owner(owner)
-            if row.is_snapshot and (each := without_owners(from_row(machine, row)))
+            if row.is_snapshot and row.is_named and (each := without_owners(from_row(machine, row)))
         }
-        answers, failures = await ask_some(_with_unrecorded(machine, owner), ask)
+        unknown = records.unknown_snapshots(machine, owner)
+        answers, failures = await ask_some(_reporting(machine, unknown), ask)
         for each in (snapshot for answer in answers for snapshot in answer):
-            each.ClearField("redundancy")
             found.setdefault(each.name, each)
         for each in found.values():
             each.ClearField("spec")
@@ -178,28 +155,32 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
     async def GetSnapshot(self, request: pb.GetSnapshotRequest, context: Context) -> pb.Snapshot:
         """Return a snapshot with the nodes that have it, or that of another region."""
         validate_name(request.name, "name")
-        if forked_from(SNAPSHOT + request.name):  # only the leader knows it
-            return await self._api.forwarder.call(
-                request, context, lambda request, _left_s: self._get(request, context)
-            )
-        return await self._get(request, context)
-
-    async def _get(self, request: pb.GetSnapshotRequest, context: Context) -> pb.Snapshot:
         machine, owner = await self._read(context)
-        name = with_owner(owner, request.name)
-        timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
-        try:
-            found = await describe_snapshot(self._api, machine, name, timeout_s)
-        except PrismError as error:
-            if request.here_only:
-                raise
-            found, _ = await find_in_regions(self._regions, machine, name, error)
-        return without_owners(found)
+        name = add_owner(owner, SNAPSHOT + request.name)
+        if (row := machine.catalogue.named(name)) is not None:
+            return without_owners(from_row(machine, row))
+        unknown = machine.catalogue.unknown(name)
+        for node in _reporting(machine, {unknown})[:1]:
+            wanted = pb.GetSnapshotRequest(name=unknown.removeprefix(SNAPSHOT))
+            call = snapshots_of(self._api, node).GetSnapshot(
+                wanted, **call_options(AGENT_TIMEOUT_S)
+            )
+            snapshot = await call_agent(call, node.name)
+            snapshot.name = wanted.name
+            snapshot.spec.node_selector[NODE_LABEL] = node.id  # no other node gets it
+            return _as_unknown(snapshot)
+        if request.here_only:
+            raise not_found(name)
+        wanted = pb.GetSnapshotRequest(name=request.name)
+        search = await self._regions.search(machine, owner, "GetSnapshot", wanted, is_patient=True)
+        if search.found is None:
+            raise not_found(name, search.note)
+        return without_owners(search.found[0])
 
     async def DeleteSnapshot(
         self, request: pb.DeleteSnapshotRequest, context: Context
     ) -> pb.DeleteSnapshotResponse:
-        """Remove a snapshot from the catalogue, and so from all nodes and the object store."""
+        """Remove the name of a snapshot."""
         validate_name(request.name, "name")
         return await self._api.forwarder.call(
             request, context, lambda request, _left_s: self._delete(request, context)
@@ -208,63 +189,20 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
     async def _delete(
         self, request: pb.DeleteSnapshotRequest, context: Context
     ) -> pb.DeleteSnapshotResponse:
-        timeout_s = min(time_left_s(context), _REMOVE_TIMEOUT_S)
         machine, owner = await self._read(context)
-        name = with_owner(owner, request.name)
-        reference = f"{SNAPSHOT}{name}"
-        for row in machine.in_state(SandboxState.SAVED):
-            if not row.node_id and row.saved is not None and row.saved.copy == reference:
-                raise WrongStateError(
-                    f"snapshot {request.name} is all that is left of sandbox {row.name}: resume "
-                    "or delete that one",
-                    reason="SNAPSHOT_IN_USE",
-                )
-        counts = machine.counts
-        if any(counts.get(state) for state in (*WAITING, SandboxState.DELETING)):
-            users = [row for row in machine.sandboxes() if start_image(row) == reference]
-            if waiting := next((row for row in users if row.state in WAITING), None):
-                raise WrongStateError(
-                    f"snapshot {request.name}: sandbox {waiting.name} is still to start from "
-                    "it: wait until it is READY, or delete it",
-                    reason="SNAPSHOT_IN_USE",
-                )
-            # A node keeps the snapshot for a sandbox that starts, until it has deleted that one.
-            leaving = [r for r in users if r.state is SandboxState.DELETING and not r.ready_ms]
-            with contextlib.suppress(DeadlineError):  # then the node says what it needs
-                await wait_if_leaving(self._api, leaving, min(timeout_s, AGENT_TIMEOUT_S))
-
-        saved = row_of(self._api, machine, name)
-        is_recorded = reference in machine.catalogue.rows
-
-        async def remove(node: NodeRow) -> str:
-            request = pb.DeleteSnapshotRequest(name=name, only_id=saved.id if saved else "")
-            call = snapshots_of(self._api, node).DeleteSnapshot(request, **call_options(timeout_s))
-            await call_agent(call, node.name)
-            return node.name
-
-        having = {*machine.catalogue.reporters(reference), saved.node_id if saved else ""}
-        names = [node.name for node in records.holders(machine, saved)] if saved else []
-        if saved is not None and is_recorded:
-            await records.remove(self._api, saved)
-        self._api.memory.forget(reference)
-        nodes = [node for node in ready_nodes(machine) if node.id in having]
-        removed, failures = await ask_some(nodes, remove)
-        if is_recorded:  # nodes that fail now drop it later
-            failures = []
-        others = [each for each in failures if each.reason != NOT_FOUND]
-        if not (is_recorded or removed):
-            if not others:
-                raise not_found(machine, name)
-            raise WrongStateError(
-                f"snapshot {request.name}: node {others[0].node_name} failed: {others[0].message}",
-                reason=others[0].reason,
-            )
-        # Then the name is free on these nodes, for the next snapshot and its sandboxes.
-        done = {node.id for node in nodes if node.name in removed}
-        await records.wait_for_report(
-            self._api, lambda machine: done.isdisjoint(machine.catalogue.reporters(reference))
-        )
-        return pb.DeleteSnapshotResponse(node_names=sorted({*removed, *names}), failures=others)
+        name = add_owner(owner, SNAPSHOT + request.name)
+        if (row := machine.catalogue.named(name)) is not None:
+            having = [node.name for node in records.holders(machine, row)]
+            with contextlib.suppress(NotFoundError):  # another call was faster
+                await records.remove_names(self._api, [row])
+                return pb.DeleteSnapshotResponse(node_names=having)
+        unknown = machine.catalogue.unknown(name)
+        if not (nodes := _reporting(machine, {unknown})):
+            raise not_found(name)
+        for node in nodes:
+            await records.drop_copy(self._api, node, unknown)
+        await records.wait_for_report(self._api, lambda it: not _reporting(it, {unknown}))
+        return pb.DeleteSnapshotResponse(node_names=[node.name for node in nodes])
 
     async def _read(self, context: Context) -> tuple[Machine, str]:
         """Return the latest state, and the owner of the snapshots of the current project.
@@ -277,16 +215,15 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         return machine, image_owner(machine)
 
 
-def _with_unrecorded(machine: Machine, owner: str) -> list[NodeRow]:
-    """Return the READY nodes that report snapshots of an owner which have no rows."""
-    catalogue = machine.catalogue
-    return [
-        node
-        for node in ready_nodes(machine)
-        if any(
-            reference not in catalogue.rows
-            and reference == add_owner(owner, SNAPSHOT + plain_name(reference))
-            and catalogue.standing(item) is Standing.UNKNOWN
-            for reference, item in catalogue.reported(node.id).items()
-        )
-    ]
+def _reporting(machine: Machine, references: set[str]) -> list[NodeRow]:
+    """Return the READY nodes that report any of some objects."""
+    having = {each for it in references for each in machine.catalogue.reporters(it)}
+    return [node for node in ready_nodes(machine) if node.id in having]
+
+
+def _as_unknown(snapshot: pb.Snapshot) -> pb.Snapshot:
+    """Return a snapshot that only a node knows, as clients see it. This changes the message."""
+    name = unknown_name(SNAPSHOT + snapshot.name)
+    snapshot.name, snapshot.parent, snapshot.spec.image = name.removeprefix(SNAPSHOT), "", name
+    snapshot.ClearField("redundancy")
+    return without_owners(snapshot)

@@ -71,6 +71,10 @@ async def prepare(connection: Connection, program: Program, first: pb.Sandbox, n
 
 async def _save(connection: Connection, sandbox_id: str, name: str) -> None:
     request = snapshot_pb2.CreateSnapshotRequest(
-        sandbox=sandbox_id, name=name, request_id=new_request_id(), ttl=to_duration(_KEPT_S)
+        sandbox=sandbox_id,
+        name=name,
+        request_id=new_request_id(),
+        ttl=to_duration(_KEPT_S),
+        kind=snapshot_pb2.SNAPSHOT_KIND_TEMPLATE,
     )
     await connection.call(lambda stubs: stubs.snapshots.CreateSnapshot, request, COPY_TIMEOUT_S)

@@ -320,7 +320,7 @@ def _new_image(template: str, tag: str) -> str:
 
 
 async def _remove_image(connection: Connection, image: str) -> None:
-    removal = image_pb2.DeleteImageRequest(image=image, reference_only=True)
+    removal = image_pb2.DeleteImageRequest(image=image)
     await connection.call(lambda stubs: stubs.images.DeleteImage, removal)
 
 

@@ -10,7 +10,6 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.images import create_snapshot, get_snapshot, list_snapshots
 from prism_client.aio.regions import ask_regions
 from prism_contract.errors import InvalidArgumentError, NotFoundError
-from prism_contract.image_names import PREPARED, SNAPSHOT, is_paused_copy
 from prism_contract.regions import HERE
 from prism_gateway.cluster import get_sandbox, split_public_id
 from prism_gateway.e2b.fields import (
@@ -96,8 +95,7 @@ class Snapshots:
                 if (not sandbox_id or each.sandbox_id == sandbox_id)
                 and (not name or each.name == name)
                 and each.name > after
-                and not is_paused_copy(SNAPSHOT + each.name)
-                and not each.name.startswith(PREPARED)
+                and not each.kind
             }
         )
         page = found[:limit]

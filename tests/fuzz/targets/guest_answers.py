@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import cast
 
-from prism_agent.images.changes import read_changes
+from prism_agent.data.images.changes import read_changes
 from prism_agent.linux.kernel import calling
 from prism_agent.runtime.node_files import archives
 from prism_agent.runtime.node_files.ids import SandboxIds

@@ -7,11 +7,11 @@ import json
 import tempfile
 from pathlib import Path
 
-from prism_agent.chunks.blob import Index
-from prism_agent.chunks.disks import DiskBlob
-from prism_agent.images import manifests
-from prism_agent.images.worker import layers, tasks
-from prism_agent.images.worker.protocol import UnreadableError
+from prism_agent.data.chunks.blob import Index
+from prism_agent.data.chunks.disks import DiskBlob
+from prism_agent.data.images import manifests
+from prism_agent.data.images.worker import layers, tasks
+from prism_agent.data.images.worker.protocol import UnreadableError
 from prism_contract.errors import PrismError
 
 _SIZE_MAX = 4 << 20

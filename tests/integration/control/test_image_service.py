@@ -13,7 +13,7 @@ from prism.image.v1 import image_pb2_grpc
 
 from prism_agent.api.commits import Committer
 from prism_agent.api.images import ImageService
-from prism_agent.images.store import ImageStore
+from prism_agent.data.images.store import ImageStore
 from prism_contract.rpc.channels import ChannelPool, open_channel
 from prism_control.api.images.service import ImageServicer
 from prism_control.state.model import PULLS_IMAGES_LABEL
@@ -111,18 +111,14 @@ async def test_image_is_pulled_to_one_node_or_to_all(
     assert [each.failure.reason for each in failed] == ["IMAGE_NOT_FOUND"] * 2
 
 
-async def test_image_is_removed_unless_a_sandbox_uses_it(
+async def test_a_removed_image_stays_without_its_name_while_a_sandbox_uses_it(
     cluster: Cluster, registry: Registry, tmp_path: Path
 ) -> None:
     reference = registry.push(busybox_image(tmp_path / "layout"), "service/removed:1")
     pulled = await cluster.pull(image=reference, all_nodes=True)
     cluster.in_use.add(pulled[0].image.digest)
     request = pb.DeleteImageRequest(image=reference)
-    error = await failure(cluster.api.DeleteImage(request))
-    assert error.reason == "IMAGE_IN_USE"
-    assert len((await cluster.list())[0].copies) == 2
-    only_name = pb.DeleteImageRequest(image=reference, reference_only=True)
-    await cluster.api.DeleteImage(only_name)
+    await cluster.api.DeleteImage(request)
     assert [store.find(reference) for store in cluster.stores] == [None, None]
     assert all(store.load(pulled[0].image.digest, "") for store in cluster.stores)
     cluster.in_use.clear()

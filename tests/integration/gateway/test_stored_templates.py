@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_client import Prism
 from tests.image_builder import busybox_image
 from tests.integration import harness

@@ -14,7 +14,7 @@ import psutil
 import pytest
 import pytest_asyncio
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_client import AsyncPrism, Prism
 from tests.archives import hostile_xz
 from tests.image_builder import busybox_image

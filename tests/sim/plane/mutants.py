@@ -30,9 +30,10 @@ from prism_control.state.snapshot import encode_snapshot
 from prism_control.state.tables import Tables
 from tests.sim.mutant import Mutant, collect
 from tests.sim.plane.supervisor import SimSupervisor
+from tests.sim.run import run_plane
 
 PLANE_MUTANTS: list[Mutant] = []
-known_bug = collect(PLANE_MUTANTS, in_plane=True)
+known_bug = collect(PLANE_MUTANTS, run_plane)
 
 
 class _Answered:

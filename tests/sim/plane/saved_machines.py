@@ -8,21 +8,20 @@ from collections import Counter
 from random import Random
 from typing import TYPE_CHECKING
 
-from prism.sandbox.v1 import sandbox_pb2
-
 from prism_agent.leader.assignments import to_wanted
 from prism_agent.reconciler.model import Phase, Sandbox
 from prism_contract.errors import PrismError
 from prism_control.encoding.rows import assignment_proto
 from prism_control.scheduler.moves import MovePlanner
 from prism_control.scheduler.saved_copies import needing_copy
-from prism_control.state.catalogue import SavedRow
 from prism_control.state.commands import PauseSandbox, ResumeSandbox, SetNodeImages
 from prism_control.state.machine import Machine
 from prism_control.state.model import Original, Originals, SandboxRow, SandboxState
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow
-from prism_control.state.results import Applied
+from prism_control.state.objects import BeginSave, FinishSave, Kind, SavedRow
+from prism_control.state.results import Applied, Leased
 from prism_control.state.saved_copies import PutCopy
+from prism_daemon_base.objects import object_reference
 
 if TYPE_CHECKING:
     from tests.sim.plane.agent import SimAgent
@@ -71,12 +70,11 @@ class SavedMachines:
         if fails or not wanted.resumes:
             return not fails
         number = agent.saved.pop(key, None)
-        image = sandbox_pb2.SandboxSpec.FromString(wanted.spec).image
-        if image in self._copies:
+        if wanted.pin in self._copies:
             if (key, wanted.generation) in agent.disks:
                 return False
             agent.disks.add((key, wanted.generation))
-            number = self._copies[image][0]
+            number = self._copies[wanted.pin][0]
             self.counts["from a copy"] += 1
         if number is None:
             return False
@@ -160,19 +158,22 @@ class SavedMachines:
         return next(agent for agent in self._plane.agents if agent.node_id == node_id)
 
     async def _copy(self, member: SimMember, row: SandboxRow) -> None:
+        leased = await member.submit(BeginSave(self._new_id(), "a call", row.id), 128)
+        assert isinstance(leased, Leased)
         # The call takes time, in which the sandbox can go on and be saved again.
         await asyncio.sleep(self._random.uniform(0.001, 0.1))
         source = self._agent(row.node_id)
         if source.find_stopped(row.id) is None or row.id not in source.saved:
             return
         target = self._random.choice([each for each in self._plane.agents if each is not source])
-        reference = f"snapshot://paused-{row.name}-{self._new_id()}"
+        name = f"snapshot://paused-{row.name}-{self._new_id()}"
+        reference = object_reference("", leased.lease, is_snapshot=True)
         self._copies[reference] = source.saved[row.id], target.node_id
-        copy = SavedRow(reference, reference, request_id=row.id)
+        copy = FinishSave(leased.lease, (SavedRow(reference, name, Kind.PAUSED, "snap-1"),))
         await member.submit(PutCopy(row.id, row.generation, row.start_count, copy), 256)
         # Its holder never learns that a copy is outdated.
         if (node := member.replica.machine.node(target.node_id)) is not None:
-            held = (Original(key, key) for key, (_, at) in self._copies.items() if at == node.id)
+            held = (Original(key) for key, (_, at) in self._copies.items() if at == node.id)
             report = SetNodeImages(node.id, node.incarnation, (), Originals(tuple(held)))
             await member.submit(report, 256)
 

@@ -10,14 +10,14 @@ from unittest.mock import Mock
 import pytest
 from prism.agent.v1 import agent_pb2
 
-from prism_agent.chunks.fetcher import Fetcher
-from prism_agent.chunks.store import ChunkStore
-from prism_agent.copies.moves import Moves
-from prism_agent.disks.volumes import Volumes
+from prism_agent.data.chunks.fetcher import Fetcher
+from prism_agent.data.chunks.store import ChunkStore
+from prism_agent.data.disks.volumes import Volumes
+from prism_agent.moves import Moves
 from prism_agent.reconciler.model import Phase
 from prism_contract.errors import WrongStateError
 from prism_contract.limits import MIB
-from tests.unit.agent.chunks.test_disks import Sender, make_disk
+from tests.unit.agent.data.chunks.test_disks import Sender, make_disk
 from tests.unit.agent.sandboxes.node import SANDBOX, Node
 
 

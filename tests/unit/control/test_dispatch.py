@@ -19,7 +19,6 @@ from prism_contract.errors import (
 from prism_control.dispatch.session import NodePace
 from prism_control.encoding.rows import node_proto
 from prism_control.state import commands
-from prism_control.state.catalogue import PutSaved, SavedRow
 from prism_control.state.model import (
     NO_RESOURCES,
     ObservedState,
@@ -64,22 +63,6 @@ async def test_images_in_a_heartbeat_are_recorded_after_a_failure_too(control: C
     many = [f"{number:0500}" for number in range(300)]
     await report(many, many[: limits.NODE_IMAGES_BYTES_MAX // 500])
     await report([], [])
-
-
-async def test_a_pulled_image_enters_the_state_only_when_a_saved_one_takes_its_name(
-    control: Control,
-) -> None:
-    first = register()
-    first.originals.listed.add(reference="app:1", id="pulled", is_cache=True)
-    agent = Agent(control, first)
-    await agent.get("welcome")
-    await agent.get("assignments")
-    assert control.machine.catalogue.reported(NODE_ID) == {}
-    control.run(PutSaved(SavedRow("app:1", "sha256:built")))
-    for sequence in (1, 2, 3):
-        agent.heartbeat(sequence)
-        await agent.get("heartbeat_ack")
-    assert control.machine.node(NODE_ID).outdated == ("app:1",)
 
 
 async def test_report_that_is_not_committed_is_not_acknowledged(control: Control) -> None:

@@ -471,6 +471,7 @@ class Assignment(_message.Message):
     START_COUNT_FIELD_NUMBER: _builtins.int
     PROJECT_FIELD_NUMBER: _builtins.int
     RESUMES_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     generation: _builtins.int
@@ -489,6 +490,10 @@ class Assignment(_message.Message):
     """Project of the sandbox; empty: the default project. Projects start their sandboxes in turn."""
     resumes: _builtins.bool
     """Whether this start goes on with saved memory. If not, the agent drops the memory that it has saved."""
+    pin: _builtins.str
+    """Set with `spec` if the sandbox starts from an object: its reference. Then `spec.image` is only for
+    messages, and says whether it is a snapshot and which project has the sandbox.
+    """
     @_builtins.property
     def spec(self) -> _sandbox_pb2.SandboxSpec:
         """Properties and limits of the sandbox. Set only if `desired` is RUNNING or PAUSED."""
@@ -516,10 +521,11 @@ class Assignment(_message.Message):
         start_count: _builtins.int = ...,
         project: _builtins.str = ...,
         resumes: _builtins.bool = ...,
+        pin: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "grace_period", b"grace_period", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired", b"desired", "expire_time", b"expire_time", "generation", b"generation", "grace_period", b"grace_period", "name", b"name", "project", b"project", "resumes", b"resumes", "sandbox_id", b"sandbox_id", "spec", b"spec", "start_count", b"start_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired", b"desired", "expire_time", b"expire_time", "generation", b"generation", "grace_period", b"grace_period", "name", b"name", "pin", b"pin", "project", b"project", "resumes", b"resumes", "sandbox_id", b"sandbox_id", "spec", b"spec", "start_count", b"start_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -540,6 +546,7 @@ class SandboxReport(_message.Message):
     TIME_FIELD_NUMBER: _builtins.int
     START_COUNT_FIELD_NUMBER: _builtins.int
     MEMORY_FORMAT_FIELD_NUMBER: _builtins.int
+    IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     generation: _builtins.int
@@ -556,6 +563,8 @@ class SandboxReport(_message.Message):
     """The `start_count` of the last start that the agent has made."""
     memory_format: _builtins.str
     """The `memory_format` of a runtime that can go on with its programs. Empty: they cannot be saved."""
+    image_digest: _builtins.str
+    """Digest of its image, when the node has found that. Empty for "host"."""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp:
         """When the sandbox entered this state."""
@@ -572,10 +581,11 @@ class SandboxReport(_message.Message):
         time: _timestamp_pb2.Timestamp | None = ...,
         start_count: _builtins.int = ...,
         memory_format: _builtins.str = ...,
+        image_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "memory_format", b"memory_format", "message", b"message", "reason", b"reason", "runtime", b"runtime", "sandbox_id", b"sandbox_id", "start_count", b"start_count", "state", b"state", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "image_digest", b"image_digest", "memory_format", b"memory_format", "message", b"message", "reason", b"reason", "runtime", b"runtime", "sandbox_id", b"sandbox_id", "start_count", b"start_count", "state", b"state", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -684,7 +694,7 @@ class Register(_message.Message):
 
     @_builtins.property
     def originals(self) -> Global___Originals:
-        """Its snapshots and images with their digests, which the leader compares with the catalogue."""
+        """Its objects, which the leader compares with the catalogue."""
 
     def __init__(
         self,
@@ -735,7 +745,7 @@ class NodeImages(_message.Message):
 
     @_builtins.property
     def originals(self) -> Global___Originals:
-        """Its snapshots and images with their digests, which the leader compares with the catalogue."""
+        """Its objects, which the leader compares with the catalogue."""
 
     def __init__(
         self,
@@ -753,17 +763,17 @@ Global___NodeImages: _TypeAlias = NodeImages  # noqa: Y015
 
 @_typing.final
 class Originals(_message.Message):
-    """The snapshots and the images on a node, with their digests."""
+    """The objects on a node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     LISTED_FIELD_NUMBER: _builtins.int
     UNLISTED_FIELD_NUMBER: _builtins.int
     unlisted: _builtins.int
-    """The number of the others, without caches."""
+    """The number of the other whole ones."""
     @_builtins.property
     def listed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Original]:
-        """Up to 2,000 of them: first those that are no cache."""
+        """Up to 2,000 of them: first the whole ones."""
 
     def __init__(
         self,
@@ -781,37 +791,27 @@ Global___Originals: _TypeAlias = Originals  # noqa: Y015
 
 @_typing.final
 class Original(_message.Message):
-    """A snapshot, or a reference of an image."""
+    """An object on a node: a snapshot or a saved image."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     REFERENCE_FIELD_NUMBER: _builtins.int
-    ID_FIELD_NUMBER: _builtins.int
-    CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
-    IS_CACHE_FIELD_NUMBER: _builtins.int
+    IS_PARTIAL_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """Its reference, as in NodeImages. Or "/" and a description of other data that only this node has,
     such as a rescued disk.
     """
-    id: _builtins.str
-    """Id of the snapshot or of the image. All copies have the same one."""
-    content_digest: _builtins.str
-    """For an image: as in prism.image.v1.Image."""
-    is_cache: _builtins.bool
-    """The node would start a sandbox from it, but has no whole copy that it keeps, or has it from a
-    registry or another region. It is reported so that the node drops it when it is out of date.
-    """
+    is_partial: _builtins.bool
+    """The node still lacks some of its data, or of the image of a snapshot."""
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
-        id: _builtins.str = ...,
-        content_digest: _builtins.str = ...,
-        is_cache: _builtins.bool = ...,
+        is_partial: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "id", b"id", "is_cache", b"is_cache", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_partial", b"is_partial", "reference", b"reference"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1488,9 +1488,8 @@ class WriteFolderRequest(_message.Message):
     STORE_FIELD_NUMBER: _builtins.int
     FOLDER_FIELD_NUMBER: _builtins.int
     REFERENCE_FIELD_NUMBER: _builtins.int
-    CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
-    IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     BASES_FIELD_NUMBER: _builtins.int
+    CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
     store: _builtins.str
     """The object store, as in Register."""
     folder: _builtins.str
@@ -1498,9 +1497,7 @@ class WriteFolderRequest(_message.Message):
     reference: _builtins.str
     """The image, or snapshot://NAME, with its owner."""
     content_digest: _builtins.str
-    """For a snapshot: id of the blob with its disk."""
-    image_digest: _builtins.str
-    """Digest of the image, or of the image of the snapshot. Empty for "host"."""
+    """The `content_digest` that the snapshot or the image must have."""
     @_builtins.property
     def bases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Folders that probably have some of the chunks already."""
@@ -1511,13 +1508,12 @@ class WriteFolderRequest(_message.Message):
         store: _builtins.str = ...,
         folder: _builtins.str = ...,
         reference: _builtins.str = ...,
-        content_digest: _builtins.str = ...,
-        image_digest: _builtins.str = ...,
         bases: _abc.Iterable[_builtins.str] | None = ...,
+        content_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bases", b"bases", "content_digest", b"content_digest", "folder", b"folder", "image_digest", b"image_digest", "reference", b"reference", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bases", b"bases", "content_digest", b"content_digest", "folder", b"folder", "reference", b"reference", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1530,9 +1526,6 @@ class WriteFolderResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NEEDS_FIELD_NUMBER: _builtins.int
-    IMAGE_CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
-    image_content_digest: _builtins.str
-    """The `content_digest` of the image, as in prism.image.v1.Image."""
     @_builtins.property
     def needs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The other folders that have some of the chunks. They must stay as long as this copy."""
@@ -1541,11 +1534,10 @@ class WriteFolderResponse(_message.Message):
         self,
         *,
         needs: _abc.Iterable[_builtins.str] | None = ...,
-        image_content_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_content_digest", b"image_content_digest", "needs", b"needs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["needs", b"needs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,7 +16,7 @@ _sym_db = _symbol_database.Default()
 from prism.image.v1 import image_pb2 as prism_dot_image_dot_v1_dot_image__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eprism/agent/v1/downloads.proto\x12\x0eprism.agent.v1\x1a\x1aprism/image/v1/image.proto\"M\n\x10RecordingVersion\x12\x11\n\treference\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\x12\x16\n\x0e\x63ontent_digest\x18\x03 \x01(\t\"|\n\x11\x46indAnswerRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\nsandbox_id\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0e\n\x06ticket\x18\x04 \x01(\t\x12\x15\n\rfailed_ticket\x18\x05 \x01(\t\x12\x0e\n\x06settle\x18\x06 \x01(\x08\"\x9a\x01\n\x12\x46indAnswerResponse\x12)\n\x06source\x18\x01 \x01(\x0b\x32\x19.prism.image.v1.Neighbour\x12\x0e\n\x06ticket\x18\x02 \x01(\t\x12\x32\n\x08versions\x18\x03 \x03(\x0b\x32 .prism.agent.v1.RecordingVersion\x12\x15\n\ris_incomplete\x18\x04 \x01(\x08\";\n\x14SaveRecordingRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\nsandbox_id\x18\x02 \x01(\t\"K\n\x15SaveRecordingResponse\x12\x32\n\x08versions\x18\x01 \x03(\x0b\x32 .prism.agent.v1.RecordingVersion\"#\n\x11ReadAnswerRequest\x12\x0e\n\x06ticket\x18\x01 \x01(\t\"\"\n\x12ReadAnswerResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"t\n\x16\x45xtendRecordingRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12/\n\x05\x62\x61ses\x18\x02 \x03(\x0b\x32 .prism.agent.v1.RecordingVersion\x12\x16\n\x0esize_bytes_max\x18\x03 \x01(\x03\"?\n\x17\x45xtendRecordingResponse\x12$\n\x05image\x18\x01 \x01(\x0b\x32\x15.prism.image.v1.Image2\xc4\x01\n\x0f\x44ownloadService\x12S\n\nFindAnswer\x12!.prism.agent.v1.FindAnswerRequest\x1a\".prism.agent.v1.FindAnswerResponse\x12\\\n\rSaveRecording\x12$.prism.agent.v1.SaveRecordingRequest\x1a%.prism.agent.v1.SaveRecordingResponse2f\n\rAnswerService\x12U\n\nReadAnswer\x12!.prism.agent.v1.ReadAnswerRequest\x1a\".prism.agent.v1.ReadAnswerResponse0\x01\x32u\n\x0fRecorderService\x12\x62\n\x0f\x45xtendRecording\x12&.prism.agent.v1.ExtendRecordingRequest\x1a\'.prism.agent.v1.ExtendRecordingResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eprism/agent/v1/downloads.proto\x12\x0eprism.agent.v1\x1a\x1aprism/image/v1/image.proto\"M\n\x10RecordingVersion\x12\x11\n\treference\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\x12\x16\n\x0e\x63ontent_digest\x18\x03 \x01(\t\"|\n\x11\x46indAnswerRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\nsandbox_id\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0e\n\x06ticket\x18\x04 \x01(\t\x12\x15\n\rfailed_ticket\x18\x05 \x01(\t\x12\x0e\n\x06settle\x18\x06 \x01(\x08\"\x9a\x01\n\x12\x46indAnswerResponse\x12)\n\x06source\x18\x01 \x01(\x0b\x32\x19.prism.image.v1.Neighbour\x12\x0e\n\x06ticket\x18\x02 \x01(\t\x12\x32\n\x08versions\x18\x03 \x03(\x0b\x32 .prism.agent.v1.RecordingVersion\x12\x15\n\ris_incomplete\x18\x04 \x01(\x08\";\n\x14SaveRecordingRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\nsandbox_id\x18\x02 \x01(\t\"K\n\x15SaveRecordingResponse\x12\x32\n\x08versions\x18\x01 \x03(\x0b\x32 .prism.agent.v1.RecordingVersion\"#\n\x11ReadAnswerRequest\x12\x0e\n\x06ticket\x18\x01 \x01(\t\"\"\n\x12ReadAnswerResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"\x87\x01\n\x16\x45xtendRecordingRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12/\n\x05\x62\x61ses\x18\x02 \x03(\x0b\x32 .prism.agent.v1.RecordingVersion\x12\x16\n\x0esize_bytes_max\x18\x03 \x01(\x03\x12\x11\n\trecording\x18\x04 \x01(\t\"?\n\x17\x45xtendRecordingResponse\x12$\n\x05image\x18\x01 \x01(\x0b\x32\x15.prism.image.v1.Image2\xc4\x01\n\x0f\x44ownloadService\x12S\n\nFindAnswer\x12!.prism.agent.v1.FindAnswerRequest\x1a\".prism.agent.v1.FindAnswerResponse\x12\\\n\rSaveRecording\x12$.prism.agent.v1.SaveRecordingRequest\x1a%.prism.agent.v1.SaveRecordingResponse2f\n\rAnswerService\x12U\n\nReadAnswer\x12!.prism.agent.v1.ReadAnswerRequest\x1a\".prism.agent.v1.ReadAnswerResponse0\x01\x32u\n\x0fRecorderService\x12\x62\n\x0f\x45xtendRecording\x12&.prism.agent.v1.ExtendRecordingRequest\x1a\'.prism.agent.v1.ExtendRecordingResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,14 +37,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_READANSWERREQUEST']._serialized_end=613
   _globals['_READANSWERRESPONSE']._serialized_start=615
   _globals['_READANSWERRESPONSE']._serialized_end=649
-  _globals['_EXTENDRECORDINGREQUEST']._serialized_start=651
-  _globals['_EXTENDRECORDINGREQUEST']._serialized_end=767
-  _globals['_EXTENDRECORDINGRESPONSE']._serialized_start=769
-  _globals['_EXTENDRECORDINGRESPONSE']._serialized_end=832
-  _globals['_DOWNLOADSERVICE']._serialized_start=835
-  _globals['_DOWNLOADSERVICE']._serialized_end=1031
-  _globals['_ANSWERSERVICE']._serialized_start=1033
-  _globals['_ANSWERSERVICE']._serialized_end=1135
-  _globals['_RECORDERSERVICE']._serialized_start=1137
-  _globals['_RECORDERSERVICE']._serialized_end=1254
+  _globals['_EXTENDRECORDINGREQUEST']._serialized_start=652
+  _globals['_EXTENDRECORDINGREQUEST']._serialized_end=787
+  _globals['_EXTENDRECORDINGRESPONSE']._serialized_start=789
+  _globals['_EXTENDRECORDINGRESPONSE']._serialized_end=852
+  _globals['_DOWNLOADSERVICE']._serialized_start=855
+  _globals['_DOWNLOADSERVICE']._serialized_end=1051
+  _globals['_ANSWERSERVICE']._serialized_start=1053
+  _globals['_ANSWERSERVICE']._serialized_end=1155
+  _globals['_RECORDERSERVICE']._serialized_start=1157
+  _globals['_RECORDERSERVICE']._serialized_end=1274
 # @@protoc_insertion_point(module_scope)

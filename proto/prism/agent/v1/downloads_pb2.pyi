@@ -232,10 +232,13 @@ class ExtendRecordingRequest(_message.Message):
     REFERENCE_FIELD_NUMBER: _builtins.int
     BASES_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_MAX_FIELD_NUMBER: _builtins.int
+    RECORDING_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """Reference for the new version, with the owner."""
     size_bytes_max: _builtins.int
     """What the quota of the project leaves for it; 0: no limit."""
+    recording: _builtins.str
+    """Name of the recording."""
     @_builtins.property
     def bases(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordingVersion]:
         """The versions whose answers it must have, the oldest first."""
@@ -246,10 +249,11 @@ class ExtendRecordingRequest(_message.Message):
         reference: _builtins.str = ...,
         bases: _abc.Iterable[Global___RecordingVersion] | None = ...,
         size_bytes_max: _builtins.int = ...,
+        recording: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bases", b"bases", "reference", b"reference", "size_bytes_max", b"size_bytes_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bases", b"bases", "recording", b"recording", "reference", b"reference", "size_bytes_max", b"size_bytes_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -307,8 +307,8 @@ class PullImageRequest(_message.Message):
     ALL_NODES_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_MAX_FIELD_NUMBER: _builtins.int
-    ASK_LEADER_FIELD_NUMBER: _builtins.int
     ACCEPT_CACHED_FIELD_NUMBER: _builtins.int
+    SAVE_AS_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Reference of the image, as Docker reads it, such as "python:3.12-slim" or
     "registry.example.org/team/app@sha256:…". Up to 512 characters. With "snapshot://NAME", the node
@@ -326,12 +326,12 @@ class PullImageRequest(_message.Message):
     """Control nodes set this for agents: what the quota of the project leaves for a new image, in bytes.
     0: no limit.
     """
-    ask_leader: _builtins.bool
-    """The leader sets this for agents: ask it first whether another node or region has the image."""
     accept_cached: _builtins.bool
     """If the registry does not answer or is busy, and the node has an image with this reference, return
     that one. It may be older than the one in the registry.
     """
+    save_as: _builtins.str
+    """The leader sets this for agents: also keep the image as the object with this reference."""
     def __init__(
         self,
         *,
@@ -340,12 +340,12 @@ class PullImageRequest(_message.Message):
         all_nodes: _builtins.bool = ...,
         shared: _builtins.bool = ...,
         size_bytes_max: _builtins.int = ...,
-        ask_leader: _builtins.bool = ...,
         accept_cached: _builtins.bool = ...,
+        save_as: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_cached", b"accept_cached", "all_nodes", b"all_nodes", "ask_leader", b"ask_leader", "image", b"image", "node", b"node", "shared", b"shared", "size_bytes_max", b"size_bytes_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_cached", b"accept_cached", "all_nodes", b"all_nodes", "image", b"image", "node", b"node", "save_as", b"save_as", "shared", b"shared", "size_bytes_max", b"size_bytes_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -440,22 +440,28 @@ class ListImagesRequest(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    WITH_UNNAMED_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """Id or name of the node. Empty lists the images of all nodes."""
     page_size: _builtins.int
     """Maximum number of images to return. Default: 50. Maximum: 1,000."""
     page_token: _builtins.str
     """The `next_page_token` of the previous page."""
+    with_unnamed: _builtins.bool
+    """Also list the images that have lost their names, but that sandboxes or snapshots still use. They have
+    no references.
+    """
     def __init__(
         self,
         *,
         node: _builtins.str = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        with_unnamed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "page_size", b"page_size", "page_token", b"page_token", "with_unnamed", b"with_unnamed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -529,33 +535,23 @@ class DeleteImageRequest(_message.Message):
 
     IMAGE_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
-    REFERENCE_ONLY_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
-    ONLY_DIGEST_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Reference or digest of the image. If the image has other references, only this one is removed."""
     node: _builtins.str
     """Id or name of the node. If empty, the image is removed from all nodes that have it."""
-    reference_only: _builtins.bool
-    """Remove only the reference, also if sandboxes use the image. Its files are removed when nothing
-    needs them any more.
-    """
     shared: _builtins.bool
     """Remove an image that all projects share, instead of one of the project. Needs the role OPERATOR."""
-    only_digest: _builtins.str
-    """Control nodes set this for agents: remove the reference only if its image has this digest."""
     def __init__(
         self,
         *,
         image: _builtins.str = ...,
         node: _builtins.str = ...,
-        reference_only: _builtins.bool = ...,
         shared: _builtins.bool = ...,
-        only_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "node", b"node", "only_digest", b"only_digest", "reference_only", b"reference_only", "shared", b"shared"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "node", b"node", "shared", b"shared"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -605,6 +601,7 @@ class ImportImageRequest(_message.Message):
     SHARED_FIELD_NUMBER: _builtins.int
     ROOTFS_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_MAX_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Reference for the image. Needed if the archive contains no reference. Must be empty if it
     contains several images.
@@ -625,6 +622,10 @@ class ImportImageRequest(_message.Message):
     """Control nodes set this for agents: what the quota of the project leaves for a new image, in bytes.
     0: no limit.
     """
+    lease: _builtins.str
+    """The leader sets this for agents: store the images as the objects of this lease, in the order of the
+    response.
+    """
     def __init__(
         self,
         *,
@@ -634,10 +635,11 @@ class ImportImageRequest(_message.Message):
         shared: _builtins.bool = ...,
         rootfs: _builtins.bool = ...,
         size_bytes_max: _builtins.int = ...,
+        lease: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "image", b"image", "node", b"node", "rootfs", b"rootfs", "shared", b"shared", "size_bytes_max", b"size_bytes_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "image", b"image", "lease", b"lease", "node", b"node", "rootfs", b"rootfs", "shared", b"shared", "size_bytes_max", b"size_bytes_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -685,10 +687,11 @@ class CommitSandboxRequest(_message.Message):
     SETTINGS_JSON_FIELD_NUMBER: _builtins.int
     EXCLUDE_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_MAX_FIELD_NUMBER: _builtins.int
+    IS_CACHE_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or name of the sandbox, which must be READY, PAUSED or STOPPED."""
     image: _builtins.str
-    """Reference for the image, such as "team/app:v1". An older image on the node loses it."""
+    """Reference for the image, such as "team/app:v1". An older image loses it."""
     settings_json: _builtins.str
     """Settings of the image, instead of those of the sandbox's image: the part `config` of an OCI image
     configuration, as JSON. `changes` apply to them.
@@ -697,6 +700,8 @@ class CommitSandboxRequest(_message.Message):
     """Control nodes set this for agents: what the quota of the project leaves for a new image, in bytes.
     0: no limit.
     """
+    is_cache: _builtins.bool
+    """The leader sets this for agents: the node may evict the image when it needs the space."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Instructions of a Dockerfile that change the configuration, such as `CMD ["app"]`: CMD,
@@ -717,10 +722,11 @@ class CommitSandboxRequest(_message.Message):
         settings_json: _builtins.str = ...,
         exclude: _abc.Iterable[_builtins.str] | None = ...,
         size_bytes_max: _builtins.int = ...,
+        is_cache: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "exclude", b"exclude", "image", b"image", "sandbox", b"sandbox", "settings_json", b"settings_json", "size_bytes_max", b"size_bytes_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "exclude", b"exclude", "image", b"image", "is_cache", b"is_cache", "sandbox", b"sandbox", "settings_json", b"settings_json", "size_bytes_max", b"size_bytes_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -734,19 +740,23 @@ class ExportImageRequest(_message.Message):
 
     IMAGE_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
+    TAG_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Reference or digest of the image."""
     node: _builtins.str
     """Id or name of the node to read from. If empty, the control plane chooses one that has it."""
+    tag: _builtins.str
+    """Control nodes set this for agents: the name of the image in the archive. Empty: none."""
     def __init__(
         self,
         *,
         image: _builtins.str = ...,
         node: _builtins.str = ...,
+        tag: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "node", b"node", "tag", b"tag"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -846,27 +856,21 @@ class FindImageRequest(_message.Message):
 
     IMAGE_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
-    LOCAL_ONLY_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
-    REFRESH_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
     BEFORE_PULL_FIELD_NUMBER: _builtins.int
     STORED_FOLDER_FIELD_NUMBER: _builtins.int
+    AFTER_REGISTRY_FIELD_NUMBER: _builtins.int
     image: _builtins.str
-    """Reference of the image. The leader also finds snapshot://NAME."""
+    """Reference of an object, or the name of an image or a snapshot. If the name means an object, the leader
+    answers COPY_IN_PROGRESS, and sends new assignments that have the object.
+    """
     digest: _builtins.str
     """Digest of the image, if it must be this one. The image can have other references then, but the owner of
     `image` must have had one on the node.
     """
-    local_only: _builtins.bool
-    """Find only an image that got this reference in the cluster, by an import, a commit or a build."""
     node_id: _builtins.str
     """Id of the node that asks."""
-    refresh: _builtins.bool
-    """The node wants the latest version: ask the other regions also if this one has a copy."""
-    snapshot: _builtins.str
-    """Between regions: name of the snapshot that needs the image with `digest`."""
     shared: _builtins.bool
     """Between regions: find an image that all projects share, instead of one of the project."""
     before_pull: _builtins.bool
@@ -876,22 +880,22 @@ class FindImageRequest(_message.Message):
     """
     stored_folder: _builtins.str
     """Control nodes set this for agents: describe the image in this folder of the object store."""
+    after_registry: _builtins.bool
+    """The registry has failed: find a node that has pulled the image, and wait for slow regions."""
     def __init__(
         self,
         *,
         image: _builtins.str = ...,
         digest: _builtins.str = ...,
-        local_only: _builtins.bool = ...,
         node_id: _builtins.str = ...,
-        refresh: _builtins.bool = ...,
-        snapshot: _builtins.str = ...,
         shared: _builtins.bool = ...,
         before_pull: _builtins.bool = ...,
         stored_folder: _builtins.str = ...,
+        after_registry: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_pull", b"before_pull", "digest", b"digest", "image", b"image", "local_only", b"local_only", "node_id", b"node_id", "refresh", b"refresh", "shared", b"shared", "snapshot", b"snapshot", "stored_folder", b"stored_folder"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_registry", b"after_registry", "before_pull", b"before_pull", "digest", b"digest", "image", b"image", "node_id", b"node_id", "shared", b"shared", "stored_folder", b"stored_folder"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -906,9 +910,6 @@ class FindImageResponse(_message.Message):
     CONFIG_FIELD_NUMBER: _builtins.int
     LAYER_SIZES_FIELD_NUMBER: _builtins.int
     CREATE_TIME_FIELD_NUMBER: _builtins.int
-    IS_LOCAL_FIELD_NUMBER: _builtins.int
-    ORIGIN_FIELD_NUMBER: _builtins.int
-    LACKS_REFERENCE_FIELD_NUMBER: _builtins.int
     SENDER_FIELD_NUMBER: _builtins.int
     CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
     LAYER_BLOBS_FIELD_NUMBER: _builtins.int
@@ -916,16 +917,12 @@ class FindImageResponse(_message.Message):
     NEIGHBOURS_FIELD_NUMBER: _builtins.int
     STORED_FIELD_NUMBER: _builtins.int
     IS_FROM_STORE_FIELD_NUMBER: _builtins.int
+    PARENT_FIELD_NUMBER: _builtins.int
+    IS_CACHE_FIELD_NUMBER: _builtins.int
     config: _builtins.bytes
     """The configuration of the image. Its SHA-256 digest is the digest of the image. For a snapshot: its
     prism.snapshot.v1.Snapshot, encoded.
     """
-    is_local: _builtins.bool
-    """Whether the image got the reference by an import, a commit or a build, and not from a registry."""
-    origin: _builtins.str
-    """The region in which that happened, if it is another one."""
-    lacks_reference: _builtins.bool
-    """Whether the image was found by its digest, and does not have the reference any more."""
     sender: _builtins.str
     """The region from which the layers will come. Empty: this one."""
     content_digest: _builtins.str
@@ -934,6 +931,10 @@ class FindImageResponse(_message.Message):
     """Whether the node has all chunks of the image."""
     is_from_store: _builtins.bool
     """Whether the node has only read the answer in the object store."""
+    parent: _builtins.str
+    """The leader sets this for a snapshot: the reference of the object with its image. Empty for "host"."""
+    is_cache: _builtins.bool
+    """The leader sets this: nodes may evict the image, so the caller must get all of it at once."""
     @_builtins.property
     def layer_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Disk space that each layer needs on a node, in bytes, the lowest layer first. The configuration
@@ -962,9 +963,6 @@ class FindImageResponse(_message.Message):
         config: _builtins.bytes = ...,
         layer_sizes: _abc.Iterable[_builtins.int] | None = ...,
         create_time: _timestamp_pb2.Timestamp | None = ...,
-        is_local: _builtins.bool = ...,
-        origin: _builtins.str = ...,
-        lacks_reference: _builtins.bool = ...,
         sender: _builtins.str = ...,
         content_digest: _builtins.str = ...,
         layer_blobs: _abc.Iterable[_builtins.str] | None = ...,
@@ -972,10 +970,12 @@ class FindImageResponse(_message.Message):
         neighbours: _abc.Iterable[Global___Neighbour] | None = ...,
         stored: Global___StoredFolder | None = ...,
         is_from_store: _builtins.bool = ...,
+        parent: _builtins.str = ...,
+        is_cache: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "stored", b"stored"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content_digest", b"content_digest", "create_time", b"create_time", "is_complete", b"is_complete", "is_from_store", b"is_from_store", "is_local", b"is_local", "lacks_reference", b"lacks_reference", "layer_blobs", b"layer_blobs", "layer_sizes", b"layer_sizes", "neighbours", b"neighbours", "origin", b"origin", "sender", b"sender", "stored", b"stored"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content_digest", b"content_digest", "create_time", b"create_time", "is_cache", b"is_cache", "is_complete", b"is_complete", "is_from_store", b"is_from_store", "layer_blobs", b"layer_blobs", "layer_sizes", b"layer_sizes", "neighbours", b"neighbours", "parent", b"parent", "sender", b"sender", "stored", b"stored"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1098,7 +1098,6 @@ class ReadChunksRequest(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     BLOB_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
     MOVE_ID_FIELD_NUMBER: _builtins.int
     CHUNKS_FIELD_NUMBER: _builtins.int
@@ -1111,8 +1110,6 @@ class ReadChunksRequest(_message.Message):
     """Id of the blob of one of its layers, or of the disk."""
     node_id: _builtins.str
     """For control nodes: id of the node that asks."""
-    snapshot: _builtins.str
-    """Between regions: as in FindImageRequest."""
     shared: _builtins.bool
     """Between regions: as in FindImageRequest."""
     move_id: _builtins.str
@@ -1132,7 +1129,6 @@ class ReadChunksRequest(_message.Message):
         digest: _builtins.str = ...,
         blob: _builtins.str = ...,
         node_id: _builtins.str = ...,
-        snapshot: _builtins.str = ...,
         shared: _builtins.bool = ...,
         move_id: _builtins.str = ...,
         chunks: _abc.Iterable[_builtins.int] | None = ...,
@@ -1140,7 +1136,7 @@ class ReadChunksRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "chunks", b"chunks", "digest", b"digest", "image", b"image", "move_id", b"move_id", "node_id", b"node_id", "shared", b"shared", "snapshot", b"snapshot", "stored_folder", b"stored_folder"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "chunks", b"chunks", "digest", b"digest", "image", b"image", "move_id", b"move_id", "node_id", b"node_id", "shared", b"shared", "stored_folder", b"stored_folder"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -88,8 +88,8 @@ class ImageServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteImage(self, request, context):
-        """Removes an image from one node or from all nodes. Fails with FAILED_PRECONDITION and the reason
-        IMAGE_IN_USE if a sandbox on one of these nodes uses the image, which then stays on all of them.
+        """Removes the name of an image. Sandboxes and snapshots that use the image keep it, and its files are
+        deleted after the last of them. With `node`, only the replica on this node is removed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

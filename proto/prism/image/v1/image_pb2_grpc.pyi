@@ -54,8 +54,8 @@ class ImageServiceStub:
     GetImage: _grpc.UnaryUnaryMultiCallable[_image_pb2.GetImageRequest, _image_pb2.Image]
     """Gets an image by its reference or digest."""
     DeleteImage: _grpc.UnaryUnaryMultiCallable[_image_pb2.DeleteImageRequest, _image_pb2.DeleteImageResponse]
-    """Removes an image from one node or from all nodes. Fails with FAILED_PRECONDITION and the reason
-    IMAGE_IN_USE if a sandbox on one of these nodes uses the image, which then stays on all of them.
+    """Removes the name of an image. Sandboxes and snapshots that use the image keep it, and its files are
+    deleted after the last of them. With `node`, only the replica on this node is removed.
     """
     ImportImage: _grpc.StreamUnaryMultiCallable[_image_pb2.ImportImageRequest, _image_pb2.ImportImageResponse]
     """Stores the images of an archive, without a registry. The archive is the output of `docker save`
@@ -91,8 +91,8 @@ class ImageServiceAsyncStub(ImageServiceStub):
     GetImage: _aio.UnaryUnaryMultiCallable[_image_pb2.GetImageRequest, _image_pb2.Image]  # type: ignore[assignment]
     """Gets an image by its reference or digest."""
     DeleteImage: _aio.UnaryUnaryMultiCallable[_image_pb2.DeleteImageRequest, _image_pb2.DeleteImageResponse]  # type: ignore[assignment]
-    """Removes an image from one node or from all nodes. Fails with FAILED_PRECONDITION and the reason
-    IMAGE_IN_USE if a sandbox on one of these nodes uses the image, which then stays on all of them.
+    """Removes the name of an image. Sandboxes and snapshots that use the image keep it, and its files are
+    deleted after the last of them. With `node`, only the replica on this node is removed.
     """
     ImportImage: _aio.StreamUnaryMultiCallable[_image_pb2.ImportImageRequest, _image_pb2.ImportImageResponse]  # type: ignore[assignment]
     """Stores the images of an archive, without a registry. The archive is the output of `docker save`
@@ -149,8 +149,8 @@ class ImageServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _image_pb2.DeleteImageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_image_pb2.DeleteImageResponse, _abc.Awaitable[_image_pb2.DeleteImageResponse]]:
-        """Removes an image from one node or from all nodes. Fails with FAILED_PRECONDITION and the reason
-        IMAGE_IN_USE if a sandbox on one of these nodes uses the image, which then stays on all of them.
+        """Removes the name of an image. Sandboxes and snapshots that use the image keep it, and its files are
+        deleted after the last of them. With `node`, only the replica on this node is removed.
         """
 
     @_abc_1.abstractmethod

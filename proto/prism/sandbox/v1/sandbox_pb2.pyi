@@ -1195,6 +1195,7 @@ class Sandbox(_message.Message):
     REGION_FIELD_NUMBER: _builtins.int
     CAN_SAVE_MEMORY_FIELD_NUMBER: _builtins.int
     HAS_SAVED_MEMORY_FIELD_NUMBER: _builtins.int
+    IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "sb-0f3a…". The system chooses it and never uses it again. It works in all regions."""
     name: _builtins.str
@@ -1230,6 +1231,10 @@ class Sandbox(_message.Message):
     has_saved_memory: _builtins.bool
     """Whether its programs are saved now, and go on when it starts. True from when its node begins to
     save them until they run again.
+    """
+    image_digest: _builtins.str
+    """Digest of the image that it has started from, or of the image of its snapshot. It stays the same if
+    the name gets another image. Empty before the start, and for "host".
     """
     @_builtins.property
     def spec(self) -> Global___SandboxSpec:
@@ -1303,10 +1308,11 @@ class Sandbox(_message.Message):
         region: _builtins.str = ...,
         can_save_memory: _builtins.bool = ...,
         has_saved_memory: _builtins.bool = ...,
+        image_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "last_seen_time", b"last_seen_time", "ready_time", b"ready_time", "schedule_time", b"schedule_time", "spec", b"spec", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_save_memory", b"can_save_memory", "create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "explanation", b"explanation", "generation", b"generation", "has_saved_memory", b"has_saved_memory", "id", b"id", "last_seen_time", b"last_seen_time", "message", b"message", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "placement", b"placement", "preemption", b"preemption", "project", b"project", "ready_time", b"ready_time", "reason", b"reason", "region", b"region", "revision", b"revision", "runtime", b"runtime", "schedule_time", b"schedule_time", "spec", b"spec", "state", b"state", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_save_memory", b"can_save_memory", "create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "explanation", b"explanation", "generation", b"generation", "has_saved_memory", b"has_saved_memory", "id", b"id", "image_digest", b"image_digest", "last_seen_time", b"last_seen_time", "message", b"message", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "placement", b"placement", "preemption", b"preemption", "project", b"project", "ready_time", b"ready_time", "reason", b"reason", "region", b"region", "revision", b"revision", "runtime", b"runtime", "schedule_time", b"schedule_time", "spec", b"spec", "state", b"state", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

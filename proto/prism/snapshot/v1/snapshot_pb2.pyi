@@ -14,6 +14,7 @@ from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from prism.image.v1 import image_pb2 as _image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as _sandbox_pb2
 import builtins as _builtins
@@ -26,6 +27,34 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _SnapshotKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _SnapshotKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SnapshotKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SNAPSHOT_KIND_UNSPECIFIED: _SnapshotKind.ValueType  # 0
+    """A user has asked for it."""
+    SNAPSHOT_KIND_FORK: _SnapshotKind.ValueType  # 1
+    """Forks start from it. It is removed when they have started."""
+    SNAPSHOT_KIND_PAUSED: _SnapshotKind.ValueType  # 2
+    """It is the copy of a sandbox that is paused to disk. It is removed when the sandbox goes on."""
+    SNAPSHOT_KIND_TEMPLATE: _SnapshotKind.ValueType  # 3
+    """It has the running program of a template, and can be made again. No node stays for it."""
+
+class SnapshotKind(_SnapshotKind, metaclass=_SnapshotKindEnumTypeWrapper):
+    """What a snapshot is for."""
+
+SNAPSHOT_KIND_UNSPECIFIED: SnapshotKind.ValueType  # 0
+"""A user has asked for it."""
+SNAPSHOT_KIND_FORK: SnapshotKind.ValueType  # 1
+"""Forks start from it. It is removed when they have started."""
+SNAPSHOT_KIND_PAUSED: SnapshotKind.ValueType  # 2
+"""It is the copy of a sandbox that is paused to disk. It is removed when the sandbox goes on."""
+SNAPSHOT_KIND_TEMPLATE: SnapshotKind.ValueType  # 3
+"""It has the running program of a template, and can be made again. No node stays for it."""
+Global___SnapshotKind: _TypeAlias = SnapshotKind  # noqa: Y015
 
 @_typing.final
 class SnapshotCopy(_message.Message):
@@ -85,6 +114,8 @@ class Snapshot(_message.Message):
     MEMORY_FORMAT_FIELD_NUMBER: _builtins.int
     MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     WHY_NO_MEMORY_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    IMAGE_BYTES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "snap-0f3a…"."""
     name: _builtins.str
@@ -123,6 +154,10 @@ class Snapshot(_message.Message):
     """Size of their saved machine beside the disk, in bytes: its memory, and a little more."""
     why_no_memory: _builtins.str
     """Why it has no programs, although the runtime of its sandbox can save them."""
+    kind: Global___SnapshotKind.ValueType
+    """What it is for."""
+    image_bytes: _builtins.int
+    """Size of its image, in bytes."""
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """When the snapshot was created."""
@@ -145,7 +180,7 @@ class Snapshot(_message.Message):
 
     @_builtins.property
     def redundancy(self) -> _image_pb2.Redundancy:
-        """Set if the catalogue has the snapshot. It has all but those of forks."""
+        """Set if the catalogue has the snapshot."""
 
     @_builtins.property
     def host_directories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -176,10 +211,12 @@ class Snapshot(_message.Message):
         memory_format: _builtins.str = ...,
         memory_bytes: _builtins.int = ...,
         why_no_memory: _builtins.str = ...,
+        kind: Global___SnapshotKind.ValueType = ...,
+        image_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "redundancy", b"redundancy", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "origin", b"origin", "parent", b"parent", "previous", b"previous", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "kind", b"kind", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "origin", b"origin", "parent", b"parent", "previous", b"previous", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -195,25 +232,23 @@ class CreateSnapshotRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     TTL_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
-    USES_FIELD_NUMBER: _builtins.int
     DATA_BYTES_MAX_FIELD_NUMBER: _builtins.int
     WITHOUT_MEMORY_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or name of the sandbox."""
     name: _builtins.str
     """Name for the snapshot: 1 to 63 characters of a-z, 0-9 and "-". If empty, it gets its id as name."""
     request_id: _builtins.str
     """Idempotency key. If a snapshot was created with this key, that one is returned."""
-    uses: _builtins.int
-    """Control nodes set this for agents: the snapshot is for this number of forks, and is removed when
-    they have started from it on its node.
-    """
     data_bytes_max: _builtins.int
     """Control nodes set this for agents: what the quota of the project leaves for the snapshot, in bytes.
     0: no limit.
     """
     without_memory: _builtins.bool
     """Save only the files, even if the programs of the sandbox can be saved."""
+    kind: Global___SnapshotKind.ValueType
+    """What it is for. Clients can only set TEMPLATE, together with `ttl`."""
     @_builtins.property
     def ttl(self) -> _duration_pb2.Duration:
         """Time after which the snapshot is removed, at most a day. Such a snapshot is also removed after a
@@ -227,13 +262,13 @@ class CreateSnapshotRequest(_message.Message):
         name: _builtins.str = ...,
         ttl: _duration_pb2.Duration | None = ...,
         request_id: _builtins.str = ...,
-        uses: _builtins.int = ...,
         data_bytes_max: _builtins.int = ...,
         without_memory: _builtins.bool = ...,
+        kind: Global___SnapshotKind.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_bytes_max", b"data_bytes_max", "name", b"name", "request_id", b"request_id", "sandbox", b"sandbox", "ttl", b"ttl", "uses", b"uses", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_bytes_max", b"data_bytes_max", "kind", b"kind", "name", b"name", "request_id", b"request_id", "sandbox", b"sandbox", "ttl", b"ttl", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -366,20 +401,16 @@ class DeleteSnapshotRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
-    ONLY_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the snapshot."""
-    only_id: _builtins.str
-    """Control nodes set this for agents: remove the snapshot only if it has this id."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
-        only_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "only_id", b"only_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -69,9 +69,8 @@ class SnapshotServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteSnapshot(self, request, context):
-        """Removes a snapshot from all nodes and from the object store. Fails with FAILED_PRECONDITION and the
-        reason SNAPSHOT_IN_USE if a sandbox that has not started yet needs it. Sandboxes that have started
-        do not need it.
+        """Removes the name of a snapshot. Sandboxes that are still to start from it keep it. After that, it is
+        deleted from all nodes and from the object store.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

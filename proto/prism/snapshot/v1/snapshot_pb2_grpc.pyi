@@ -51,9 +51,8 @@ class SnapshotServiceStub:
     GetSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]
     """Gets a snapshot by its name. If this region has none, the other regions are asked."""
     DeleteSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]
-    """Removes a snapshot from all nodes and from the object store. Fails with FAILED_PRECONDITION and the
-    reason SNAPSHOT_IN_USE if a sandbox that has not started yet needs it. Sandboxes that have started
-    do not need it.
+    """Removes the name of a snapshot. Sandboxes that are still to start from it keep it. After that, it is
+    deleted from all nodes and from the object store.
     """
 
 @_typing.type_check_only
@@ -74,9 +73,8 @@ class SnapshotServiceAsyncStub(SnapshotServiceStub):
     GetSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
     """Gets a snapshot by its name. If this region has none, the other regions are asked."""
     DeleteSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]  # type: ignore[assignment]
-    """Removes a snapshot from all nodes and from the object store. Fails with FAILED_PRECONDITION and the
-    reason SNAPSHOT_IN_USE if a sandbox that has not started yet needs it. Sandboxes that have started
-    do not need it.
+    """Removes the name of a snapshot. Sandboxes that are still to start from it keep it. After that, it is
+    deleted from all nodes and from the object store.
     """
 
 class SnapshotServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -118,9 +116,8 @@ class SnapshotServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_pb2.DeleteSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.DeleteSnapshotResponse, _abc.Awaitable[_snapshot_pb2.DeleteSnapshotResponse]]:
-        """Removes a snapshot from all nodes and from the object store. Fails with FAILED_PRECONDITION and the
-        reason SNAPSHOT_IN_USE if a sandbox that has not started yet needs it. Sandboxes that have started
-        do not need it.
+        """Removes the name of a snapshot. Sandboxes that are still to start from it keep it. After that, it is
+        deleted from all nodes and from the object store.
         """
 
 def add_SnapshotServiceServicer_to_server(servicer: SnapshotServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

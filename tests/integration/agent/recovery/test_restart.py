@@ -265,7 +265,7 @@ async def test_sandboxes_keep_their_files_over_a_reboot(
 #: An agent that kills itself when it has copied half of a disk, while the disk is frozen.
 _KILLED: Final = """
 import os, signal
-from prism_agent.snapshots import store
+from prism_agent.data.snapshots import store
 def copy_half(source, target, on_part):
     target.write_bytes(b"half")
     os.kill(os.getpid(), signal.SIGKILL)

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.disks.volumes import FILL_LOCKS
-from prism_agent.images import store as image_store
+from prism_agent.data.disks.volumes import FILL_LOCKS
+from prism_agent.data.images import store as image_store
 from prism_client.spec_texts import parse_own_mount
 from prism_contract.limits import MIB
 from tests.image_builder import busybox_image, directory, file, layer

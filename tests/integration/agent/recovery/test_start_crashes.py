@@ -29,7 +29,7 @@ import itertools, os, signal, threading
 from prism_agent.linux import cgroups_v1, cgroups_v2, loop_device
 from prism_agent.runtime import launcher
 from prism_agent.runtime.namespaces import preallocated, runtime
-from prism_agent.disks import disk
+from prism_agent.data.disks import disk
 from prism_agent.storage import journal
 sandbox, last = os.environ["CRASH_AT"].split(":")
 counter, thread = itertools.count(1), threading.local()

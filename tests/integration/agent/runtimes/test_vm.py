@@ -16,7 +16,7 @@ import psutil
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_agent.disks.disk import GUEST_HEADER
+from prism_agent.data.disks.disk import GUEST_HEADER
 from prism_agent.runtime.vm.kernel import find_kernel
 from prism_agent.runtime.vm.qemu import ADDRESS
 from prism_contract.limits import MIB

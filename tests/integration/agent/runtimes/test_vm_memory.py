@@ -18,8 +18,8 @@ from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_agent.chunks.blob import CHUNK_BYTES
-from prism_agent.disks.saved_machine import find_saved
+from prism_agent.data.chunks.blob import CHUNK_BYTES
+from prism_agent.data.disks.saved_machine import find_saved
 from prism_contract.limits import MIB
 from tests.image_builder import busybox_image, debian_image
 from tests.integration.agent.conftest import usable

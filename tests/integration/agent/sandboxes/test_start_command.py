@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from tests.image_builder import busybox_image, file, layer
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess

@@ -8,7 +8,7 @@ import pytest
 from prism.image.v1 import image_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_daemon_base.capabilities import Capability
 from tests.image_builder import busybox_image, directory, file, layer, link, member
 from tests.integration.agent import file_calls

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_contract.archive.entry import Entry, Kind, encode
 from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability

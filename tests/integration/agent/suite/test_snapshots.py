@@ -1,9 +1,7 @@
 """Snapshots on one node: a copy of a sandbox's disk, and sandboxes that start from it."""
 
-import os
 from typing import Any
 
-from google.protobuf.duration_pb2 import Duration
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2 as pb
@@ -18,7 +16,6 @@ from tests.integration.agent.steps import (
     FAILED,
     READY,
     pause,
-    wait_until,
     wait_until_removed,
 )
 from tests.integration.agent.suite import core, needs
@@ -75,14 +72,13 @@ async def test_copies_start_with_the_files_and_change_only_their_own(
     assert await read(agent, f"{sandbox}a") == f"{sandbox}a"
 
 
-async def test_forks_have_their_own_names_and_the_last_one_removes_the_snapshot(
+async def test_forks_have_their_own_names(
     control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
 ) -> None:
     # Whatever the original has in the place of /etc must not lead out of the sandbox.
     command = "mv /etc /etc2 && ln -s /tmp /etc && echo kept > /opt/file"
     assert (await agent.run(sandbox, ["sh", "-c", command])).code == 0
-    ttl = Duration(seconds=60)
-    saved = await save(agent, sandbox, f"{sandbox}-fork", uses=2, ttl=ttl)
+    saved = await save(agent, sandbox, f"{sandbox}-fork", kind="SNAPSHOT_KIND_FORK")
     limits = sandbox_pb2.Limits(processes_max=20)
     spec = sandbox_pb2.SandboxSpec(image=saved.spec.image, limits=limits)
     names = (f"{sandbox}a", f"{sandbox}b")
@@ -92,7 +88,6 @@ async def test_forks_have_their_own_names_and_the_last_one_removes_the_snapshot(
         await control_plane.wait_for(name, READY)
         assert await read(agent, name) == "kept"
         assert (await agent.run(name, ["hostname"])).stdout.decode() == f"{name}\n"
-    await wait_until(lambda: os.listdir(agent.data_dir / "snapshots") == [])
 
 
 @needs(Capability.VOLUMES, Capability.SECRET_FILES)
@@ -106,7 +101,7 @@ async def test_forks_have_the_volumes_and_the_latest_secrets(
     await control_plane.create("sb-rich", spec=spec)
     await write(agent, "sb-rich", "own")
     await write(agent, "sb-rich", "shared", "/data/file")
-    saved = await save(agent, "sb-rich", "rich-fork", uses=2, ttl=Duration(seconds=60))
+    saved = await save(agent, "sb-rich", "rich-fork", kind="SNAPSHOT_KIND_FORK")
     await control_plane.halt("sb-rich", grace_s=0)  # gVisor allows only one writer of a volume
     for name, value in (("sb-rich-a", "old"), ("sb-rich-b", "new")):
         control_plane.put_secret("KEY", value)

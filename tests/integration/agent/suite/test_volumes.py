@@ -8,7 +8,7 @@ import pytest
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.images import store as image_store
+from prism_agent.data.images import store as image_store
 from prism_client.spec_texts import parse_own_mount
 from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability

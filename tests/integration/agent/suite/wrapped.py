@@ -40,7 +40,7 @@ class WrappedRuntime(RuntimeWrapper):
 def _hide(guest: Guest) -> Guest:
     class OnlyTheInterface:
         def __getattr__(self, name: str) -> Any:
-            assert name in vars(Guest), f"Guest has no member {name}"
+            assert hasattr(Guest, name), f"Guest has no member {name}"
             return getattr(guest, name)
 
     return cast("Guest", OnlyTheInterface())

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from prism_agent.data.images.image import ImageConfig
 from prism_agent.execs.context import RunningSandbox, find_context
 from prism_agent.files.base import FileAccess
-from prism_agent.images.image import ImageConfig
 from prism_agent.runtime.guest import User
 from prism_agent.runtime.node_files import tree
 from prism_agent.runtime.node_files.call import FileCall

@@ -5,8 +5,8 @@ import signal
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.images.image import ImageConfig
 from prism_agent.execs.start_command import stop_signal, with_image_command
-from prism_agent.images.image import ImageConfig
 from prism_contract.errors import InvalidArgumentError
 
 

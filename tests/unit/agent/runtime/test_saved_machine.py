@@ -9,13 +9,19 @@ import pytest
 from msgspec.structs import replace
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.disks import saved_machine
-from prism_agent.disks.disk import GUEST_HEADER, GUEST_MAGIC, is_guest_disk
-from prism_agent.disks.saved_machine import SavedMachine, find_saved, forget_memory, link_of, use_up
-from prism_agent.disks.snapshot_disk import copy_quickly
+from prism_agent.data.disks import saved_machine
+from prism_agent.data.disks.disk import GUEST_HEADER, GUEST_MAGIC, is_guest_disk
+from prism_agent.data.disks.saved_machine import (
+    SavedMachine,
+    find_saved,
+    forget_memory,
+    link_of,
+    use_up,
+)
+from prism_agent.data.disks.snapshot_disk import copy_quickly
+from prism_agent.data.snapshots.snapshot import Snapshot, SourceDisk
+from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.runtime.vm.saved_execs import hold_execs, read_execs, write_execs
-from prism_agent.snapshots.snapshot import Snapshot, SourceDisk
-from prism_agent.snapshots.store import SnapshotStore
 from prism_agent.supervisor import wire
 from prism_agent.supervisor.protocol import RING_BYTES_MIN, RING_HEADER_BYTES
 from prism_contract.limits import MIB

@@ -20,11 +20,11 @@ from unittest.mock import Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.disks.disk import GUEST_HEADER, Disks
+from prism_agent.data.disks.disk import GUEST_HEADER, Disks
+from prism_agent.data.images import storing
+from prism_agent.data.images.errors import ImageError
 from prism_agent.errors import StartError
 from prism_agent.files.base import FileAccess, Files
-from prism_agent.images import storing
-from prism_agent.images.errors import ImageError
 from prism_agent.linux.cgroups import CgroupUsage
 from prism_agent.linux.seccomp import build_ioctl_filter
 from prism_agent.runtime.namespaces.sandbox_directory import listen
@@ -261,7 +261,7 @@ def test_file_calls_make_no_system_call_that_a_guest_would_not_get() -> None:
     files = [ROOT / f"prism_contract/archive/{name}.py" for name in archive]
     files += [ROOT / f"prism_agent/linux/{name}.py" for name in ("inotify", "open_inside")]
     files += (ROOT / "prism_agent/runtime/node_files").glob("*.py")
-    files.append(ROOT / "prism_agent/images/changes.py")
+    files.append(ROOT / "prism_agent/data/images/changes.py")
     harmless = {"DirEntry", "fsdecode", "fsencode", "strerror", "stat_result", "geteuid"}
     for path in files:
         for node in ast.walk(ast.parse(path.read_text())):

@@ -10,7 +10,7 @@ import pytest
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.disks.saved_machine import find_saved
+from prism_agent.data.disks.saved_machine import find_saved
 from prism_agent.reconciler.model import Desired, WantedSandbox
 from prism_agent.runtime.fake import FakeMemory
 from prism_agent.sandboxes import save

@@ -72,7 +72,7 @@ class Leader(Driver):
             name = path.rpartition("/")[2]
             return lambda request, **_: _AgentCall(lambda: self.agents[name](address, request))
 
-        return Mock(unary_unary=method)
+        return Mock(unary_unary=method, unary_stream=method)
 
 
 class _AgentCall:

@@ -33,6 +33,7 @@ usual = {
     "name": st.sampled_from(["n", "n" * 63]),
     "spec": specs,
     "project": st.sampled_from(["", "evals"]),
+    "image_digest": st.sampled_from(["", "sha256:" + "0" * 64]),
     "node_id": st.sampled_from(["node-1", "n" * 200]),
     **dict.fromkeys(("node_name", "runtime"), texts),
     **dict.fromkeys(("generation", "revision"), numbers),
@@ -81,7 +82,7 @@ def test_fields_of_sandbox_are_known() -> None:
         "id", "name", "spec", "state", "reason", "message", "node_id", "node_name", "runtime",
         "generation", "revision", "create_time", "schedule_time", "ready_time", "end_time",
         "expire_time", "last_seen_time", "placement", "project", "preemption", "can_save_memory",
-        "has_saved_memory",
+        "has_saved_memory", "image_digest",
     }  # fmt: skip
 
 

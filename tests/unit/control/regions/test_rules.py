@@ -1,8 +1,7 @@
 """What stays in a region, and what another region may read."""
 
 from dataclasses import replace
-from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 from google.protobuf import empty_pb2
@@ -13,39 +12,34 @@ from prism_contract.errors import NotFoundError, PermissionDeniedError, WrongSta
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.regions import matches
 from prism_control.api.copies.regions import OtherRegions
-from prism_control.api.images.search import digest_of
+from prism_control.api.copies.sources import digest_of
 from prism_control.api.regions import exports
 from prism_control.api.regions.router import RegionRouter
-from prism_control.api.snapshots import search
 from prism_control.scheduler.regions import is_tied
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionRow
 from prism_daemon_base import caller, tokens
 from prism_daemon_base.caller import Caller
 from tests.unit.control.api.leader import CALL, Leader
-from tests.unit.control.state.builders import spec
+from tests.unit.control.state.builders import register, spec
 
 
 class East(Leader):
     """The region `east`. Its node has an image and a snapshot, and `west` calls for a project."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, regions: str = "") -> None:
+    def __init__(self, regions: str = "", origin: str = "") -> None:
         super().__init__()
         self.run(
             PutRegions((RegionRow("west", "cl-w", ("w1:8008",), tokens.digest("of-west"), 5),)),
             CreateProject("r", "p", NO_QUOTA, 1, regions, project_id="pj-1"),
         )
         self.image = image_pb2.FindImageResponse(config=b"{}", is_complete=True)
-        self.snapshot = snapshot_pb2.Snapshot(name="ready")
-        #: Whether a name of the project leads to the image.
-        self.is_named = True
-        monkeypatch.setattr(exports, "find_images", self._find_images)
-        monkeypatch.setattr(search, "find_snapshot", AsyncMock(return_value=(self.snapshot, None)))
+        self.agents["FindImage"] = lambda *_: self.image
+        self.run(register())
+        self.saved = self.save("p.1//app:1", "n1", id=digest_of(self.image), origin=origin)
+        self.save("snapshot://p.1/ready", "n1", origin=origin)
         self.service = exports.RegionTransferServicer(replace(self.api, region=lambda: "east"))
         call_as("of-west", "pj-1")
-
-    async def _find_images(self, _api: Any, _machine: Any, request: Any, **_: str) -> Any:
-        return [(self.image, Mock(id="n1"))] if self.is_named or request.digest else []
 
     async def read(self, kind: str) -> object:
         if kind == "image":
@@ -62,8 +56,8 @@ both_kinds = pytest.mark.parametrize("kind", ["image", "snapshot"])
 
 
 @both_kinds
-async def test_only_a_region_with_the_same_project_gets_its_data(monkeypatch, kind):
-    east = East(monkeypatch)
+async def test_only_a_region_with_the_same_project_gets_its_data(kind):
+    east = East()
     await east.read(kind)
     call_as("of-an-operator", "pj-1")
     with pytest.raises(PermissionDeniedError):
@@ -74,29 +68,28 @@ async def test_only_a_region_with_the_same_project_gets_its_data(monkeypatch, ki
 
 
 @both_kinds
-async def test_data_is_not_sent_to_a_region_that_the_project_may_not_use(monkeypatch, kind):
+async def test_data_is_not_sent_to_a_region_that_the_project_may_not_use(kind):
     with pytest.raises(WrongStateError, match="not copied to west"):
-        await East(monkeypatch, "east,eu-*").read(kind)
+        await East("east,eu-*").read(kind)
 
 
 @both_kinds
-async def test_a_copy_is_not_passed_on(monkeypatch, kind):
-    east = East(monkeypatch)
-    east.image.origin = east.snapshot.origin = "asia"
+async def test_a_copy_is_not_passed_on(kind):
+    east = East(origin="asia")
     with pytest.raises(NotFoundError):
         await east.read(kind)
 
 
-async def test_a_digest_only_opens_images_of_the_project(monkeypatch):
-    """Digests are no secrets. A node has the image, but no reference of this project names it."""
-    east = East(monkeypatch)
-    east.is_named = False
-    request = image_pb2.FindImageRequest(image="app:1", digest=digest_of(east.image))
-    for request.snapshot in ("", "of-another-image"):
-        with pytest.raises(NotFoundError):
-            await east.service.FindImage(request, CALL)
-    east.snapshot.image_digest = request.digest
-    assert await east.service.FindImage(request, CALL) == east.image
+async def test_a_digest_only_opens_images_of_the_project():
+    """Digests are no secrets. A node has the image, but nothing of this project refers to it."""
+    east = East()
+    east.remove(east.saved)
+    east.save("app:1", "n1", id=east.saved.id)
+    request = image_pb2.FindImageRequest(image="app:1", digest=east.saved.id)
+    with pytest.raises(NotFoundError):
+        await east.service.FindImage(request, CALL)
+    east.save("snapshot://p.1/its", base=east.saved.id)
+    assert (await east.service.FindImage(request, CALL)).config == east.image.config
 
 
 @pytest.mark.parametrize(
@@ -109,8 +102,8 @@ async def test_a_digest_only_opens_images_of_the_project(monkeypatch):
         "/prism.image.v1.ImageService/ImportImage",
     ],
 )
-async def test_a_region_stores_nothing_of_a_project_that_must_stay_elsewhere(monkeypatch, path):
-    east = East(monkeypatch, "west")
+async def test_a_region_stores_nothing_of_a_project_that_must_stay_elsewhere(path):
+    east = East("west")
     router = RegionRouter(lambda: east.machine, east.read_barrier, lambda: "east", Mock())
     with pytest.raises(WrongStateError) as caught:
         await router.route(path, empty_pb2.Empty(), CALL, None)
@@ -128,9 +121,9 @@ def test_a_sandbox_that_needs_something_of_its_region_stays(field):
     assert is_tied(spec(**{field: f"{SNAPSHOT}ready" if field == "image" else (Mock(),)}))
 
 
-async def test_regions_that_the_project_may_not_use_are_not_asked(monkeypatch):
+async def test_regions_that_the_project_may_not_use_are_not_asked():
     for regions, asked in (("", ["west"]), ("east", [])):
-        east = East(monkeypatch, regions)
+        east = East(regions)
         others = OtherRegions(replace(east.api, region=lambda: "east"), Mock())
         found = others.to_ask(east.machine, east.machine.image_owner("p"))
         assert [row.name for row in found] == asked

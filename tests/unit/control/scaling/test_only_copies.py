@@ -11,18 +11,22 @@ from prism_control.api.leader_memory import LeaderMemory
 from prism_control.api.nodes import NodeServicer
 from prism_control.dispatch.messages import parse_originals
 from prism_control.state import commands as c
-from prism_control.state.catalogue import PutSaved, SavedRow
 from prism_control.state.model import (
     OBJECT_STORE_LABEL,
-    Original,
-    Originals,
     VolumeMount,
 )
 from prism_control.state.node_groups import ChangeInstances, InstanceChange, PutNodeGroup
+from prism_control.state.objects import (
+    EndLeases,
+    FinishSave,
+    Kind,
+    SavedRow,
+)
 from prism_control.state.results import Refused
 from prism_control.state.stored import BeginUpload, FinishUpload, Folder, StoredCopy
 from prism_control.state.volumes import CreateVolume, RemoveVolume
 from prism_daemon_base import caller
+from prism_daemon_base.objects import object_reference
 from tests.unit.control.scaling.test_policy import (
     ENDING,
     LEAVING,
@@ -35,26 +39,26 @@ from tests.unit.control.scaling.test_policy import (
 )
 from tests.unit.control.state.builders import WITH_VOLUMES, create, register
 
-READY = Original("snapshot://evals.17/ready", "snap-1")
+READY = "snapshot://evals.17/ready"
 LABELS = ((OBJECT_STORE_LABEL, "s"),)
 
 
-def fleet_with(**nodes: tuple[Original, ...]) -> Fleet:
+def fleet_with(**nodes: tuple[str, ...]) -> Fleet:
     """Return a group with empty nodes, whose ids are their names."""
     fleet = Fleet(group())
-    for name, originals in nodes.items():
+    fleet.driver.add_owners("evals.17")
+    for name, saved in nodes.items():
         fleet.run(ChangeInstances((InstanceChange(name, "cpu", WANTED),)))
         fleet.run(register(name, name=name, capacity=SMALL, labels=LABELS, runtimes=WITH_VOLUMES))
-        report(fleet, name, Originals(originals))
+        report(fleet, name, *saved)
     return fleet
 
 
-def report(fleet: Fleet, name: str, originals: Originals) -> None:
-    """Let a node report things. The first one with a name gets the row."""
-    for each in originals.listed:
-        if each.reference not in fleet.driver.machine.catalogue.rows:
-            fleet.run(PutSaved(SavedRow(each.reference, each.id)))
-    fleet.run(c.SetNodeImages(name, fleet.driver.machine.node(name).incarnation, (), originals))
+def report(fleet: Fleet, node_id: str, *names: str) -> None:
+    """Let a node report the objects with some names. Missing ones are saved first."""
+    for name in names:
+        row = fleet.driver.machine.catalogue.named(name) or fleet.driver.save(name)
+        fleet.driver.hold(node_id, row.reference)
 
 
 def idle(fleet: Fleet) -> list[str]:
@@ -93,21 +97,35 @@ def test_the_cache_of_builds_goes_with_its_node():
     assert [row.name for row in fleet.driver.machine.volumes()] == ["unused"]
 
 
-@pytest.mark.parametrize(
-    ("name", "expires", "staying"),
-    [("e2b-prepared-1", True, []), ("e2b-prepared-1", False, ["a"]), ("ready", True, ["a"])],
-)
-def test_the_prepared_snapshot_of_a_template_goes_with_its_node(name, expires, staying):
-    fleet, item = fleet_with(a=()), Original(f"snapshot://evals.17/{name}", "snap-1")
-    fleet.run(PutSaved(SavedRow(item.reference, item.id, expire_ms=expires * 10**13)))
-    report(fleet, "a", Originals((item,)))
+@pytest.mark.parametrize(("kind", "staying"), [(Kind.TEMPLATE, []), (Kind.SNAPSHOT, ["a"])])
+def test_the_prepared_snapshot_of_a_template_goes_with_its_node(kind, staying):
+    fleet = fleet_with(a=())
+    row = fleet.driver.save(READY, "a", base="sha256:1", kind=kind, expire_ms=10**13)
+    fleet.driver.hold("a", row.parent)
     assert idle(fleet) == staying
 
 
-@pytest.mark.parametrize(
-    ("other", "staying"),
-    [(READY, 1), (Original(READY.reference, "snap-2"), 2), (Original("app:1", READY.id), 2)],
-)
+def test_a_node_stays_while_it_saves_something():
+    fleet = fleet_with(a=())
+    save = fleet.driver.begin_save("app:1")
+    fleet.driver.hold("a", save.rows[0].reference)
+    assert idle(fleet) == ["a"]
+    fleet.run(EndLeases((save.lease,)))
+    assert idle(fleet) == []
+
+
+def test_a_removed_image_keeps_its_node_while_it_is_needed_and_others_have_only_parts():
+    fleet = fleet_with(a=(), b=())
+    image = fleet.driver.save("app:1", "a")
+    child = fleet.driver.save("snapshot://ready", parent=image.reference)
+    fleet.driver.hold("b", image.reference, is_partial=True)
+    fleet.driver.remove(image)
+    assert idle(fleet) == ["a"]
+    fleet.driver.remove(child)
+    assert idle(fleet) == []
+
+
+@pytest.mark.parametrize(("other", "staying"), [(READY, 1), ("snapshot://ready", 2), ("app:1", 2)])
 def test_one_node_stays_for_each_thing(other, staying):
     assert len(idle(fleet_with(a=(READY,), b=(other,), c=()))) == staying
 
@@ -141,19 +159,24 @@ def test_a_node_with_data_outside_the_catalogue_stays():
 
 
 def test_a_group_returns_to_zero_when_the_object_store_has_a_copy():
-    fleet, folder = fleet_with(a=(READY,)), Folder("f", "s", READY.reference)
-    fleet.run(BeginUpload(folder, READY.id))
+    fleet = fleet_with(a=())
+    folder = Folder("f", "s", fleet.driver.save(READY, "a").reference)
+    fleet.run(BeginUpload(folder))
     assert idle(fleet) == ["a"]
     fleet.run(FinishUpload(StoredCopy(folder)))
     assert idle(fleet) == []
 
 
 def test_a_node_with_more_than_it_can_report_stays():
-    many = [agent_pb2.Original(reference=f"app:{k}", id="1") for k in range(2044)]
-    originals = parse_originals(agent_pb2.Originals(listed=many, unlisted=1))
     fleet = fleet_with(a=(), b=())
-    report(fleet, "a", originals)
-    report(fleet, "b", originals)
+    lease = fleet.driver.begin_save("app:1").lease
+    rows = [
+        SavedRow(object_reference("", lease, k), f"app:{k}", Kind.IMAGE, "1") for k in range(2044)
+    ]
+    fleet.run(FinishSave(lease, tuple(rows)))
+    many = [agent_pb2.Original(reference=row.reference) for row in rows]
+    originals = parse_originals(agent_pb2.Originals(listed=many, unlisted=1))
+    fleet.run(*(c.SetNodeImages(name, "i1", (), originals) for name in "ab"))
     assert idle(fleet) == ["a", "b"]
     machine = fleet.driver.machine
     assert machine.only_copies().on(machine.node("a")) == ["45 more"]
@@ -162,7 +185,7 @@ def test_a_node_with_more_than_it_can_report_stays():
 def test_a_leaving_node_that_gets_data_is_taken_back_unless_the_group_is_too_large():
     fleet = fleet_with(a=(), b=())
     fleet.run(ChangeInstances((InstanceChange("a", "cpu", LEAVING),)))
-    report(fleet, "a", Originals((READY,)))
+    report(fleet, "a", READY)
     assert fleet.plan(1000) == {("cpu", WANTED): 1}
     fleet.run(PutNodeGroup(group(nodes_max=1), is_new=False))
     fleet.plan(1000)
@@ -188,7 +211,7 @@ def test_a_silent_machine_with_data_is_replaced_but_only_an_operator_stops_it():
 
 
 def test_the_notice_of_a_spot_machine_names_what_is_lost_with_it():
-    fleet = fleet_with(a=(Original("shared//app:1", "1"),))
+    fleet = fleet_with(a=("shared//app:1",))
     use_volume(fleet, "data")
     data = "the only copy of volume data, shared image app:1"
     fleet.run(ChangeInstances((InstanceChange("a", "cpu", ENDING),)))

@@ -8,12 +8,16 @@ from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_contract.image_names import SNAPSHOT, split_owner
 from prism_control.state import commands as c
+from prism_control.state.catalogue import Status
 from prism_control.state.events import Event
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
     NodeState,
     ObservedState,
+    Original,
+    Originals,
     ResourceAmounts,
     RuntimeRow,
     SandboxRow,
@@ -22,13 +26,25 @@ from prism_control.state.model import (
     counts,
     held_resources,
     is_placed,
+    pins_of,
 )
-from prism_control.state.projects import ProjectAmounts
-from prism_control.state.results import Result
+from prism_control.state.objects import (
+    OF_SANDBOXES,
+    BeginSave,
+    FinishSave,
+    Kind,
+    RemoveNames,
+    SavedRow,
+)
+from prism_control.state.projects import NO_QUOTA, CreateProject, ProjectAmounts
+from prism_control.state.results import Applied, Result
 from prism_control.state.snapshot import encode_snapshot
+from prism_control.state.stored import BeginUpload, FinishUpload, Folder, StoredCopy
 from prism_daemon_base.capabilities import Capability
+from prism_daemon_base.objects import object_reference
 
 MIB = 1024 * 1024
+SERIES = "0123456789ab"
 #: The runtimes of a node that can mount volumes.
 WITH_VOLUMES = (RuntimeRow("fake", True, capabilities=(Capability.VOLUMES.value,)),)
 
@@ -114,6 +130,45 @@ class Driver:
         changes = {"generation": row.generation, "start_count": row.start_count} | changes
         return self.run_one(reports(report(state, sandbox_id, **changes), node_id=row.node_id))
 
+    def add_owners(self, *owners: str) -> None:
+        """Create the projects of owners such as `a.1`."""
+        for name, key in (each.split(".") for each in owners):
+            self.run(CreateProject("", name, NO_QUOTA, 1, project_id=f"pj-{key}"))
+
+    def begin_save(self, name: str, *, of: str = "", base: str = "", **changes: Any) -> FinishSave:
+        """Take a lease for the sandbox `of`. `base` is the digest of the image of a snapshot."""
+        lease = self.run_one(BeginSave(SERIES, "a call", of)).lease
+        owner, is_snapshot = split_owner(name)[0], name.startswith(SNAPSHOT)
+        values = {"kind": Kind.SNAPSHOT if is_snapshot else Kind.IMAGE, "id": f"id-{lease}"}
+        reference = object_reference(owner, lease, is_snapshot=is_snapshot)
+        row = SavedRow(reference, name, **(values | changes))
+        image = SavedRow(
+            object_reference(owner, lease, 1), "base:1", Kind.BASE, base, is_named=False
+        )
+        return FinishSave(lease, (row,), image if base else None)
+
+    def save(self, name: str, *node_ids: str, **changes: Any) -> SavedRow:
+        """Add an object, which some nodes report."""
+        command = self.begin_save(name, **changes)
+        assert self.run_one(command) == Applied()
+        for node_id in node_ids:
+            self.hold(node_id, command.rows[0].reference)
+        return self.machine.catalogue.rows[command.rows[0].reference]
+
+    def hold(self, node_id: str, *references: str, is_partial: bool = False) -> None:
+        """Let a node report more objects."""
+        items = dict(self.machine.catalogue.reported(node_id))
+        items |= {each: Original(each, is_partial) for each in references}
+        self.run(c.SetNodeImages(node_id, "i1", (), Originals(tuple(items.values()))))
+
+    def upload(self, row: SavedRow, store: str = "s", **changes: Any) -> None:
+        """Give an object a copy in the object store, in a folder with the object's name."""
+        folder = Folder(row.name, store, row.reference)
+        self.run(BeginUpload(folder), FinishUpload(StoredCopy(folder, **changes)))
+
+    def remove(self, *rows: SavedRow) -> Any:
+        return self.run_one(RemoveNames(tuple(row.reference for row in rows)))
+
     def create_in_state(
         self, state: SandboxState, sandbox_id: str = "s1", **changes: Any
     ) -> SandboxRow:
@@ -197,6 +252,20 @@ def check(machine: Machine) -> None:
     assert len(set(revisions)) == len(revisions)
     assert all(revision <= machine.revision for revision in revisions)
     _check_nodes(machine, rows)
+    if machine.catalogue.series:
+        _check_objects(machine, rows)
+
+
+def _check_objects(machine: Machine, sandboxes: Iterable[SandboxRow]) -> None:
+    catalogue = machine.catalogue
+    pins = {each for row in sandboxes for each in pins_of(row)}
+    pins |= {lease.pin for lease in catalogue.leases.values()}
+    needed = pins | {row.parent for row in catalogue.rows.values()}
+    assert Status.TOMBSTONE not in map(catalogue.status, needed), "a needed object was removed"
+    for row in catalogue.rows.values():
+        assert catalogue.is_pinned(row) == (row.reference in pins)
+        assert (catalogue.named(row.name) is row) == row.is_named
+        assert row.reference in needed or (row.is_named and row.kind not in OF_SANDBOXES)
 
 
 def _check_nodes(machine: Machine, rows: Iterable[SandboxRow]) -> None:

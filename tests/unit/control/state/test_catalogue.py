@@ -1,152 +1,230 @@
-"""The catalogue: rows decide, and the reports of nodes are only compared with them."""
+"""The catalogue: an object stays while something refers to it, and never comes back."""
 
 import pytest
-from msgspec.structs import replace
 
-from prism_control.scheduler.views import NodeView, shape_of
 from prism_control.state import catalogue
 from prism_control.state import commands as c
-from prism_control.state.catalogue import PutSaved, RemoveSaved, SavedRow, Standing
-from prism_control.state.machine import Machine
-from prism_control.state.model import NO_RESOURCES, PULLS_IMAGES_LABEL, Original, Originals
-from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
+from prism_control.state.catalogue import Status
+from prism_control.state.model import (
+    ObservedState,
+    OnNodeLoss,
+    OnPreemption,
+    Original,
+    Originals,
+    SandboxState,
+)
+from prism_control.state.objects import EndLeases, PinSandboxes, SavedRow
+from prism_control.state.projects import DeleteProject
 from prism_control.state.results import Refused
-from prism_control.state.snapshot import encode_snapshot
-from tests.unit.control.state.builders import Driver, register, spec
-
-OLD = SavedRow("app:1", "sha256:old", "content-old")
-NEW = SavedRow("app:1", "sha256:new", "content-new")
-
-
-def copy_of(row: SavedRow, **changes: object) -> Original:
-    return replace(Original(row.reference, row.id, content_digest=row.content_digest), **changes)
+from prism_control.state.saved_copies import DistrustCopies
+from tests.unit.control.state.builders import SERIES, Driver, create, register, restored
 
 
 class State(Driver):
     """A state with the node n1."""
 
-    def __init__(self, *rows: SavedRow) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.run(*map(PutSaved, rows))
-        self.returns_with()
+        self.run(register())
 
-    def returns_with(self, *items: Original) -> None:
-        self.run(register("n1", labels=((PULLS_IMAGES_LABEL, ""),), originals=Originals(items)))
+    def status(self, row: SavedRow) -> Status:
+        return self.machine.catalogue.status(row.reference)
 
-    def report(self, *items: Original) -> None:
-        self.run(c.SetNodeImages("n1", "i1", (), Originals(items)))
-
-    def standing(self) -> Standing:
-        (item,) = self.machine.catalogue.reported("n1").values()
-        return self.machine.catalogue.standing(item)
-
-    def may_run(self, image: str = "app:1") -> bool:
-        view = NodeView(self.machine.node("n1"), NO_RESOURCES, "")
-        return view.matches(shape_of(spec(image=image)))
+    def live(self) -> list[str]:
+        return list(self.machine.catalogue.rows)
 
 
-@pytest.mark.parametrize(
-    ("changes", "standing", "may_run"),
-    [
-        ({}, Standing.COPY, True),
-        ({"is_cache": True}, Standing.CACHE, True),
-        ({"id": "sha256:false"}, Standing.CONFLICT, False),
-        ({"content_digest": "false"}, Standing.CONFLICT, False),
-        ({"id": "sha256:of-a-registry", "is_cache": True}, Standing.STALE, False),
-        ({"reference": "other:1"}, Standing.UNKNOWN, True),
-    ],
-)
-def test_a_report_counts_only_if_it_matches_the_row(changes, standing, may_run):
-    state = State(NEW)
-    state.report(copy_of(NEW, **changes))
-    assert state.machine.catalogue.rows == {"app:1": NEW}
-    assert (state.standing(), state.may_run()) == (standing, may_run)
-    assert state.machine.catalogue.holders(NEW) == (["n1"] if standing is Standing.COPY else [])
+@pytest.fixture
+def state() -> State:
+    return State()
 
 
-@pytest.mark.parametrize("command", [PutSaved(NEW), RemoveSaved(OLD.reference, OLD.id)])
-@pytest.mark.parametrize("is_cache", [False, True])
-def test_a_node_that_was_away_gets_no_sandboxes_with_its_old_image(command, is_cache, monkeypatch):
-    monkeypatch.setattr(catalogue, "REMOVALS_MAX", 0)  # it was away for very long
-    state, old = State(OLD), copy_of(OLD, is_cache=is_cache)
-    state.report(old)
-    state.run(c.LoseNode("n1", "i1", 0), command)
-    state.returns_with(old)
-    assert state.standing() is Standing.STALE
-    assert not state.may_run("docker.io/library/app:1")
-    assert state.may_run("other:1")
-    state.report()
-    assert state.may_run()
+def test_of_two_saves_to_one_name_the_later_commit_wins(state):
+    first, second = state.begin_save("app:1"), state.begin_save("app:1")
+    state.run(second)
+    assert (state.status(*first.rows), state.status(*second.rows)) == (Status.LEASED, Status.LIVE)
+    state.run(first)
+    assert state.machine.catalogue.named("docker.io/library/app:1") == first.rows[0]
+    assert state.status(*second.rows) is Status.TOMBSTONE
 
 
-def test_a_copy_that_arrives_after_the_removal_is_stale_until_the_image_is_saved_again():
-    state = State(OLD)
-    state.run(RemoveSaved(OLD.reference, OLD.id))
-    state.report(copy_of(OLD))
-    assert state.standing() is Standing.STALE
-    state.run(PutSaved(OLD))
-    assert (state.standing(), state.may_run()) == (Standing.COPY, True)
+def test_nothing_is_committed_after_its_lease_has_ended(state):
+    given_up, removed = state.begin_save("app:1"), state.begin_save("app:2")
+    state.run(EndLeases((given_up.lease,)), removed)
+    state.remove(*removed.rows)
+    for save in (given_up, removed):
+        assert isinstance(state.run_one(save), Refused)
+        assert state.status(*save.rows) is Status.TOMBSTONE
 
 
-def test_a_removed_image_can_be_pulled_from_a_registry_later():
-    state = State(OLD)
-    state.run(RemoveSaved(OLD.reference, OLD.id))
-    state.report(copy_of(OLD, is_cache=True))
-    assert state.standing() is Standing.CACHE
+def test_a_part_of_an_object_is_no_replica(state):
+    row = state.save("app:1")
+    state.hold("n1", row.reference, is_partial=True)
+    assert state.machine.catalogue.holders(row) == []
+    state.hold("n1", row.reference)
+    assert state.machine.catalogue.holders(row) == ["n1"]
 
 
-def test_a_shared_image_under_the_name_of_a_project_follows_the_shared_one():
-    state = State(replace(OLD, reference="shared//app:1"))
-    state.report(copy_of(OLD, reference="p.1//app:1"))
-    assert state.standing() is Standing.CACHE
-    state.run(PutSaved(replace(NEW, reference="shared//app:1")))
-    assert (state.standing(), state.may_run("p.1//app:1")) == (Standing.STALE, False)
+def test_one_row_is_the_tombstone_of_all_that_a_leader_has_saved(state):
+    rows = [state.save("app:1") for _ in range(50)]
+    state.remove(rows[-1])
+    assert set(map(state.status, rows)) == {Status.TOMBSTONE}
+    view = state.machine.snapshot_view()
+    assert (len(view.series), view.saved, view.leases) == (1, (), ())
 
 
-def test_what_an_older_state_does_not_know_keeps_its_node():
-    state = State(OLD)
-    state.returns_with(copy_of(NEW), Original("snapshot://later", "snap-1"))
+def test_the_old_image_of_a_node_that_was_away_is_garbage_and_no_sandbox_gets_it(state):
+    old = state.save("app:1", "n1")
+    state.run(c.LoseNode("n1", "i1", 0))
+    new = state.save("app:1", id=old.id)
+    state.run(register(originals=Originals((Original(old.reference),))), create(image="app:1"))
+    assert state.machine.catalogue.reported_as(Status.TOMBSTONE) == [old.reference]
+    assert (state.sandbox().pin, state.machine.catalogue.holders(new)) == (new.reference, [])
+
+
+def test_what_an_older_state_does_not_know_keeps_its_node(state):
+    state.save("app:1")
+    state.hold("n1", f"@{SERIES}-2-0", "snapshot://@ffffffffffff-1-0")
     assert state.machine.only_copies().on(state.machine.node("n1")) == [
-        "image app:1 (not in the catalogue)",
-        "snapshot later (not in the catalogue)",
+        f"image localhost/prism/unknown:{SERIES}-2-0 (not in the catalogue)",
+        "snapshot unknown-ffffffffffff-1-0 (not in the catalogue)",
     ]
 
 
-def test_a_late_removal_does_not_remove_the_successor():
-    state = State(OLD, NEW)
-    state.run(RemoveSaved(OLD.reference, OLD.id))
-    assert state.machine.catalogue.rows == {"app:1": NEW}
+def test_a_save_that_was_open_in_a_restored_backup_gets_no_tombstone(state):
+    save, removed = state.begin_save("app:1"), state.save("app:2")
+    state.remove(removed)
+    state.run(DistrustCopies(), EndLeases((save.lease,)))
+    state.machine = restored(state.machine)
+    assert (state.status(*save.rows), state.status(removed)) == (Status.UNKNOWN, Status.TOMBSTONE)
 
 
-def test_neither_a_snapshot_nor_a_copy_from_another_region_takes_a_name():
-    first = SavedRow("snapshot://ready", "snap-1")
-    state = State(first, OLD)
-    for row in (replace(first, id="snap-2"), replace(NEW, origin="west")):
-        assert isinstance(state.run_one(PutSaved(row)), Refused)
+def test_the_name_of_an_unknown_object_opens_nothing_else(state):
+    removed, live = state.save("app:1", "n1"), state.save("app:1", "n1")
+    state.hold("n1", unknown := f"@{SERIES}-9-0")
+    names = [
+        f"localhost/prism/unknown:{it[1:]}" for it in (removed.reference, live.reference, unknown)
+    ]
+    found = map(state.machine.catalogue.reference_of, (*names, f"p.1//{names[-1]}"))
+    assert list(found) == ["", "", unknown, ""]
 
 
-def test_one_owner_cannot_fill_the_catalogue(monkeypatch):
-    monkeypatch.setattr(catalogue, "OWNER_BYTES_MAX", OLD.row_bytes)
-    state = State(OLD, NEW)
-    assert isinstance(state.run_one(PutSaved(replace(OLD, reference="more:1"))), Refused)
-    state.run(PutSaved(replace(OLD, reference="p.1//more:1")))
-    assert list(state.machine.catalogue.rows) == ["app:1", "p.1//more:1"]
+def test_a_late_removal_does_not_remove_the_successor(state):
+    old, new = state.save("app:1"), state.save("app:1")
+    assert isinstance(state.remove(old), Refused)
+    assert state.live() == [new.reference]
 
 
-def test_the_images_of_a_deleted_project_are_dropped():
-    state, row = State(), replace(OLD, reference="p.1//app:1")
-    state.run(CreateProject("", "p", NO_QUOTA, 1, project_id="pj-1"), PutSaved(row))
-    state.report(copy_of(row))
+def test_neither_a_snapshot_nor_a_copy_from_another_region_takes_a_name(state):
+    for name, origin in (("snapshot://ready", ""), ("app:1", "west")):
+        first, second = state.save(name), state.begin_save(name, origin=origin)
+        assert isinstance(state.run_one(second), Refused)
+        assert (state.status(first), state.status(*second.rows)) == (Status.LIVE, Status.TOMBSTONE)
+
+
+def test_a_name_means_the_own_image_or_else_the_shared_one_whatever_the_command_says(state):
+    state.add_owners("p.1")
+    other, shared = state.save("app:1"), state.save("shared//app:1")
+    state.run(create("s1", image="p.1//app:1", project="p", image_object=other.reference))
+    own = state.save("p.1//app:1")
+    state.run(create("s2", image="p.1//app:1", project="p"))
+    assert [row.pin for row in state.machine.sandboxes()] == [shared.reference, own.reference]
+
+
+@pytest.mark.parametrize("name", ["PENDING", "READY", "STOPPED", "SAVED", "LOST", "DELETING"])
+def test_a_sandbox_keeps_its_image_but_no_later_versions(state, name):
+    first = state.save("app:1")
+    state.create_in_state(SandboxState[name], image="app:1")
+    state.save("app:1")
+    state.remove(state.save("app:1"))
+    assert state.live() == [first.reference]
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_failed_sandbox_keeps_its_image_only_if_it_has_got_it(state, has_started):
+    row = state.save("app:1")
+    state.create_in_state(SandboxState.SCHEDULED, image="app:1")
+    state.remove(row)
+    state.report(ObservedState.FAILED, image_digest=row.id * has_started)
+    assert state.live() == [row.reference] * has_started
+
+
+@pytest.mark.parametrize(
+    "again", [{}, {"on_node_loss": OnNodeLoss.RESCHEDULE}, {"on_preemption": OnPreemption.REQUEUE}]
+)
+def test_a_ready_sandbox_keeps_only_the_image_of_its_snapshot_unless_it_may_begin_anew(
+    state, again
+):
+    row = state.save("snapshot://ready", base="sha256:1")
+    state.create_in_state(SandboxState.STARTING, image=row.name, **again)
+    state.remove(row)
+    assert state.live() == [row.parent, row.reference]
+    state.report(ObservedState.READY)
+    assert state.live() == ([row.parent, row.reference] if again else [row.parent])
+    state.report(ObservedState.DELETED)
+    assert state.live() == []
+
+
+def test_a_late_pin_is_only_for_a_sandbox_that_has_no_image_yet(state):
+    state.create_in_state(SandboxState.READY, "pulled", image="app:1")
+    state.create_in_state(SandboxState.STARTING, "waits", image="app:1")
+    pin, first = PinSandboxes(("pulled", "waits", "gone")), state.save("app:1")
+    state.run(pin)
+    state.save("app:1")
+    state.run(pin)
+    assert [row.pin for row in state.machine.sandboxes()] == ["", first.reference]
+
+
+def test_a_lease_and_then_the_snapshot_keep_the_image_of_a_deleted_sandbox(state):
+    image = state.save("app:1")
+    state.create_in_state(SandboxState.READY, image="app:1")
+    save = state.begin_save("snapshot://ready", of="s1", base=image.id)
+    state.remove(image)
+    state.report(ObservedState.DELETED)
+    state.run(save)
+    assert state.live() == [image.reference, save.rows[0].reference]
+    state.remove(*save.rows)
+    assert state.live() == []
+
+
+def test_only_the_snapshots_of_one_project_share_a_base(state):
+    state.add_owners("p.1")
+    one, two, other = (
+        state.save(f"snapshot://{it}", base="sha256:1") for it in ("a", "b", "p.1/a")
+    )
+    assert one.parent == two.parent != other.parent
+    state.remove(one, other)
+    assert state.live() == [two.parent, two.reference]
+
+
+def test_one_owner_cannot_fill_the_catalogue(state, monkeypatch):
+    state.add_owners("p.1")
+    monkeypatch.setattr(catalogue, "OWNER_BYTES_MAX", state.save("app:1").row_bytes)
+    state.save("app:1")  # it makes room for itself
+    assert isinstance(state.run_one(state.begin_save("more:1")), Refused)
+    state.run(create(image="app:1"))
+    assert isinstance(state.run_one(state.begin_save("app:1")), Refused)
+    state.save("p.1//more:1")
+
+
+def test_the_images_of_a_deleted_project_are_dropped(state):
+    state.add_owners("p.1")
+    row = state.save("p.1//app:1", "n1")
     state.run(DeleteProject("p"))
-    assert (state.machine.catalogue.rows, state.standing()) == ({}, Standing.STALE)
+    assert state.machine.catalogue.reported_as(Status.TOMBSTONE) == [row.reference]
 
 
-def test_a_snapshot_of_the_state_has_rows_reports_and_removals():
-    other = replace(NEW, reference="other:1")
-    state = State(OLD, other)
-    state.report(copy_of(OLD, is_cache=True), copy_of(other))
-    state.run(RemoveSaved(OLD.reference, OLD.id))
-    loaded = Machine.from_snapshot(encode_snapshot(state.machine.snapshot_view())).catalogue
-    assert list(loaded.of_owner("")) == [other]
-    assert (loaded.holders(other), loaded.outdated("n1")) == (["n1"], ("app:1",))
-    assert loaded.standing(copy_of(OLD)) is Standing.STALE
+def test_a_snapshot_of_the_state_has_references_reports_and_tombstones(state):
+    old, pinned = state.save("app:1", "n1"), state.save("app:1", "n1")
+    state.create_in_state(SandboxState.READY, image="app:1")
+    new, child = state.save("app:1"), state.save("snapshot://ready", base="sha256:1")
+    save = state.begin_save("app:2", of="s1")
+    state.machine = restored(state.machine)
+    loaded = state.machine.catalogue
+    assert (loaded.named("app:1"), loaded.holders(pinned)) == (new, ["n1"])
+    assert loaded.reported_as(Status.TOMBSTONE) == [old.reference]
+    state.remove(new, child)
+    state.report(ObservedState.DELETED)
+    assert state.live() == [pinned.reference]
+    state.run(save)
+    assert state.live() == [save.rows[0].reference]

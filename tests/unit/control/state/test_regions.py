@@ -2,7 +2,6 @@
 
 from msgspec.structs import replace
 
-from prism_control.state.catalogue import PutSaved, SavedRow
 from prism_control.state.commands import CreateGang, Member, UpdateSandbox
 from prism_control.state.model import SandboxState
 from prism_control.state.projects import (
@@ -67,7 +66,7 @@ def test_a_removed_project_stays_for_what_it_has_saved_here_but_its_tokens_end()
     driver.run(PutRegions((WEST,)), replace(ACCESS, needs_tokens=True), PutToken(own))
     assert driver.machine.tokens.find(own.id) is not None
     owner = driver.machine.image_owner("search")
-    driver.run(PutSaved(row := SavedRow(f"snapshot://{owner}/ready", "snap-1")))
+    row = driver.save(f"snapshot://{owner}/ready")
     driver.run(replace(ACCESS, tokens=(), projects=()))
     assert driver.machine.has_project("search")
     assert driver.machine.image_owner("search") == owner
@@ -81,7 +80,7 @@ def test_copies_from_other_regions_go_with_their_project():
     driver = Driver()
     driver.run(PutRegions((WEST,)), ACCESS)
     reference = f"snapshot://{driver.machine.image_owner('search')}/ready"
-    driver.run(PutSaved(SavedRow(reference, "snap-1", origin="west")))
+    driver.save(reference, origin="west", base="sha256:1")
     driver.run(replace(ACCESS, projects=()))
     assert not driver.machine.has_project("search")
     assert not driver.machine.catalogue.rows

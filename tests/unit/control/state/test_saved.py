@@ -22,7 +22,6 @@ from prism_control.scheduler.drains import DrainPlanner
 from prism_control.scheduler.moves import MovePlanner
 from prism_control.scheduler.saved_copies import COPY_AFTER_MS, needing_copy
 from prism_control.state import commands as c
-from prism_control.state.catalogue import PutSaved, SavedRow
 from prism_control.state.model import (
     NODE_LABEL,
     PULLS_IMAGES_LABEL,
@@ -30,8 +29,6 @@ from prism_control.state.model import (
     DesiredState,
     OnNodeLoss,
     OnPreemption,
-    Original,
-    Originals,
     ResourceAmounts,
     RuntimeRow,
 )
@@ -44,6 +41,9 @@ from prism_control.state.node_groups import (
     InstanceState,
     NodeGroupRow,
     PutNodeGroup,
+)
+from prism_control.state.objects import (
+    Kind,
 )
 from prism_control.state.projects import ProjectAmounts, Quota, UpdateProject
 from prism_control.state.results import RefusalKind, Refused
@@ -89,9 +89,14 @@ def saved(other_kind: str = "k", *, with_copy: bool = False) -> Driver:
     driver.run(PAUSE)
     tell(driver, O.SAVED)
     if with_copy:
-        held = Originals((Original(COPY, "id"),))
-        driver.run(PutCopy("s1", 1, 1, SavedRow(COPY, "id")), c.SetNodeImages("n2", "i1", (), held))
+        put_copy(driver)
     return driver
+
+
+def put_copy(driver: Driver, start_count: int = 1) -> Any:
+    save = driver.begin_save(COPY, of="s1", base="sha256:1", kind=Kind.PAUSED)
+    driver.hold("n2", save.rows[0].reference)
+    return driver.run_one(PutCopy("s1", 1, start_count, save))
 
 
 def preempt(driver: Driver) -> None:
@@ -202,13 +207,7 @@ def test_a_snapshot_with_programs_needs_their_runtime_and_kind_unless_they_are_l
 ) -> None:
     driver = running()
     details = snapshot_pb2.Snapshot(memory_format="k", spec={"runtime": original})
-    driver.run(
-        PutSaved(
-            SavedRow(
-                "snapshot://a", "snap-1", "", 1, 1, "n1", 1, details=details.SerializeToString()
-            )
-        )
-    )
+    driver.save("snapshot://a", details=details.SerializeToString())
 
     def kind_for(**spec: Any) -> str:
         request = sandbox_pb2.CreateSandboxRequest(spec={"image": "snapshot://a", **spec})
@@ -369,8 +368,8 @@ def test_a_sandbox_gets_one_copy_of_each_pause() -> None:
     tell(driver, O.READY)
     driver.run(PAUSE)
     tell(driver, O.SAVED)
-    assert isinstance(driver.run_one(PutCopy("s1", 1, 1, SavedRow(COPY, "id"))), Refused)
-    driver.run(PutCopy("s1", 1, 2, SavedRow(COPY, "id")))
+    assert isinstance(put_copy(driver), Refused)
+    put_copy(driver, start_count=2)
     assert needing_copy(driver.machine, driver.now_ms + COPY_AFTER_MS) == []
 
 
@@ -383,8 +382,11 @@ def test_a_saved_sandbox_outlives_its_node_if_it_has_a_copy() -> None:
     assignment = assignment_proto(driver.sandbox())
     assert where(driver) == (S.SCHEDULED, "n2")
     assert (assignment.spec.image, assignment.generation) == (COPY, 2)
+    copy = driver.machine.catalogue.named(COPY)
+    assert assignment.pin == copy.reference
     tell(driver, O.READY)
     assert driver.sandbox().saved is None
+    assert list(driver.machine.catalogue.rows) == [copy.parent], "it still reads its image"
 
 
 def test_without_a_copy_it_is_lost_until_its_node_returns() -> None:
@@ -433,9 +435,9 @@ def test_nothing_is_saved_for_a_drain_of_a_node_that_cannot_move_it() -> None:
 
 
 def test_a_new_copy_does_not_end_the_doubt_whether_its_sandbox_has_run() -> None:
-    driver, held = saved(), Originals((Original(COPY, "id"),))
+    driver = saved()
     driver.run(DistrustCopies())
-    driver.run(PutCopy("s1", 1, 1, SavedRow(COPY, "id")), c.SetNodeImages("n2", "i1", (), held))
+    put_copy(driver)
     lose(driver)
     assert driver.sandbox().state is S.LOST
 

@@ -12,10 +12,13 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_contract.errors import QuotaExceededError
 from prism_contract.image_names import add_owner, split_owner
 from prism_control.api.projects.expected_images import ExpectedImages
-from prism_control.state.catalogue import PutSaved, SavedRow
 from prism_control.state.commands import DeleteSandbox
 from prism_control.state.model import IMAGE_LABEL, SandboxState
+from prism_control.state.objects import (
+    Kind,
+)
 from prism_control.state.projects import CreateProject, Quota
+from prism_control.state.saved_copies import PutCopy
 from tests.unit.control.api.leader import Leader
 from tests.unit.control.state.builders import create, register
 from tests.unit.memory import items_in
@@ -26,7 +29,7 @@ class Node(Leader):
 
     def __init__(self, quota: Quota) -> None:
         super().__init__()
-        self.run(CreateProject("r", "p", quota, 1), register("n1"))
+        self.run(CreateProject("r", "p", quota, 1, project_id="pj-1"), register("n1"))
         self.owner = self.machine.image_owner("p")
         #: Sizes by name: images by their digests with the owner, snapshots by their names.
         self.stored: dict[str, int] = {}
@@ -36,7 +39,6 @@ class Node(Leader):
                 snapshots=[{"name": name, "data_bytes": size} for name, size in self.stored.items()]
             ),
             "DeleteImage": lambda _, request: self._remove(request.image),
-            "DeleteSnapshot": lambda _, request: self._remove(request.name),
         }
 
     def _remove(self, name: str) -> image_pb2.DeleteImageResponse:
@@ -50,31 +52,48 @@ class Node(Leader):
         return found
 
 
-@pytest.mark.parametrize("kind", ["images", "snapshots"])
-async def test_uploads_at_the_same_time_do_not_exceed_the_size_limit_together(kind: str) -> None:
-    node = Node(Quota(image_bytes=10, snapshot_bytes=10))
-    machine, quota = node.machine, node.quota
-
-    def name_of(plain: str) -> str:
-        if kind == "images":
-            return add_owner(node.owner, f"sha256:{plain}")
-        return f"{node.owner}/{plain}"
-
-    node.stored[name_of("old")] = 1
-    all_began = asyncio.Barrier(3)
+@pytest.mark.parametrize("prefix", ["p.1//app:", "snapshot://p.1/"])
+async def test_uploads_at_the_same_time_do_not_exceed_the_size_limit_together(prefix: str) -> None:
+    node, all_began = Node(Quota(image_bytes=10, snapshot_bytes=10)), asyncio.Barrier(3)
+    machine, quota, old = node.machine, node.quota, node.save(f"{prefix}old", size_bytes=1)
 
     async def upload(plain: str) -> None:
-        room = quota.image(machine, "p", "") if kind == "images" else quota.snapshot(machine, "p")
+        room = quota.snapshot(machine, "p") if old.is_snapshot else quota.image(machine, "p", "")
         async with room as left:
             assert left.bytes_max == 9
             await all_began.wait()
-            node.stored[name_of(plain)] = 5
-            left.added.add(f"sha256:{plain}" if kind == "images" else name_of(plain))
+            save = node.begin_save(prefix + plain, size_bytes=5, node_id="n1")
+            node.hold("n1", save.rows[0].reference)
+            await quota.record(save)
 
     results = await asyncio.gather(*map(upload, "abc"), return_exceptions=True)
-    refused = [each for each in results if each is not None]
-    assert [type(each) for each in refused] == [QuotaExceededError] * 2
-    assert sorted(node.stored.values()) == [1, 5]
+    assert [type(each) for each in results if each] == [QuotaExceededError] * 2
+    assert [row.size_bytes for row in machine.catalogue.rows.values()] == [1, 5]
+
+
+async def test_pulls_at_the_same_time_do_not_exceed_the_size_limit_together() -> None:
+    node, all_began = Node(Quota(image_bytes=9)), asyncio.Barrier(3)
+
+    async def pull(plain: str) -> None:
+        async with node.quota.image(node.machine, "p", "") as room:
+            await all_began.wait()
+            node.stored[f"p.1//sha256:{plain}"] = 5
+            room.pulled.add(f"sha256:{plain}")
+
+    results = await asyncio.gather(*map(pull, "abc"), return_exceptions=True)
+    assert [type(each) for each in results if each] == [QuotaExceededError] * 2
+    assert list(node.stored.values()) == [5]
+
+
+async def test_what_has_no_name_but_is_in_use_counts_only_for_the_size_limits() -> None:
+    node = Node(Quota())
+    for key, name in enumerate(("p.1//app:1", "snapshot://p.1/ready")):
+        row = node.save(name, size_bytes=5)
+        node.run(create(f"s{key}", image=name, project="p"))
+        node.remove(row)
+    found = await node.quota.measure(node.machine, "p")
+    assert (found.images, found.snapshots) == ({}, {})
+    assert (found.image_bytes, found.snapshot_bytes) == (5, 5)
 
 
 async def test_removed_snapshots_that_machines_keep_count_for_the_size_limit() -> None:
@@ -84,9 +103,9 @@ async def test_removed_snapshots_that_machines_keep_count_for_the_size_limit() -
     async with node.quota.snapshot(node.machine, "p") as room:
         assert room.bytes_max == 4
     with pytest.raises(QuotaExceededError):
-        await node.quota.check_copy(node.machine, "p", "a", 5, {}, is_snapshot=True)
+        await node.quota.record(node.begin_save("snapshot://p.1/a", size_bytes=5, origin="west"))
     answer.removed_bytes[node.owner] = 10
-    with pytest.raises(QuotaExceededError, match="kept by running machines"):
+    with pytest.raises(QuotaExceededError, match="kept by sandboxes"):
         async with node.quota.snapshot(node.machine, "p"):
             pass
 
@@ -103,7 +122,7 @@ async def test_a_client_cannot_keep_too_much_by_cancelling_its_call() -> None:
     with contextlib.suppress(asyncio.CancelledError):
         async with node.quota.image(node.machine, "p", "") as room:
             node.stored[add_owner(node.owner, "sha256:large")] = 11
-            room.added.add("sha256:large")
+            room.pulled.add("sha256:large")
             raise asyncio.CancelledError
     await removed.wait()
 
@@ -176,26 +195,31 @@ async def test_images_of_others_do_not_count() -> None:
     assert (await node.quota.measure(node.machine, "p")).images == {}
 
 
-@pytest.mark.parametrize("quota", [Quota(snapshots=2), Quota(snapshot_bytes=10)])
-async def test_a_copy_from_another_region_needs_room(quota: Quota) -> None:
+@pytest.mark.parametrize("prefix", ["p.1//app:", "snapshot://p.1/"])
+@pytest.mark.parametrize(
+    "quota", [Quota(images=2, snapshots=2), Quota(image_bytes=10, snapshot_bytes=10)]
+)
+async def test_a_copy_from_another_region_needs_room(quota: Quota, prefix: str) -> None:
     node = Node(quota)
-    node.stored[f"{node.owner}/old"] = 5
-    await node.quota.check_copy(node.machine, "p", "new", 5, {}, is_snapshot=True)
+    node.save(f"{prefix}old", size_bytes=5)
+    await node.quota.record(node.begin_save(f"{prefix}coming", size_bytes=5, origin="west"))
     with pytest.raises(QuotaExceededError):
-        await node.quota.check_copy(node.machine, "p", "new", 5, {"coming": 1}, is_snapshot=True)
+        await node.quota.record(node.begin_save(f"{prefix}new", size_bytes=1, origin="west"))
 
 
 async def test_what_is_on_a_node_that_is_away_counts() -> None:
     node = Node(Quota())
     for reference in ("app:1", "snapshot://ready"):
-        node.run(PutSaved(SavedRow(add_owner(node.owner, reference), "id", size_bytes=5)))
+        node.save(add_owner(node.owner, reference), id="id", size_bytes=5)
     found = await node.quota.measure(node.machine, "p")
     assert (found.images, found.snapshots) == ({"id": 5}, {f"{node.owner}/ready": 5})
 
 
 async def test_the_copy_of_a_saved_sandbox_does_not_count_as_a_snapshot() -> None:
     node = Node(Quota(snapshots=1))
-    for name in ("paused-box-0123456789ab", "own"):
-        node.run(PutSaved(SavedRow(f"snapshot://{node.owner}/{name}", name)))
+    node.save("snapshot://p.1/own")
+    node.create_in_state(SandboxState.SAVED, project="p")
+    node.run(PutCopy("s1", 1, 1, node.begin_save("snapshot://p.1/copy", kind=Kind.PAUSED)))
+    assert len(node.machine.catalogue.rows) == 2
     found = await node.quota.measure(node.machine, "p")
     assert list(found.snapshots) == [f"{node.owner}/own"]

@@ -13,19 +13,24 @@ from prism_contract.errors import (
     QuotaExceededError,
     RequestIdReusedError,
 )
+from prism_contract.image_names import forked_from
 from prism_control.api.snapshots.service import SnapshotServicer
+from prism_control.state.catalogue import Status
+from prism_control.state.commands import CreateGang
 from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.objects import (
+    EndLeases,
+)
 from prism_control.state.projects import Quota, UpdateProject
 from tests.unit.control.api.leader import CALL, Leader
-from tests.unit.control.state.builders import create, register
+from tests.unit.control.state.builders import create, register, restored
 
 
 class Forking(Leader):
     """A leader with the READY sandbox s1.
 
     Attributes:
-        saved: The names of all snapshots that its agent has made.
-        dropped: Those that it was told to remove.
+        saved: The references of all snapshots that its agent has made.
     """
 
     def __init__(self) -> None:
@@ -33,16 +38,18 @@ class Forking(Leader):
         self.run(register())
         self.create_in_state(SandboxState.READY)
         self.saved: list[str] = []
-        self.dropped: list[str] = []
         self.disk_bytes = 0
         self.agents["CreateSnapshot"] = self._save
-        self.agents["DeleteSnapshot"] = lambda _, request: self.dropped.append(request.name)
 
     def _save(self, _node: str, request: Any) -> snapshot_pb2.Snapshot:
-        self.saved.append(request.name)
+        self.saved.append(f"snapshot://{request.name}")
         lie = pb.SandboxSpec(env={"FROM": "the node"})
         return snapshot_pb2.Snapshot(
-            id="snap-1", name=request.name, disk_bytes=self.disk_bytes, spec=lie
+            id="snap-1",
+            name=request.name,
+            image_digest="sha256:1",
+            disk_bytes=self.disk_bytes,
+            spec=lie,
         )
 
     async def fork(self, sandbox: str = "s1", **fields: Any) -> list[pb.Sandbox]:
@@ -57,19 +64,20 @@ def leader() -> Forking:
     return made
 
 
-async def test_forks_take_one_entry_of_the_log_and_a_repeated_request_gets_the_same(
+async def test_forks_take_two_entries_of_the_log_and_a_repeated_request_gets_the_same(
     leader: Forking,
 ) -> None:
     entries = len(leader.log)
     forks = await leader.fork(request_id="once", count=3, name="try")
     assert [each.name for each in forks] == ["try-1", "try-2", "try-3"]
-    assert {each.spec.image for each in forks} == {f"snapshot://{leader.saved[0]}"}
-    assert len(leader.log) == entries + 1
+    assert {forked_from(each.spec.image) for each in forks} == {"name-s1"}
+    assert [leader.sandbox(each.id).pin for each in forks] == leader.saved * 3
+    assert len(leader.log) == entries + 2  # the lease, and the snapshot with all forks
     assert await leader.fork(request_id="once", count=3, name="try") == forks
     for changed in ({"count": 2}, {"count": 4}, {"count": 3, "only_disk": True}):
         with pytest.raises(RequestIdReusedError):
             await leader.fork(request_id="once", name="try", **changed)
-    assert (len(leader.saved), leader.dropped) == (1, [])
+    assert len(leader.saved) == 1
 
 
 async def test_a_fork_gets_the_spec_of_the_original_but_not_its_public_ports(
@@ -91,7 +99,8 @@ async def test_a_refusal_leaves_no_fork_and_no_snapshot(leader: Forking) -> None
     with pytest.raises(AlreadyExistsError):
         await leader.fork(count=3, name="taken")
     assert leader.machine.sandbox("taken-1") is None
-    assert leader.dropped == leader.saved != []
+    assert leader.machine.catalogue.status(leader.saved[0]) is Status.TOMBSTONE
+    assert not leader.machine.catalogue.rows
 
 
 @pytest.mark.parametrize(
@@ -124,37 +133,67 @@ async def test_forks_over_the_quota_are_refused_before_the_disk_is_copied(leader
     assert await leader.fork(count=2, request_id="once") == forks
 
 
-async def test_the_snapshot_is_kept_until_the_commit_of_a_cancelled_call_has_ended(
-    leader: Forking,
+@pytest.mark.parametrize("has_lease", [False, True])
+async def test_the_late_commit_of_a_cancelled_call_makes_no_fork_without_its_snapshot(
+    leader: Forking, has_lease: bool
 ) -> None:
-    proposed, committed = asyncio.Event(), asyncio.Event()
+    proposed, catalogue = asyncio.Future[CreateGang](), leader.machine.catalogue
 
     async def submit(command: Any, _size: int) -> Any:
-        proposed.set()
-        await committed.wait()
+        if isinstance(command, CreateGang):
+            proposed.set_result(command)
+            await asyncio.Future()
         return leader.run_one(command)
-
-    def is_kept() -> bool:
-        return leader.api.memory.is_saving("n1", f"snapshot://{leader.saved[0]}")
 
     leader.api.submit.side_effect = submit
     async with asyncio.TaskGroup() as tasks:
         call = tasks.create_task(leader.fork(name="late"))
-        await proposed.wait()
+        late, end = await proposed, EndLeases(tuple(catalogue.leases))
         call.cancel()
-        await asyncio.wait([call], timeout=0.05)
-        assert is_kept()
-        committed.set()
-    assert leader.machine.sandbox("late") is not None
-    assert (is_kept(), leader.dropped) == (False, [])
+    leader.run(*((late, end) if has_lease else (end, late)))
+    assert (leader.machine.sandbox("late") is not None) == has_lease
+    assert catalogue.status(leader.saved[0]) is (Status.LIVE if has_lease else Status.TOMBSTONE)
 
 
-@pytest.mark.parametrize("fields", [{"name": "fork-of-web-0123456789ab"}, {"uses": 1}])
+@pytest.mark.parametrize("source", ["app:1", "shared//app:1", "snapshot://ready"])
+async def test_the_forks_of_forks_keep_an_image_that_was_removed_before(
+    leader: Forking, source: str
+) -> None:
+    row = leader.save(source, id="sha256:1", base="sha256:1" * source.startswith("snapshot"))
+    last = leader.create_in_state(SandboxState.READY, "s2", image=source.removeprefix("shared//"))
+    leader.remove(row)
+    for _ in range(3):
+        (fork,) = await leader.fork(last.id)
+        leader.report(ObservedState.DELETED, last.id)
+        leader.machine = restored(leader.machine)
+        leader.place(fork.id)
+        leader.report(ObservedState.READY, fork.id)
+        assert list(leader.machine.catalogue.rows) == [row.parent or row.reference]
+        last = leader.sandbox(fork.id)
+    leader.report(ObservedState.DELETED, last.id)
+    assert not leader.machine.catalogue.rows
+
+
+async def test_an_image_stays_while_its_fork_is_committed(leader: Forking) -> None:
+    image, save = leader.save("app:1", id="sha256:1"), leader.agents["CreateSnapshot"]
+    leader.create_in_state(SandboxState.READY, "s2", image="app:1")
+    leader.remove(image)
+
+    def save_and_end(node: str, request: Any) -> snapshot_pb2.Snapshot:
+        leader.report(ObservedState.DELETED, "s2")
+        return save(node, request)
+
+    leader.agents["CreateSnapshot"] = save_and_end
+    await leader.fork("s2")
+    assert leader.machine.catalogue.image_of(leader.saved[0]) == image.reference
+
+
+@pytest.mark.parametrize("kind", ["FORK", "PAUSED", "TEMPLATE"])
 async def test_clients_cannot_make_snapshots_that_would_be_removed_like_those_of_forks(
-    leader: Forking, fields: dict[str, Any]
+    leader: Forking, kind: str
 ) -> None:
     servicer = SnapshotServicer(leader.api, leader.quota, leader.copies.regions)
     with pytest.raises(InvalidArgumentError):
         await servicer.CreateSnapshot(
-            snapshot_pb2.CreateSnapshotRequest(sandbox="s1", **fields), CALL
+            snapshot_pb2.CreateSnapshotRequest(sandbox="s1", kind=f"SNAPSHOT_KIND_{kind}"), CALL
         )

@@ -1,1 +1,0 @@
-"""Gets data from other nodes: images, and the volumes and stopped sandboxes that move here."""

@@ -1,0 +1,207 @@
+"""Turns the file of a disk into a blob, and back (docs/adr/0139).
+
+A chunk is a part of the disk at a multiple of `CHUNK_BYTES`. Parts that are all zeros have none.
+So two versions of a disk have the same chunks wherever nothing was written in between.
+
+The chunks stay in the file, and do not enter the store: a node never has this data twice.
+"""
+
+import contextlib
+import errno
+import os
+import threading
+from array import array
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+from prism_agent.data.chunks.blob import CHUNK_BYTES, Blob, Index, name_of
+from prism_agent.data.chunks.fetcher import Fetcher, Source
+
+#: Requests at the same time, and the chunks in each. That is 32 MiB on their way, which fill a
+#: link of 2 Gbit/s between regions that are 100 ms apart.
+_LANES, _STEP_CHUNKS = 4, 32
+#: Threads that compute an index. Each reads more than 1 GB a second.
+_INDEXERS: Final = 2
+_BLOCK_BYTES: Final = 4096
+_ZERO_BLOCK, _ZERO_CHUNK = bytes(_BLOCK_BYTES), bytes(CHUNK_BYTES)
+
+
+class DiskBlob(Blob):
+    """A blob whose chunks are in the file of a disk. Methods block, and can run in any thread.
+
+    Args:
+        disk: The file. It must not change while the blob is used.
+        index: The `index.data` of a result of `index_disk` or `receive_disk`.
+
+    Raises:
+        ValueError: The index is not that of a disk.
+    """
+
+    def __init__(self, disk: Path, index: bytes) -> None:
+        self.path, self.id, self.index = str(disk), name_of(index), Index(index)
+        self.index.check()
+        #: The position of each chunk on the disk.
+        self.offsets = array("Q")
+        with contextlib.suppress(IndexError):
+            for offset, number, start, size in self.index.on_device(0, self.index.device_bytes):
+                is_next = number == len(self.offsets) and (not number or offset > self.offsets[-1])
+                if not is_next or start or size != self.index.size(number) or offset % CHUNK_BYTES:
+                    raise ValueError("the index is not that of a disk")
+                self.offsets.append(offset)
+        if len(self.offsets) != self.index.count:
+            raise ValueError("the index is not that of a disk")
+
+    def has(self, number: int) -> bool:
+        """Return True: a disk is complete."""
+        return True
+
+    def first_reads(self) -> list[int]:
+        """Return nothing: a disk is fetched as a whole."""
+        return []
+
+    def read(self, number: int) -> bytes:
+        """Return a chunk. Raises an OSError if the disk was removed."""
+        with open(self.path, "rb", buffering=0) as file:
+            return os.pread(file.fileno(), self.index.size(number), self.offsets[number])
+
+    def find(self, offset: int, name: str) -> bytes | None:
+        """Return the chunk at a position of the disk if it has a name, and None otherwise."""
+        number = bisect_left(self.offsets, offset)
+        if number < self.index.count and self.index.name(number) == name:
+            with contextlib.suppress(OSError):
+                if name_of(data := self.read(number)) == name:
+                    return data
+        return None
+
+
+def index_disk(disk: Path, stop: threading.Event) -> DiskBlob:
+    """Read a disk that does not change, and return it as a blob. Blocking.
+
+    Raises:
+        OSError: It cannot be read. ECANCELED: `stop` was set.
+    """
+    ends, digests, extents = array("Q"), bytearray(), array("Q")
+    with disk.open("rb", buffering=0) as file:
+        size_bytes = os.fstat(file.fileno()).st_size
+        offsets = array("Q", _parts_with_data(file.fileno()))
+        names = bytearray(32 * len(offsets))
+
+        def digest(numbers: range) -> None:
+            for number in numbers:
+                data = os.pread(file.fileno(), CHUNK_BYTES, offsets[number])
+                if data != _ZERO_CHUNK[: len(data)]:
+                    names[32 * number : 32 * (number + 1)] = bytes.fromhex(name_of(data))
+
+        _in_steps(len(offsets), digest, _INDEXERS, stop)
+    end = 0
+    for number, offset in enumerate(offsets):
+        if any(name := names[32 * number : 32 * (number + 1)]):
+            size = min(CHUNK_BYTES, size_bytes - offset)
+            if extents and extents[-3] + extents[-1] == offset:
+                extents[-1] += size
+            else:
+                extents.extend((offset, end, size))
+            ends.append(end := end + size)
+            digests += name
+    return DiskBlob(disk, Index.encode(ends, bytes(digests), end, size_bytes, extents.tobytes()))
+
+
+def receive_disk(
+    fetcher: Fetcher,
+    blob: DiskBlob,
+    sources: Sequence[Source],
+    stop: threading.Event,
+    similar: Sequence[DiskBlob] = (),
+    on_progress: Callable[[int], None] = lambda _: None,
+) -> None:
+    """Create the file of a blob. It is not synced, and after an error it is incomplete. Blocking.
+
+    Args:
+        fetcher: Reads the chunks, and checks them.
+        blob: The new file, which must not exist, with an index from `Fetcher.read_index`.
+        sources: Where the chunks are, the best first.
+        stop: Ends the transfer when it is set.
+        similar: Disks on this node whose chunks need not be transferred.
+        on_progress: Called in any thread with the size of the chunks that were written so far.
+            An error in it ends the transfer.
+
+    Raises:
+        DataUnavailableError: No source has one of the chunks.
+        OSError: The file cannot be written. ECANCELED: `stop` was set.
+    """
+    lock, done_bytes = threading.Lock(), 0
+    with open(blob.path, "xb", buffering=0) as file:
+        os.fchmod(file.fileno(), 0o600)
+        os.ftruncate(file.fileno(), blob.index.device_bytes)
+
+        def write(number: int, data: bytes) -> None:
+            _write_sparse(file.fileno(), blob.offsets[number], data)
+
+        def receive(numbers: range) -> None:
+            nonlocal done_bytes
+            missing = []
+            for number in numbers:
+                wanted = blob.offsets[number], blob.index.name(number)
+                data = next(filter(None, (each.find(*wanted) for each in similar)), b"")
+                if len(data) == blob.index.size(number):
+                    write(number, data)
+                else:
+                    missing.append(number)
+            fetcher.read_chunks(blob, missing, sources, write)
+            # Starts to write the data to the device, so that a sync at the end takes no time.
+            start = blob.offsets[numbers[0]]
+            size = blob.offsets[numbers[-1]] + CHUNK_BYTES - start
+            os.posix_fadvise(file.fileno(), start, size, os.POSIX_FADV_DONTNEED)
+            with lock:
+                done_bytes += sum(map(blob.index.size, numbers))
+                on_progress(done_bytes)
+
+        _in_steps(blob.index.count, receive, _LANES, stop)
+
+
+def _in_steps(
+    count: int, work: Callable[[range], None], threads: int, stop: threading.Event
+) -> None:
+    """Call a function in several threads for all numbers below `count`, until one call fails."""
+    starts, failed = iter(range(0, count, _STEP_CHUNKS)), threading.Event()
+
+    def run() -> None:
+        try:
+            while not failed.is_set() and (start := next(starts, None)) is not None:
+                if stop.is_set():
+                    raise OSError(errno.ECANCELED, "it was cancelled")
+                work(range(start, min(start + _STEP_CHUNKS, count)))
+        except BaseException:
+            failed.set()
+            raise
+
+    with ThreadPoolExecutor(threads, "disk-chunks") as pool:
+        for each in [pool.submit(run) for _ in range(threads)]:
+            each.result()
+
+
+def _parts_with_data(file: int) -> Iterator[int]:
+    """Yield the position of each part of a file that is not only a hole."""
+    offset = 0
+    while True:
+        try:
+            offset = os.lseek(file, offset, os.SEEK_DATA) // CHUNK_BYTES * CHUNK_BYTES
+        except OSError as error:
+            if error.errno == errno.ENXIO:  # only a hole follows
+                return
+            raise
+        yield offset
+        offset += CHUNK_BYTES
+
+
+def _write_sparse(file: int, offset: int, data: bytes) -> None:
+    """Write a chunk into a hole. Its blocks of zeros stay holes."""
+    view, start = memoryview(data), 0
+    blocks = range(0, len(data), _BLOCK_BYTES)
+    for end in (*(each for each in blocks if data.startswith(_ZERO_BLOCK, each)), len(data)):
+        while start < end:
+            start += os.pwrite(file, view[start:end], offset + start)
+        start = end + _BLOCK_BYTES

@@ -1,0 +1,439 @@
+"""Gets the chunks that this node does not have.
+
+All of it runs in threads, and nothing needs the agent's event loop: code on that loop, or in its
+threads, can itself read a file of a sandbox, and thus wait for a chunk.
+"""
+
+import contextlib
+import logging
+import os
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Protocol, Self
+
+from prism_agent.data.chunks.blob import Blob, name_of, note_failure, read_failure
+from prism_agent.data.chunks.server import MESSAGE, SOCKET
+from prism_agent.data.chunks.store import ChunkStore
+from prism_contract.causes import DATA_UNAVAILABLE
+from prism_contract.errors import PrismError, WrongStateError
+
+logger = logging.getLogger(__name__)
+
+#: Requests for the reads of one blob at the same time, and the chunks in each. A blob whose
+#: sources are slow thus delays no other one.
+_LANES_MAX, _URGENT_CHUNKS = 4, 16
+#: Chunks in one request of `read_content`. Reads of programs must not wait long behind it.
+_BULK_CHUNKS: Final = 32
+#: After all sources of a blob have failed, reads fail at once for this time. The kernel repeats
+#: each read, and would double the wait.
+_FAILED_S: Final = 2.0
+#: How long a thread waits for a sequential source, whose owner can make it slow forever.
+_STREAM_S: Final = 45.0
+
+
+class DataUnavailableError(WrongStateError):
+    """No source has a chunk."""
+
+    reason = DATA_UNAVAILABLE
+
+
+class SourceError(Exception):
+    """A source cannot be used now. The message says why, for users."""
+
+
+class Source(Protocol):
+    """A place that may have the chunks of a blob. Nothing that it sends is trusted."""
+
+    #: For messages, such as "node n1"; and for metrics, such as "neighbour".
+    name: str
+    kind: str
+    #: Whether it can only send the whole blob from its beginning, whatever was asked for.
+    is_sequential: bool
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether it has failed lately, so that others should be asked first."""
+
+    def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
+        """Return the index of a blob, and its first reads. Raises a SourceError."""
+
+    def read(
+        self, blob: Blob, numbers: Sequence[int]
+    ) -> Generator[tuple[int, bytes, int], None, None]:
+        """Yield the chunks that it has: the number, the data, and the bytes on the network.
+
+        Raises:
+            SourceError: It has failed, or was silent for too long.
+        """
+
+
+@dataclass(slots=True)
+class _Work:
+    """What is being fetched of one blob."""
+
+    #: Chunks for which a thread asks the sources now.
+    claimed: set[int] = field(default_factory=set)
+    #: Chunks for which the chunk server waits, and that no lane has taken yet.
+    wanted: list[tuple[int, socket.socket]] = field(default_factory=list)
+    lanes: int = 0
+    #: Gets one entry, the problem or "", when the transfer from a sequential source ends.
+    stream: list[str] | None = None
+
+
+class Fetcher:
+    """Fetches chunks. Methods block. Within a `with` block, it also serves the chunk servers.
+
+    Args:
+        store: Stores the chunks.
+        sources: Returns the sources of a blob, the best first. Later ones are taken from the
+            iterator only if the earlier ones have failed.
+    """
+
+    def __init__(self, store: ChunkStore, sources: Callable[[str], Iterable[Source]]) -> None:
+        self._store = store
+        self._sources = sources
+        #: Guards all fields. Notified when a chunk has come, or work has ended.
+        self._changed = threading.Condition()
+        self._work: dict[str, _Work] = {}
+        self._failures: dict[str, tuple[float, str]] = {}
+        self._sockets: set[socket.socket] = set()
+        self._is_closed = False
+        #: Bytes on the network, by the kind of the source.
+        self.received_bytes = Counter[str]()
+        #: Time in which programs have waited for chunks, and the reads that have failed.
+        self.waited_s = 0.0
+        self.failed_reads = 0
+        #: As in `last_failure`, because a full disk does not take the note.
+        self._failed_reads: dict[str, tuple[float, str]] = {}
+        #: Called in any thread with the id of a blob and the reason, before a read fails.
+        self.on_failure: Callable[[str, str], None] = lambda _blob, _reason: None
+        #: Called in any thread before sources are asked. Raises a PrismError if there is no room.
+        self.need_room: Callable[[], None] = lambda: None
+
+    def __enter__(self) -> Self:
+        listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        # The path of a socket is limited to 107 bytes. This one is short, wherever the data is.
+        directory = os.open(self._store.directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            (self._store.directory / SOCKET).unlink(missing_ok=True)
+            listener.bind(f"/proc/self/fd/{directory}/{SOCKET}")
+            listener.listen()
+        except OSError:
+            listener.close()
+            raise
+        finally:
+            os.close(directory)
+        self._serve_socket(listener, self._accept)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Stop. The reads that wait go on when the next agent process has started."""
+        with self._changed:
+            self._is_closed = True
+            for each in self._sockets:
+                with contextlib.suppress(OSError):
+                    each.shutdown(socket.SHUT_RDWR)
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: not self._sockets)
+
+    # ── blobs ──
+
+    def open(self, blob_id: str) -> Blob:
+        """Return a blob, and get its index first if necessary.
+
+        Raises:
+            DataUnavailableError: No source has the index.
+            OSError: It cannot be stored.
+        """
+        with contextlib.suppress(FileNotFoundError):
+            return self._store.open(blob_id)
+        problems = []
+        for source in self._sources(blob_id):
+            try:
+                return self._store.add_index(blob_id, *source.read_index(blob_id))
+            except (SourceError, ValueError) as error:
+                problems.append(f"{source.name}: {error}")
+        raise _unavailable(problems)
+
+    def open_for_mount(self, blob_id: str) -> Blob:
+        """Do the same as `open`, and get the metadata of the blob's file system too.
+
+        Then no program, and no thread of the agent, waits to list or to open a file.
+        """
+        blob = self.open(blob_id)
+        self.fetch(blob, range(blob.index.content_chunks, blob.index.count))
+        return blob
+
+    def fetch(self, blob: Blob, numbers: Iterable[int]) -> None:
+        """Return when some chunks are on this node.
+
+        Raises:
+            DataUnavailableError: No source has one of them.
+            OSError: One cannot be stored.
+        """
+        missing = [
+            number
+            for number in numbers
+            if not blob.has(number) and not self._store.link_chunk(blob, number)
+        ]
+        while missing:
+            with self._claiming(blob.id, missing) as own:
+                if own := [number for number in own if not blob.has(number)]:
+                    self._ask_sources(blob, own)
+            missing = [number for number in missing if not blob.has(number)]
+
+    def read_content(self, blob: Blob) -> Generator[bytes, None, None]:
+        """Yield the content of a blob. The errors are those of `fetch`."""
+        count = blob.index.content_chunks
+        for number in range(count):
+            while (data := blob.read(number)) is None:
+                self.fetch(blob, range(number, min(number + _BULK_CHUNKS, count)))
+            yield data
+
+    def last_failure(self, blob_id: str) -> tuple[float, str]:
+        """Return when a program has last failed to read a blob, and why; 0: never.
+
+        This includes reads that a chunk server has failed by itself. It does not block.
+        """
+        noted = read_failure(f"{self._store.directory}/blobs/{blob_id}")
+        return max(noted, self._failed_reads.get(blob_id, noted))
+
+    def try_again(self, blob_id: str) -> None:
+        """Let the next read of a blob ask its sources, also if they have just failed."""
+        self._failures.pop(blob_id, None)
+
+    def forget(self, blob_id: str) -> None:
+        """Forget the failures of a blob that was removed."""
+        self._failures.pop(blob_id, None)
+        self._failed_reads.pop(blob_id, None)
+
+    def counted(
+        self, kind: str, parts: Generator[bytes, None, None]
+    ) -> Generator[bytes, None, None]:
+        """Yield data that comes from a source in another way, and add it to `received_bytes`."""
+        with contextlib.closing(parts):
+            for data in parts:
+                with self._changed:
+                    self.received_bytes[kind] += len(data)
+                yield data
+
+    # ── blobs whose chunks do not enter the store ──
+
+    def read_index(self, blob_id: str, sources: Iterable[Source]) -> bytes:
+        """Return the index of a blob, after it was compared with the id.
+
+        Raises:
+            DataUnavailableError: No source has it.
+        """
+        problems = []
+        for source in sources:
+            try:
+                if name_of(data := source.read_index(blob_id)[0]) == blob_id:
+                    return data
+                problems.append(f"{source.name}: it sends wrong data")
+            except SourceError as error:
+                problems.append(f"{source.name}: {error}")
+        raise _unavailable(problems)
+
+    def read_chunks(
+        self,
+        blob: Blob,
+        numbers: Sequence[int],
+        sources: Iterable[Source],
+        take: Callable[[int, bytes], None],
+    ) -> None:
+        """Call `take` with the number and the data of some chunks, after each was checked.
+
+        Raises:
+            DataUnavailableError: No source has one of them.
+        """
+        left, problems = dict.fromkeys(numbers), []
+
+        def keep(blob: Blob, number: int, data: bytes) -> None:
+            if len(data) != blob.index.size(number) or name_of(data) != blob.index.name(number):
+                raise ValueError("the data has another digest")
+            take(number, data)
+            left.pop(number, None)
+
+        for source in sorted(sources, key=lambda each: each.has_failed):
+            if left and not self._is_closed:
+                problem = self._receive(source, blob, [*left], keep)
+                problems.append(f"{source.name}: {problem or 'it does not have the data'}")
+        if left:
+            raise _unavailable(problems)
+
+    # ── sources ──
+
+    @contextlib.contextmanager
+    def _claiming(self, blob_id: str, numbers: list[int]) -> Iterator[list[int]]:
+        """Return the chunks that no other thread fetches. If there are none, wait for a change."""
+        with self._changed:
+            work = self._work.setdefault(blob_id, _Work())
+            own = [number for number in numbers if number not in work.claimed]
+            work.claimed.update(own)
+            if not own:
+                self._changed.wait()
+        try:
+            yield own
+        finally:
+            if own:
+                with self._changed:
+                    work.claimed.difference_update(own)
+                    self._tidy(blob_id)
+
+    def _tidy(self, blob_id: str) -> None:
+        work = self._work.get(blob_id)
+        if work is not None and not (work.claimed or work.lanes or work.stream is not None):
+            del self._work[blob_id]
+        self._changed.notify_all()
+
+    def _ask_sources(self, blob: Blob, numbers: list[int]) -> None:
+        failed_s, message = self._failures.get(blob.id, (float("-inf"), ""))
+        if time.monotonic() - failed_s < _FAILED_S:
+            raise DataUnavailableError(message)
+        self._failures.pop(blob.id, None)
+        self.need_room()
+        problems = []
+        for source in self._sources(blob.id):
+            if self._is_closed:
+                break
+            ask = self._wait_for_stream if source.is_sequential else self._receive
+            problem = ask(source, blob, numbers)
+            if not (numbers := [number for number in numbers if not blob.has(number)]):
+                return
+            problems.append(f"{source.name}: {problem or 'it does not have the data'}")
+        error = _unavailable(problems)
+        self._failures[blob.id] = (time.monotonic(), error.message)
+        raise error
+
+    def _receive(
+        self,
+        source: Source,
+        blob: Blob,
+        numbers: Sequence[int],
+        keep: Callable[[Blob, int, bytes], None] | None = None,
+    ) -> str:
+        """Store what a source sends. Return its problem; empty if it had none."""
+        try:
+            with contextlib.closing(source.read(blob, numbers)) as chunks:
+                for number, data, received_bytes in chunks:
+                    (keep or self._store.add_chunk)(blob, number, data)
+                    with self._changed:
+                        self.received_bytes[source.kind] += received_bytes
+                        self._changed.notify_all()
+                        if self._is_closed:
+                            break
+        except SourceError as error:
+            return str(error)
+        except (ValueError, IndexError):
+            logger.warning("a source sends wrong data", extra={"source": source.name})
+            return "it sends wrong data"
+        return ""
+
+    def _wait_for_stream(self, source: Source, blob: Blob, numbers: Sequence[int]) -> str:
+        """Do the same as `_receive`, but all threads share one transfer, which then goes on."""
+
+        def receive(result: list[str]) -> None:
+            problem = "the transfer has failed"
+            try:
+                problem = self._receive(source, blob, ())
+            except OSError as error:
+                problem = f"the node cannot store the data: {error.strerror}"
+            finally:
+                with self._changed:
+                    result.append(problem)
+                    work.stream = None
+                    self._tidy(blob.id)
+
+        with self._changed:
+            work = self._work[blob.id]
+            if (result := work.stream) is None:
+                result = work.stream = []
+                _start(receive, result)
+            if not self._changed.wait_for(lambda: result or all(map(blob.has, numbers)), _STREAM_S):
+                return "it is too slow"
+        return "".join(result)
+
+    # ── chunk servers ──
+
+    def _serve_socket(self, each: socket.socket, serve: Callable[[socket.socket], None]) -> None:
+        def run() -> None:
+            try:
+                with contextlib.suppress(OSError):
+                    if not self._is_closed:
+                        serve(each)
+            finally:
+                with self._changed:
+                    each.close()
+                    self._sockets.remove(each)
+                    self._changed.notify_all()
+
+        with self._changed:
+            self._sockets.add(each)
+        _start(run)
+
+    def _accept(self, listener: socket.socket) -> None:
+        while not self._is_closed:
+            try:
+                self._serve_socket(listener.accept()[0], self._read_requests)
+            except OSError:  # such as: too many open files
+                with self._changed:
+                    self._changed.wait_for(lambda: self._is_closed, _FAILED_S)
+
+    def _read_requests(self, server: socket.socket) -> None:
+        while message := server.recv(MESSAGE.size):
+            name, number, _ = MESSAGE.unpack(message)
+            with self._changed:
+                work = self._work.setdefault(name.decode(), _Work())
+                work.wanted.append((number, server))
+                if work.lanes < _LANES_MAX:
+                    work.lanes += 1
+                    _start(self._run_lane, name.decode(), work)
+
+    def _run_lane(self, blob_id: str, work: _Work) -> None:
+        """Fetch the chunks for which programs wait, until none does."""
+        while True:
+            with self._changed:
+                taken, work.wanted = work.wanted[:_URGENT_CHUNKS], work.wanted[_URGENT_CHUNKS:]
+                if not taken:
+                    work.lanes -= 1
+                    self._tidy(blob_id)
+                    return
+            began_s, blob, problem = time.monotonic(), None, ""
+            try:
+                blob = self._store.open(blob_id)
+                self.fetch(blob, [number for number, _ in taken])
+            except PrismError as error:
+                problem = error.message
+            except OSError as error:
+                problem = f"the node cannot store the data: {error.strerror}"
+            except Exception:  # a source can send anything, and the lane must go on
+                logger.exception("cannot fetch data")
+                problem = "the log of the node's agent says why"
+            if self._is_closed:
+                continue  # the next agent process is asked again
+            with self._changed:
+                self.waited_s += time.monotonic() - began_s
+                self.failed_reads += bool(problem)
+            if problem:
+                note_failure(f"{self._store.directory}/blobs/{blob_id}", problem)
+                self._failed_reads[blob_id] = time.time(), problem
+                self.on_failure(blob_id, problem)
+            for number, server in taken:
+                is_here = blob is not None and blob.has(number)
+                with contextlib.suppress(OSError):
+                    server.send(MESSAGE.pack(blob_id.encode(), number, is_here))
+
+
+def _start(work: Callable[..., None], *arguments: object) -> None:
+    threading.Thread(target=work, args=arguments, name="chunks", daemon=True).start()
+
+
+def _unavailable(problems: list[str]) -> DataUnavailableError:
+    return DataUnavailableError(
+        f"no source has the data ({'; '.join(dict.fromkeys(problems)) or 'none is known'})"
+    )

@@ -1,0 +1,155 @@
+"""Other nodes as sources of chunks: directly, or through the leader."""
+
+import threading
+import time
+from collections.abc import Callable, Generator, Iterator, Sequence
+from typing import Final
+
+import grpc
+import zstandard
+from prism.image.v1 import image_pb2, image_pb2_grpc
+
+from prism_agent.data.chunks.blob import CHUNK_BYTES, INDEX_BYTES_MAX, Blob
+from prism_agent.data.chunks.fetcher import SourceError
+from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.rpc import tls
+from prism_contract.rpc.channels import CHANNEL_OPTIONS
+from prism_contract.rpc.tls import PeerRole
+
+#: A source that sends no chunk in this time has failed. The leader may have to look for the data.
+_SILENCE_S, _LEADER_SILENCE_S = 5.0, 20.0
+#: For this time, a source that has failed is asked last.
+_FAILED_S: Final = 30.0
+#: Channels that are kept.
+_CHANNELS_MAX: Final = 64
+#: No thread reads from a connection without a call, so the other node would wait for it to close.
+_OPTIONS: Final = (*CHANNEL_OPTIONS, ("grpc.client_idle_timeout_ms", 1000))
+
+
+class Channels:
+    """Connections to other nodes, for calls that block. For any thread."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        #: The most recently used last.
+        self._channels: dict[tuple[object, ...], grpc.Channel] = {}
+
+    def get(self, address: str, role: PeerRole, node: str) -> grpc.Channel:
+        """Return a channel. The arguments are those of `open_channel`."""
+        key = (address, role, node, id(tls.current_certificate()))
+        with self._lock:
+            channel = self._channels.pop(key, None) or _open(address, role, node)
+            self._channels[key] = channel
+            if len(self._channels) > _CHANNELS_MAX:
+                # It is closed when its last call has ended.
+                del self._channels[next(iter(self._channels))]
+        return channel
+
+    def close(self) -> None:
+        """End all calls."""
+        with self._lock:
+            while self._channels:
+                self._channels.popitem()[1].close()
+
+
+def _open(address: str, role: PeerRole, node: str) -> grpc.Channel:
+    if (credentials := tls.channel_credentials(role)) is None:
+        return grpc.insecure_channel(address, _OPTIONS)
+    options = (*_OPTIONS, tls.target_name_option(role, node))
+    return grpc.secure_channel(address, credentials, options)
+
+
+class NodeSource:
+    """A `Source` that serves ChunkService.
+
+    Args:
+        name: For messages.
+        kind: For metrics: "neighbour" for an agent, and "leader" or "region" for the leader.
+        channel: Returns the channel to it, or raises a SourceError.
+        request: Names the image for each request.
+    """
+
+    is_sequential = False
+
+    def __init__(
+        self,
+        name: str,
+        kind: str,
+        channel: Callable[[], grpc.Channel],
+        request: image_pb2.ReadChunksRequest,
+    ) -> None:
+        self.name, self.kind = name, kind
+        self._channel = channel
+        self._request = request
+        self._timeout_s = _SILENCE_S if kind == "neighbour" else _LEADER_SILENCE_S
+        self._failed_s = float("-inf")
+        #: The last error of a call; None: there was none.
+        self.error: grpc.RpcError | None = None
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a call has failed lately."""
+        return time.monotonic() - self._failed_s < _FAILED_S
+
+    def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
+        """Return the index of a blob, and its first reads."""
+        data, first_reads = bytearray(), list[int]()
+        request = image_pb2.ReadChunksRequest(blob=blob_id)
+        for response in self._call(request, _LEADER_SILENCE_S if self.has_failed else 0):
+            data += decompress(response.data, CHUNK_BYTES_MAX)
+            first_reads = first_reads or [*response.first_reads]
+            if len(data) > INDEX_BYTES_MAX:
+                raise SourceError("it sends wrong data")
+        return bytes(data), first_reads
+
+    def read(
+        self, blob: Blob, numbers: Sequence[int]
+    ) -> Generator[tuple[int, bytes, int], None, None]:
+        """Yield the chunks that the node has."""
+        left = dict.fromkeys(numbers)
+        while left:
+            count = len(left)
+            try:
+                for each in self._call(image_pb2.ReadChunksRequest(blob=blob.id, chunks=left)):
+                    if left.pop(each.chunk, False) is not None:
+                        raise SourceError("it sends wrong data")
+                    yield each.chunk, decompress(each.data, CHUNK_BYTES), len(each.data)
+                return
+            except SourceError:
+                # A slow network is no failure, as long as something comes.
+                if len(left) == count:
+                    raise
+
+    def _call(
+        self, request: image_pb2.ReadChunksRequest, timeout_s: float = 0
+    ) -> Iterator[image_pb2.ReadChunksResponse]:
+        request.MergeFrom(self._request)
+        try:
+            stub = image_pb2_grpc.ChunkServiceStub(self._channel())
+            call = stub.ReadChunks(request, timeout=timeout_s or self._timeout_s)
+        except ValueError:  # the channel is closed
+            raise SourceError("the agent stops") from None
+        try:
+            yield from call
+        except grpc.RpcError as error:
+            self._failed_s, self.error = time.monotonic(), error
+            is_silent = error.code() in (
+                grpc.StatusCode.UNAVAILABLE,
+                grpc.StatusCode.DEADLINE_EXCEEDED,
+            )
+            raise SourceError(
+                "it does not answer" if is_silent else str(error.details())[:200]
+            ) from None
+        finally:
+            call.cancel()
+
+
+def decompress(data: bytes, size_max: int) -> bytes:
+    """Return the content of a frame of zstd. Raises a SourceError if it is wrong or too large."""
+    try:
+        # `decompress` would take as much memory as the data asks for.
+        if 0 < zstandard.frame_content_size(data) <= size_max:
+            return zstandard.ZstdDecompressor().decompress(data)
+    except zstandard.ZstdError:
+        pass
+    raise SourceError("it sends wrong data")

@@ -1,0 +1,375 @@
+"""The chunk server: shows each blob to the kernel as a file, through FUSE.
+
+    python -m prism_agent.data.chunks.server DESCRIPTOR_OF_DEV_FUSE DIRECTORY_OF_THE_STORE
+
+It outlives the agent, and ends when the kernel does not use any of its files any more. It reads
+only the disk. For a chunk that is missing, it asks the agent and waits.
+
+One process answers the kernel, and another one only replaces it if it ends or hangs. Requests are
+read into memory that both share, so the next process answers those that were in progress.
+The protocol is that of <linux/fuse.h>, version 7.31.
+"""
+
+import contextlib
+import errno
+import mmap
+import os
+import select
+import signal
+import socket
+import stat
+import struct
+import sys
+import threading
+import time
+from collections import Counter, deque
+from typing import Final
+
+from prism_agent.data.chunks.blob import FIRST_READS, FIRST_READS_MAX, Blob, note_failure
+from prism_agent.linux.missing_calls import add_missing_calls
+
+#: The agent's socket, in the directory of the store.
+SOCKET: Final = "fetcher.socket"
+#: A message on it: the id of a blob and the number of a chunk. The answer says if it is here now.
+MESSAGE: Final = struct.Struct("<64sI?")
+#: A read fails if a chunk has not come after this time: the agent is gone, or a source is slow.
+WAIT_S: Final = 60.0
+#: After that, reads of the blob that would wait fail at once for this time. The kernel repeats each
+#: read, and would double the wait.
+FAILED_S: Final = 2.0
+#: Size of a read, at most.
+READ_BYTES_MAX: Final = 1024 * 1024
+
+_TOO_LATE: Final = (
+    f"no data has come in {WAIT_S:.0f} s: the agent was away, or its sources are slow"
+)
+_THREADS: Final = 4
+#: The reads of this time, after the first read of a file's data, are noted in `FIRST_READS`.
+_FIRST_READS_S: Final = 10.0
+#: Pause between two attempts to reach the agent, and between two signs of life.
+_TICK_S: Final = 0.1
+#: The process is replaced if it gives no sign of life in this time.
+_HANGS_S: Final = 10
+#: Requests in progress. Each loop device sends up to 128 at a time.
+_SLOTS: Final = 32_768
+#: The kernel sends no more reads, of any blob, while this many are in progress.
+_READS_MAX: Final = _SLOTS // 2
+#: Those that may wait for chunks. A blob may have as many as it leaves free. So blobs whose owner
+#: makes their sources slow cannot stop the reads of others.
+_WAITING_MAX: Final = _READS_MAX * 3 // 4
+#: Enough for a header with a name of 64 characters. The first slot has the sign of life.
+_SLOT_BYTES: Final = 128
+#: The kernel refuses smaller buffers.
+_BUFFER_BYTES: Final = 16 * 1024
+
+_LOOKUP, _FORGET, _GETATTR, _OPEN, _READ, _STATFS, _RELEASE = 1, 2, 3, 14, 15, 17, 18
+_INIT, _INTERRUPT, _BATCH_FORGET = 26, 36, 42
+_ROOT: Final = 1
+#: FUSE_ASYNC_READ, FUSE_ASYNC_DIO and FUSE_MAX_PAGES: a read that waits does not delay others.
+_FEATURES: Final = 1 << 0 | 1 << 15 | 1 << 22
+#: FOPEN_DIRECT_IO. The kernel caches the files of the file system above, and need not do it twice.
+_DIRECT: Final = 1
+_FOREVER_S: Final = 1 << 31
+#: Length, operation, id of the request, file; then for a read: handle, offset and size.
+_REQUEST: Final = struct.Struct("<IIQQ16xQQI")
+_HEADER_BYTES: Final = 40
+_ANSWER: Final = struct.Struct("<IiQ")
+_INIT_ANSWER: Final = struct.Struct("<IIIIHHIIH34x")
+#: Inode, size, blocks, three times, mode, links, owner, group, device, size of a block.
+_ATTRIBUTES: Final = struct.Struct("<QQQ36xII12xI4x")
+_ID_BYTES: Final = 64
+
+
+class _OpenBlob:
+    """A blob that the kernel uses, and the notes of its first reads."""
+
+    def __init__(self, blob_id: str) -> None:
+        self.blob = Blob(f"blobs/{blob_id}")
+        self._path = f"{self.blob.path}/{FIRST_READS}"
+        self._content_chunks = self.blob.index.content_chunks
+        #: None: nothing more is noted.
+        self._noted: set[int] | None = None if os.path.exists(self._path) else set()
+        self._end_s = 0.0
+
+    def note(self, number: int) -> None:
+        noted = self._noted
+        if noted is None or number in noted or number >= self._content_chunks:
+            return
+        self._end_s = self._end_s or time.monotonic() + _FIRST_READS_S
+        if time.monotonic() > self._end_s or len(noted) >= FIRST_READS_MAX:
+            self._noted = None
+            return
+        noted.add(number)
+        with contextlib.suppress(OSError), open(self._path, "ab", buffering=0) as file:
+            file.write(number.to_bytes(4, "little"))
+
+
+class _Server:
+    """Answers the requests of the kernel.
+
+    Args:
+        device: Descriptor of /dev/fuse.
+        slots: The requests in progress. A slot is free if its request has the length 0.
+        names: Descriptor of a file with the id of each blob that the kernel has looked up. The
+            position of an id gives the number of its file.
+    """
+
+    def __init__(self, device: int, slots: mmap.mmap, names: int) -> None:
+        self._device = device
+        self._slots = memoryview(slots)
+        self._names = names
+        known = os.pread(names, os.fstat(names).st_size, 0).decode()
+        self._ids = [known[at : at + _ID_BYTES] for at in range(0, len(known), _ID_BYTES)]
+        self._files = {blob_id: _ROOT + 1 + at for at, blob_id in enumerate(self._ids)}
+        self._open: dict[int, _OpenBlob] = {}
+        self._free = deque[int]()
+        self._lock = threading.Lock()
+        #: For each missing chunk: when the wait for it ends, and the slots that wait.
+        self._waiting: dict[tuple[bytes, int], tuple[float, list[int]]] = {}
+        #: The number of these slots, by the id of the blob.
+        self._waiting_reads = Counter[bytes]()
+        #: By the id of a blob: when a wait for it has last been too long.
+        self._late_s: dict[bytes, float] = {}
+        #: The missing chunks that the agent was not told yet.
+        self._to_ask = deque[tuple[bytes, int]]()
+        self._wake = os.eventfd(0, os.EFD_NONBLOCK)
+
+    def run(self) -> None:
+        """Serve until the file system is gone. Then the process ends."""
+        for slot in range(_SLOT_BYTES, len(self._slots), _SLOT_BYTES):
+            if self._slots[slot : slot + 4] == bytes(4):
+                self._free.appendleft(slot)
+            else:
+                self._handle(slot)
+        threading.excepthook = lambda _: os._exit(1)
+        for _ in range(_THREADS):
+            threading.Thread(target=self._read_requests, daemon=True).start()
+        while True:
+            with (
+                socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent,
+                contextlib.suppress(OSError),
+            ):
+                agent.setblocking(False)
+                agent.connect(SOCKET)
+                self._talk(agent)
+            self._tick()
+            time.sleep(_TICK_S)
+
+    # ── the kernel ──
+
+    def _read_requests(self) -> None:
+        rest = bytearray(_BUFFER_BYTES)
+        while True:
+            slot = self._free.pop()
+            try:
+                os.readv(self._device, [self._slots[slot : slot + _SLOT_BYTES], rest])
+            except OSError as error:
+                if error.errno in (errno.ENODEV, errno.ECONNABORTED):
+                    os._exit(0)
+                self._free.append(slot)
+            else:
+                self._handle(slot)
+
+    def _handle(self, slot: int) -> None:
+        """Answer a request, unless it must wait for chunks."""
+        _, operation, _, file, _, offset, size = _REQUEST.unpack_from(self._slots, slot)
+        try:
+            if operation in (_FORGET, _BATCH_FORGET, _INTERRUPT):
+                self._release(slot)
+            elif operation != _READ:
+                self._answer(slot, 0, self._describe(operation, file, slot))
+            elif (data := self._read(slot, self._blob(file), offset, size)) is not None:
+                self._answer(slot, 0, data)
+        except NotImplementedError:
+            self._answer(slot, errno.ENOSYS)
+        except (OSError, ValueError, IndexError):
+            if operation == _READ:
+                note_failure(
+                    f"blobs/{self._ids[file - _ROOT - 1]}", "the node cannot read its disk"
+                )
+            self._answer(slot, errno.ENOENT if operation == _LOOKUP else errno.EIO)
+
+    def _describe(self, operation: int, file: int, slot: int) -> bytes:
+        """Return the answer to a request that is no read."""
+        if operation == _INIT:
+            background, pages = _READS_MAX, READ_BYTES_MAX // mmap.PAGESIZE
+            return _INIT_ANSWER.pack(7, 31, 0, _FEATURES, background, background, 4096, 1, pages)
+        if operation == _LOOKUP:
+            name = bytes(self._slots[slot + _HEADER_BYTES : slot + _HEADER_BYTES + _ID_BYTES])
+            file = self._file_of(bytes.fromhex(name.decode()).hex())
+            return struct.pack("<QQQQ8x", file, 0, 0, _FOREVER_S) + self._attributes(file)
+        if operation == _GETATTR:
+            return struct.pack("<Q8x", _FOREVER_S) + self._attributes(file)
+        if operation == _OPEN:
+            return struct.pack("<QI4x", 0, _DIRECT)
+        if operation == _STATFS:
+            return bytes(80)
+        if operation == _RELEASE:
+            self._open.pop(file, None)
+            return b""
+        raise NotImplementedError
+
+    def _file_of(self, blob_id: str) -> int:
+        with self._lock:
+            if blob_id not in self._files:
+                os.stat(f"blobs/{blob_id}")
+                os.pwrite(self._names, blob_id.encode(), len(self._ids) * _ID_BYTES)
+                self._ids.append(blob_id)
+                self._files[blob_id] = _ROOT + len(self._ids)
+            return self._files[blob_id]
+
+    def _blob(self, file: int) -> _OpenBlob:
+        found = self._open.get(file)
+        if found is None:
+            found = self._open[file] = _OpenBlob(self._ids[file - _ROOT - 1])
+        return found
+
+    def _attributes(self, file: int) -> bytes:
+        if file == _ROOT:
+            return _ATTRIBUTES.pack(file, 0, 0, stat.S_IFDIR | 0o500, 2, 4096)
+        size = self._blob(file).blob.index.device_bytes
+        return _ATTRIBUTES.pack(file, size, 0, stat.S_IFREG | 0o400, 1, 4096)
+
+    def _read(self, slot: int, opened: _OpenBlob, start: int, size: int) -> bytearray | None:
+        """Return a part of a blob's device; None if the request waits now, or has failed."""
+        blob, missing = opened.blob, []
+        data = bytearray(max(0, min(size, blob.index.device_bytes - start)))
+        view = memoryview(data)
+        for position, number, offset, taken in blob.index.on_device(start, len(data)):
+            opened.note(number)
+            descriptor = blob.open(number)
+            if descriptor is None:
+                missing.append((blob.id.encode(), number))
+                continue
+            try:
+                if os.preadv(descriptor, [view[position : position + taken]], offset) != taken:
+                    raise OSError(errno.EIO, "a chunk is too short")
+            finally:
+                os.close(descriptor)
+        if not missing:
+            return data
+        if time.monotonic() - self._late_s.get(missing[0][0], -FAILED_S) < FAILED_S:
+            self._answer_late(slot, missing[0][0])
+            return None
+        if not self._wait(slot, missing):
+            note_failure(blob.path, "too many reads of the node wait for slow sources")
+            self._answer(slot, errno.EIO)
+        return None
+
+    def _wait(self, slot: int, missing: list[tuple[bytes, int]]) -> bool:
+        """Let a read wait for some chunks of a blob. Return False if too many do."""
+        blob_id = missing[0][0]
+        with self._lock:
+            if self._waiting_reads[blob_id] >= _WAITING_MAX - self._waiting_reads.total():
+                return False
+            for key in missing:
+                if key not in self._waiting:
+                    self._waiting[key] = (time.monotonic() + WAIT_S, [])
+                    self._to_ask.append(key)
+            self._waiting[missing[-1]][1].append(slot)
+            self._waiting_reads[blob_id] += 1
+        os.eventfd_write(self._wake, 1)
+        return True
+
+    def _pop_waiting(self, key: tuple[bytes, int]) -> list[int]:
+        """End the wait for a chunk, and return its slots."""
+        with self._lock:
+            _, slots = self._waiting.pop(key, (0.0, []))
+            self._waiting_reads[key[0]] -= len(slots)
+            if not self._waiting_reads[key[0]]:
+                del self._waiting_reads[key[0]]
+        return slots
+
+    def _answer(self, slot: int, error: int, data: bytes | bytearray = b"") -> None:
+        request = _REQUEST.unpack_from(self._slots, slot)[2]
+        # It fails if the kernel has given up, or an earlier process has answered.
+        with contextlib.suppress(OSError):
+            os.writev(self._device, [_ANSWER.pack(_ANSWER.size + len(data), -error, request), data])
+        self._release(slot)
+
+    def _answer_late(self, slot: int, blob_id: bytes) -> None:
+        note_failure(f"blobs/{blob_id.decode()}", _TOO_LATE)
+        self._answer(slot, errno.EIO)
+
+    def _release(self, slot: int) -> None:
+        self._slots[slot : slot + 4] = bytes(4)
+        self._free.append(slot)
+
+    # ── the agent ──
+
+    def _talk(self, agent: socket.socket) -> None:
+        """Ask for missing chunks until the connection ends."""
+        with self._lock:
+            self._to_ask = deque(self._waiting)
+        poll = select.poll()  # `select.select` fails for descriptors from 1024 on
+        poll.register(self._wake, select.POLLIN)
+        while True:
+            with contextlib.suppress(BlockingIOError):
+                while self._to_ask:
+                    agent.send(MESSAGE.pack(*self._to_ask[0], False))
+                    self._to_ask.popleft()
+            poll.register(agent, select.POLLIN | (select.POLLOUT if self._to_ask else 0))
+            readable = [each for each, events in poll.poll(1000) if events != select.POLLOUT]
+            if self._wake in readable:
+                os.eventfd_read(self._wake)
+            if agent.fileno() in readable:
+                if not (message := agent.recv(MESSAGE.size)):
+                    return
+                blob_id, number, is_here = MESSAGE.unpack(message)
+                self._end_wait((blob_id, number), is_here=is_here)
+            self._tick()
+
+    def _end_wait(self, key: tuple[bytes, int], *, is_here: bool) -> None:
+        for slot in self._pop_waiting(key):
+            if is_here:
+                self._handle(slot)
+            else:
+                self._answer(slot, errno.EIO)
+
+    def _tick(self) -> None:
+        """Give a sign of life, and end the waits that are too long."""
+        now_s = time.monotonic()
+        struct.pack_into("<d", self._slots, 0, now_s)
+        while True:
+            with self._lock:  # the oldest one is first
+                key, (end_s, _) = next(iter(self._waiting.items()), (None, (now_s, [])))
+            if key is None or end_s > now_s:
+                return
+            self._late_s[key[0]] = now_s
+            for slot in self._pop_waiting(key):
+                self._answer_late(slot, key[0])
+
+
+def _watch(pid: int, slots: mmap.mmap) -> int:
+    """Return the status of the process that serves, when it has ended. Kill it if it hangs."""
+    process = os.pidfd_open(pid)
+    last, silent_s = b"", 0
+    while not select.select([process], [], [], 1.0)[0]:
+        last, silent_s = slots[:8], silent_s + 1 if slots[:8] == last else 0
+        if silent_s >= _HANGS_S:
+            os.kill(pid, signal.SIGKILL)
+    os.close(process)
+    return os.waitpid(pid, 0)[1]
+
+
+def main() -> None:
+    """Leave the agent, and keep a process running that serves."""
+    add_missing_calls()
+    device = int(sys.argv[1])
+    os.chdir(sys.argv[2])
+    if os.fork():
+        return
+    slots, names = mmap.mmap(-1, _SLOTS * _SLOT_BYTES), os.memfd_create("blobs")
+    while True:
+        if not (pid := os.fork()):
+            try:
+                _Server(device, slots, names).run()
+            finally:
+                os._exit(1)
+        if not _watch(pid, slots):
+            return
+        time.sleep(_TICK_S)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,307 @@
+"""The chunks on this node's disk. Equal chunks are stored once.
+
+    pool/ab/abcd…        each chunk
+    blobs/ID/index       each blob
+    blobs/ID/abcd…       a hard link for each of its chunks that is here
+    tmp/…                blobs that are being written or removed
+
+The file system counts the links of a chunk. So a chunk is removed with the last blob that has it,
+and the agent needs no table of chunks in its memory.
+"""
+
+import contextlib
+import errno
+import functools
+import os
+import re
+import tempfile
+import threading
+import time
+from array import array
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from prism_agent.data.chunks.blob import (
+    FIRST_READS,
+    FIRST_READS_MAX,
+    INDEX,
+    Blob,
+    Index,
+    mark_checked,
+    name_of,
+    open_chunk,
+)
+from prism_daemon_base.files import write_all, write_atomically
+
+#: The id of a blob, and the name of a chunk.
+ID: Final = re.compile("[0-9a-f]{64}")
+#: Indexes that stay in memory. That of a layer of 1 GiB has about 1 MiB.
+_OPEN_BLOBS_MAX: Final = 16
+_NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
+
+
+class ChunkStore:
+    """Stores blobs. Methods block, and can run in any thread.
+
+    The caller must not use a blob while or after it removes this blob.
+
+    Args:
+        directory: The directory; created if necessary.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._pool, self._blobs, self._tmp = (
+            f"{directory}/{it}" for it in ("pool", "blobs", "tmp")
+        )
+        directory.mkdir(mode=0o700, exist_ok=True)
+        for path in (self._pool, self._blobs, self._tmp):
+            os.makedirs(path, exist_ok=True)
+        self._used_bytes = 0
+        self._began_s = time.time()
+        self._lock = threading.Lock()
+        self._open = functools.lru_cache(_OPEN_BLOBS_MAX)(Blob)
+
+    @property
+    def used_bytes(self) -> int:
+        """Size of all chunks and indexes. Before `measure` has ended, it is too small."""
+        return max(0, self._used_bytes)
+
+    def recover(self) -> None:
+        """Remove what an earlier agent process has left unfinished. Call this first."""
+        for name in os.listdir(self._tmp):
+            self.remove(f"{self._tmp}/{name}")
+        self._used_bytes = 0
+
+    def measure(self) -> None:
+        """Count what earlier agent processes have stored, and remove chunks that no blob has."""
+        for blob_id in self.ids():
+            with contextlib.suppress(FileNotFoundError):
+                status = os.stat(f"{self._blobs}/{blob_id}/{INDEX}")
+                if status.st_ctime <= self._began_s:
+                    self._count(status.st_size)
+        for group in os.listdir(self._pool):
+            with contextlib.suppress(OSError), os.scandir(f"{self._pool}/{group}") as entries:
+                for entry in entries:
+                    with contextlib.suppress(FileNotFoundError):
+                        status = entry.stat()
+                        if status.st_ctime > self._began_s:
+                            continue
+                        if status.st_nlink == 1:
+                            os.unlink(entry.path)
+                        else:
+                            self._count(status.st_size)
+
+    def ids(self) -> set[str]:
+        """Return the ids of all blobs, also of those that lack chunks."""
+        return set(os.listdir(self._blobs))
+
+    def open(self, blob_id: str) -> Blob:
+        """Return a blob.
+
+        Raises:
+            FileNotFoundError: This node does not have its index, or that is damaged.
+        """
+        if ID.fullmatch(blob_id) and os.access(f"{self._blobs}/{blob_id}/{INDEX}", os.F_OK):
+            with contextlib.suppress(ValueError):
+                return self._open(f"{self._blobs}/{blob_id}")
+        raise FileNotFoundError(errno.ENOENT, f"the index of blob {blob_id[:12]} is missing")
+
+    def add_index(self, blob_id: str, data: bytes, first_reads: Iterable[int] = ()) -> Blob:
+        """Begin a blob whose chunks come later.
+
+        Raises:
+            ValueError: The data is not the index of this blob.
+            OSError: It cannot be written.
+        """
+        if name_of(data) != blob_id:
+            raise ValueError("the index has another digest")
+        Index(data).check()
+        path = Path(self._blobs, blob_id)
+        with self._lock:
+            path.mkdir(exist_ok=True)
+            if numbers := array("I", first_reads)[:FIRST_READS_MAX]:
+                write_atomically(path / FIRST_READS, numbers.tobytes(), durable=False)
+            before = _index_bytes(str(path))
+            write_atomically(path / INDEX, data, durable=False)
+            self._used_bytes += len(data) - before
+        return self.open(blob_id)
+
+    def add_chunk(self, blob: Blob, number: int, data: bytes) -> None:
+        """Store a chunk of a blob.
+
+        Raises:
+            ValueError: The data is not that of this chunk.
+            OSError: It cannot be written.
+        """
+        name = blob.index.name(number)
+        if len(data) != blob.index.size(number) or name_of(data) != name:
+            raise ValueError("the data has another digest")
+        self.put(blob.path, name, data)
+
+    def put_index(self, directory: str, data: bytes) -> None:
+        """Store the index of a draft."""
+        try:
+            Path(directory, INDEX).write_bytes(data)
+        finally:
+            self._count(_index_bytes(directory))
+
+    def link_chunk(self, blob: Blob, number: int) -> bool:
+        """Give a blob a chunk that another blob has; return False if none has it."""
+        return self._link(blob.path, blob.index.name(number), blob.index.size(number))
+
+    def put(self, directory: str, name: str, data: bytes) -> None:
+        """Store a chunk, whose name was checked, in the directory of a blob or of a draft."""
+        if self._link(directory, name, len(data)):
+            return
+        path, draft = f"{directory}/{name}", f"{directory}/.{threading.get_native_id()}"
+        descriptor = os.open(draft, _NEW, 0o600)
+        try:
+            write_all(descriptor, data)
+            mark_checked(descriptor)
+        except OSError:
+            os.unlink(draft)
+            raise
+        finally:
+            os.close(descriptor)
+        os.rename(draft, path)
+        self._count(len(data))
+        with contextlib.suppress(FileExistsError):  # another thread was faster
+            try:
+                os.link(path, self._in_pool(name))
+            except FileNotFoundError:
+                os.makedirs(os.path.dirname(self._in_pool(name)), exist_ok=True)
+                os.link(path, self._in_pool(name))
+
+    def _link(self, directory: str, name: str, size: int) -> bool:
+        descriptor = open_chunk(self._in_pool(name), size)
+        if descriptor is None:
+            return False
+        os.close(descriptor)
+        try:
+            os.link(self._in_pool(name), f"{directory}/{name}")
+        except OSError as error:
+            if error.errno not in (errno.EEXIST, errno.ENOENT, errno.EMLINK):
+                raise
+            return error.errno == errno.EEXIST
+        return True
+
+    def _in_pool(self, name: str) -> str:
+        return f"{self._pool}/{name[:2]}/{name}"
+
+    def _count(self, size_bytes: int) -> None:
+        with self._lock:
+            self._used_bytes += size_bytes
+
+    def new_directory(self) -> str:
+        """Return an empty directory for `put`. Pass it to `keep` or `remove`."""
+        return tempfile.mkdtemp(dir=self._tmp)
+
+    def keep(self, directory: str, blob_id: str) -> None:
+        """Make a blob of a directory with an index and all its chunks."""
+        target = f"{self._blobs}/{blob_id}"
+        try:
+            os.rename(directory, target)
+        except OSError as error:
+            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+                raise
+            # This node has the blob, but perhaps not all of it.
+            with contextlib.suppress(FileNotFoundError):
+                self.open(blob_id).remove_damaged()
+            self._count(-_index_bytes(target))
+            for name in {INDEX, *os.listdir(directory)} - (set(os.listdir(target)) - {INDEX}):
+                os.rename(f"{directory}/{name}", f"{target}/{name}")
+            self.remove(directory)
+
+    def discard(self, blob_id: str) -> str:
+        """Take a blob away at once. Return the directory to `remove`, which takes longer."""
+        directory = self.new_directory()
+        os.rename(f"{self._blobs}/{blob_id}", directory)
+        self._open.cache_clear()  # a mapped index would keep its disk space
+        return directory
+
+    def remove(self, directory: str) -> None:
+        """Remove a directory, and the chunks that only it has."""
+        self._count(-_index_bytes(directory))
+        with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
+            for entry in entries:
+                if ID.fullmatch(entry.name):
+                    self._remove_chunk(entry.path, self._in_pool(entry.name))
+                else:
+                    os.unlink(entry.path)
+            os.rmdir(directory)
+
+    def _remove_chunk(self, path: str, in_pool: str) -> None:
+        # Otherwise two threads could each leave the chunk to the other.
+        with self._lock:
+            status = os.stat(path)
+            os.unlink(path)
+            is_last = status.st_nlink == 1
+            with contextlib.suppress(FileNotFoundError):
+                if status.st_nlink == 2 and os.stat(in_pool).st_ino == status.st_ino:
+                    os.unlink(in_pool)
+                    is_last = True
+            if is_last:
+                self._used_bytes -= status.st_size
+
+
+def _index_bytes(directory: str) -> int:
+    try:
+        return os.stat(f"{directory}/{INDEX}").st_size
+    except FileNotFoundError:
+        return 0
+
+
+class IndexBuilder:
+    """Computes the id of a blob from its chunks, and stores nothing."""
+
+    def __init__(self) -> None:
+        #: Of its chunks, and after `finish` also of its index.
+        self.size_bytes = 0
+        #: What was stored of them. Equal chunks count once.
+        self.disk_bytes = 0
+        self._ends = array("Q")
+        self._digests = bytearray()
+
+    def add(self, data: bytes) -> str:
+        """Append a chunk, and return its name."""
+        name = name_of(data)
+        self._put(name, data)
+        self.size_bytes += len(data)
+        self._ends.append(self.size_bytes)
+        self._digests += bytes.fromhex(name)
+        return name
+
+    def finish(self, content_bytes: int, device_bytes: int = 0, extents: bytes = b"") -> str:
+        """Make the index, and return the id of the blob. `Index.encode` has the arguments.
+
+        Raises:
+            ValueError: Other nodes would refuse the index.
+        """
+        data = Index.encode(self._ends, bytes(self._digests), content_bytes, device_bytes, extents)
+        Index(data).check()
+        self._put(INDEX, data)
+        self.size_bytes += len(data)
+        return name_of(data)
+
+    def _put(self, name: str, data: bytes) -> None:
+        """Take a chunk, or the index."""
+
+
+class Draft(IndexBuilder):
+    """A blob that is being written. Pass its `directory` to `ChunkStore.keep` or `remove`."""
+
+    def __init__(self, store: ChunkStore) -> None:
+        super().__init__()
+        self._store = store
+        self.directory = store.new_directory()
+
+    def _put(self, name: str, data: bytes) -> None:
+        if name == INDEX:
+            self._store.put_index(self.directory, data)
+        elif os.access(f"{self.directory}/{name}", os.F_OK):
+            return
+        else:
+            self._store.put(self.directory, name, data)
+        self.disk_bytes += len(data)

@@ -1,0 +1,394 @@
+"""The disk of a sandbox: a sparse file with a file system, which holds all that the sandbox writes.
+
+The file has the size of the sandbox's disk limit, but takes only the space of its contents. So a
+full disk is ENOSPC inside the sandbox, and other sandboxes do not notice. The user ids on the disk
+are those inside the sandbox (docs/adr/0044-a-disk-for-each-sandbox.md).
+"""
+
+import contextlib
+import errno
+import fcntl
+import logging
+import os
+import struct
+import subprocess
+import tempfile
+import threading
+import time
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from prism_agent.data.disks.disk_copy import copy_file
+from prism_agent.linux import loop_device
+from prism_agent.linux.mounts import create_mount
+from prism_contract.limits import MIB
+
+logger = logging.getLogger(__name__)
+
+#: File name of a sandbox's disk, in the sandbox's directory.
+DISK: Final = "disk"
+#: Begins the disk of a virtual machine, whose file system follows it. The node must never mount
+#: such a disk, nor check it: a guest has written its bytes (docs/adr/0161).
+GUEST_MAGIC: Final = b"PRISM GUEST DISK 1\n"
+#: The rest of the header describes a saved machine, if there is one (`saved_machine.py`).
+GUEST_HEADER: Final = GUEST_MAGIC.ljust(4096, b"\0")
+#: Version of the content of new disks. Templates of another version are not used.
+_LAYOUT: Final = 1
+#: Number of templates to keep. Users choose the sizes of disks.
+_TEMPLATES_MAX: Final = 16
+#: Number of overlays that can have their writable directories on a disk.
+TREES_MAX: Final = 8
+#: Empty files on each disk. The launcher removes them if it needs inodes to start a sandbox whose
+#: files take all others. Like SPARE_FILES in supervisor/src/root.c.
+SPARE_FILES: Final = 4
+_MKFS: Final = (
+    "mkfs.ext4", "-q", "-F", "-b", "4096", "-m", "0", "-O", "^resize_inode",
+    "-E", "lazy_itable_init=1,lazy_journal_init=1,nodiscard,root_owner=0:0",
+)  # fmt: skip
+BLOCK_BYTES: Final = 4096
+#: Time for mkfs.ext4, e2fsck or resize2fs. A disk can have millions of files to check.
+_TOOL_TIMEOUT_S: Final = 600.0
+#: Exit status of e2fsck if there is no error left.
+_CORRECTED: Final = (0, 1, 2)
+#: Fields of the superblock: all inodes, blocks, inodes of a group, bytes of an inode, and log2 of
+#: the number of groups whose inodes are next to each other.
+_SUPERBLOCK: Final = struct.Struct("<II32xI44xH282xB")
+_SUPERBLOCK_OFFSET: Final = 1024
+#: Position of the first block with inodes: a 32-bit number in the descriptor of the first group.
+_INODES_OFFSET: Final = BLOCK_BYTES + 8
+#: Blocks to read ahead at each of two places.
+_BLOCKS_AHEAD: Final = 40
+#: `noinit_itable`: otherwise the kernel would write all empty inode tables, 160 MB for 10 GiB.
+#: `errors`: otherwise the disk decides, and one from another node could ask for a kernel panic.
+OPTIONS: Final = {"noinit_itable": None, "discard": None, "errors": "continue"}
+#: Fields of the superblock: the magic number, the device with the journal, and mount options.
+_OUTSIDE: Final = struct.Struct("<56xH170xI280x64s")
+_EXT4_MAGIC: Final = 0xEF53
+#: Errors of the kernel if it cannot mount a damaged file system.
+_DAMAGE: Final = frozenset({errno.EINVAL, errno.EIO, errno.EUCLEAN, errno.EBADMSG})
+#: Stops all writes of a file system. The flag omits to flush its journal first.
+_EXT4_IOC_SHUTDOWN, _NO_FLUSH = 0x8004_587D, 2
+_RELEASE_TIMEOUT_S: Final = 30.0
+_RELEASE_INTERVAL_S: Final = 0.005
+#: The same for a disk that is deleted. Its data is not written, so this takes some milliseconds.
+_DISCARD_TIMEOUT_S: Final = 0.5
+
+
+class Disks:
+    """Creates and mounts the disks of sandboxes. All methods block, and can run in any thread.
+
+    Args:
+        templates: Directory for an empty disk of each size, from which new disks are copied.
+        for_guests: Whether new disks are for virtual machines. Those can only be created.
+    """
+
+    #: Held while a template is made. Several runtimes of an agent share the templates.
+    _lock: Final = threading.Lock()
+
+    def __init__(self, templates: Path, *, for_guests: bool = False) -> None:
+        self._templates = templates
+        self._header = GUEST_HEADER if for_guests else b""
+
+    def create(self, path: Path, size_bytes: int) -> None:
+        """Create an empty disk.
+
+        Raises:
+            OSError: The file exists, the node's disk is full, or mkfs.ext4 is missing.
+        """
+        if path.exists():
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path))
+        # If the agent is killed meanwhile, no incomplete disk must have this name.
+        draft = path.with_suffix(".new")
+        draft.unlink(missing_ok=True)
+        try:
+            with self._open_template(size_bytes) as template:
+                copy_file(template.fileno(), draft)
+            draft.rename(path)
+        except BaseException:
+            draft.unlink(missing_ok=True)
+            raise
+
+    def open(self, path: Path, size_bytes: int) -> int:
+        """Mount the disk of a sandbox, as `mount` does, and create it if it is missing.
+
+        The disk grows if it is smaller than `size_bytes`. It is repaired if the kernel cannot mount
+        it, for example after the machine has lost its power.
+
+        Raises:
+            OSError: The disk is still in use, the node's disk is full, or this disk is damaged.
+        """
+        if not path.exists():
+            self.create(path, size_bytes)
+            return self.mount(path)
+        return self.open_existing(path, size_bytes)
+
+    def open_existing(self, path: Path, size_bytes: int) -> int:
+        """Do the same as `open`, but only if there is a disk.
+
+        Raises:
+            OSError: FileNotFoundError: There is none. Others: as for `open`.
+        """
+        wait_until_released(path)
+        try:
+            mount, blocks = _mount(path)
+        except OSError as error:
+            if error.errno not in _DAMAGE:
+                raise
+            logger.warning("repairing a disk", extra={"disk": str(path), "error": str(error)})
+            _repair(path)
+            mount, blocks = _mount(path)
+        if blocks >= size_bytes // BLOCK_BYTES:
+            return mount
+        os.close(mount)
+        wait_until_released(path)
+        _grow(path, size_bytes)
+        return self.mount(path)
+
+    @staticmethod
+    def mount(path: Path) -> int:
+        """Mount a disk, and return a descriptor of the mount. It is not attached to any path.
+
+        Raises:
+            OSError: The kernel cannot mount it.
+        """
+        return _mount(path)[0]
+
+    def _open_template(self, size_bytes: int) -> BinaryIO:
+        """Open the template for a size, and make it if it is missing. Only a few are kept."""
+        template = self._templates / f"disk-{_LAYOUT}-{size_bytes}{'-guest' * bool(self._header)}"
+        with self._lock:
+            if not template.exists():
+                self._templates.mkdir(mode=0o700, parents=True, exist_ok=True)
+                self._make_template(template, size_bytes)
+                templates = self._templates.glob("disk-*")
+                by_age = sorted(templates, key=lambda each: each.stat().st_mtime_ns)
+                for old in by_age[:-_TEMPLATES_MAX]:
+                    old.unlink()
+            return template.open("rb")
+
+    def _make_template(self, template: Path, size_bytes: int) -> None:
+        draft = template.with_suffix(".new")
+        draft.unlink(missing_ok=True)
+        with tempfile.TemporaryDirectory(dir=self._templates) as contents:
+            for number in range(TREES_MAX):
+                for name in ("upper", "work"):
+                    directory = Path(contents, str(number), name)
+                    directory.mkdir(parents=True)
+                    directory.chmod(0o755)
+            spare = Path(contents, "spare")
+            spare.mkdir()
+            for number in range(SPARE_FILES):
+                (spare / str(number)).touch()
+            with draft.open("wb") as file:
+                file.truncate(size_bytes)
+            offset = len(self._header)
+            # The last argument of `_MKFS` is a list of options.
+            command = (*_MKFS[:-1], f"{_MKFS[-1]},offset={offset}", *_journal_options(size_bytes))
+            _run(*command, "-d", contents, str(draft), str((size_bytes - offset) // BLOCK_BYTES))
+            with draft.open("r+b") as file:
+                file.write(self._header)
+            draft.rename(template)
+
+
+def is_guest_disk(path: Path) -> bool:
+    """Return whether a file is the disk of a virtual machine."""
+    with path.open("rb", buffering=0) as file:
+        return file.read(len(GUEST_MAGIC)) == GUEST_MAGIC
+
+
+def create_empty(path: Path, size_bytes: int) -> None:
+    """Create a disk without any files. It is complete even if the machine then loses its power.
+
+    Raises:
+        OSError: The node's disk is full, or mkfs.ext4 is missing.
+    """
+    draft = path.with_suffix(".new")
+    with draft.open("wb") as file:
+        file.truncate(size_bytes)
+        _run(*_MKFS, *_journal_options(size_bytes), str(draft))
+        os.fsync(file.fileno())
+    draft.rename(path)
+
+
+def _run(program: str, *arguments: str, accepted: tuple[int, ...] = (0,)) -> None:
+    """Run a program of e2fsprogs.
+
+    Raises:
+        OSError: It is not installed, did not end in time, or its exit status is not accepted.
+    """
+    try:
+        done = subprocess.run(  # noqa: S603
+            [program, *arguments],
+            capture_output=True,
+            text=True,
+            timeout=_TOOL_TIMEOUT_S,
+            check=False,
+        )
+    except FileNotFoundError:
+        text = f"{program} is not installed (Debian: apt install e2fsprogs)"
+        raise OSError(errno.ENOENT, text) from None
+    except subprocess.TimeoutExpired:
+        raise OSError(errno.ETIMEDOUT, f"{program} did not end in time") from None
+    if done.returncode not in accepted:
+        # The last line has the reason; the first one is the program's version.
+        reason = done.stderr.strip().rpartition("\n")[2]
+        raise OSError(errno.EIO, reason or f"{program} ended with status {done.returncode}")
+
+
+def _journal_options(size_bytes: int) -> tuple[str, str]:
+    """Return the options of mkfs.ext4 for the journal.
+
+    The journal makes the disk consistent after a crash of the machine. It is small, because the
+    kernel writes to all of it. A very small disk has none.
+    """
+    if size_bytes < 64 * MIB:
+        return ("-O", "^has_journal")
+    return ("-J", f"size={16 if size_bytes >= 1024 * MIB else 4}")
+
+
+def _repair(path: Path) -> None:
+    """Check a disk that is not mounted, and correct all errors.
+
+    Raises:
+        OSError: The disk cannot be repaired.
+    """
+    try:
+        # -j: a copy of the superblock could name a device of the node as its external journal.
+        _run("e2fsck", "-f", "-y", "-j", os.devnull, str(path), accepted=_CORRECTED)
+    except OSError as error:
+        text = f"the sandbox's disk is damaged: {error.strerror}"
+        raise OSError(error.errno, text) from None
+
+
+def _grow(path: Path, size_bytes: int) -> None:
+    """Give a disk that is not mounted its new size.
+
+    After an error the disk keeps its size, because its owner needs a sandbox that starts.
+
+    Raises:
+        OSError: The disk is damaged.
+    """
+    _repair(path)
+    try:
+        _run(
+            "resize2fs", str(path), str(size_bytes // BLOCK_BYTES)
+        )  # it also makes the file larger
+        os.truncate(path, size_bytes)
+    except OSError as error:
+        logger.warning("cannot grow a disk", extra={"disk": str(path), "error": error.strerror})
+
+
+def _mount(path: Path) -> tuple[int, int]:
+    """Mount a disk, and return a descriptor of the mount, and the number of blocks.
+
+    Raises:
+        OSError: The kernel cannot mount it.
+    """
+    if is_guest_disk(path):
+        text = "this is the disk of a virtual machine: create the sandbox with --runtime vm"
+        raise OSError(errno.EMEDIUMTYPE, text)
+    _check_superblock(path)
+    device = loop_device.attach(path)
+    try:
+        mount = create_mount("ext4", loop_device.device_path(device), OPTIONS)
+        try:
+            return mount, _read_ahead(device)
+        except BaseException:
+            os.close(mount)
+            raise
+    finally:
+        os.close(device)
+
+
+def _check_superblock(path: Path) -> None:
+    """Raise an OSError if a disk could make the kernel open a path or a device of the node."""
+    with path.open("rb", buffering=0) as file:
+        data = os.pread(file.fileno(), _OUTSIDE.size, _SUPERBLOCK_OFFSET)
+    magic, journal, options = _OUTSIDE.unpack(data.ljust(_OUTSIDE.size, b"\0"))
+    if magic == _EXT4_MAGIC and (journal or any(options)):
+        text = "the disk has its own mount options or an external journal, so Prism did not make it"
+        raise OSError(errno.EMEDIUMTYPE, text)
+
+
+def _read_ahead(device: int) -> int:
+    """Let the kernel read what the start of a sandbox needs of its disk, and return the blocks.
+
+    These are some thirty blocks in two places: at the beginning, and where the files begin. Without
+    this, the start and the first command would wait for each of them. The disk must be mounted,
+    because a mount empties the cache of its device. Disks below 1 GiB have their journal in the
+    second place, so they are read ahead only in part.
+    """
+    # The size of the file says nothing: the agent may have been killed while the disk grew.
+    header = os.pread(device, 2 * BLOCK_BYTES, 0)
+    all_inodes, blocks, inodes, inode_bytes, flex = _SUPERBLOCK.unpack_from(
+        header, _SUPERBLOCK_OFFSET
+    )
+    first_inodes = int.from_bytes(header[_INODES_OFFSET : _INODES_OFFSET + 4], "little")
+    files = first_inodes * BLOCK_BYTES + min(all_inodes, inodes << flex) * inode_bytes
+    for start in (0, files):
+        os.posix_fadvise(device, start, _BLOCKS_AHEAD * BLOCK_BYTES, os.POSIX_FADV_WILLNEED)
+    return int(blocks)
+
+
+def mount_again(path: Path) -> int:
+    """Return a descriptor of a second mount of a mounted disk, which keeps it mounted.
+
+    Raises:
+        OSError: The disk is not mounted.
+    """
+    device = loop_device.find(path)
+    if device is None:
+        raise OSError(errno.ENODEV, f"{path.name} is not mounted")
+    return create_mount("ext4", device, OPTIONS)
+
+
+def discard(mount: int) -> None:
+    """Close the last mount of a disk, without writing data that is not on the disk yet.
+
+    Args:
+        mount: A descriptor from `mount_again`. No process may use the disk any more.
+    """
+    try:
+        root = os.open(f"/proc/self/fd/{mount}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            fcntl.ioctl(root, _EXT4_IOC_SHUTDOWN, _NO_FLUSH.to_bytes(4, "little"))
+        finally:
+            os.close(root)
+    except OSError as error:
+        logger.warning("cannot discard a disk: it is written first", extra={"error": str(error)})
+    finally:
+        os.close(mount)
+
+
+def wait_until_discarded(path: Path) -> None:
+    """Wait until no file system of a deleted disk is mounted any more.
+
+    A program of another sandbox can keep a file of the disk open: it can get one through a socket
+    in a volume that both use. Then the disk loses its data at once, and the caller tries again
+    later. It must not wait in a thread, because a project can have many such sandboxes.
+
+    Raises:
+        OSError: EBUSY: It is still mounted.
+    """
+    try:
+        wait_until_released(path, _DISCARD_TIMEOUT_S)
+    except OSError:
+        os.truncate(path, 0)
+        raise
+
+
+def wait_until_released(path: Path, timeout_s: float = _RELEASE_TIMEOUT_S) -> None:
+    """Wait until no file system of a disk is mounted any more.
+
+    The kernel unmounts a disk shortly after the last process of its sandbox. Mounting it a second
+    time before that would damage it.
+
+    Raises:
+        OSError: EBUSY: It is still mounted after a time limit.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    with contextlib.suppress(FileNotFoundError):
+        while loop_device.find(path):
+            if time.monotonic() > deadline_s:
+                raise OSError(errno.EBUSY, f"{path.name} is still mounted")
+            time.sleep(_RELEASE_INTERVAL_S)

@@ -1,0 +1,131 @@
+"""Copies the disks of running sandboxes, or freezes them for a copy.
+
+A freeze takes 40 to 100 ms, because the kernel waits for all processors three times. It is needed
+only if the file system of the node cannot share blocks.
+"""
+
+import contextlib
+import errno
+import fcntl
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from prism_agent.data.disks.disk import mount_again
+from prism_agent.data.disks.disk_copy import share_blocks
+from prism_agent.linux.libc import check, libc
+
+_FIFREEZE: Final = 0xC004_5877
+_FITHAW: Final = 0xC004_5878
+#: Writes the content of the journal to its place in the file system. Linux 5.14 and later.
+_EXT4_IOC_CHECKPOINT: Final = 0x4004_662B
+#: Time after which a disk can be written again in any case.
+_FROZEN_S_MAX: Final = 600
+#: Waits until the agent closes the pipe or the time is over, and thaws the disk. Its arguments are
+#: the time and the path of the file system.
+_GUARD: Final = 'read -r -t "$0"; exec fsfreeze --unfreeze "$1"'
+
+
+def share_mounted(path: Path, target: Path) -> bool:
+    """Copy a mounted disk without a freeze, if the file system of the node can share blocks.
+
+    The copy has the blocks of one moment, and everything that was written before this call. Its
+    journal makes it consistent when it is mounted; the journal is almost empty, so this is fast.
+
+    Args:
+        path: The disk.
+        target: The new file, which must not exist.
+
+    Returns:
+        False if the disk must be frozen: then there is no new file.
+
+    Raises:
+        OSError: The disk is not mounted, or its data cannot be written.
+    """
+    with _open_mounted(path) as root:
+        check(libc.syncfs(root), "sync the sandbox's disk")
+        try:
+            fcntl.ioctl(root, _EXT4_IOC_CHECKPOINT, bytes(4))
+        except OSError:  # an old kernel, or a small disk without a journal
+            return False
+        with path.open("rb") as disk, target.open("xb") as new:
+            os.fchmod(new.fileno(), 0o600)
+            if share_blocks(disk.fileno(), new.fileno()):
+                return True
+        target.unlink()
+        return False
+
+
+@contextlib.contextmanager
+def frozen(path: Path) -> Iterator[None]:
+    """Keep the file system of a mounted disk complete and unchanged. Writes to it wait meanwhile.
+
+    If this process is killed, another one thaws the file system. If that is killed too, it stays
+    frozen until `thaw`.
+
+    Raises:
+        OSError: The disk is not mounted, its data cannot be written, or the block took longer than
+            ten minutes. Then the file system may have changed meanwhile.
+    """
+    with _open_mounted(path) as root:
+        # Write most of the data before the freeze, so that the sandbox waits for less.
+        check(libc.syncfs(root), "sync the sandbox's disk")
+        with _guarded(root):
+            fcntl.ioctl(root, _FIFREEZE, 0)
+            try:
+                yield
+            finally:
+                _thaw(root)
+
+
+def _thaw(root: int) -> None:
+    try:
+        fcntl.ioctl(root, _FITHAW, 0)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        text = "the disk was written meanwhile: the copy took too long"
+        raise OSError(errno.ETIMEDOUT, text) from None
+
+
+@contextlib.contextmanager
+def _guarded(root: int) -> Iterator[None]:
+    """Run a process that thaws a file system if this process ends, or after a time limit."""
+    command = ("bash", "-c", _GUARD, str(_FROZEN_S_MAX), f"/proc/self/fd/{root}")
+    guard = subprocess.Popen(  # noqa: S603
+        command,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        pass_fds=(root,),
+        start_new_session=True,
+    )
+    try:
+        yield
+    finally:
+        # It has no children. Its descriptor would keep the disk mounted.
+        guard.send_signal(signal.SIGKILL)
+        guard.communicate()
+
+
+def thaw(path: Path) -> None:
+    """Let a disk be written again that an earlier process left frozen. Does nothing otherwise."""
+    with contextlib.suppress(OSError), _open_mounted(path) as root:
+        fcntl.ioctl(root, _FITHAW, 0)
+
+
+@contextlib.contextmanager
+def _open_mounted(path: Path) -> Iterator[int]:
+    """Return a descriptor of the root directory of a mounted disk, which keeps it mounted."""
+    mount = mount_again(path)
+    try:
+        root = os.open(f"/proc/self/fd/{mount}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            yield root
+        finally:
+            os.close(root)
+    finally:
+        os.close(mount)

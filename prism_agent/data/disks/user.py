@@ -1,0 +1,55 @@
+"""What a running sandbox must offer so that its disk can be saved. Each runtime implements it."""
+
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Protocol
+
+
+class DiskUser(Protocol):
+    """A guest, as the code that saves its disk sees it."""
+
+    @property
+    def memory(self) -> "GuestMemory | None":
+        """Saves it with its programs; None if the runtime lacks `MEMORY`."""
+
+    def share_disk(self, target: Path) -> bool:
+        """Copy its disk in an instant, to a new file; False if the node cannot. Blocking."""
+
+    def freeze_disk(self) -> AbstractContextManager[None]:
+        """Keep its disk complete and unchanged during the block. Blocking."""
+
+    def read_own_disk(
+        self, parts: Generator[bytes, None, None], is_stopped: Callable[[], bool]
+    ) -> Generator[bytes, None, None]:
+        """Yield what `parts` reads of a disk that the node never mounts. Blocking.
+
+        Its calls of `system` run in the guest, which must not be frozen. Relative paths begin at
+        the top of the disk, and nothing writes to it meanwhile. Only a guest with such a disk has
+        this; see `is_guest_disk`.
+        """
+
+
+class GuestMemory(Protocol):
+    """Saves a guest with all that runs in it, in the file of a disk (`disks/saved_machine.py`).
+
+    The caller holds the sandbox's disk lock. The guest may be frozen. The methods block, and call
+    `on_part` again and again: an error in it ends them. After an error the guest is as before.
+    """
+
+    @property
+    def obstacle(self) -> str:
+        """Why this guest cannot be saved, such as "it has volumes"; empty: it can."""
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether `Runtime.start` has made this guest of a saved one. Then its execs run."""
+
+    def save_copy(self, target: Path, on_part: Callable[[], None]) -> None:
+        """Create a file with its disk and its memory of one moment. Raises OSError."""
+
+    def save_and_end(self, on_part: Callable[[], None]) -> None:
+        """Add its memory to its own disk, sync that, and end it. Raises OSError.
+
+        No program gets a signal. Call `Runtime.kill` afterwards, as after each end.
+        """

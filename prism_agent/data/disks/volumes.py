@@ -1,0 +1,231 @@
+"""Volumes: disks that outlive sandboxes, and that several sandboxes of the node can mount.
+
+Each sandbox gets its own mount of the same file system, so that the files have the user ids inside
+the sandbox (docs/adr/0060). The kernel unmounts the disk with the last sandbox.
+"""
+
+import asyncio
+import contextlib
+import errno
+import hashlib
+import logging
+import os
+import secrets
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent.data.disks.disk import BLOCK_BYTES, OPTIONS, Disks, create_empty
+from prism_agent.data.disks.shared_volumes import SharedVolumes, used_bytes_in
+from prism_agent.linux import loop_device
+from prism_agent.linux.cgroups import read_number
+from prism_agent.linux.mounts import create_mount
+from prism_agent.storage.journal import is_safe_id
+
+logger = logging.getLogger(__name__)
+
+_DIRECTORY: Final = "volumes"
+#: An empty file in the data directory. A launcher locks one byte for the volume that it fills.
+FILL_LOCKS: Final = "fill-locks"
+#: The directory that each ext4 file system has. Databases refuse to use a directory with contents.
+_LOST_AND_FOUND: Final = "lost+found"
+#: Time between two looks at which shared volumes are not mounted any more.
+_INTERVAL_S: Final = 0.5
+#: The same when the agent ends, and how long it waits then.
+_LAST_INTERVAL_S: Final = 0.05
+_LAST_TIMEOUT_S: Final = 5.0
+
+
+def measure_volume(data: Path, volume_id: str) -> tuple[int, int]:
+    """Return the space that a volume takes on the node's disk, and what it will soon take more.
+
+    The second part is new data that is still in memory. This does not wait for the volume's disk.
+
+    Args:
+        data: The agent's data directory.
+        volume_id: A volume that is not shared.
+
+    Raises:
+        OSError: The volume was removed.
+    """
+    path = data / _DIRECTORY / volume_id
+    blocks = 0
+    if device := loop_device.find(path):
+        blocks = read_number(f"/sys/fs/ext4/{Path(device).name}/delayed_allocation_blocks")
+    return path.stat().st_blocks * 512, blocks * BLOCK_BYTES
+
+
+class Volumes:
+    """The volumes of this node. All methods block, and can run in any thread.
+
+    Args:
+        data: The agent's data directory.
+        shared: The volumes that other nodes can use too; None: there are none.
+    """
+
+    #: By volume. Held while it is mounted, because two loop devices with the same file would damage
+    #: it. Several runtimes of an agent use the volumes.
+    _locks: Final[defaultdict[str, threading.Lock]] = defaultdict(threading.Lock)
+
+    def __init__(self, data: Path, shared: SharedVolumes | None = None) -> None:
+        self.shared = shared
+        self._directory = data / _DIRECTORY
+        self._disks = Disks(data / "image")
+
+    def settings(
+        self,
+        mounts: Iterable[sandbox_pb2.VolumeMount | sandbox_pb2.Mount],
+        add: Callable[[int], int],
+        *,
+        can_fill: bool,
+    ) -> Iterator[str]:
+        """Mount the volumes of a sandbox, and yield the launcher's settings for all its mounts.
+
+        Args:
+            mounts: The volumes, and the mounts on its own disk.
+            add: Passes a descriptor to the launcher, and returns its number there.
+            can_fill: Whether empty ones get the files of the image.
+
+        Raises:
+            OSError: A volume cannot be mounted.
+        """
+        # A path inside another mount comes after that mount.
+        mounts = sorted(mounts, key=lambda each: each.path)
+        if mounts and can_fill:
+            flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC
+            yield f"fill-locks={add(os.open(self._directory.with_name(FILL_LOCKS), flags, 0o600))}"
+        for mount in mounts:
+            if isinstance(mount, sandbox_pb2.VolumeMount):
+                number = add(self._mount_any(mount))
+                yield f"{'read-only-' if mount.read_only else ''}volume={number}"
+            else:
+                kind = "sealed-file" if mount.file else "sealed" if mount.seal else "own"
+                yield f"{kind}={hashlib.sha256(mount.path.encode()).hexdigest()[:32]}"
+            yield f"{'filled' if can_fill and not mount.no_copy else 'volume'}-at={mount.path}"
+
+    def _mount_any(self, mount: sandbox_pb2.VolumeMount) -> int:
+        if not mount.epoch:
+            return self.mount(mount.volume_id, mount.size_bytes)
+        if self.shared is None:
+            raise OSError(errno.ENOTSUP, "this node has no shared volumes: see --shared-volumes")
+        size = mount.size_bytes
+        return self.shared.mount(
+            mount.volume_id, size, mount.epoch, lambda disk: self._mount_disk(disk, size)
+        )
+
+    def path(self, volume_id: str) -> Path:
+        """Return the file of a volume that is not shared. It may not exist.
+
+        Raises:
+            OSError: The id is invalid.
+        """
+        if not is_safe_id(volume_id):
+            raise OSError(errno.EINVAL, f"not the id of a volume: {volume_id!r}")
+        return self._directory / volume_id
+
+    def mount(self, volume_id: str, size_bytes: int) -> int:
+        """Return a descriptor of a new mount of a volume. The volume is created if it is missing.
+
+        Raises:
+            OSError: The kernel cannot mount it, or the node's disk is full.
+        """
+        path = self.path(volume_id)
+        with self._locks[volume_id]:
+            if not path.exists():
+                self._directory.mkdir(mode=0o700, exist_ok=True)
+                create_empty(path, size_bytes)
+            return self._mount_disk(path, size_bytes)
+
+    def _mount_disk(self, path: Path, size_bytes: int) -> int:
+        # While the device is open, the kernel cannot give it to another file.
+        device = loop_device.open_device(path)
+        if device is not None:
+            try:
+                return create_mount("ext4", loop_device.device_path(device), OPTIONS)
+            finally:
+                os.close(device)
+        mounted = self._disks.open_existing(path, size_bytes)
+        with contextlib.suppress(OSError):  # it has files that were rescued
+            os.rmdir(_LOST_AND_FOUND, dir_fd=mounted)
+        return mounted
+
+    def used_bytes(self) -> dict[str, int]:
+        """Return the disk space that each volume takes, by id, also of all shared ones."""
+        found = used_bytes_in(self._directory)
+        if self.shared is not None:
+            with contextlib.suppress(OSError):  # the file server does not answer
+                found |= self.shared.used_bytes()
+        return found
+
+    def find_unlisted(self, volume_ids: Collection[str]) -> list[str]:
+        """Return the file names of the volumes that this node has, but that are not in a list."""
+        with contextlib.suppress(FileNotFoundError):
+            # The file of a volume that is being created has a suffix. One that is being removed
+            # begins with a dot.
+            names = (path.name for path in self._directory.iterdir())
+            return [name for name in names if name.partition(".")[0] not in volume_ids]
+        return []
+
+    def take_unlisted(self, volume_ids: Collection[str]) -> list[str]:
+        """Take the volumes that are not in a list away at once. Return the names to `remove`.
+
+        Their files get new names. So however late they are removed, that cannot hit a volume that
+        a move has brought back meanwhile.
+        """
+        taken = []
+        for name in self.find_unlisted(volume_ids):
+            path = self._directory / name
+            taken.append(name if name.startswith(".") else f".{name}.{secrets.token_hex(8)}")
+            try:
+                path.rename(path.with_name(taken[-1]))
+            except OSError:  # a new name can need space
+                self.remove([name])
+                taken.pop()
+        return taken
+
+    def remove(self, names: Iterable[str]) -> None:
+        """Remove volumes that `take_unlisted` has returned.
+
+        If a sandbox still uses one, the kernel frees the space when that sandbox ends.
+        """
+        for name in names:
+            try:
+                (self._directory / name).unlink(missing_ok=True)
+            except OSError as error:
+                logger.warning(
+                    "cannot remove a volume: the next session with the leader tries again",
+                    extra={"volume": name, "error": str(error)},
+                )
+            else:
+                logger.info("removed a volume", extra={"volume": name})
+
+
+async def keep_releasing(volumes: SharedVolumes, *, until_done: bool = False) -> None:
+    """Release volumes until cancelled, or with `until_done` until there are no others."""
+    problem = ""
+    while True:
+        try:
+            is_done = await asyncio.to_thread(volumes.release_unused)
+        except OSError as error:
+            if str(error) != problem:
+                problem = str(error)
+                logger.warning("cannot release shared volumes", extra={"error": problem})
+        else:
+            problem = ""
+            if until_done and is_done:
+                return
+        await asyncio.sleep(_LAST_INTERVAL_S if until_done else _INTERVAL_S)
+
+
+async def release_last(volumes: SharedVolumes) -> None:
+    """Release the volumes of deleted sandboxes, for some seconds at most.
+
+    Otherwise the next nodes would copy them.
+    """
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_LAST_TIMEOUT_S):
+            await keep_releasing(volumes, until_done=True)

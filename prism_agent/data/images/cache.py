@@ -1,0 +1,343 @@
+"""Keeps the images of a node within their disk space, and removes blobs that nothing needs."""
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from prism_agent.data.chunks.store import ChunkStore
+from prism_agent.data.images.errors import ImageDiskFullError
+from prism_agent.data.images.image import OwnedName
+from prism_agent.data.images.manifests import digest_of
+from prism_agent.data.images.records import ImageRecord, ImageTable, Layer
+from prism_agent.storage.journal import boot_id
+from prism_contract.image_names import SHARED, split_owner
+from prism_contract.limits import project_limit
+from prism_daemon_base.files import write_atomically
+
+logger = logging.getLogger(__name__)
+
+#: Space that images leave free on the disk, at most: with less, the node would stop sandboxes.
+_RESERVE_BYTES: Final = 2 << 30
+#: The same as a part of the disk, also for the number of files.
+_RESERVE_PART: Final = 0.05
+#: Owners that may have all space. Most clusters have only the default project.
+_UNLIMITED: Final = ("", SHARED)
+
+
+class _Spare(msgspec.Struct):
+    """A layer that a project has pulled, and that no image has yet."""
+
+    owner: str
+    layer: Layer
+    boot_id: str
+
+
+class ImageCache:
+    """Decides what stays on the disk. Methods run on the event loop, unless they say otherwise.
+
+    Args:
+        directory: Directory for the notes about spare layers; created if necessary.
+        chunks: The blobs.
+        table: The images.
+        limit_bytes: The disk space for images; None: half of the disk.
+        in_use: Returns the digests of the images that must not be removed.
+        release: Gives up what else this node has of a blob. Blocking.
+        unpacks: Returns whether this node unpacks layers.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        chunks: ChunkStore,
+        table: ImageTable,
+        limit_bytes: int | None,
+        in_use: Callable[[], Collection[str]],
+        release: Callable[[str], None],
+        unpacks: Callable[[], bool],
+    ) -> None:
+        directory.mkdir(mode=0o700, exist_ok=True)
+        self._directory = directory
+        self._chunks = chunks
+        self._table = table
+        self._in_use = in_use
+        self._release = release
+        self._unpacks = unpacks
+        disk = os.statvfs(directory)
+        self.limit_bytes = limit_bytes or disk.f_blocks * disk.f_frsize // 2
+        #: Layers of pulls that run or were interrupted, by the owner and the digest.
+        self._spare: dict[tuple[str, str], Layer] = {}
+        #: Blobs that transfers use now.
+        self._held = Counter[str]()
+        #: For each block of `arriving`, and of `scratch`: the owner, and the space that it takes.
+        self._arriving: dict[object, tuple[str, dict[str, int]]] = {}
+        self._scratch: dict[object, tuple[str, int]] = {}
+        #: Held while blobs are removed.
+        self.removing = asyncio.Lock()
+        #: Returns the digest of the image of each sandbox and snapshot, with a reference that has
+        #: its owner.
+        self.uses: Callable[[], Iterable[tuple[str, str]]] = tuple
+        #: Called with the digest of an image that was removed.
+        self.on_remove: Callable[[str], None] = lambda _: None
+
+    async def recover(self) -> None:
+        """Load the spare layers, and remove what an earlier agent process has left."""
+        for path in self._directory.iterdir():
+            with contextlib.suppress(msgspec.MsgspecError):
+                spare = msgspec.json.decode(path.read_bytes(), type=_Spare)
+                if spare.boot_id == boot_id():
+                    self._spare[spare.owner, spare.layer.digest] = spare.layer
+                    continue
+            path.unlink()
+        await self.collect(self._chunks.ids())
+
+    # ── what is needed ──
+
+    @contextlib.contextmanager
+    def holding(self) -> Iterator[Callable[[str], None]]:
+        """Return a function that keeps a blob until the end of the block."""
+        held: list[str] = []
+
+        def hold(blob_id: str) -> None:
+            held.append(blob_id)
+            self._held[blob_id] += 1
+
+        try:
+            yield hold
+        finally:
+            self._held -= Counter(held)
+
+    def spare(self, owner: str, digest: str) -> Layer | None:
+        """Return a layer that an unfinished pull of a project has stored."""
+        return self._spare.get((owner, digest))
+
+    def add_spare(self, owner: str, layer: Layer) -> None:
+        """Keep a layer for the next attempt, as long as there is room."""
+        self._spare[owner, layer.digest] = layer
+        with contextlib.suppress(OSError):
+            content = msgspec.json.encode(_Spare(owner, layer, boot_id()))
+            write_atomically(self._note(owner, layer.digest), content, durable=False)
+
+    async def remove_spare(self, owner: str, digests: Iterable[str]) -> None:
+        """Give up spare layers."""
+        blobs = set()
+        for digest in digests:
+            if (layer := self._spare.pop((owner, digest), None)) is not None:
+                self._note(owner, digest).unlink(missing_ok=True)
+                blobs.add(layer.blob)
+        await self.collect(blobs)
+
+    def _note(self, owner: str, digest: str) -> Path:
+        return self._directory / digest_of(f"{owner} {digest}".encode()).removeprefix("sha256:")
+
+    # ── remove ──
+
+    async def delete(self, record: ImageRecord) -> None:
+        """Remove an image that nobody uses."""
+        self.forget(record)
+        await self.collect(record.blobs)
+
+    def forget(self, record: ImageRecord) -> None:
+        """Remove the record of an image. Its blobs stay until `collect` gets them."""
+        self._table.remove(record)
+        self.on_remove(record.digest)
+
+    async def collect(self, blobs: set[str]) -> None:
+        """Remove those of some blobs that nothing needs."""
+        if blobs:
+            async with self.removing:
+                await self._collect(blobs)
+
+    async def _collect(self, blobs: set[str]) -> None:
+        blobs = blobs - self._held.keys() - {layer.blob for layer in self._spare.values()}
+        for record in self._table.records.values():
+            blobs.difference_update(layer.blob for layer in record.layers)
+        # In this turn of the loop, so that a transfer that begins later does not find them.
+        directories = {each: self._chunks.discard(each) for each in blobs & self._chunks.ids()}
+
+        def remove() -> None:
+            for blob_id, directory in directories.items():
+                self._release(blob_id)
+                self._chunks.remove(directory)
+
+        if directories:
+            await asyncio.to_thread(remove)
+
+    # ── room ──
+
+    def shortage(self, name: str, more_bytes: int) -> ImageDiskFullError | None:
+        """Return why there is no room for more data; None if there is. For any thread."""
+        if self._chunks.used_bytes + more_bytes > self.limit_bytes:
+            return self.too_large(name)
+        disk = os.statvfs(self._directory)
+        reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * _RESERVE_PART))
+        # Some file systems, such as Btrfs, have no fixed number of files.
+        files_are_few = disk.f_files and disk.f_favail < disk.f_files * _RESERVE_PART
+        if disk.f_bavail * disk.f_frsize - more_bytes < reserve or files_are_few:
+            return ImageDiskFullError(
+                f"image {name}: the node's disk is almost full: free some space, or use another "
+                "node"
+            )
+        return None
+
+    def space(self, size_bytes: int, disk_bytes: int) -> int:
+        """Return what a `Layer` with these sizes counts. Unpacked files share no data."""
+        return size_bytes if self._unpacks() else disk_bytes
+
+    def spaces(self, layers: Iterable[Layer]) -> dict[str, int]:
+        """Return the `space` of some layers, by the ids of their blobs."""
+        return {each.blob: self.space(each.size_bytes, each.disk_bytes) for each in layers}
+
+    @contextlib.contextmanager
+    def arriving(self, owner: str, spaces: dict[str, int]) -> Iterator[None]:
+        """Count the `spaces` of a transfer for its owner. Any thread may change them."""
+        key = object()
+        self._arriving[key] = owner, spaces
+        try:
+            yield
+        finally:
+            del self._arriving[key]
+
+    @contextlib.contextmanager
+    def scratch(self, owner: str) -> Iterator[Callable[[int], None]]:
+        """Return a function for any thread, which takes the size of an archive while it is written.
+
+        The function raises an ImageDiskFullError if the archives of a project are together larger
+        than the space for images. Otherwise many imports at once could fill the disk.
+        """
+        key = object()
+
+        def check(size_bytes: int) -> None:
+            self._scratch[key] = owner, size_bytes
+            if owner not in _UNLIMITED:
+                size_bytes = sum(size for it, size in self._scratch.copy().values() if it == owner)
+            if size_bytes > self.limit_bytes:
+                raise self.too_large("archive")
+
+        try:
+            yield check
+        finally:
+            self._scratch.pop(key, None)
+
+    def _pinned(self) -> list[ImageRecord]:
+        """Return the images that must stay."""
+        in_use = self._in_use()
+        return [it for it in self._table.records.values() if it.digest in in_use or is_saved(it)]
+
+    def _total(self, spaces: Mapping[str, int]) -> int:
+        """Return the space that some layers take together when they are complete, at most."""
+        records = () if self._unpacks() else self._table.records.values()
+        complete = {layer.blob for each in records if each.is_complete for layer in each.layers}
+        here_bytes = sum(size for blob_id, size in spaces.items() if blob_id in complete)
+        # Different layers can share chunks too.
+        return sum(spaces.values()) - max(0, here_bytes - self._chunks.used_bytes)
+
+    def check_fits(self, name: str, spaces: Mapping[str, int]) -> None:
+        """Check that all of an image would fit beside those that must stay, if all were complete.
+
+        Args:
+            name: The image.
+            spaces: The `spaces` of its layers.
+
+        Raises:
+            ImageDiskFullError: It would not. Its sandboxes could start, but not read their files.
+        """
+        needed = self.spaces(layer for each in self._pinned() for layer in each.layers)
+        if self._total({**needed, **spaces}) > self.limit_bytes:
+            raise self.too_large(name)
+
+    def check_share(self, name: OwnedName, spaces: Mapping[str, int]) -> None:
+        """Check that a project may keep some more layers from being removed (docs/adr/0173).
+
+        Args:
+            name: The image that is arriving, or that a sandbox is about to use.
+            spaces: The `spaces` of its layers.
+
+        Raises:
+            ImageDiskFullError: It would have more than `project_limit`.
+        """
+        if name.owner in _UNLIMITED:
+            return
+        own, others, shared = dict(spaces), dict[str, int](), set[str]()
+        new, users = set(own), dict[str, set[str]]()
+        for digest, reference in self.uses():
+            users.setdefault(digest, set()).add(split_owner(reference)[0])
+        for record in self._pinned():
+            owners, layers = record.owners, self.spaces(record.layers)
+            # A project that has only pulled an image does not pay for the sandboxes of another one.
+            keepers = users.get(record.digest, set()) | _savers(record)
+            if SHARED in owners:
+                shared.update(layers)
+            elif name.owner in (keepers or owners):
+                own.update(layers)
+                new.difference_update(layers)
+            others.update(layers)
+        if new <= shared:
+            return
+        for owner, layers in self._arriving.values():
+            (own if owner == name.owner else others).update(layers)
+        own = {key: size for key, size in own.items() if key not in shared}
+        others = {key: size for key, size in others.items() if key not in own}
+        if self._total(own) > project_limit(self.limit_bytes, self._total(others)):
+            raise ImageDiskFullError(
+                f"image {name}: the project has used up its share of the node's space for images: "
+                "delete sandboxes, remove images with `prismctl image rm`, or raise --image-disk"
+            )
+
+    def too_large(self, name: str) -> ImageDiskFullError:
+        """Return the error for an image that does not fit beside those that must stay."""
+        return ImageDiskFullError(
+            f"image {name}: it needs more space than the node has for images "
+            f"({self.limit_bytes >> 20} MiB): use a smaller image, remove others with `prismctl "
+            "image rm`, or raise --image-disk"
+        )
+
+    async def make_room(self, name: str, more_bytes: int) -> None:
+        """Remove what was used least recently, until there is room for more data.
+
+        Images that were committed, built or imported stay, because no registry has them.
+
+        Raises:
+            ImageDiskFullError: There is none, and nothing more can be removed.
+        """
+        async with self.removing:
+            while (error := self.shortage(name, more_bytes)) is not None:
+                if not await self._remove_one():
+                    raise error
+
+    async def _remove_one(self) -> bool:
+        for (owner, digest), layer in self._spare.items():
+            if layer.blob not in self._held:
+                del self._spare[owner, digest]
+                self._note(owner, digest).unlink(missing_ok=True)
+                await self._collect({layer.blob})
+                return True
+        in_use = self._in_use()
+        unused = [
+            record
+            for record in self._table.records.values()
+            if record.digest not in in_use and not is_saved(record)
+        ]
+        if not unused:
+            return False
+        oldest = min(unused, key=lambda each: self._table.last_use_s(each.digest))
+        logger.info("removing an unused image", extra={"image": oldest.digest})
+        self.forget(oldest)
+        await self._collect(oldest.blobs)
+        return True
+
+
+def is_saved(record: ImageRecord) -> bool:
+    """Return whether this node has a whole copy of an image that the cluster keeps."""
+    return record.is_complete and bool(_savers(record))
+
+
+def _savers(record: ImageRecord) -> set[str]:
+    """Return the owners for which the cluster keeps an image."""
+    return {split_owner(name)[0] for name, is_kept in record.names.items() if is_kept}

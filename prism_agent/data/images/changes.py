@@ -1,0 +1,326 @@
+"""Writes the changes in a sandbox as the archive of a layer.
+
+The upper directory of an overlay has all new and changed files. It marks removed files with
+character devices, and replaced directories with attributes. The archive has files with the prefix
+`.wh.` instead.
+
+A renamed directory of the image has only its old path in an attribute. An archive cannot say that,
+so it gets all files of the directory, which the node reads from the layers of the image.
+
+The system calls may be made in a virtual machine. Then each of their results is hostile.
+"""
+
+import contextlib
+import errno
+import os
+import stat
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from prism_agent.data.images.errors import ImageError
+from prism_agent.data.images.image import MountedLayer
+from prism_agent.data.images.merged import MergedLayers, find_origin
+from prism_agent.linux.kernel import Kernel, calling, current
+from prism_agent.linux.open_inside import open_below
+from prism_agent.linux.user_namespace import owner_in_sandboxes
+from prism_contract.archive.attributes import read_attributes
+from prism_contract.archive.directories import DirectoryWalk
+from prism_contract.archive.entry import END, Entry, Kind, encode, padding
+from prism_contract.archive.system import system
+from prism_contract.limits import CHUNK_BYTES_MAX, MIB
+from prism_contract.names import shorten
+
+#: The directory with all changes in the root directory, on the disk of a sandbox.
+_UPPER: Final = "0/upper"
+_REMOVED: Final = b".wh."
+_REPLACED: Final = b".wh..wh..opq"
+#: What the launcher writes for each sandbox (supervisor/src/launcher/create.c), as Docker does. The
+#: next sandbox or container has other values.
+_OF_THE_SANDBOX: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/resolv.conf"})
+#: Other file systems are mounted there.
+_MOUNT_POINTS: Final = frozenset({b"dev", b"proc", b"sys"})
+#: Programs cannot open longer paths, so Docker could not unpack such an image.
+_PATH_BYTES_MAX: Final = 4095
+#: Files that are opened before their turn, so that the kernel reads many of them at once. A copied
+#: disk is not in memory yet, and otherwise each small file would wait for the disk.
+_FILES_AHEAD: Final = 128
+#: What is read ahead of each file. The kernel itself reads ahead in larger files.
+_BYTES_AHEAD: Final = 128 * 1024
+#: Memory for the names of directories that are still to visit, and of files with several names.
+_NAMES_BYTES_MAX: Final = 128 * MIB
+_BYTES_PER_NAME: Final = 128
+_OLD: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+_SECOND_NS: Final = 10**9
+_NODE: Final = Kernel()
+
+
+class _Level(NamedTuple):
+    """An upper directory on the way to the current one."""
+
+    #: As `find_origin` returns it.
+    origin: bytes | None
+    #: Whether the new layer hides all that the image has at its path.
+    is_replaced: bool
+    #: Its directories that are still to visit.
+    waiting: list[bytes]
+
+
+class _Changes:
+    """Reads the upper directory of an overlay.
+
+    Args:
+        root: Descriptor of the directory.
+        image: The layers below it.
+        exclude: Paths whose changes are left out.
+    """
+
+    def __init__(self, root: int, image: MergedLayers, exclude: frozenset[bytes]) -> None:
+        self._root = root
+        self._image = image
+        self._exclude = exclude
+        self._shift = owner_in_sandboxes(0)
+        #: The first name of each file that has several, and how many are still to come.
+        self._linked: dict[tuple[Kernel, int, int], tuple[bytes, int]] = {}
+        self._names_bytes = 0
+        #: What is being read, for errors.
+        self.path = b""
+
+    def archive(self) -> Iterator[bytes]:
+        """Yield the archive.
+
+        Raises:
+            OSError: A file cannot be read: `path`.
+        """
+        with contextlib.closing(DirectoryWalk(self._root, os.O_RDONLY)) as walk:
+            way = [_Level(b"", False, (yield from self._files(self._root, b"", None)))]
+            while way:
+                if way[-1].waiting:
+                    way.append((yield from self._enter(walk, way[-1])))
+                    continue
+                way.pop()
+                if way:
+                    walk.leave()
+        yield END
+
+    def _enter(self, walk: DirectoryWalk, parent: _Level) -> Generator[bytes, None, _Level]:
+        """Go to the next directory, and yield it with all but the upper directories in it."""
+        name = parent.waiting.pop()
+        self._count(name, -1)
+        self.path = path = b"/".join([*walk.names, name])
+        yield self._directory(walk.enter(name), walk.descriptor, path)
+        origin = find_origin(walk.descriptor, name, parent.origin)
+        if origin and len(origin) > _PATH_BYTES_MAX:
+            origin = None  # no layer has such a path
+        is_replaced = parent.is_replaced or origin != path
+        if is_replaced and not parent.is_replaced:
+            yield encode(Entry(path + b"/" + _REPLACED, Kind.FILE))
+        seen = set[bytes]() if origin and is_replaced else None
+        waiting = yield from self._files(walk.descriptor, path + b"/", seen)
+        if origin and seen is not None:
+            yield from _on_node(self._from_image(origin, path, seen))
+        return _Level(origin, is_replaced, waiting)
+
+    def _from_image(
+        self, origin: bytes, top: bytes, seen: set[bytes]
+    ) -> Generator[bytes, None, None]:
+        """Yield all below the image's directory `origin` at the path `top`, except names `seen`."""
+        waiting = [top]
+        self._count(top, 1)
+        while waiting:
+            self.path = path = waiting.pop()
+            self._count(path, -1)
+            for number, directory in enumerate(self._image.directories(origin + path[len(top) :])):
+                try:
+                    if number == 0 and path != top:
+                        yield self._directory(system.fstat(directory), directory, path)
+                    names = yield from self._files(directory, path + b"/", seen)
+                finally:
+                    system.close(directory)
+                for name in names:
+                    waiting.append(path + b"/" + name)
+                    self._count(name, -1)
+                    self._count(waiting[-1], 1)
+            while seen:
+                self._count(seen.pop(), -1)
+
+    def _count(self, name: bytes, sign: int) -> None:
+        """Count a name that is kept, or with -1 one that is not kept any more."""
+        self._names_bytes += sign * (len(name) + _BYTES_PER_NAME)
+        if self._names_bytes > _NAMES_BYTES_MAX:
+            raise OSError(errno.E2BIG, "there are too many directories or hard links")
+
+    def _entry(self, path: bytes, kind: Kind, status: os.stat_result, target: bytes = b"") -> Entry:
+        owner = (status.st_uid - self._shift, status.st_gid - self._shift)
+        # As in Docker, times are whole seconds. Then most files need only one header.
+        modified_ns = status.st_mtime_ns // _SECOND_NS * _SECOND_NS
+        return Entry(path, kind, stat.S_IMODE(status.st_mode), *owner, modified_ns, target=target)
+
+    def _directory(self, status: os.stat_result, directory: int, path: bytes) -> bytes:
+        entry = self._entry(path, Kind.DIRECTORY, status)
+        entry.attributes = read_attributes(directory, lambda number: number - self._shift)
+        return encode(entry)
+
+    def _files(
+        self, directory: int, prefix: bytes, seen: set[bytes] | None
+    ) -> Generator[bytes, None, list[bytes]]:
+        """Yield what is in a directory, except its directories, and return their names.
+
+        If the directories of several layers are merged, `seen` collects their names. A name hides
+        the same one in lower layers, so the archive needs no whiteout.
+        """
+        directories = []
+        opened = _open_ahead(directory, self._entries(directory, prefix, seen))
+        with contextlib.closing(opened):
+            for found, source in opened:
+                name = os.fsencode(found.name)
+                self.path = path = prefix + name
+                if source >= 0:
+                    yield from self._file(source, path)
+                elif found.is_dir(follow_symlinks=False):
+                    if path not in _MOUNT_POINTS:
+                        self._count(name, 1)
+                        directories.append(name)
+                else:
+                    status = system.stat(name, dir_fd=directory, follow_symlinks=False)
+                    if stat.S_ISLNK(status.st_mode):
+                        target = system.readlink(name, dir_fd=directory)
+                        yield encode(self._entry(path, Kind.SYMLINK, status, target))
+                    elif stat.S_ISCHR(status.st_mode) and status.st_rdev == 0 and seen is None:
+                        yield encode(Entry(prefix + _REMOVED + name, Kind.FILE))
+        return directories
+
+    def _entries(
+        self, directory: int, prefix: bytes, seen: set[bytes] | None
+    ) -> Iterator["os.DirEntry[str]"]:
+        """Yield what is in a directory and belongs to the image."""
+        with system.scandir(directory) as entries:
+            for found in entries:
+                name = os.fsencode(found.name)
+                self.path = path = prefix + name
+                # A name with the prefix would remove another file.
+                if path in _OF_THE_SANDBOX or path in self._exclude or name.startswith(_REMOVED):
+                    continue
+                if seen is not None:
+                    if name in seen:
+                        continue
+                    self._count(name, 1)
+                    seen.add(name)
+                if len(path) > _PATH_BYTES_MAX:
+                    raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
+                yield found
+
+    def _file(self, source: int, path: bytes) -> Iterator[bytes]:
+        status = system.fstat(source)
+        if not stat.S_ISREG(status.st_mode):
+            return  # it was replaced meanwhile, which is possible without root on the node
+        entry = self._entry(path, Kind.FILE, status)
+        if status.st_nlink > 1:
+            # A guest and the node can have devices with the same number.
+            key = (current.kernel, status.st_dev, status.st_ino)
+            first, left = self._linked.pop(key, (path, status.st_nlink))
+            self._count(first, (left > 1) - (first is not path))
+            if left > 1:
+                self._linked[key] = (first, left - 1)
+            if first is not path:
+                entry.kind, entry.target = Kind.HARD_LINK, first
+                yield encode(entry)
+                return
+        entry.attributes = read_attributes(source, lambda number: number - self._shift)
+        entry.size = left_bytes = status.st_size
+        yield encode(entry)
+        while left_bytes:
+            if not (data := system.read(source, min(left_bytes, CHUNK_BYTES_MAX))):
+                raise OSError(errno.EIO, "it became shorter during the copy")
+            left_bytes -= len(data)
+            yield data
+        yield padding(entry.size)
+
+
+def read_changes(
+    disk: Path, layers: Sequence[Path | MountedLayer], exclude: Iterable[str] = ()
+) -> Generator[bytes, None, None]:
+    """Yield the changes on the disk of a sandbox, which must not change, as an archive. Blocking.
+
+    Sockets and pipes are left out.
+
+    Args:
+        disk: The top directory of the disk. All below it is hostile.
+        layers: The layers of its image, topmost first.
+        exclude: Absolute paths in the sandbox whose changes are left out.
+
+    Raises:
+        ImageError: A file cannot be read.
+        OSError: The directory cannot be opened.
+    """
+    top = system.open(disk, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        root = open_below(top, _UPPER, os.O_RDONLY | os.O_DIRECTORY)
+    except OSError as error:
+        raise ImageError(f"the sandbox's disk is damaged: {error.strerror}") from None
+    finally:
+        system.close(top)
+    image = MergedLayers(layers)
+    changes = _Changes(root, image, frozenset(os.fsencode(path.strip("/")) for path in exclude))
+    try:
+        yield from changes.archive()
+    except OSError as error:
+        path = shorten(f"/{os.fsdecode(changes.path)}")
+        if error.errno == errno.ENAMETOOLONG:
+            raise ImageError(
+                f"the sandbox's file {path} has a path of {len(changes.path)} bytes, and an "
+                f"image can have at most {_PATH_BYTES_MAX}: remove the file, or move it"
+            ) from None
+        raise ImageError(f"the sandbox's file {path} cannot be copied: {error.strerror}") from None
+    finally:
+        image.close()
+        system.close(root)
+
+
+def _on_node(parts: Generator[bytes, None, None]) -> Iterator[bytes]:
+    """Yield parts whose system calls are made on the node, also while a guest's disk is read."""
+    try:
+        while True:
+            with calling(os, _NODE):
+                data = next(parts, None)
+            if data is None:
+                return
+            yield data
+    finally:
+        with calling(os, _NODE):
+            parts.close()
+
+
+def _open_ahead(
+    directory: int, entries: Iterable["os.DirEntry[str]"]
+) -> Generator[tuple["os.DirEntry[str]", int], None, None]:
+    """Yield the entries of a directory, each file with an open descriptor, and all others with -1.
+
+    The next files are open already, so the kernel reads many of them at once. The generator closes
+    all descriptors.
+    """
+    opened: deque[tuple[os.DirEntry[str], int]] = deque()
+    try:
+        for found in entries:
+            source = -1
+            if found.is_file(follow_symlinks=False):
+                source = system.open(found.name, _OLD, dir_fd=directory)
+            opened.append((found, source))
+            if source >= 0:
+                with contextlib.suppress(OSError):  # it was replaced by something else
+                    system.posix_fadvise(source, 0, _BYTES_AHEAD, os.POSIX_FADV_WILLNEED)
+            if len(opened) > _FILES_AHEAD:
+                yield opened[0]
+                _close(opened.popleft()[1])
+        while opened:
+            yield opened[0]
+            _close(opened.popleft()[1])
+    finally:
+        for _, source in opened:
+            _close(source)
+
+
+def _close(descriptor: int) -> None:
+    if descriptor >= 0:
+        system.close(descriptor)

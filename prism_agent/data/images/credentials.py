@@ -1,0 +1,160 @@
+"""The credentials for image registries: those of projects, of this node, and of the cluster."""
+
+import json
+import subprocess
+from base64 import b64decode
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from subprocess import SubprocessError
+from typing import Any, Final, NamedTuple
+
+from prism_agent.data.images.errors import ImageError
+from prism_contract.errors import InvalidArgumentError, StartupError
+from prism_contract.image_names import parse_registry
+
+#: Parts of Docker's config.json that have an entry for each registry.
+_PARTS: Final = ("auths", "credHelpers")
+_HELPER_TIMEOUT_S: Final = 30.0
+#: What Docker's programs for credentials print if they have none.
+_NOT_FOUND: Final = b"credentials not found"
+#: The user name that such a program returns with a token that replaces a login.
+IDENTITY_TOKEN: Final = "<token>"  # noqa: S105
+
+
+class Login(NamedTuple):
+    """The credentials for a registry."""
+
+    username: str
+    password: str
+
+    def __repr__(self) -> str:
+        """Return a text without the password, because it can get into a log."""
+        return f"Login({self.username!r})"
+
+
+def check_credentials(path: Path) -> Path:
+    """Return the path of a `--registry-auth` file if it has the format of Docker's config.json.
+
+    Raises:
+        StartupError: It cannot be read, or has another format.
+    """
+    try:
+        content = json.loads(path.read_bytes())
+    except (OSError, ValueError) as error:
+        raise StartupError(f"--registry-auth: {path}: {error}") from None
+    if not isinstance(content, dict) or not content.keys() & set(_PARTS):
+        raise StartupError(
+            f"--registry-auth: {path} has no `auths`: use the file ~/.docker/config.json that "
+            "`docker login` writes"
+        )
+    return path
+
+
+class Credentials:
+    """Combines the credentials for each pull. Those of the cluster are never kept on the disk.
+
+    A project's own credentials for a registry come first, then those of this node's file, and last
+    those of the cluster.
+
+    Args:
+        file: The node's own file, in the format of Docker's config.json; None: it has none. It is
+            read again for each pull.
+    """
+
+    def __init__(self, file: Path | None) -> None:
+        self._file = file
+        #: Owner as in `OwnedName` → registry → credentials. The empty owner is the cluster.
+        self._logins: dict[str, dict[str, Login]] = {}
+
+    def set_logins(self, logins: Iterable[tuple[str, str, str]], owner: str = "") -> None:
+        """Replace the credentials of the cluster or of a project.
+
+        Args:
+            logins: Registry, user name and password of each.
+            owner: The project, as in `OwnedName`; empty: the cluster.
+        """
+        self._logins[owner] = {
+            registry: Login(username, password) for registry, username, password in logins
+        }
+
+    def keep_projects(self, owners: Iterable[str]) -> None:
+        """Forget the credentials of all projects except some."""
+        kept = {"", *owners}
+        self._logins = {owner: each for owner, each in self._logins.items() if owner in kept}
+
+    def find(self, repository: str, owner: str = "", *, project_only: bool = False) -> Login | None:
+        """Return the credentials for a repository; None if there are none. Blocking.
+
+        Args:
+            repository: Its registry and its path.
+            owner: The project that uses them, as in `OwnedName`.
+            project_only: Whether to use only the project's own.
+
+        Raises:
+            ImageError: The node's own file cannot be read, or a program that it names fails.
+        """
+        registry = repository.partition("/")[0]
+        own = self._logins.get(owner, {}).get(registry) if owner else None
+        if own is not None or project_only:
+            return own
+        content = self._read_file()
+        try:
+            for key, helper in (content.get("credHelpers") or {}).items():
+                if _registry_of(key) == registry and (login := _ask_helper(helper, key)):
+                    return login
+            # An entry can be for a part of a registry. The longest one counts.
+            entries = {
+                _registry_of(key): each for key, each in (content.get("auths") or {}).items()
+            }
+            for key in sorted(entries, key=len, reverse=True):
+                if f"{repository}/".startswith(f"{key}/") and (login := _read_entry(entries[key])):
+                    return login
+        except (AttributeError, TypeError, ValueError) as error:
+            raise ImageError(f"the node's credentials for {registry}: {error}") from None
+        return self._logins.get("", {}).get(registry)
+
+    def _read_file(self) -> dict[str, Mapping[str, Any]]:
+        if self._file is None:
+            return {}
+        try:
+            return dict(json.loads(self._file.read_bytes()))
+        except (OSError, ValueError, TypeError) as error:
+            raise ImageError(
+                f"the node cannot read its credentials: --registry-auth: {self._file}: {error}"
+            ) from None
+
+
+def _read_entry(entry: Mapping[str, str]) -> Login | None:
+    """Return the credentials in an entry of `auths`."""
+    if token := entry.get("identitytoken"):
+        return Login(IDENTITY_TOKEN, str(token))
+    username, _, password = b64decode(entry.get("auth", "")).decode().partition(":")
+    return Login(username, password) if username else None
+
+
+def _ask_helper(helper: str, registry: str) -> Login | None:
+    """Return the credentials that a program `docker-credential-NAME` stores.
+
+    Raises:
+        ImageError: The program fails.
+    """
+    try:
+        done = subprocess.run(  # noqa: S603
+            [f"docker-credential-{helper}", "get"],
+            input=registry.encode(), capture_output=True, timeout=_HELPER_TIMEOUT_S, check=False,
+        )  # fmt: skip
+        if done.returncode != 0 and _NOT_FOUND in done.stdout:
+            return None
+        done.check_returncode()
+        answer = json.loads(done.stdout)
+        return Login(str(answer["Username"]), str(answer["Secret"]))
+    except (KeyError, TypeError, ValueError, OSError, SubprocessError) as error:
+        raise ImageError(f"the node's credentials for {registry}: {error}") from None
+
+
+def _registry_of(key: str) -> str:
+    """Return the registry of a key in config.json. A key for a part of a registry is unchanged."""
+    try:
+        return parse_registry(key)
+    except InvalidArgumentError:
+        return key

@@ -1,0 +1,85 @@
+"""Errors of images. None has text that a server has sent: a registry can send a node anywhere."""
+
+from typing import Final
+
+from prism_contract import errors
+from prism_contract.causes import IMAGE_FORGED
+
+REGISTRIES_FILE: Final = "the file of prism-agent --registries"
+
+
+class ImageError(errors.PrismError):
+    """An image cannot be used. `code` says why: IMAGE_NOT_FOUND, IMAGE_DENIED, and so on."""
+
+    reason = "IMAGE_FAILED"
+
+
+class ImageNotFoundError(ImageError, errors.NotFoundError):
+    """The registry does not have the image."""
+
+    reason = "IMAGE_NOT_FOUND"
+
+
+class ImageDeniedError(ImageError, errors.PermissionDeniedError):
+    """The registry or the node's settings refuse access to the image."""
+
+    reason = "IMAGE_DENIED"
+
+
+class ImageUnusableError(ImageError, errors.WrongStateError):
+    """The image or this node is not suitable."""
+
+    reason = "IMAGE_INVALID"
+
+
+class ImageForgedError(ImageUnusableError):
+    """Another node has sent files that do not belong to the digests of the image."""
+
+    reason = IMAGE_FORGED
+
+    def __init__(self, name: object) -> None:
+        super().__init__(
+            f"image {name}: another node has sent forged files for it: tell an operator, who "
+            "finds the name of that node in the log of the leader"
+        )
+
+
+class ImageDiskFullError(ImageError, errors.DiskFullError):
+    """The node's disk has no space for the image."""
+
+    reason = "IMAGE_DISK_FULL"
+
+
+class ImageQuotaError(ImageError, errors.QuotaExceededError):
+    """The image is larger than what the quota of its project leaves."""
+
+    reason = "QUOTA_EXCEEDED"
+
+
+class RegistryError(ImageError, errors.RegistryUnreachableError):
+    """The registry cannot be used now."""
+
+    reason = "REGISTRY_UNREACHABLE"
+
+
+def closed_address(
+    what: str, host: str, port: int, *, plain_http: bool = False
+) -> ImageDeniedError:
+    """Return the error for a server with which the traffic of images may not connect.
+
+    Args:
+        what: The image or registry that needs it.
+        host: Name or address of the server.
+        port: Its port.
+        plain_http: Whether only plain HTTP is closed.
+    """
+    host = f"[{host}]" if ":" in host and not host.startswith("[") else host
+    name = host if port == (80 if plain_http else 443) else f"{host}:{port}"
+    reason, line = "its address is private, or on the node", ""
+    if plain_http:
+        reason, line = "it does not use TLS", " and `insecure = true`"
+    return ImageDeniedError(
+        f"{what}: the node may not connect to {name}, because {reason}: to allow that, an operator "
+        f'adds `[registry."{name}"]`{line} to {REGISTRIES_FILE}',
+        reason="REGISTRY_CLOSED",
+    )

@@ -1,0 +1,184 @@
+"""An image: the read-only files and the settings from which a sandbox is made."""
+
+import contextlib
+import os
+import stat
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
+
+from prism_agent.data.images.errors import ImageUnusableError
+from prism_contract.image_names import add_owner, parse_image, split_owner
+from prism_daemon_base.objects import is_object
+
+#: Directories at which a sandbox has file systems of the kernel.
+_KERNEL_DIRECTORIES: Final = ("dev", "proc", "sys")
+#: Words for what an image can have there instead, by the type in the file's mode.
+_KINDS: Final = {
+    stat.S_IFLNK: "link",
+    stat.S_IFREG: "file",
+    stat.S_IFIFO: "FIFO",
+    stat.S_IFSOCK: "socket",
+}
+
+
+class OwnedName(NamedTuple):
+    """An image as a control node names it. `str` returns the name that its users know.
+
+    Attributes:
+        owner: The project to which the name belongs, as in `add_owner`.
+        name: Complete reference, such as docker.io/library/python:3.12; a digest, sha256:…; or the
+            id of an object.
+    """
+
+    owner: str
+    name: str
+
+    @classmethod
+    def parse(cls, reference: str) -> "OwnedName":
+        """Return the name in a request, a spec or an archive.
+
+        Raises:
+            InvalidArgumentError: It is not a valid reference.
+        """
+        owner, plain = split_owner(reference)
+        if plain.startswith("sha256:") or (plain.startswith("@") and is_object(plain)):
+            return cls(owner, plain)
+        return cls(owner, str(parse_image(plain)))
+
+    def __str__(self) -> str:
+        return self.name
+
+    @property
+    def is_digest(self) -> bool:
+        """Whether it is the digest of an image, and not a reference."""
+        return self.name.startswith("sha256:")
+
+    @property
+    def reference(self) -> str:
+        """The name with its owner, for control nodes."""
+        return add_owner(self.owner, self.name)
+
+
+@dataclass(frozen=True, slots=True)
+class ImageConfig:
+    """The part of an OCI image configuration that counts for a sandbox.
+
+    Attributes:
+        user: Default user: NAME, UID, NAME:GROUP or UID:GID; empty: root.
+        environment: Environment variables for each exec. Variables of the exec override them.
+        working_directory: Default directory of an exec; empty: `/`.
+        entrypoint: Beginning of the command of the image's start command.
+        command: Default arguments for the entrypoint, or the whole command.
+        stop_signal: Signal that asks the start command to end, such as SIGTERM; empty: SIGTERM.
+        volumes: Directories that hold data. In a sandbox they are part of its disk.
+    """
+
+    user: str = ""
+    environment: Mapping[str, str] = field(default_factory=dict)
+    working_directory: str = ""
+    entrypoint: tuple[str, ...] = ()
+    command: tuple[str, ...] = ()
+    stop_signal: str = ""
+    volumes: tuple[str, ...] = ()
+
+
+class MountedLayer(Protocol):
+    """A layer whose files are in no directory of the node."""
+
+    def mount(self) -> int:
+        """Return a descriptor of a new mount with its files. Blocking.
+
+        Raises:
+            OSError, PrismError: Its data is missing, or cannot be used.
+        """
+
+    def open_device(self) -> int:
+        """Return a descriptor of a read-only device with its files as EROFS. Like `mount`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Image:
+    """An image that is on this node.
+
+    Attributes:
+        reference: Its name, such as docker.io/library/python:3.12-slim; or `host`.
+        digest: Its id, the digest of its configuration: sha256:…; empty for `host`.
+        layers: Its files, topmost first. They are lower directories for overlayfs, and the ids of
+            their files are those inside a sandbox.
+        config: Its settings.
+        directories: Directories of the node that are part of the image, by their paths inside. Only
+            `host` has them.
+        disk: The disk of a snapshot, of which each new sandbox gets a copy; None: an empty disk.
+        content_digest: A digest of all its data; empty for `host`.
+        size_bytes: Size of its layers.
+    """
+
+    reference: str
+    digest: str
+    layers: tuple[Path | MountedLayer, ...]
+    config: ImageConfig = ImageConfig()
+    directories: Mapping[str, Path] = field(default_factory=dict)
+    disk: Path | None = None
+    content_digest: str = ""
+    size_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class StoredImage:
+    """An image on this node.
+
+    Attributes:
+        image: The image, with the first of its references.
+        references: All its references, with their owners.
+        content_digest: As in `ImageRecord`.
+        size_bytes: Size of its files. Images can share layers.
+        created_s: Wall clock time of its pull.
+        last_used_s: Wall clock time of its last use by a sandbox; 0: never.
+        in_use: Whether a sandbox uses it.
+    """
+
+    image: Image
+    references: tuple[str, ...]
+    content_digest: str
+    size_bytes: int
+    created_s: float
+    last_used_s: float
+    in_use: bool
+
+
+def check_kernel_directories(name: str, layers: Iterable[MountedLayer]) -> None:
+    """Check that an image has directories, or nothing, where a sandbox needs those of the kernel.
+
+    The launcher follows no links there. But a sandbox would not have what its image describes.
+    Blocking.
+
+    Args:
+        name: The image, for the error.
+        layers: Its layers, topmost first.
+
+    Raises:
+        ImageUnusableError: There is something else.
+    """
+    topmost: dict[str, os.stat_result] = {}
+    for layer in layers:
+        mount = layer.mount()
+        try:
+            for path in set(_KERNEL_DIRECTORIES) - topmost.keys():
+                with contextlib.suppress(FileNotFoundError):
+                    topmost[path] = os.lstat(path, dir_fd=mount)
+        finally:
+            os.close(mount)
+    for path, found in topmost.items():
+        # A device with the number 0 deletes the file from the layers below.
+        if not stat.S_ISDIR(found.st_mode) and not _is_whiteout(found):
+            kind = _KINDS.get(stat.S_IFMT(found.st_mode), "device")
+            raise ImageUnusableError(
+                f"image {name}: /{path} is a {kind}; build the image with a directory there, or "
+                "with nothing"
+            )
+
+
+def _is_whiteout(found: os.stat_result) -> bool:
+    return stat.S_ISCHR(found.st_mode) and found.st_rdev == 0

@@ -1,0 +1,278 @@
+"""Turns the archive of a layer into a blob, and a blob into files that a sandbox can have."""
+
+import asyncio
+import contextlib
+import errno
+import hashlib
+import os
+import stat
+import threading
+from collections.abc import Callable, Generator, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from prism_agent.data.chunks import mounts
+from prism_agent.data.chunks.blob import CHUNK_BYTES, INDEX_BYTES_MAX, Blob
+from prism_agent.data.chunks.fetcher import Fetcher
+from prism_agent.data.chunks.store import ChunkStore, IndexBuilder
+from prism_agent.data.images.errors import ImageUnusableError
+from prism_agent.data.images.records import Layer
+from prism_agent.data.images.worker import process as worker
+from prism_agent.data.images.worker.protocol import ListedFile
+from prism_agent.data.images.worker.tree import OPAQUE
+from prism_agent.linux import user_namespace
+from prism_agent.linux.mounts import clone_mount
+from prism_agent.storage.file_remover import remove_tree
+from prism_agent.storage.journal import boot_id
+from prism_contract.archive.attributes import is_copied, write_attributes
+from prism_contract.limits import MIB
+
+#: `check` is called each time that this much was written.
+CHECK_BYTES: Final = 1 * MIB
+#: By this much, the metadata of a layer may be larger than its archive.
+_METADATA_BYTES_FREE: Final = 1 * MIB
+#: Of one file in the list of a layer: its attributes, and the parts that are no holes.
+_LISTED_BYTES_MAX: Final = 4 * MIB
+_NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+
+
+def index_layer(
+    draft: IndexBuilder, parts: Generator[bytes, None, None], check: Callable[[int], None]
+) -> Layer:
+    """Store a layer while it arrives. Blocking.
+
+    A worker without rights reads it. This process only stores chunks under their digests, so even a
+    worker that was taken over cannot change other layers.
+
+    Args:
+        draft: Gets the chunks and the index.
+        parts: The archive, which can be compressed.
+        check: Called with the size so far from time to time, and at the end. An exception ends the
+            call.
+
+    Raises:
+        WorkerError: It is no layer.
+        OSError: It cannot be stored.
+    """
+    digest, checked_bytes = hashlib.sha256(), 0
+
+    def add(chunk: bytes) -> None:
+        nonlocal checked_bytes
+        if draft.size_bytes >= checked_bytes:
+            checked_bytes = draft.size_bytes + CHECK_BYTES
+            check(draft.size_bytes)
+        draft.add(chunk)
+
+    rest = bytearray()
+    with worker.piped("index_layer", parts) as output:
+        for chunk in worker.read_frames(output, CHUNK_BYTES):
+            digest.update(chunk)
+            add(chunk)
+        size_bytes = draft.size_bytes
+        for chunk in worker.read_frames(output, CHUNK_BYTES):
+            # Paths can name directories that take no space in the archive.
+            if draft.size_bytes - size_bytes > size_bytes + _METADATA_BYTES_FREE:
+                raise worker.WorkerError("it has too many directories without entries")
+            add(chunk)
+        for part in worker.read_frames(output, CHUNK_BYTES):
+            rest += part
+            if len(rest) > INDEX_BYTES_MAX // 2:
+                raise worker.WorkerError("its description is too large")
+    if len(rest) % 24 != 8:
+        raise worker.WorkerError("its description is invalid")
+    try:
+        blob_id = draft.finish(size_bytes, int.from_bytes(rest[:8], "little"), bytes(rest[8:]))
+    except ValueError as error:
+        raise worker.WorkerError(str(error)) from None
+    check(draft.size_bytes)
+    return Layer(f"sha256:{digest.hexdigest()}", blob_id, draft.size_bytes, draft.disk_bytes)
+
+
+class LayerFiles:
+    """Gives sandboxes the files of layers. Methods block, and can run in any thread.
+
+    Layers are mounted, and their data is fetched when it is read. If the kernel or the agent's
+    rights do not allow that, they are fetched completely and unpacked.
+
+    Args:
+        directory: The directory for unpacked layers.
+        chunks: The blobs.
+        fetcher: Gets missing chunks.
+    """
+
+    def __init__(self, directory: Path, chunks: ChunkStore, fetcher: Fetcher) -> None:
+        #: Why layers are unpacked; empty: they are not.
+        self.problem = mounts.problem()
+        self._mounts = mounts.BlobMounts(chunks)
+        self._fetcher = fetcher
+        # Unpacked files are not synced, so they count only until the machine starts again.
+        self._directory = directory / boot_id()
+        self._unpacking: dict[str, threading.Lock] = {}
+
+    def recover(self) -> None:
+        """Remove unpacked layers that are incomplete, or may be damaged."""
+        self._directory.mkdir(parents=True, exist_ok=True)
+        others = (each for each in self._directory.parent.iterdir() if each != self._directory)
+        for path in (*others, *self._directory.glob("*.new")):
+            remove_tree(path)
+
+    def open_device(self, blob_id: str) -> int:
+        """Return a descriptor of a read-only device with the EROFS file system of a layer.
+
+        Raises:
+            OSError, PrismError: Its data is missing, or this node unpacks layers.
+        """
+        if self.problem:
+            raise OSError(errno.ENOTSUP, f"this node cannot make disks of layers: {self.problem}")
+        if not self._mounts.has(blob_id):
+            self._fetcher.open_for_mount(blob_id)
+        return self._mounts.open_device(blob_id)
+
+    def mount(self, blob_id: str) -> int:
+        """Return a descriptor of a new mount with the files of a layer.
+
+        Raises:
+            OSError, PrismError: Its data is missing, or cannot be used.
+        """
+        if not self.problem:
+            if not self._mounts.has(blob_id):
+                # Before, because other mounts would wait meanwhile.
+                self._fetcher.open_for_mount(blob_id)
+            return self._mounts.open(blob_id)
+        path = self._directory / blob_id
+        with self._unpacking.setdefault(blob_id, threading.Lock()):
+            if not path.exists():
+                draft = path.with_suffix(".new")
+                try:
+                    _unpack(self._fetcher.open(blob_id), self._fetcher, draft)
+                    draft.rename(path)
+                except (worker.WorkerError, ValueError, LookupError, msgspec.MsgspecError) as error:
+                    raise ImageUnusableError(f"a layer cannot be unpacked: {error}") from None
+                finally:
+                    remove_tree(draft, ignore_errors=True)
+        return clone_mount(path)
+
+    def stack(self, layers: Sequence[Layer]) -> tuple["StoredLayer", ...]:
+        """Return the layers of an image as an overlay needs them, the topmost first."""
+        # overlayfs refuses a layer that it has already. The upper one hides all of the lower one.
+        blobs = dict.fromkeys(layer.blob for layer in reversed(layers))
+        return tuple(StoredLayer(each, self) for each in blobs)
+
+    def note_complete(self, blob_ids: Iterable[str]) -> None:
+        """Do what `BlobMounts.note_complete` does."""
+        for blob_id in blob_ids:
+            self._mounts.note_complete(blob_id)
+
+    def failed_read(self, blobs: Iterable[str], mounted_s: float, since_s: float) -> str:
+        """Return why a read of some layers has failed; empty if none has. This does not block.
+
+        Sandboxes share the kernel's cache of a layer, so nobody knows which one has read.
+
+        Args:
+            blobs: The layers.
+            mounted_s: Wall clock time at which a sandbox has got them.
+            since_s: Wall clock time before which failures do not count.
+        """
+        if self._mounts.is_lost(mounted_s):
+            return "the chunk server of the node was killed; stop the sandbox and start it again"
+        failed_s, reason = max(map(self._fetcher.last_failure, blobs), default=(0.0, ""))
+        return (reason or "the node has not got the data") if failed_s > since_s else ""
+
+    def release(self, blob_id: str) -> None:
+        """Give up a layer that no image has any more."""
+        self._mounts.forget(blob_id)
+        with self._unpacking.setdefault(blob_id, threading.Lock()):
+            # It gets another name first, so that a killed agent leaves no half of a layer.
+            with contextlib.suppress(FileNotFoundError):
+                path = self._directory / blob_id
+                remove_tree(path.rename(path.with_suffix(".new")), ignore_errors=True)
+            del self._unpacking[blob_id]
+
+    async def close(self, *, is_needed: bool) -> None:
+        """Do what `BlobMounts.close` does."""
+        await asyncio.to_thread(self._mounts.close, is_needed=is_needed)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredLayer:
+    """A layer of an `Image`."""
+
+    blob: str
+    files: LayerFiles
+
+    def mount(self) -> int:
+        """Do what `LayerFiles.mount` does."""
+        return self.files.mount(self.blob)
+
+    def open_device(self) -> int:
+        """Do what `LayerFiles.open_device` does."""
+        return self.files.open_device(self.blob)
+
+
+def _unpack(blob: Blob, fetcher: Fetcher, root: Path) -> None:
+    """Write the files of a layer into a new directory.
+
+    Each file is new, and is in a directory that was created here. So no link leads outside.
+    """
+    root.mkdir(mode=0o755)
+    os.chown(root, *(user_namespace.owner_in_sandboxes(0),) * 2)
+    directories, others, times = {0: os.fsencode(root)}, dict[int, bytes](), []
+    with worker.piped("list_layer", fetcher.read_content(blob)) as output:
+        for number, frame in enumerate(worker.read_frames(output, _LISTED_BYTES_MAX), 1):
+            listed = msgspec.msgpack.decode(frame, type=ListedFile)
+            if b"/" in listed.name or listed.name in (b"", b".", b".."):
+                raise ValueError("a file has an invalid name")
+            path = directories[listed.directory] + b"/" + listed.name
+            if listed.first == number:
+                if not _create(path, listed, blob):
+                    continue
+                (directories if stat.S_ISDIR(listed.mode) else others)[number] = path
+                times.append((path, listed))
+            elif listed.first in others:
+                os.link(others[listed.first], path, follow_symlinks=False)
+    # Last, because new files change the times of directories, and inherit their ACLs.
+    for path, listed in times:
+        _set_properties(path, listed)
+
+
+def _create(path: bytes, listed: ListedFile, blob: Blob) -> bool:
+    """Create a file of any type. Return False for a device: sandboxes could not open it anyway."""
+    kind = stat.S_IFMT(listed.mode)
+    if kind == stat.S_IFDIR:
+        os.mkdir(path, 0o700)
+    elif kind == stat.S_IFLNK:
+        os.symlink(listed.target, path)
+    elif kind == stat.S_IFREG:
+        with open(os.open(path, _NEW, 0o600), "wb") as file:
+            for offset, position, size in listed.data:
+                file.seek(offset)
+                for number, start, taken in blob.index.in_stream(position, size):
+                    if (data := blob.read(number)) is None:
+                        raise OSError(errno.EIO, "a chunk of the image is missing")
+                    file.write(memoryview(data)[start : start + taken])
+            file.truncate(listed.size)
+    elif kind == stat.S_IFIFO or (kind, listed.device) == (stat.S_IFCHR, (0, 0)):
+        os.mknod(path, kind)
+    else:
+        return False
+    return True
+
+
+def _set_properties(path: bytes, listed: ListedFile) -> None:
+    shift = user_namespace.owner_in_sandboxes(0)
+    os.chown(path, listed.uid + shift, listed.gid + shift, follow_symlinks=False)
+    if not stat.S_ISLNK(listed.mode):
+        os.chmod(path, stat.S_IMODE(listed.mode))
+        if OPAQUE in listed.attributes:
+            os.setxattr(path, b"user.overlay.opaque" if shift else OPAQUE, b"y")
+        for name, value in listed.attributes.items():
+            # As in Docker, an attribute that the node's file system refuses is left out.
+            with contextlib.suppress(OSError, ValueError):
+                if is_copied(name):
+                    write_attributes(
+                        os.fsdecode(path), {name: value}, shift.__add__, keep_rights=True
+                    )
+    os.utime(path, ns=(listed.modified_ns,) * 2, follow_symlinks=False)

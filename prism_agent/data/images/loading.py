@@ -1,0 +1,250 @@
+"""Loads the layers that other nodes have indexed: first what a start needs, later the rest."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
+
+from prism_agent.data.chunks.blob import CHUNK_BYTES, Blob
+from prism_agent.data.chunks.fetcher import Fetcher, Source
+from prism_agent.data.chunks.store import ID, ChunkStore
+from prism_agent.data.images.cache import ImageCache
+from prism_agent.data.images.image import OwnedName
+from prism_agent.data.images.manifests import Configuration, Descriptor
+from prism_agent.data.images.pull import OnProgress, PullProgress
+from prism_agent.data.images.records import ImageRecord, ImageTable, Layer
+from prism_agent.data.images.remote import RegistrySource, Remote, damaged
+from prism_agent.data.images.storing import Transfer
+from prism_contract.errors import PrismError
+from prism_daemon_base.fairness import SharedSlots
+
+#: Threads that wait for sources. Those of the agent must stay free.
+_THREADS_MAX: Final = 32
+_EARLY_THREADS_MAX: Final = 8
+#: How long a read waits until old images are removed. The event loop may itself wait for the read.
+_ROOM_S: Final = 10.0
+#: Chunks in one request. The reads of programs must not wait long behind it.
+_STEP_CHUNKS: Final = 32
+#: If such a request takes longer, the link of a node is full, perhaps because twenty nodes read
+#: from it. What can wait then pauses for a multiple of the excess. Otherwise the reads of programs
+#: would time out, and all nodes would turn to the registry.
+_STEP_S, _PAUSE_FACTOR, _PAUSE_MAX_S = 0.5, 10, 60.0
+#: Chunks in one request for those that programs are about to read.
+_FIRST_STEP_CHUNKS: Final = 8
+#: Images with a layer for which the leader is asked. Thousands can have it.
+_ASKED_IMAGES_MAX: Final = 4
+_Result = TypeVar("_Result")
+
+
+class Offer(NamedTuple):
+    """An image on other nodes.
+
+    Attributes:
+        blobs: The ids of the blobs of its layers, the lowest first.
+        sources: Where they are, the best first.
+        asked_as: As in `ImageRecord`.
+        is_far: Whether all of it must come at once, because its sources are far, or may go.
+    """
+
+    blobs: list[str]
+    sources: list[Source]
+    asked_as: str
+    is_far: bool = False
+
+
+class Loader:
+    """Knows the sources of each layer, and fetches its chunks.
+
+    Args:
+        chunks: The blobs.
+        table: The images.
+        cache: Makes room.
+        remote: Reads from registries.
+    """
+
+    def __init__(
+        self, chunks: ChunkStore, table: ImageTable, cache: ImageCache, remote: Remote
+    ) -> None:
+        self._table = table
+        self._cache = cache
+        #: Returns the clients for the mirrors and the registry of an image.
+        self.registries = remote.clients
+        self._threads = ThreadPoolExecutor(_THREADS_MAX, "image-loader")
+        self._early_threads = ThreadPoolExecutor(_EARLY_THREADS_MAX, "first-reads")
+        self._turns = SharedSlots(_THREADS_MAX // 2)
+        self.fetcher = Fetcher(chunks, self._sources)
+        #: By the id of a blob: the digest of the image in its last offer, and the sources.
+        self._offered: dict[str, tuple[str, list[Source]]] = {}
+        self._opened: set[str] = set()
+        #: Returns the sources in the cluster that have an image, when those of its offer are gone.
+        self.find_sources: Callable[[ImageRecord], Iterable[Source]] = lambda _: ()
+
+    def open(self) -> None:
+        """Begin to serve the chunk servers. Call this on the event loop."""
+        self.fetcher.need_room = partial(self._need_room, asyncio.get_running_loop())
+        self.fetcher.__enter__()
+
+    def _need_room(self, loop: asyncio.AbstractEventLoop) -> None:
+        if (error := self._cache.shortage("data", 0)) is not None:
+            try:
+                making = asyncio.run_coroutine_threadsafe(self._cache.make_room("data", 0), loop)
+                making.result(_ROOM_S)
+            except (TimeoutError, CancelledError):
+                if self._cache.shortage("data", 0) is not None:
+                    raise error from None
+
+    def close(self) -> None:
+        """Stop all transfers. Blocking."""
+        for threads in (self._threads, self._early_threads):
+            threads.shutdown(wait=False, cancel_futures=True)
+        self.fetcher.__exit__()
+
+    def forget(self, blob_id: str) -> None:
+        """Forget the sources of a blob that was removed."""
+        self._offered.pop(blob_id, None)
+        self.fetcher.forget(blob_id)
+
+    def pop_opened(self) -> set[str]:
+        """Return the blobs that threads have added, perhaps after their transfer was cancelled."""
+        return {self._opened.pop() for _ in range(len(self._opened))}
+
+    async def run(self, work: Callable[..., _Result], *arguments: object) -> _Result:
+        """Run a function that may wait for sources. It goes on if this is cancelled."""
+        return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
+
+    def _sources(self, blob_id: str) -> Iterator[Source]:
+        """Yield the sources of a layer: neighbours, the rest of the cluster, its registry.
+
+        Those that have failed lately come last. Otherwise each read would wait for them again.
+        """
+        offered_for, offered = self._offered.get(blob_id, ("", []))
+        failed = [each for each in offered if each.has_failed]
+        yield from (each for each in offered if each not in failed)
+        having = [
+            (record, layer)
+            for record in tuple(self._table.records.values())
+            for layer in record.layers
+            if layer.blob == blob_id
+        ]
+        # Images share layers, and the one of the last offer may be gone on the other nodes.
+        others = {
+            record.digest: record
+            for record, _ in having
+            if record.asked_as and not (offered and record.digest == offered_for)
+        }
+        for digest in sorted(others, key=self._table.last_use_s, reverse=True)[:_ASKED_IMAGES_MAX]:
+            yield from self.find_sources(others[digest])
+        # The oldest first: a project that has the layer too must not take their place.
+        pulled = {it.pulled_as: each.packed for it, each in having if it.pulled_as and each.packed}
+        for reference, packed in [*pulled.items()][:_ASKED_IMAGES_MAX]:
+            name = OwnedName.parse(reference)
+            for client in self.registries(name):
+                yield RegistrySource(client, packed, name.owner)
+        yield from failed
+        if (latest := self._offered.get(blob_id)) and latest[1] is not offered:
+            yield from latest[1]  # another image with the layer has come meanwhile
+
+    async def take(
+        self,
+        transfer: Transfer,
+        config: Configuration,
+        offer: Offer,
+        packed: Collection[Descriptor],
+    ) -> list[Layer]:
+        """Get the indexes and the file systems of an image's layers, without their data.
+
+        Then what the first command has read on another node is on its way.
+
+        Args:
+            transfer: The transfer.
+            config: The image.
+            offer: Its layers.
+            packed: What its registry calls them; empty: it has none.
+
+        Raises:
+            ImageError: It cannot be used or stored.
+            DataUnavailableError: The sources do not send it.
+        """
+        if len(offer.blobs) != len(config.layers) or not all(map(ID.fullmatch, offer.blobs)):
+            raise damaged(transfer.name, "another node has described it wrongly")
+        blobs = list(dict.fromkeys(offer.blobs))
+        # Not during a removal, which would then forget the new sources.
+        async with self._cache.removing:
+            for blob_id in blobs:
+                transfer.hold(blob_id)
+                self._offered[blob_id] = config.digest, offer.sources
+                self.fetcher.try_again(blob_id)  # it may have failed for an image that was removed
+        await self._cache.make_room(str(transfer.name), CHUNK_BYTES)
+        results = await asyncio.gather(
+            *(self.run(self._open, each, offer) for each in blobs), return_exceptions=True
+        )
+        sizes = {}
+        for blob_id, result in zip(blobs, results, strict=True):
+            if isinstance(result, BaseException):
+                raise result
+            sizes[blob_id] = result
+        spaces = {blob_id: self._cache.space(*each) for blob_id, each in sizes.items()}
+        self._cache.check_fits(str(transfer.name), spaces)
+        transfer.spaces.update(spaces)
+        self._cache.check_share(transfer.name, spaces)
+        descriptors: Collection[Descriptor | None] = packed or [None] * len(config.layers)
+        return [
+            Layer(digest, blob_id, *sizes[blob_id], each)
+            for digest, blob_id, each in zip(config.layers, offer.blobs, descriptors, strict=True)
+        ]
+
+    def _open(self, blob_id: str, offer: Offer) -> tuple[int, int]:
+        """Do the work of `take` for one layer, and return its two sizes."""
+        try:
+            blob = self.fetcher.open_for_mount(blob_id)
+        finally:
+            self._opened.add(blob_id)
+        with contextlib.suppress(RuntimeError):  # the agent stops
+            if not offer.is_far:
+                self._early_threads.submit(self._fetch_first_reads, blob)
+        return blob.index.stored_bytes, blob.index.disk_bytes()
+
+    def _fetch_first_reads(self, blob: Blob) -> None:
+        numbers = blob.first_reads()
+        with contextlib.suppress(PrismError, OSError):  # a program that needs them reports it
+            for start in range(0, len(numbers), _FIRST_STEP_CHUNKS):
+                self.fetcher.fetch(blob, numbers[start : start + _FIRST_STEP_CHUNKS])
+
+    async def load_all(
+        self,
+        name: OwnedName,
+        layers: Sequence[Layer],
+        report: OnProgress,
+        *,
+        can_wait: bool = False,
+    ) -> None:
+        """Get all chunks of some layers, which must be kept meanwhile. Projects take turns.
+
+        With `can_wait`, it leaves most of a slow link to the reads of programs.
+
+        Raises:
+            ImageDiskFullError: There is no room for them.
+            DataUnavailableError: No source has some of them.
+            OSError: They cannot be stored.
+        """
+        sizes = {layer.blob: layer.size_bytes for layer in layers}
+        done_bytes, total_bytes = 0, sum(sizes.values())
+        for blob_id, size_bytes in sizes.items():
+            blob = await self.run(self.fetcher.open, blob_id)
+            await self.run(blob.remove_damaged)
+            missing, done_bytes = await self.run(blob.missing), done_bytes + size_bytes
+            left_bytes = sum(map(blob.index.size, missing))
+            for start in range(0, len(missing), _STEP_CHUNKS):
+                step = missing[start : start + _STEP_CHUNKS]
+                step_bytes = sum(map(blob.index.size, step))
+                await self._cache.make_room(str(name), step_bytes)
+                async with self._turns.turn(name.owner):
+                    began_s = time.monotonic()
+                    await self.run(self.fetcher.fetch, blob, step)
+                if can_wait and (late_s := time.monotonic() - began_s - _STEP_S) > 0:
+                    await asyncio.sleep(min(_PAUSE_MAX_S, _PAUSE_FACTOR * late_s))
+                left_bytes -= step_bytes
+                report(PullProgress(max(0, done_bytes - left_bytes), total_bytes))

@@ -1,0 +1,114 @@
+"""Finds directories in the layers of an image, by the rules of overlayfs."""
+
+import errno
+import functools
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from prism_agent.data.images.image import MountedLayer
+from prism_agent.linux.mounts import clone_mount
+from prism_agent.linux.open_inside import open_below
+from prism_agent.linux.user_namespace import is_inside
+from prism_contract.archive.system import system
+
+_DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY
+
+
+class MergedLayers:
+    """The layers of an image, topmost first. They are mounted at the first use, until `close`."""
+
+    def __init__(self, layers: Sequence[Path | MountedLayer]) -> None:
+        self._layers = layers
+        self._mounts: list[int] = []
+        #: The last path: each name, with the mounts in which the directory is visible.
+        self._way: list[tuple[bytes, list[int]]] = []
+
+    def directories(self, path: bytes) -> Iterator[int]:
+        """Yield the directories that an overlay merges at a relative path, topmost first.
+
+        The caller closes each descriptor.
+
+        Raises:
+            OSError, PrismError: A layer cannot be read.
+        """
+        for layer in self._layers[len(self._mounts) :]:
+            self._mounts.append(clone_mount(layer) if isinstance(layer, Path) else layer.mount())
+        mounts, names = self._mounts, path.split(b"/")
+        for depth, name in enumerate(names):
+            if depth == len(self._way) or self._way[depth][0] != name:
+                self._way[depth:] = [(name, _visible_in(mounts, b"/".join(names[: depth + 1])))]
+            mounts = self._way[depth][1]
+        for mount in mounts:
+            yield open_below(mount, path, _DIRECTORY)
+
+    def close(self) -> None:
+        """Unmount the layers."""
+        while self._mounts:
+            os.close(self._mounts.pop())
+
+
+def _visible_in(mounts: list[int], path: bytes) -> list[int]:
+    """Return the mounts in which a directory is visible, of those in which its parent is."""
+    found = []
+    for mount in mounts:
+        try:
+            directory = open_below(mount, path, _DIRECTORY)
+        except FileNotFoundError:
+            continue
+        except OSError as error:
+            if error.errno in (errno.ENOTDIR, errno.ELOOP):
+                break  # a whiteout or another file hides the layers below
+            raise
+        found.append(mount)
+        try:
+            if is_opaque(directory):
+                break
+        finally:
+            os.close(directory)
+    return found
+
+
+def is_opaque(directory: int) -> bool:
+    """Return whether a directory hides the directories with its path in the layers below."""
+    return _overlay_attribute(directory, "opaque") == b"y"
+
+
+def find_origin(directory: int, name: bytes, above: bytes | None) -> bytes | None:
+    """Return the path in the image whose files an overlay shows in an upper directory.
+
+    If the directory or one above it was renamed, that is its first path. None: it shows none.
+
+    Args:
+        directory: Descriptor of the directory.
+        name: Its name.
+        above: The result for its parent; empty for the root directory.
+
+    Raises:
+        OSError: Its attributes cannot be read, or are invalid.
+    """
+    if is_opaque(directory):
+        return None
+    old = _overlay_attribute(directory, "redirect") or name
+    if old.startswith(b"/"):
+        above, old = b"", old[1:]
+    if b"\0" in old or not {b"", b".", b".."}.isdisjoint(old.split(b"/")):
+        raise OSError(errno.EINVAL, "it was renamed from an invalid path")
+    return None if above is None else os.path.join(above, old)
+
+
+@functools.cache
+def _prefix() -> str:
+    # With root on the node, any program can set `user.overlay.*`, and the kernel ignores it.
+    return "user.overlay." if is_inside() else "trusted.overlay."
+
+
+def _overlay_attribute(directory: int, name: str) -> bytes:
+    """Return the value of an attribute of overlayfs; empty if the directory does not have it."""
+    try:
+        return system.getxattr(directory, _prefix() + name)
+    except OSError as error:
+        if error.errno not in (errno.ENODATA, errno.ENOTSUP):
+            raise
+        return b""

@@ -1,0 +1,443 @@
+"""Reads and writes one repository of a container registry, by the OCI distribution API."""
+
+import base64
+import contextlib
+import errno
+import functools
+import hashlib
+import json
+import logging
+import os
+import re
+import socket
+import ssl
+import threading
+import time
+import urllib.error
+import urllib.parse
+import urllib.request
+from collections.abc import Callable, Generator, Iterable, Iterator
+from http.client import HTTPException, HTTPResponse, IncompleteRead
+from typing import Any, Final, TypeAlias
+from weakref import WeakSet
+
+from prism_agent.data.images.credentials import IDENTITY_TOKEN, Credentials
+from prism_agent.data.images.errors import (
+    REGISTRIES_FILE,
+    ImageDeniedError,
+    ImageError,
+    ImageUnusableError,
+    RegistryError,
+)
+from prism_agent.data.images.manifests import MEDIA, Descriptor, digest_of
+from prism_agent.data.images.network.connector import Connector
+from prism_agent.data.images.network.requests import make_opener
+from prism_agent.data.images.registries import Registries, RegistrySettings, is_loopback
+from prism_contract.limits import MIB
+
+logger = logging.getLogger(__name__)
+
+_TIMEOUT_S: Final = 60.0
+#: Registries accept manifests of up to 4 MiB.
+MANIFEST_BYTES_MAX: Final = 4 * MIB
+_ANSWER_BYTES_MAX: Final = 1 * MIB
+_MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
+_DOCKER: Final = "application/vnd.docker.distribution.manifest"
+_MANIFESTS: Final = f"{_MANIFEST}, {MEDIA}.index.v1+json, {_DOCKER}.v2+json, {_DOCKER}.list.v2+json"
+_OCTETS: Final = "application/octet-stream"
+#: Attempts of a download whose connection breaks, and the time between them.
+_ATTEMPTS, _RETRY_S = 4, 1.0
+#: Files of certificates are read again after this time. That takes 30 ms.
+_TRUST_S: Final = 60.0
+_PART_BYTES: Final = 1 * MIB
+#: Without the boundary, a long word would be tried from each of its characters.
+_CHALLENGE: Final = re.compile(r'\b(\w+)="([^"]*)"')
+_Body: TypeAlias = bytes | Iterator[bytes] | None
+
+
+class RegistryClient:
+    """A repository. Methods block, and can run in any thread.
+
+    Args:
+        address: The registry, as HOST or HOST:PORT.
+        repository: The path of the repository.
+        credentials: The credentials for registries.
+        registries: How to reach them.
+        owner: The project whose credentials to use first, as in `OwnedName`.
+        project_only: Whether to use no others.
+        subject: Begins the messages of errors; empty: the name of the repository does.
+        timeout_s: Time without an answer after which the registry counts as unreachable.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        repository: str,
+        credentials: Credentials,
+        registries: Registries,
+        *,
+        owner: str = "",
+        project_only: bool = False,
+        subject: str = "",
+        timeout_s: float = _TIMEOUT_S,
+    ) -> None:
+        self.name = f"{address}/{repository}"
+        self._subject = subject or f"registry {self.name}"
+        self._timeout_s = timeout_s
+        self._address = address
+        self._repository = repository
+        self._find_login = functools.partial(
+            credentials.find, self.name, owner, project_only=project_only
+        )
+        settings = registries.registry.get(address, RegistrySettings())
+        self._may_use_http = settings.insecure or is_loopback(address)
+        self._sockets = WeakSet[socket.socket]()
+        self._is_aborted = False
+        variables = (os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
+        context = _context(settings.ca, self._may_use_http, variables, time.monotonic() // _TRUST_S)
+        self._opener = make_opener(Connector(registries), context, self._note_socket)
+        #: `http` or `https`; empty: not known yet.
+        self._scheme = ""
+        #: Value of the header that the registry has accepted last.
+        self._authorization = ""
+        self._lock = threading.Lock()
+
+    def abort(self) -> None:
+        """Let all requests fail soon, also later ones. For any thread."""
+        self._is_aborted = True
+        for each in tuple(self._sockets):
+            with contextlib.suppress(OSError):
+                socket.socket.shutdown(each, socket.SHUT_RDWR)
+
+    def _note_socket(self, connection: socket.socket) -> None:
+        self._sockets.add(connection)
+        if self._is_aborted:
+            raise ConnectionAbortedError(errno.ECONNABORTED, "it was cancelled")
+
+    def has_blob(self, digest: str) -> bool:
+        """Return whether the repository has a blob.
+
+        Raises:
+            ImageError: The registry cannot be used.
+        """
+        return self._call("HEAD", f"blobs/{digest}") is not None
+
+    def add_blob(self, data: bytes) -> str:
+        """Store a blob, unless the repository has it, and return its digest.
+
+        Raises:
+            ImageError: The registry cannot be used.
+        """
+        digest = digest_of(data)
+        if not self.has_blob(digest):
+            self._finish_upload(self._need("POST", "blobs/uploads/", b"")[1], digest, data)
+        return digest
+
+    def upload(self, parts: Iterable[bytes]) -> Descriptor:
+        """Store a blob whose size is not known before.
+
+        Raises:
+            ImageError: The registry cannot be used.
+        """
+        digest, size_bytes = hashlib.sha256(), 0
+
+        def counted() -> Iterator[bytes]:
+            nonlocal size_bytes
+            for part in parts:
+                digest.update(part)
+                size_bytes += len(part)
+                yield part
+
+        _, headers = self._need("POST", "blobs/uploads/", b"")
+        _, headers = self._need("PATCH", headers.get("Location", ""), counted(), _OCTETS)
+        self._finish_upload(headers, f"sha256:{digest.hexdigest()}", b"")
+        return Descriptor(f"sha256:{digest.hexdigest()}", size_bytes)
+
+    def _finish_upload(self, headers: Any, digest: str, data: bytes) -> None:
+        location = headers.get("Location", "")
+        location += f"{'&' if '?' in location else '?'}digest={urllib.parse.quote(digest)}"
+        self._need("PUT", location, data, _OCTETS)
+
+    def stream_blob(
+        self, blob: Descriptor, on_progress: Callable[[int], None] = lambda _: None
+    ) -> Generator[bytes, None, None]:
+        """Yield a blob, which the caller must check. After a broken connection, it goes on.
+
+        Args:
+            blob: The blob.
+            on_progress: Called with the number of bytes so far.
+
+        Raises:
+            ImageError: It is missing, or the registry cannot be used.
+        """
+        done_bytes = failures = 0
+        while done_bytes < blob.size:
+            try:
+                for data in self._read_from(blob, done_bytes):
+                    done_bytes += len(data)
+                    on_progress(done_bytes)
+                    yield data
+            except RegistryError as error:
+                failures += 1
+                if error.retry_after_s is None or failures == _ATTEMPTS or self._is_aborted:
+                    raise
+                time.sleep(error.retry_after_s * (failures - 1))
+
+    def _read_from(self, blob: Descriptor, start: int) -> Iterator[bytes]:
+        headers = {"Range": f"bytes={start}-"} if start else {}
+        with self._open("GET", f"blobs/{blob.digest}", None, headers) as answer:
+            if answer is None:
+                raise self._error(
+                    "the registry lacks a layer: push the image again, with all its layers",
+                    ImageUnusableError,
+                )
+            position = start if answer.status == 206 else 0
+            while position < blob.size:
+                if not (data := answer.read1(min(_PART_BYTES, blob.size - position))):
+                    raise ConnectionResetError
+                if position + len(data) > start:
+                    yield data[max(0, start - position) :]
+                position += len(data)
+
+    def read_any_manifest(self, tag: str) -> bytes | None:
+        """Return the manifest or the index with a tag or a digest; None if there is none.
+
+        Raises:
+            ImageError: The registry cannot be used.
+        """
+        answer = self._call("GET", f"manifests/{tag}", size_max=MANIFEST_BYTES_MAX)
+        return None if answer is None else answer[0]
+
+    def read_blob(self, digest: str, size_max: int) -> bytes:
+        """Return a blob, whose digest is checked.
+
+        Raises:
+            ImageError: It is missing, too large or damaged, or the registry cannot be used.
+        """
+        data, _ = self._need("GET", f"blobs/{digest}", size_max=size_max)
+        if digest_of(data) != digest:
+            raise self._error(f"it sent damaged data for {digest}", ImageUnusableError)
+        return data
+
+    def write_manifest(self, tag: str, manifest: dict[str, Any]) -> str:
+        """Store a manifest under a tag, and return its digest. The repository must have its blobs.
+
+        Raises:
+            ImageError: The registry does not accept it.
+        """
+        data = json.dumps({"schemaVersion": 2, "mediaType": _MANIFEST, **manifest}).encode()
+        if len(data) > MANIFEST_BYTES_MAX:
+            raise self._error(f"the manifest of {tag} is too large", ImageError)
+        self._need("PUT", f"manifests/{tag}", data, _MANIFEST)
+        return digest_of(data)
+
+    # ── HTTP ──
+
+    def _need(
+        self,
+        method: str,
+        path: str,
+        data: _Body = None,
+        kind: str = "",
+        size_max: int = _ANSWER_BYTES_MAX,
+    ) -> tuple[bytes, Any]:
+        """Return the answer to a request, which must not be "not found"."""
+        answer = self._call(method, path, data, kind, size_max)
+        if answer is None:
+            what = path if path.startswith(("blobs/", "manifests/")) else "an upload"
+            raise self._error(f"{what[:80]} is missing", ImageError)
+        return answer
+
+    def _call(
+        self,
+        method: str,
+        path: str,
+        data: _Body = None,
+        kind: str = "",
+        size_max: int = _ANSWER_BYTES_MAX,
+    ) -> tuple[bytes, Any] | None:
+        """Send a request; return the body and the headers of the answer, or None for 404.
+
+        Args:
+            method: The method.
+            path: Path in the repository, or the address that an earlier answer has named.
+            data: The body.
+            kind: Content type of the body.
+            size_max: Larger answers are refused.
+
+        Raises:
+            ImageError: The registry refuses the request, or cannot be reached.
+        """
+        headers = {"Content-Type": kind} if kind else {}
+        with self._open(method, path, data, headers) as answer:
+            if answer is None:
+                return None
+            body = b"" if method == "HEAD" else answer.read(size_max + 1)
+            if len(body) > size_max:
+                raise self._error("its answer is too large", ImageUnusableError)
+            return body, answer.headers
+
+    @contextlib.contextmanager
+    def _open(
+        self, method: str, path: str, data: _Body, headers: dict[str, str]
+    ) -> Iterator[HTTPResponse | None]:
+        """Send a request, and return the answer; None for 404. It logs in if necessary."""
+        base = f"{self._find_scheme()}://{self._host}/v2/{self._repository}/"
+        try:
+            answer = self._send(method, urllib.parse.urljoin(base, path), data, headers)
+            with answer or contextlib.nullcontext():
+                yield answer
+        except (OSError, HTTPException, ValueError) as error:
+            raise self._unreachable(error) from None
+
+    def _send(
+        self, method: str, address: str, data: _Body, headers: dict[str, str]
+    ) -> HTTPResponse | None:
+        # A stream cannot be sent again. The request that began its upload has logged in.
+        for may_log_in in (not isinstance(data, Iterator), False):
+            request = urllib.request.Request(address, data, headers, method=method)  # noqa: S310
+            if "/manifests/" in address:
+                request.add_header("Accept", _MANIFESTS)
+            # Registries redirect to storage services, which must not get the credentials.
+            if self._authorization and address.startswith(f"{self._scheme}://{self._host}/"):
+                request.add_unredirected_header("Authorization", self._authorization)
+            try:
+                answer: HTTPResponse = self._opener.open(request, timeout=self._timeout_s)
+                return answer
+            except urllib.error.HTTPError as error:
+                with error:
+                    if error.code == 404:
+                        return None
+                    challenge = error.headers.get("WWW-Authenticate", "")
+                    if error.code != 401 or not may_log_in or not self._log_in(challenge):
+                        raise self._refused(error) from None
+        raise AssertionError  # the second attempt returns or raises
+
+    @property
+    def _host(self) -> str:
+        return "registry-1.docker.io" if self._address == "docker.io" else self._address
+
+    def _find_scheme(self) -> str:
+        """Return the scheme of the registry: http only if the settings allow it."""
+        with self._lock:
+            if not self._scheme and self._may_use_http:
+                try:
+                    with self._opener.open(f"https://{self._host}/v2/", timeout=self._timeout_s):
+                        pass
+                except urllib.error.HTTPError as error:
+                    error.close()
+                except (OSError, HTTPException, ValueError) as error:
+                    if not isinstance(getattr(error, "reason", error), ssl.SSLError):
+                        raise self._unreachable(error) from None
+                    self._scheme = "http"
+            self._scheme = self._scheme or "https"
+            return self._scheme
+
+    def _log_in(self, challenge: str) -> bool:
+        """Find the credentials that the registry asks for; return False if there are none."""
+        kind, _, text = challenge.partition(" ")
+        login = self._find_login()
+        basic = f"Basic {base64.b64encode(':'.join(login).encode()).decode()}" if login else ""
+        if kind.lower() == "basic":
+            self._authorization = basic
+            return bool(basic)
+        fields = dict(_CHALLENGE.findall(text))
+        realm = fields.pop("realm", "")
+        if kind.lower() != "bearer" or not realm.startswith(("https://", f"{self._scheme}://")):
+            return False
+        # Some registries name no scope, or one that is too small for the next request.
+        scopes = {*fields.get("scope", "").split(), f"repository:{self._repository}:pull"}
+        query = {"service": fields.get("service", ""), "scope": sorted(scopes)}
+        address = (
+            f"{realm}{'&' if '?' in realm else '?'}{urllib.parse.urlencode(query, doseq=True)}"
+        )
+        request = urllib.request.Request(address)  # noqa: S310
+        if login and login.username == IDENTITY_TOKEN:
+            form = {**query, "scope": " ".join(sorted(scopes)), "client_id": "prism"}
+            form |= {"grant_type": "refresh_token", "refresh_token": login.password}
+            request = urllib.request.Request(realm, urllib.parse.urlencode(form).encode())  # noqa: S310
+        elif basic:
+            request.add_unredirected_header("Authorization", basic)
+        try:
+            with self._opener.open(request, timeout=self._timeout_s) as answer:
+                found = json.loads(answer.read(_ANSWER_BYTES_MAX))
+            token = found.get("token") or found["access_token"]
+        except urllib.error.HTTPError as error:
+            with error:
+                raise self._refused(error) from None
+        except (OSError, HTTPException) as error:
+            raise self._unreachable(error) from None
+        except (ValueError, KeyError, AttributeError, TypeError, RecursionError):
+            raise self._error("its server for logins returns no token", RegistryError) from None
+        self._authorization = f"Bearer {token}"
+        return True
+
+    def _refused(self, error: urllib.error.HTTPError) -> ImageError:
+        """Return the error for an answer with a status that is no success."""
+        if error.code in (401, 403):
+            return self._error(
+                "the registry refuses access: check the name, and log in with `prismctl image "
+                "login`",
+                ImageDeniedError,
+            )
+        if error.code == 405:
+            return self._error(
+                "the registry does not allow this: change its settings", ImageDeniedError
+            )
+        if error.code == 429:
+            return RegistryError(
+                f"{self._subject}: the registry limits the number of pulls: wait, or log in with "
+                "`prismctl image login`",
+                reason="REGISTRY_BUSY",
+            )
+        # After a redirect, another server can have written the text. So users do not get it.
+        text = error.read(200).decode(errors="replace")
+        logger.info("a registry refuses", extra={"registry": self.name, "answer": text})
+        message = f"{self._subject}: the registry answers with status {error.code}"
+        if error.code >= 500:
+            return RegistryError(f"{message}: try again", retry_after_s=_RETRY_S)
+        return ImageError(message)
+
+    def _unreachable(self, error: Exception) -> ImageError:
+        """Return the error for a failed connection, without anything that a server has sent."""
+        cause = error.reason if isinstance(error, urllib.error.URLError) else error
+        logger.info("a registry cannot be used", extra={"registry": self.name, "error": str(cause)})
+        if isinstance(
+            cause, ConnectionResetError | BrokenPipeError | IncompleteRead | ssl.SSLEOFError
+        ):
+            text = f"{self._subject}: the connection to the registry broke: try again"
+            return RegistryError(text, retry_after_s=_RETRY_S)
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            text = (
+                f"the node does not trust the registry's certificate ({cause.verify_message}): "
+                f"name its CA in {REGISTRIES_FILE}"
+            )
+        elif isinstance(cause, ssl.SSLError):
+            text = (
+                "the registry does not use TLS: allow that with `insecure = true` in "
+                f"{REGISTRIES_FILE}"
+            )
+        elif isinstance(cause, OSError):
+            text = (
+                f"the node does not reach the registry ({cause.strerror or 'timeout'}): check its "
+                "address and the node's network"
+            )
+        else:
+            text = "the registry does not speak HTTP"
+        return self._error(text, RegistryError)
+
+    def _error(self, text: str, kind: type[ImageError]) -> ImageError:
+        return kind(f"{self._subject}: {text}")
+
+
+@functools.lru_cache(maxsize=32)
+def _context(authority: str, is_insecure: bool, *_version: object) -> ssl.SSLContext:
+    """Return the settings of TLS. A new `_version` makes it read the files again."""
+    if is_insecure:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        return context
+    context = ssl.create_default_context()
+    if authority:
+        context.load_verify_locations(authority)
+    return context

@@ -1,0 +1,169 @@
+"""An image in its registry: finds its manifest, and reads its layers."""
+
+import contextlib
+import logging
+from collections.abc import Generator, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from prism_agent.data.chunks.blob import Blob
+from prism_agent.data.chunks.fetcher import SourceError
+from prism_agent.data.images.credentials import Credentials
+from prism_agent.data.images.errors import (
+    ImageError,
+    ImageNotFoundError,
+    ImageUnusableError,
+    RegistryError,
+)
+from prism_agent.data.images.image import OwnedName
+from prism_agent.data.images.manifests import (
+    Configuration,
+    Descriptor,
+    Manifest,
+    choose_manifest,
+    digest_of,
+    parse_config,
+    parse_manifest,
+)
+from prism_agent.data.images.network.client import RegistryClient
+from prism_agent.data.images.registries import Registries, RegistrySettings
+from prism_agent.data.images.worker import process as worker
+from prism_contract.dockerfile.config import CONFIG_BYTES_MAX
+from prism_contract.image_names import parse_image
+
+logger = logging.getLogger(__name__)
+
+#: Time without any data after which a registry counts as unreachable.
+_SILENCE_S: Final = 10.0
+
+
+class RemoteImage(NamedTuple):
+    """An image, and the repository that has it.
+
+    Attributes:
+        layers: Its compressed layers, the lowest first.
+    """
+
+    client: RegistryClient
+    config: Configuration
+    layers: list[Descriptor]
+
+
+class Remote:
+    """Reads images from registries. Methods block, and can run in any thread.
+
+    Args:
+        credentials: The credentials for registries.
+        registries: How to reach them.
+    """
+
+    def __init__(self, credentials: Credentials, registries: Registries) -> None:
+        self._credentials = credentials
+        self._registries = registries
+
+    def clients(self, name: OwnedName) -> Iterator[RegistryClient]:
+        """Yield the repositories that may have an image: those of mirrors first."""
+        parsed = parse_image(name.name)
+        mirrors = self._registries.registry.get(parsed.registry, RegistrySettings()).mirrors
+        for place in (*mirrors, parsed.registry):
+            address, _, path = f"{place.rstrip('/')}/{parsed.repository}".partition("/")
+            yield RegistryClient(
+                address, path, self._credentials, self._registries,
+                owner=name.owner, subject=f"image {name}", timeout_s=_SILENCE_S,
+            )  # fmt: skip
+
+    def find(self, name: OwnedName) -> RemoteImage:
+        """Return the variant of an image for this machine.
+
+        Raises:
+            ImageError: The registry does not return it, or it cannot be used.
+        """
+        *mirrors, registry = self.clients(name)
+        for mirror in mirrors:
+            with contextlib.suppress(ImageError):
+                return _find(mirror, name)
+        return _find(registry, name)
+
+
+def _find(client: RegistryClient, name: OwnedName) -> RemoteImage:
+    worker.on_stop(client.abort)
+    parsed = parse_image(name.name)
+    manifest = _read_manifest(client, name, parsed.digest or parsed.tag)
+    if manifest.manifests is not None:
+        if (chosen := choose_manifest(manifest)) is None:
+            raise ImageUnusableError(
+                f"image {name}: it has no variant for this node's architecture: use another image, "
+                "or a node of another architecture",
+                reason="IMAGE_ARCHITECTURE",
+            )
+        manifest = _read_manifest(client, name, chosen.digest)
+    if manifest.config is None:
+        raise damaged(name, "its manifest has no configuration")
+    config = parse_config(str(name), client.read_blob(manifest.config.digest, CONFIG_BYTES_MAX))
+    if len(config.layers) != len(manifest.layers):
+        raise damaged(name, "its manifest and its configuration have other layers")
+    return RemoteImage(client, config, manifest.layers)
+
+
+def _read_manifest(client: RegistryClient, name: OwnedName, tag: str) -> Manifest:
+    data = client.read_any_manifest(tag)
+    if data is None:
+        raise ImageNotFoundError(
+            f"image {name}: the registry does not have it: check the name and the tag"
+        )
+    if tag.startswith("sha256:") and digest_of(data) != tag:
+        raise damaged(name, "its manifest has another digest")
+    try:
+        return parse_manifest(data)
+    except ValueError as error:
+        raise damaged(name, str(error)) from None
+
+
+def damaged(name: OwnedName, reason: str) -> ImageUnusableError:
+    """Return the error for an image whose data is wrong."""
+    return ImageUnusableError(f"image {name}: its data is damaged or not an image: {reason}")
+
+
+class RegistrySource:
+    """A layer in its registry, as a `Source` of chunks. It is compressed as one stream.
+
+    Args:
+        client: The repository.
+        packed: The layer.
+        owner: The owner of the image.
+    """
+
+    # Without its address: the layer can be that of another project's image.
+    name, kind = "the registry", "registry"
+    is_sequential = True
+    has_failed = False
+
+    def __init__(self, client: RegistryClient, packed: Descriptor, owner: str) -> None:
+        self._owner = owner
+        self._client = client
+        self._packed = packed
+
+    def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
+        """Raise a SourceError."""
+        raise SourceError("it has no indexes")
+
+    def read(
+        self, blob: Blob, numbers: Sequence[int]
+    ) -> Generator[tuple[int, bytes, int], None, None]:
+        """Yield all chunks of the archive."""
+        index = blob.index
+        ratio = self._packed.size / max(1, index.content_bytes)
+        try:
+            with (
+                worker.working_for(self._owner),
+                worker.piped("decompress", self._client.stream_blob(self._packed)) as output,
+            ):
+                for number in range(index.content_chunks):
+                    if len(data := output.read(index.size(number))) < index.size(number):
+                        raise EOFError
+                    yield number, data, round(len(data) * ratio)
+        except ImageError as error:
+            logger.info("a registry does not send a layer", extra={"error": error.message})
+            is_silent = isinstance(error, RegistryError)
+            raise SourceError("it does not answer" if is_silent else "it refuses") from None
+        except worker.WorkerError:
+            raise SourceError("it sends wrong data") from None

@@ -1,0 +1,174 @@
+"""Sends images of this node to clients, as archives, and to registries."""
+
+import asyncio
+import contextlib
+import hashlib
+import json
+from collections.abc import AsyncGenerator, Generator, Iterator
+from dataclasses import replace
+from typing import Final
+
+import msgspec
+from isal import isal_zlib
+
+from prism_agent.data.images.image import Image, OwnedName
+from prism_agent.data.images.manifests import MEDIA, Descriptor, digest_of
+from prism_agent.data.images.network.client import RegistryClient
+from prism_agent.data.images.records import ImageRecord, Layer
+from prism_agent.data.images.remote import damaged
+from prism_agent.data.images.store import ImageStore, not_here
+from prism_agent.data.images.storing import storing
+from prism_agent.data.images.worker import process as worker
+from prism_contract.archive.entry import END, Entry, Kind, encode, padding
+from prism_contract.errors import InvalidArgumentError
+from prism_contract.image_names import ImageName, parse_image
+from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_daemon_base.cancellation import join_thread
+
+_GZIP: Final = 31
+#: After the last data of a push, the registry checks it.
+_PUSH_TIMEOUT_S: Final = 120.0
+
+
+async def export(store: ImageStore, reference: str, tag: str = "") -> AsyncGenerator[bytes, None]:
+    """Yield an image as an archive for `docker load`, in parts of at most 1 MiB.
+
+    Args:
+        store: The images of this node.
+        reference: A reference or the digest of the image, with its owner.
+        tag: Its name in the archive; empty: its tag on this node, if it has one.
+
+    Raises:
+        InvalidArgumentError: The reference is invalid.
+        NotFoundError: The image is not on this node.
+        ImageError: The image cannot be read.
+    """
+    image, loop = _need(store.find(reference), reference), asyncio.get_running_loop()
+    image = replace(image, reference=tag or image.reference)
+    with store.keep(image), storing(image.reference):
+        await store.complete(image)
+        parts = _joined(_archive(store, store.record(image), image))
+        with contextlib.closing(parts):
+            while data := await join_thread(loop.run_in_executor(None, next, parts, b"")):
+                yield data
+
+
+def _archive(store: ImageStore, record: ImageRecord, image: Image) -> Iterator[bytes]:
+    def file(name: str, size: int, parts: Iterator[bytes]) -> Iterator[bytes]:
+        yield encode(Entry(name.encode(), Kind.FILE, 0o444, size=size))
+        yield from parts
+        yield padding(size)
+
+    paths = [f"{layer.digest.removeprefix('sha256:')}.tar" for layer in record.layers]
+    for path, layer in dict(zip(paths, record.layers, strict=True)).items():
+        size_bytes = store.fetcher.open(layer.blob).index.content_bytes
+        yield from file(path, size_bytes, _read_layer(store, layer, image))
+    path, config = f"{image.digest.removeprefix('sha256:')}.json", store.read_config(image)
+    tags = [] if "@" in image.reference or image.reference == image.digest else [image.reference]
+    manifest = json.dumps([{"Config": path, "RepoTags": tags, "Layers": paths}]).encode()
+    for name, data in ((path, config), ("manifest.json", manifest)):
+        yield from file(name, len(data), iter((data,)))
+    yield END
+
+
+def _joined(parts: Iterator[bytes]) -> Generator[bytes, None, None]:
+    """Yield the same data in parts of 1 MiB."""
+    held = bytearray()
+    for part in parts:
+        held += part
+        while len(held) >= CHUNK_BYTES_MAX:
+            yield bytes(memoryview(held)[:CHUNK_BYTES_MAX])
+            del held[:CHUNK_BYTES_MAX]
+    yield bytes(held)
+
+
+def _read_layer(store: ImageStore, layer: Layer, image: Image) -> Iterator[bytes]:
+    """Yield the archive of a layer, exactly as it was stored."""
+    digest = hashlib.sha256()
+    for data in store.fetcher.read_content(store.fetcher.open(layer.blob)):
+        digest.update(data)
+        yield data
+    if f"sha256:{digest.hexdigest()}" != layer.digest:
+        raise damaged(OwnedName("", image.reference), "a layer has another digest")
+
+
+async def push(
+    store: ImageStore, reference: str, target: str, *, project_logins_only: bool = False
+) -> str:
+    """Send an image to a registry, and return its complete reference there.
+
+    Args:
+        store: The images of this node.
+        reference: A reference or the digest of the image, with its owner.
+        target: Reference in the registry; empty: the first argument.
+        project_logins_only: Use only the credentials of the project, not those of the cluster
+            and of this node.
+
+    Raises:
+        InvalidArgumentError: A reference is invalid.
+        NotFoundError: The image is not on this node.
+        ImageError: The registry does not accept the image; `code` is the reason.
+    """
+    source_name = OwnedName.parse(reference)
+    name = parse_image(target or str(source_name), "target" if target else "image")
+    if name.digest:
+        raise InvalidArgumentError(
+            f"target: {name} has a digest, which the registry computes: use NAME:TAG",
+            field="target",
+        )
+    store.settings.registries.check_allowed(name)
+    image = _need(store.find(reference), reference)
+    await _push(store, image, name, source_name.owner, project_logins_only=project_logins_only)
+    return str(name)
+
+
+async def _push(
+    store: ImageStore,
+    image: Image,
+    name: ImageName,
+    owner: str,
+    *,
+    project_logins_only: bool,
+) -> None:
+    client = RegistryClient(
+        name.registry, name.repository, store.credentials, store.settings.registries,
+        owner=owner, project_only=project_logins_only, subject=f"image {name}",
+        timeout_s=_PUSH_TIMEOUT_S,
+    )  # fmt: skip
+
+    def send_layer(layer: Layer) -> Descriptor:
+        packed = layer.packed
+        if packed is None or not client.has_blob(packed.digest):
+            packed = client.upload(_compressed(_read_layer(store, layer, image)))
+        kind = (
+            packed.media_type.rpartition("tar")[2].replace(".", "+")
+            if packed.media_type
+            else "+gzip"
+        )
+        return Descriptor(packed.digest, packed.size, f"{MEDIA}.layer.v1.tar{kind}")
+
+    def send(layers: list[Layer], config: bytes) -> None:
+        worker.on_stop(client.abort)
+        sent = {each.digest: send_layer(each) for each in {it.digest: it for it in layers}.values()}
+        client.add_blob(config)
+        manifest = {
+            "config": Descriptor(digest_of(config), len(config), f"{MEDIA}.config.v1+json"),
+            "layers": [sent[each.digest] for each in layers],
+        }
+        client.write_manifest(name.tag, msgspec.to_builtins(manifest))
+
+    with store.keep(image), storing(image.reference):
+        layers, config = store.record(image).layers, store.read_config(image)
+        await store.transfers.workers.run(owner, send, layers, config)
+
+
+def _compressed(parts: Iterator[bytes]) -> Iterator[bytes]:
+    compressor = isal_zlib.compressobj(isal_zlib.ISAL_DEFAULT_COMPRESSION, wbits=_GZIP)
+    yield from map(compressor.compress, parts)
+    yield compressor.flush()
+
+
+def _need(image: Image | None, reference: str) -> Image:
+    if image is None:
+        raise not_here(OwnedName.parse(reference))
+    return image

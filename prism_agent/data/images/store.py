@@ -1,0 +1,524 @@
+"""The images on this node: pulls them when sandboxes need them, and removes old ones."""
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Generator
+from functools import partial
+from pathlib import Path
+from typing import Self, TypeAlias
+
+from prism_agent.data.chunks.fetcher import DataUnavailableError
+from prism_agent.data.chunks.store import ChunkStore
+from prism_agent.data.images.cache import ImageCache
+from prism_agent.data.images.credentials import Credentials
+from prism_agent.data.images.errors import ImageError, ImageForgedError, ImageUnusableError
+from prism_agent.data.images.image import Image, OwnedName, StoredImage
+from prism_agent.data.images.layers import LayerFiles
+from prism_agent.data.images.loading import Loader, Offer
+from prism_agent.data.images.manifests import Configuration, digest_of, parse_config
+from prism_agent.data.images.pull import OnProgress, Pull
+from prism_agent.data.images.records import ImageRecord, ImageTable, Layer
+from prism_agent.data.images.remote import Remote, RemoteImage
+from prism_agent.data.images.settings import ImageSettings
+from prism_agent.data.images.storing import Transfer, Transfers, storing
+from prism_agent.data.images.worker.process import WorkerTurns, on_stop
+from prism_agent.data.images.writer import ImageWriter
+from prism_agent.storage.file_remover import remove_tree
+from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.image_names import SHARED, parse_image
+from prism_daemon_base.objects import is_object
+
+logger = logging.getLogger(__name__)
+
+#: Tasks of the worker that take a moment, and requests for manifests, at the same time.
+_WORKERS_MAX, _LOOKUPS_MAX = 4, 16
+#: Time between two searches for images that nothing needs.
+_UNUSED_INTERVAL_S = 1.0
+
+#: Takes the reference and the digest of an image that is about to be pulled. Returns other nodes
+#: that have it, perhaps after one of them has pulled it; None: this node is to pull it.
+AskCluster: TypeAlias = Callable[[OwnedName, str, OnProgress], Awaitable[Offer | None]]
+# The method `list` hides the type in the class.
+_StoredImages = list[StoredImage]
+_References = list[str]
+_Layers = list[Layer]
+
+
+def problem() -> str:
+    """Return why this process cannot use container images; empty if it can."""
+    return "" if os.geteuid() == 0 else "the agent does not run as root"
+
+
+class ImageStore:
+    """The container images of this node. Pulls work within an `async with` block.
+
+    Images have names for each project (`OwnedName`). All projects share equal chunks.
+
+    Args:
+        directory: Directory for the images; created if necessary.
+        settings: The settings.
+        in_use: Returns the digests of the images that sandboxes use. They are never removed.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        settings: ImageSettings,
+        in_use: Callable[[], Collection[str]] = tuple,
+    ) -> None:
+        #: Why this node can only use the image `host`; empty if it can use others.
+        self.problem = problem()
+        self.settings = settings
+        self._in_use = in_use
+        self._group = asyncio.TaskGroup()
+        self._tasks: set[asyncio.Task[None]] = set()
+        #: Running pulls, by reference. An image stays here until each caller has received it.
+        self._pulls: dict[OwnedName, Pull] = {}
+        directory.mkdir(mode=0o700, exist_ok=True)
+        #: For files that are removed soon. It is emptied at the start.
+        self.scratch = directory / "tmp"
+        #: The credentials for registries, to which the session adds those of the cluster.
+        self.credentials = Credentials(settings.credentials)
+        self._remote = Remote(self.credentials, settings.registries)
+        self.chunks = ChunkStore(directory / "chunks")
+        self._table = ImageTable(directory / "records")
+        self.cache = ImageCache(
+            directory / "spare", self.chunks, self._table, settings.disk_bytes, self._used,
+            self._release, lambda: bool(self.files.problem),
+        )  # fmt: skip
+        self.loader = Loader(self.chunks, self._table, self.cache, self._remote)
+        self.fetcher = self.loader.fetcher
+        self.files: LayerFiles = LayerFiles(directory / "unpacked", self.chunks, self.fetcher)
+        self.transfers = Transfers(self.chunks, self._table, self.cache)
+        #: For code that reads what users send, and takes only a moment.
+        self.workers = WorkerTurns(_WORKERS_MAX)
+        self._lookups = WorkerTurns(_LOOKUPS_MAX)
+        self._writer = ImageWriter(
+            self.chunks, self._table, self.cache, self.loader, self.files, in_use, self._start,
+            lambda: self.on_change(),
+        )  # fmt: skip
+        self.forgeries, self.suspect = self._writer.forgeries, self._writer.suspect
+        #: By the digest: the last image that `find` has returned. Most starts need the same ones.
+        self._loaded: dict[str, Image] = {}
+        self.ask_cluster: AskCluster | None = None
+        #: Called when an image or a reference was added or removed, or an image became complete.
+        self.on_change: Callable[[], None] = lambda: None
+
+    async def __aenter__(self) -> Self:
+        """Remove what an earlier agent process has left unfinished."""
+        self.cache.on_remove = self._note_removal
+        await asyncio.to_thread(self._recover)
+        await self.cache.recover()
+        self.loader.open()
+        await self._group.__aenter__()
+        # A large store takes many seconds, in which sandboxes must not wait.
+        self._start(self.loader.run(self.chunks.measure))
+        self._writer.open()
+        if self.files.problem and not self.problem:
+            logger.info("images are loaded completely and unpacked: %s", self.files.problem)
+        return self
+
+    def _recover(self) -> None:
+        remove_tree(self.scratch, ignore_errors=True)
+        self.scratch.mkdir(mode=0o700)
+        self._table.load()
+        self.chunks.recover()
+        self.files.recover()
+
+    async def __aexit__(self, *error: object) -> None:
+        """Cancel all pulls. Sandboxes keep their images."""
+        for pull in self._pulls.values():
+            pull.cancel()
+        for task in self._tasks:
+            task.cancel()
+        try:
+            await self._group.__aexit__(None, None, None)
+        finally:
+            await asyncio.to_thread(self.loader.close)
+            await self.files.close(is_needed=bool(self._in_use()))
+
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        task = self._group.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _used(self) -> set[str]:
+        """Return the digests of images that sandboxes use, or that a caller is about to get."""
+        pulled = (self._table.find(name) for name in self._pulls)
+        return {*self._in_use(), *self._writer.kept, *(each.digest for each in pulled if each)}
+
+    def _release(self, blob_id: str) -> None:
+        self.files.release(blob_id)
+        self.loader.forget(blob_id)
+
+    def _note_removal(self, digest: str) -> None:
+        self._loaded.pop(digest, None)
+        self.on_change()
+
+    def check_usable(self, name: object) -> None:
+        """Raise an ImageUnusableError if this node cannot use container images."""
+        if self.problem:
+            raise ImageUnusableError(
+                f"image {name}: this node only has the image `host`, because {self.problem}",
+                reason="IMAGES_UNSUPPORTED",
+            )
+
+    # ── find ──
+
+    def find(self, reference: str) -> Image | None:
+        """Return an image that a project has on this node. A digest also finds shared images.
+
+        Args:
+            reference: A reference as Docker reads it, or the digest of an image (sha256:…), with
+                its owner.
+
+        Raises:
+            InvalidArgumentError: The reference is invalid.
+            ImageError: The image is damaged.
+        """
+        name = OwnedName.parse(reference)
+        return self._use(self._search(name), name)
+
+    def get(self, reference: str) -> StoredImage | None:
+        """Return what is known about the image of `find`. This does not count as a use of it."""
+        record = self._search(OwnedName.parse(reference))
+        return self._describe(record, self._in_use()) if record else None
+
+    def load(self, digest: str, owner: str | None) -> Image | None:
+        """Return the image of a sandbox or snapshot, also if it has lost its references.
+
+        Args:
+            digest: Its digest.
+            owner: Only return it if this project has, or had, a reference. None: the caller checks
+                the right in another way.
+
+        Raises:
+            ImageError: The image is damaged.
+        """
+        record = self._table.records.get(digest)
+        if record is None or (owner is not None and not record.is_open_to(owner)):
+            return None
+        return self._use(record, OwnedName(owner or "", digest))
+
+    def record(self, image: Image) -> ImageRecord:
+        """Return the record of an image that was just found, or is kept. Do not change it.
+
+        Raises:
+            ImageForgedError: It was removed nevertheless, because it has failed its check.
+        """
+        record = self._table.records.get(image.digest)
+        if record is None or record.content_digest != image.content_digest:
+            raise ImageForgedError(image.reference)
+        return record
+
+    def _search(self, name: OwnedName) -> ImageRecord | None:
+        shared = self._table.find(name._replace(owner=SHARED)) if name.is_digest else None
+        return self._table.find(name) or shared
+
+    def _use(self, record: ImageRecord | None, name: OwnedName) -> Image | None:
+        if record is None:
+            return None
+        if name.is_digest:
+            name = next(iter(record.names_of(name.owner) or record.names_of(SHARED)), name)
+        self._table.touch(record.digest)
+        return self._image(record, str(name))
+
+    def _image(self, record: ImageRecord, reference: str) -> Image:
+        image = self._loaded.get(record.digest)
+        if image is None or image.reference != reference:
+            settings = parse_config(reference, self._read_config(record.digest, reference)).settings
+            layers, content = self.files.stack(record.layers), record.content_digest
+            image = Image(
+                reference,
+                record.digest,
+                layers,
+                settings,
+                content_digest=content,
+                size_bytes=record.size_bytes,
+            )
+            self._loaded[record.digest] = image
+        return image
+
+    def read_config(self, image: Image) -> bytes:
+        """Return the configuration of an image on this node: the content of its JSON file.
+
+        Raises:
+            ImageError: It cannot be read.
+        """
+        return self._read_config(image.digest, image.reference)
+
+    def _read_config(self, digest: str, name: str) -> bytes:
+        with contextlib.suppress(OSError):
+            if digest_of(data := self._table.read_config(digest)) == digest:
+                return data
+        raise ImageUnusableError(
+            f"image {name}: its configuration on this node is damaged: remove the image, and get "
+            "it again"
+        )
+
+    def list(self) -> _StoredImages:
+        """Return all container images of this node, the most recently used first."""
+        found, used = [], self._in_use()
+        for record in self._table.records.values():
+            with contextlib.suppress(ImageError):
+                found.append(self._describe(record, used))
+        return sorted(found, key=lambda each: (-each.last_used_s, each.references))
+
+    def references(self) -> _References:
+        """Return all references with their owners, those of the most recently used images first.
+
+        This is cheap.
+        """
+        latest_first = sorted(self._table.records, key=lambda each: -self._table.last_use_s(each))
+        return [name for each in latest_first for name in sorted(self._table.records[each].names)]
+
+    def records(self) -> Collection[ImageRecord]:
+        """Return the records of all images. Do not change them."""
+        return self._table.records.values()
+
+    def _describe(self, record: ImageRecord, used: Collection[str]) -> StoredImage:
+        names = record.names_of()
+        return StoredImage(
+            image=self._image(record, str(names[0]) if names else record.digest),
+            references=tuple(name.reference for name in names),
+            content_digest=record.content_digest,
+            size_bytes=record.size_bytes,
+            created_s=record.created_s,
+            last_used_s=self._table.last_use_s(record.digest),
+            in_use=record.digest in used,
+        )
+
+    def check_use(self, image: Image, owner: str) -> None:
+        """Raise an ImageDiskFullError if a new sandbox would keep too much for its project."""
+        record = self._table.records.get(image.digest)
+        if owner and record is not None and record.digest not in self._in_use():
+            name = OwnedName(owner, image.reference)
+            self.cache.check_share(name, self.cache.spaces(record.layers))
+
+    def keep(self, image: Image) -> contextlib.AbstractContextManager[None]:
+        """Do not remove an image before the end of the block."""
+        return self._writer.keep(image.digest)
+
+    # ── pull ──
+
+    async def pull(
+        self,
+        reference: str,
+        on_progress: OnProgress = lambda _: None,
+        *,
+        size_bytes_max: int = 0,
+    ) -> Image:
+        """Get the image that a registry has under a name, so that a sandbox can start from it.
+
+        If another node has pulled it, the data comes from there, when it is read; see `complete`.
+        Simultaneous pulls of one reference share one transfer. A cancelled pull ends when nobody
+        else waits for it.
+
+        Args:
+            reference: A reference as Docker reads it, with its owner.
+            on_progress: Called when the progress changes.
+            size_bytes_max: What the quota of the project leaves for a new image; 0: no limit.
+
+        Raises:
+            InvalidArgumentError: The reference is invalid.
+            ImageError: The image cannot be used; `code` is the reason.
+        """
+        name = OwnedName.parse(reference)
+        self.check_usable(name)
+        if name.is_digest:
+            raise NotFoundError(
+                f"image {name} is not on this node, and a digest does not say which registry has "
+                "it: use NAME@sha256:…",
+                reason="IMAGE_NOT_FOUND",
+            )
+        self.settings.registries.check_pull(parse_image(name.name))
+        pull = self._pulls.get(name)
+        if pull is None:
+            pull = self._pulls[name] = Pull(name)
+            pull.start(self._group.create_task(self._run(pull, size_bytes_max)))
+        try:
+            return await pull.wait(on_progress)
+        finally:
+            if pull.is_abandoned:
+                pull.cancel()
+                if self._pulls.get(name) is pull:
+                    del self._pulls[name]
+
+    async def _run(self, pull: Pull, size_bytes_max: int) -> None:
+        try:
+            remote = await self._lookups.run(pull.name.owner, self._remote.find, pull.name)
+            async with self.begin(pull.name, size_bytes_max, remote.config) as transfer:
+                layers = await self._from_cluster(pull, transfer, remote)
+                layers = layers or await self._from_registry(pull, transfer, remote)
+                record = await self._writer.add(
+                    transfer, remote.config, layers, False, pull.name.reference
+                )
+            pull.finish(self._image(record, str(pull.name)))
+        except PrismError as error:
+            pull.finish(error)
+        except Exception:  # no answer of a registry may end the agent
+            logger.exception("a pull has failed")
+            pull.finish(
+                ImageError(f"image {pull.name}: the log of the node's agent says why it failed")
+            )
+
+    async def _from_cluster(self, pull: Pull, transfer: Transfer, remote: RemoteImage) -> _Layers:
+        """Return the layers of an image if other nodes have them, and this one needs them."""
+        config = remote.config
+        known = self.transfers.known(pull.name.owner, config.layers)
+        if self.ask_cluster is None or known.keys() >= set(config.layers):
+            return []
+        if offer := await self.ask_cluster(pull.name, config.digest, pull.report):
+            try:
+                return await self._writer.take(transfer, config, offer, pull.report, remote.layers)
+            except (DataUnavailableError, ImageUnusableError) as error:
+                logger.info("other nodes fail", extra={"image": pull.name, "error": error.message})
+        return []
+
+    async def _from_registry(self, pull: Pull, transfer: Transfer, remote: RemoteImage) -> _Layers:
+        packed = dict(zip(remote.config.layers, remote.layers, strict=True))
+        count = pull.counter({digest: each.size for digest, each in packed.items()})
+
+        def download(digest: str) -> Generator[bytes, None, None]:
+            on_stop(remote.client.abort)
+            parts = remote.client.stream_blob(packed[digest], partial(count, digest))
+            return self.fetcher.counted("registry", parts)
+
+        wanted = [(each, partial(download, each), packed[each]) for each in remote.config.layers]
+        return await self.transfers.store_all(
+            transfer, wanted, lambda digest: count(digest, packed[digest].size)
+        )
+
+    # ── add ──
+
+    @contextlib.asynccontextmanager
+    async def begin(
+        self, name: OwnedName, size_bytes_max: int, config: Configuration | None = None
+    ) -> AsyncIterator[Transfer]:
+        """Return a transfer, as `Transfers.begin` does. An image that the project has is free."""
+        self.check_usable(name)
+        if config is not None and self._table.find(name._replace(name=config.digest)):
+            size_bytes_max = 0
+        async with self.transfers.begin(name, size_bytes_max) as transfer:
+            yield transfer
+
+    async def adopt(
+        self, name: OwnedName, config: bytes, offer: Offer, is_kept: bool, report: OnProgress
+    ) -> Image:
+        """Get an image that other nodes have.
+
+        Args:
+            name: The reference that it gets.
+            config: Its configuration.
+            offer: Its layers, and where they are.
+            is_kept: As in `ImageRecord.names`.
+            report: Called when the progress changes.
+
+        Raises:
+            ImageError: It cannot be used or stored.
+            DataUnavailableError: The nodes do not send it.
+        """
+        parsed = parse_config(str(name), config)
+        async with self.begin(name, 0) as transfer:
+            layers = await self._writer.take(transfer, parsed, offer, report)
+            return self._image(await self._writer.add(transfer, parsed, layers, is_kept), str(name))
+
+    async def save_as(self, image: Image, reference: str) -> None:
+        """Keep a complete image as an object. Raises an ImageError."""
+        offer = Offer([each.blob for each in self.record(image).layers], [], "")
+        name = OwnedName.parse(reference)
+        await self.adopt(name, self.read_config(image), offer, True, lambda _: None)
+
+    async def save(self, transfer: Transfer, config: Configuration, layers: _Layers) -> StoredImage:
+        """Store an image that no registry has. It is complete and on the disk when this returns.
+
+        Raises:
+            ImageError: It cannot be used or stored.
+        """
+        if not transfer.is_complete:
+            await self._writer.complete_transfer(transfer, config, layers, lambda _: None)
+        record = await self._writer.add(transfer, config, layers, not transfer.is_cache)
+        return self._describe(record, self._in_use())
+
+    # ── complete ──
+
+    async def complete(self, image: Image, on_progress: OnProgress = lambda _: None) -> None:
+        """Get all data of an image that this node does not have yet, and check its layers.
+
+        Raises:
+            DataUnavailableError: No source has some of it.
+            ImageError: It cannot be stored, or is forged.
+        """
+        await self._writer.complete(self.record(image), image.reference, on_progress)
+
+    async def persist(self, image: Image) -> None:
+        """Do what `complete` does, and make sure that the image survives a crash of the machine."""
+        await self.complete(image)
+        if (record := self.record(image)).boot_id:
+            with storing(image.reference):
+                await self._writer.sync(record)
+
+    def failed_read(self, digest: str, mounted_s: float, since_s: float | None) -> str:
+        """Do what `LayerFiles.failed_read` does for an image.
+
+        Without `since_s`, failures count as long as this node lacks some of the image.
+        """
+        if (record := self._table.records.get(digest)) is None:
+            return ""
+        if since_s is None:
+            return self.files.failed_read(
+                () if record.is_complete else record.blobs, mounted_s, mounted_s
+            )
+        return self.files.failed_read(record.blobs, mounted_s, since_s)
+
+    # ── remove ──
+
+    async def remove(self, reference: str) -> None:
+        """Remove an object or a tag. The image stays while it has others, or is in use.
+
+        Args:
+            reference: A reference; or the digest of an image, for all tags of its owner.
+
+        Raises:
+            InvalidArgumentError: The reference is invalid.
+            NotFoundError: This node does not have it.
+            ImageError: The image cannot be removed.
+        """
+        name = OwnedName.parse(reference)
+        record, names = self._table.find(name), [name]
+        if record is not None and name.is_digest:
+            names = [each for each in record.names_of(name.owner) if not is_object(each.name)]
+        if record is None or not names:
+            raise not_here(name)
+        self._table.remove_names(record, (each.reference for each in names))
+        with storing(name):
+            if record.names or record.digest in self._used():
+                self.on_change()
+                await self._writer.write(record)
+            else:
+                await self.cache.delete(record)
+
+    async def delete_unused(self) -> None:
+        """Delete each image that has no reference any more, after its last use.
+
+        Runs until cancelled. Do not call it before `in_use` knows all sandboxes of the node.
+        """
+        while True:
+            await asyncio.sleep(_UNUSED_INTERVAL_S)
+            nameless = [each for each in self._table.records.values() if not each.names]
+            used = self._used() if nameless else set()
+            unused = [each for each in nameless if each.digest not in used]
+            try:
+                for record in unused:
+                    self.cache.forget(record)
+                blobs = {blob for record in unused for blob in record.blobs}
+                await self.cache.collect(blobs | self.loader.pop_opened())
+            except OSError as error:
+                logger.warning("cannot delete an image", extra={"error": str(error)})
+
+
+def not_here(name: OwnedName) -> NotFoundError:
+    """Return the error for an image that this node does not have."""
+    return NotFoundError(f"image {name} is not on this node", reason="IMAGE_NOT_FOUND")

@@ -1,0 +1,262 @@
+"""Stores the layers of new images: of registries, of archives and of commits."""
+
+import asyncio
+import contextlib
+import errno
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final, TypeAlias
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from prism_agent.data.chunks.store import ChunkStore, Draft
+from prism_agent.data.images.cache import ImageCache
+from prism_agent.data.images.errors import (
+    ImageDiskFullError,
+    ImageError,
+    ImageQuotaError,
+)
+from prism_agent.data.images.image import OwnedName
+from prism_agent.data.images.layers import CHECK_BYTES, index_layer
+from prism_agent.data.images.manifests import Descriptor
+from prism_agent.data.images.records import ImageRecord, ImageTable, Layer
+from prism_agent.data.images.remote import damaged
+from prism_agent.data.images.worker.process import WorkerError, WorkerTurns
+from prism_agent.errors import first_exception
+from prism_contract.errors import PrismError
+from prism_contract.limits import MIB
+from prism_daemon_base.cancellation import join_thread
+
+#: Returns the archive of a layer, which can be compressed. It is called in a thread.
+OpenLayer: TypeAlias = Callable[[], Generator[bytes, None, None]]
+#: Layers that are read at the same time. One project has up to four: its registry can be slow
+#: forever.
+_LAYERS_AT_ONCE: Final = 8
+#: Further layers that virtual machines send. They can be slow on purpose, and must not delay pulls.
+_LAYERS_OF_GUESTS_AT_ONCE: Final = 4
+#: The share of a project is checked each time that a layer grows by this part of all space.
+_SHARE_STEP: Final = 1 / 256
+
+
+@dataclass(slots=True)
+class Transfer:
+    """The layers of one new image.
+
+    Attributes:
+        name: The reference that the image gets.
+        size_bytes_max: What the quota of the project leaves for it; 0: no limit.
+        hold: Keeps a blob until the transfer ends.
+        spaces: What it takes of the space for images; see `ImageCache.arriving`.
+        sizes: The size so far of each layer.
+        indexed: The blobs that this node has made for it.
+        is_cache: Whether the node may evict the image that it saves.
+        is_complete: As in `ImageRecord`; so are the following.
+    """
+
+    name: OwnedName
+    size_bytes_max: int
+    hold: Callable[[str], None]
+    spaces: dict[str, int]
+    sizes: dict[object, int] = field(default_factory=dict)
+    indexed: set[str] = field(default_factory=set)
+    is_cache: bool = False
+    is_complete: bool = True
+    asked_as: str = ""
+
+    def borrow(self, record: ImageRecord) -> None:
+        """Note that the image gets a layer of another one."""
+        self.is_complete &= record.is_complete
+
+    def check_quota(self, size_bytes: int) -> None:
+        """Raise an ImageQuotaError if the project has no room for an image of this size."""
+        if 0 < self.size_bytes_max < size_bytes:
+            raise ImageQuotaError(
+                f"image {self.name}: it needs {size_bytes / MIB:.0f} MiB or more, and the quota of "
+                f"the project for images has {self.size_bytes_max / MIB:.0f} MiB left"
+            )
+
+
+class Transfers:
+    """Stores layers, within the limits of the disk and of projects.
+
+    A project gets a layer only if it has sent or pulled all of it, also if another project has the
+    same one (docs/adr/0062). So it cannot get, or notice, the layers of others by their digests.
+
+    Args:
+        chunks: The blobs.
+        table: The images.
+        cache: Makes room.
+    """
+
+    def __init__(self, chunks: ChunkStore, table: ImageTable, cache: ImageCache) -> None:
+        self._chunks = chunks
+        self._table = table
+        self._cache = cache
+        #: For code that reads or writes a whole layer.
+        self.workers = WorkerTurns(_LAYERS_AT_ONCE)
+        self._workers_for_guests = WorkerTurns(_LAYERS_OF_GUESTS_AT_ONCE)
+        #: By owner and digest: held while a layer is stored, so that it comes only once.
+        self._locks = WeakValueDictionary[tuple[str, str], asyncio.Lock]()
+
+    @contextlib.asynccontextmanager
+    async def begin(self, name: OwnedName, size_bytes_max: int) -> AsyncIterator[Transfer]:
+        """Return a transfer. Layers that no image has at the end of the block are removed.
+
+        Spare ones stay for the next attempt if it is cancelled, or its registry fails.
+
+        Raises:
+            ImageError: Instead of an OSError of the block.
+        """
+        blobs, is_over = set[str](), True
+
+        def hold(blob_id: str) -> None:
+            blobs.add(blob_id)
+            keep(blob_id)
+
+        transfer = Transfer(name, size_bytes_max, hold, {})
+        try:
+            with (
+                self._cache.holding() as keep,
+                self._cache.arriving(name.owner, transfer.spaces),
+                storing(name),
+            ):
+                yield transfer
+        except (asyncio.CancelledError, PrismError) as error:
+            is_over = isinstance(error, PrismError) and error.reason != "REGISTRY_UNREACHABLE"
+            raise
+        finally:
+            if is_over:
+                digests = [each for each in transfer.sizes if isinstance(each, str)]
+                await self._cache.remove_spare(name.owner, digests)
+            await self._cache.collect(blobs)
+
+    def known(self, owner: str, digests: Sequence[str]) -> dict[str, tuple[ImageRecord, Layer]]:
+        """Return those of some layers that a project has on this node, each with its image.
+
+        Only complete images count. Otherwise a forged layer could spread to other images.
+        """
+        wanted, layers = set(digests), self._table.layers_of(owner)
+        found = (each for each in layers if each[1].digest in wanted and each[0].is_complete)
+        return {each[1].digest: each for each in found}
+
+    async def store_all(
+        self,
+        transfer: Transfer,
+        layers: Sequence[tuple[str, OpenLayer, Descriptor | None]],
+        on_known: Callable[[str], None] = lambda _: None,
+    ) -> list[Layer]:
+        """Store the layers that the project does not have yet, several at a time. Return all.
+
+        Args:
+            transfer: The transfer.
+            layers: Of each one the digest, the archive, and what the registry calls it.
+            on_known: Called with the digest of each layer that was not needed.
+
+        Raises:
+            ImageError: A layer cannot be read or stored.
+        """
+        owner = transfer.name.owner
+
+        async def store(digest: str, archive: OpenLayer, packed: Descriptor | None) -> Layer:
+            lock = self._locks.setdefault((owner, digest), asyncio.Lock())
+            was_busy = lock.locked()
+            async with lock:
+                record, layer = (self.known(owner, [digest]) if was_busy else known).get(
+                    digest, (None, self._cache.spare(owner, digest))
+                )
+                if record is not None and self._table.records.get(record.digest) is not record:
+                    layer = None  # it was removed meanwhile
+                if layer is None:
+                    layer = await self.store(transfer, archive, digest)
+                    self._cache.add_spare(owner, layer)
+                else:
+                    transfer.hold(layer.blob)
+                    transfer.sizes[digest] = layer.size_bytes
+                    transfer.spaces.update(self._cache.spaces([layer]))
+                    on_known(digest)
+            return msgspec.structs.replace(layer, packed=packed or layer.packed)
+
+        known = self.known(owner, [digest for digest, _, _ in layers])
+        distinct = {each[0]: each for each in layers}
+        # The largest first, so that it does not begin when all others have ended.
+        ordered = sorted(distinct.values(), key=lambda each: -each[2].size if each[2] else 0)
+        try:
+            async with asyncio.TaskGroup() as group:
+                tasks = {each[0]: group.create_task(store(*each)) for each in ordered}
+        except ExceptionGroup as errors:
+            raise first_exception(errors) from None
+        return [tasks[digest].result() for digest, _, _ in layers]
+
+    async def store(
+        self, transfer: Transfer, archive: OpenLayer, digest: str = "", *, is_of_guest: bool = False
+    ) -> Layer:
+        """Store one layer.
+
+        Args:
+            transfer: The transfer.
+            archive: The layer.
+            digest: The digest that it must have; empty: any.
+            is_of_guest: Whether the kernel of a sandbox sends it.
+
+        Raises:
+            ImageError: It cannot be read or stored.
+        """
+        name, loop = transfer.name, asyncio.get_running_loop()
+        key, draft = digest or object(), Draft(self._chunks)
+        transfer.sizes[key] = 0
+        workers = self._workers_for_guests if is_of_guest else self.workers
+        checked_bytes = 0
+
+        async def check_share() -> None:
+            self._cache.check_share(name, transfer.spaces)
+
+        def check(size_bytes: int) -> None:
+            nonlocal checked_bytes
+            transfer.sizes[key] = size_bytes
+            total_bytes = sum(transfer.sizes.copy().values())
+            transfer.check_quota(total_bytes)
+            # Equal chunks take no space, but each has a place in the index.
+            if total_bytes > self._cache.limit_bytes:
+                raise self._cache.too_large(str(name))
+            space_bytes = self._cache.space(size_bytes, draft.disk_bytes)
+            transfer.spaces[draft.directory] = space_bytes
+            if space_bytes > checked_bytes + _SHARE_STEP * self._cache.limit_bytes:
+                checked_bytes = space_bytes
+                asyncio.run_coroutine_threadsafe(check_share(), loop).result()
+            self.need_room(loop, str(name), CHECK_BYTES)
+
+        try:
+            await check_share()  # it holds the layers that it has got so far
+            try:
+                layer = await workers.run(name.owner, lambda: index_layer(draft, archive(), check))
+            except WorkerError as error:
+                raise damaged(name, f"a layer: {error}") from None
+            if digest not in ("", layer.digest):
+                raise damaged(name, "a layer has another digest")
+            transfer.hold(layer.blob)
+            transfer.spaces[layer.blob] = transfer.spaces.pop(draft.directory)
+            await check_share()
+            transfer.indexed.add(layer.blob)
+            await join_thread(
+                loop.run_in_executor(None, self._chunks.keep, draft.directory, layer.blob)
+            )
+        except BaseException:
+            await join_thread(loop.run_in_executor(None, self._chunks.remove, draft.directory))
+            raise
+        return layer
+
+    def need_room(self, loop: asyncio.AbstractEventLoop, name: str, size_bytes: int) -> None:
+        """Do what `ImageCache.make_room` does, from a thread."""
+        if self._cache.shortage(name, size_bytes) is not None:
+            asyncio.run_coroutine_threadsafe(self._cache.make_room(name, size_bytes), loop).result()
+
+
+@contextlib.contextmanager
+def storing(name: object) -> Iterator[None]:
+    """Turn an OSError of the block into an ImageError."""
+    try:
+        yield
+    except OSError as error:
+        kind = ImageDiskFullError if error.errno in (errno.ENOSPC, errno.EDQUOT) else ImageError
+        raise kind(f"image {name}: the node cannot store it: {error.strerror or error}") from None

@@ -1,0 +1,217 @@
+"""The tasks of the worker that read a layer, while it arrives. The layer can be compressed."""
+
+import bz2
+import io
+import lzma
+import struct
+from array import array
+from collections import deque
+from collections.abc import Iterator
+from functools import partial
+from typing import IO, Any, Final
+
+import msgspec
+import zstandard
+from isal import igzip, isal_zlib
+
+from prism_agent.data.chunks.blob import CHUNK_BYTES
+from prism_agent.data.images.worker import erofs
+from prism_agent.data.images.worker.protocol import FRAME, ListedFile, UnreadableError
+from prism_agent.data.images.worker.tree import HOLE_BYTES, LayerError, Node, Tree
+from prism_contract.archive.compressed import XzFile
+from prism_contract.archive.entry import BLOCK, Entry
+from prism_contract.archive.reader import AREAS_MAX, ArchiveError, ArchiveReader
+
+#: The data of a file of this size gets chunks of its own, so it is stored once however many layers
+#: have it. Smaller files share chunks with their neighbours, which programs often read too.
+_OWN_CHUNKS_BYTES: Final = 64 * 1024
+#: Small enough for the cache of a processor.
+_PART_BYTES: Final = 256 * 1024
+#: Smaller files are not searched for zeros: overlayfs copies this much at once, with its holes.
+_SEARCHED_BYTES_MIN: Final = 1024 * 1024
+_ZEROS: Final = bytes(HOLE_BYTES)
+_START_BYTES: Final = 6
+_DAMAGED: Final[Any] = (
+    ArchiveError, LayerError, OSError, EOFError, ValueError, isal_zlib.error, lzma.LZMAError,
+    zstandard.ZstdError,
+)  # fmt: skip
+
+
+class _Again(io.RawIOBase):
+    """A stream whose first bytes were read already."""
+
+    def __init__(self, start: bytes, rest: Any) -> None:
+        self._start, self._rest = start, rest
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        if not self._start:
+            return int(self._rest.readinto1(buffer))
+        size = min(len(buffer), len(self._start))
+        buffer[:size], self._start = self._start[:size], self._start[size:]
+        return size
+
+
+def _decompressor(start: bytes) -> Any:
+    """Return what opens a file that begins with some bytes; None: it is not compressed."""
+    if start.startswith(b"\x1f\x8b"):
+        return igzip.open
+    # The second form is a frame that readers skip.
+    if start.startswith(b"\x28\xb5\x2f\xfd") or start[1:4] == b"\x2a\x4d\x18":
+        return partial(zstandard.ZstdDecompressor().stream_reader, read_across_frames=True)
+    if start.startswith(b"BZh") and start[4:] == b"1A":
+        return bz2.BZ2File
+    return XzFile if start == b"\xfd7zXZ\0" else None
+
+
+def decompress(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the content of a file, which can be compressed with gzip, zstd, bzip2 or xz.
+
+    Raises:
+        UnreadableError: It is damaged, or needs too much memory.
+    """
+    start = file.read(_START_BYTES)
+    source: Any = io.BufferedReader(_Again(start, file))
+    if open_packed := _decompressor(start):
+        source = open_packed(source)
+    try:
+        while data := source.read(_PART_BYTES):
+            yield data
+    except _DAMAGED as error:
+        raise UnreadableError(str(error)) from None
+
+
+class _HoleFinder:
+    """Turns the long runs of zeros in a file into holes. Docker and commits store holes as zeros.
+
+    The result does not depend on the parts in which the data arrives.
+    """
+
+    def __init__(self, file: Node) -> None:
+        self._areas = file.areas = array("q")
+        file.has_zeros = True
+        self._size = file.size
+        #: How much has arrived, and where the last area ends.
+        self._offset = self._end = 0
+
+    def write(self, data: memoryview) -> None:
+        while data:
+            start = self._offset - self._offset % HOLE_BYTES
+            end = min(start + HOLE_BYTES, self._size)
+            part, data = data[: end - self._offset], data[end - self._offset :]
+            self._offset += len(part)
+            if _ZEROS.startswith(part):
+                continue
+            if not self._areas or (start > self._end and len(self._areas) < 2 * AREAS_MAX):
+                self._areas.extend((start, 0))
+            self._areas[-1], self._end = end - self._areas[-2], end
+
+
+class _Layer:
+    """Reads the archive of a layer, and decides where its chunks end."""
+
+    def __init__(self) -> None:
+        self.tree = Tree()
+        self.size_bytes = 0
+        #: Positions at which a chunk must end, in order.
+        self.cuts = deque[int]()
+        self._reader = ArchiveReader(self)
+        #: The end of the last entry's data.
+        self._end = 0
+        self._holes: _HoleFinder | None = None
+
+    def read(self, file: IO[bytes]) -> Iterator[bytes]:
+        """Yield the archive, each part after its entries were added to the tree."""
+        start = b""
+        try:
+            for data in decompress(file):
+                start += data[: _START_BYTES - len(start)]
+                self.size_bytes += len(data)
+                self._reader.feed(data)
+                yield data
+        except _DAMAGED as error:
+            raise UnreadableError(str(error)) from None
+        # Nodes read the stored archive again, to check or unpack it, and must get the same files.
+        if _decompressor(start):
+            raise UnreadableError("the name of its first file looks like compressed data")
+        # Some programs leave out the blocks that end an archive, and even the last zeros.
+        last_block = range(self._end, self._end + -self._end % BLOCK + 1)
+        if not self._reader.is_complete and self.size_bytes not in last_block:
+            raise UnreadableError("it ends too early")
+
+    def begin(self, entry: Entry) -> None:
+        position, size = self._reader.position, entry.data_bytes
+        file = self.tree.add(entry, position)
+        if file and size >= _SEARCHED_BYTES_MIN and file.size == size:
+            self._holes = _HoleFinder(file)
+        self._end = position + size
+        if size >= _OWN_CHUNKS_BYTES:
+            self.cuts += (position, self._end)
+
+    def write(self, data: memoryview) -> None:
+        if self._holes:
+            self._holes.write(data)
+
+    def end(self) -> None:
+        self._holes = None
+
+
+def index_layer(file: IO[bytes]) -> Iterator[bytes | memoryview]:
+    """Yield three lists of frames, each with an empty frame at its end.
+
+    They are the chunks of the archive; the chunks of the file system's metadata; and the size of
+    the device (64 bits) with the extents.
+
+    Raises:
+        UnreadableError: It is no layer.
+    """
+    layer, start, held = _Layer(), 0, list[memoryview]()
+    for data in layer.read(file):
+        rest = memoryview(data)
+        while True:
+            while layer.cuts and layer.cuts[0] <= start:
+                layer.cuts.popleft()
+            end = min(start + CHUNK_BYTES, layer.cuts[0]) if layer.cuts else start + CHUNK_BYTES
+            if end > layer.size_bytes:
+                break
+            taken = len(rest) - (layer.size_bytes - end)
+            yield FRAME.pack(end - start)
+            yield from (*held, rest[:taken])
+            start, held, rest = end, [], rest[taken:]
+        held.append(rest)
+    yield from _frames(b"".join(held))
+    try:
+        built = erofs.build(layer.tree, layer.size_bytes)
+    except LayerError as error:
+        raise UnreadableError(str(error)) from None
+    yield from _frames(built.metadata)
+    yield from _frames(struct.pack("<Q", built.device_bytes) + built.extents)
+
+
+def list_layer(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield a frame with a `ListedFile` for each name in a layer, and then an empty one.
+
+    Raises:
+        UnreadableError: It is no layer.
+    """
+    layer = _Layer()
+    deque(layer.read(file), 0)
+    numbers = {layer.tree.root: 0}
+    for number, (directory, name, node) in enumerate(layer.tree.walk(), 1):
+        listed = ListedFile(
+            numbers[directory], name, numbers.setdefault(node, number), node.mode, node.uid,
+            node.gid, node.modified_ns, node.size, node.target, node.device,
+            node.attributes or {}, list(node.data()),
+        )  # fmt: skip
+        data = msgspec.msgpack.encode(listed)
+        yield FRAME.pack(len(data)) + data
+    yield FRAME.pack(0)
+
+
+def _frames(data: bytes | bytearray) -> Iterator[bytes | memoryview]:
+    for start in range(0, len(data), CHUNK_BYTES):
+        part = memoryview(data)[start : start + CHUNK_BYTES]
+        yield from (FRAME.pack(len(part)), part)
+    yield FRAME.pack(0)

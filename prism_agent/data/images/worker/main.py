@@ -1,0 +1,106 @@
+"""Makes a worker for each task: python -m prism_agent.data.images.worker.main.
+
+A new Python would need 0.1 s for each layer. So this process imports all that workers need, and
+forks. It reads nothing of users. It ends with the agent, or when it has had no task for a while.
+
+Its standard input is a socket. Each packet has the name of a task and four descriptors: the input,
+the output, a file for errors, and a socket to which the worker sends a descriptor of its process.
+The output is JSON, or the data that a task yields. At the end, the file has `SUCCESS`, or why the
+task has failed, as JSON.
+"""
+
+import gc
+import json
+import os
+import signal
+import socket
+import sys
+from collections.abc import Iterator
+from typing import Final
+
+from prism_agent.data.images.worker import layers, tasks
+from prism_agent.data.images.worker.protocol import SUCCESS, UnreadableError
+from prism_agent.linux.missing_calls import add_missing_calls
+from prism_agent.linux.project_processes import raise_oom_score
+from prism_agent.linux.seccomp import confine
+from prism_contract.errors import InvalidArgumentError
+from prism_contract.limits import MIB
+
+#: The headers of an archive take up to 130 MiB, and Python some 60 MiB.
+MEMORY_BYTES: Final = 400 * MIB
+#: The hardest valid requests take less than a second.
+CPU_S: Final = 10
+#: To decompress an archive of 10 GiB takes two minutes.
+STREAM_CPU_S: Final = 3600
+#: For the tasks that read a layer: its list of files, and a window of zstd of up to 128 MiB.
+LAYER_MEMORY_BYTES: Final = 1024 * MIB
+_IDLE_S: Final = 60.0
+_NAME_BYTES_MAX: Final = 64
+
+
+def main() -> None:
+    """Make workers."""
+    add_missing_calls()
+    raise_oom_score()
+    os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+    os.chdir("/")
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    agent = socket.socket(fileno=os.dup(0))
+    agent.settimeout(_IDLE_S)
+    while True:
+        try:
+            name, descriptors, _, _ = socket.recv_fds(agent, _NAME_BYTES_MAX, 4)
+        except TimeoutError:
+            return
+        if not name:
+            return
+        if not os.fork():
+            try:
+                agent.close()
+                _take(descriptors)
+                sys.stderr.write(_run(name.decode()))
+                sys.stderr.flush()
+            except BaseException:  # noqa: BLE001 - the agent logs it
+                sys.excepthook(*sys.exc_info())
+            finally:
+                os._exit(0)
+        for each in descriptors:
+            os.close(each)
+
+
+def _take(descriptors: list[int]) -> None:
+    """Tell the agent about this worker, and keep only the three standard descriptors."""
+    with socket.socket(fileno=descriptors.pop()) as answer:
+        socket.send_fds(answer, [b"\0"], [os.pidfd_open(os.getpid())])
+    for number, descriptor in enumerate(descriptors):
+        os.dup2(descriptor, number)
+    os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+
+
+def _run(name: str) -> str:
+    """Run one task, and return the text for the file of errors."""
+    work, memory_bytes, cpu_s = getattr(layers, name, None), LAYER_MEMORY_BYTES, STREAM_CPU_S
+    if work is None:
+        work, memory_bytes, cpu_s = getattr(tasks, name), MEMORY_BYTES, CPU_S
+    gc.disable()  # nothing has cycles, and it would look at all files of a layer again and again
+    confine(memory_bytes, cpu_s)
+    try:
+        with open(0, "rb") as file, open(1, "wb") as output:
+            result = work(file)
+            if not isinstance(result, Iterator):
+                result = iter((json.dumps(result).encode(),))
+            for data in result:
+                output.write(data)
+    except InvalidArgumentError as error:
+        problem = {"message": error.message, "field": error.field, "reason": error.reason}
+    except UnreadableError as error:
+        problem = {"message": str(error)}
+    except MemoryError:
+        problem = {"message": f"it needs more than {memory_bytes >> 20} MiB of memory"}
+    else:
+        return SUCCESS
+    return json.dumps(problem)
+
+
+if __name__ == "__main__":
+    main()

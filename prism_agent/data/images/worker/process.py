@@ -1,0 +1,350 @@
+"""Starts the worker for a task, and returns its result.
+
+`WorkerTurns` runs code that uses workers, for one project after the other. All functions block.
+"""
+
+import asyncio
+import atexit
+import errno
+import fcntl
+import json
+import logging
+import os
+import select
+import signal
+import socket
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
+from functools import partial
+from typing import IO, Any, Final, ParamSpec, TypeVar
+
+from prism_agent.data.images.worker.protocol import FRAME, SUCCESS
+from prism_agent.linux.project_processes import charged
+from prism_contract.errors import InvalidArgumentError
+from prism_contract.image_names import project_of_owner
+from prism_contract.limits import MIB
+from prism_daemon_base.cancellation import join_thread
+from prism_daemon_base.fairness import SharedSlots
+
+logger = logging.getLogger(__name__)
+
+#: Sizes of a result, and of the text of an error.
+_RESULT_BYTES_MAX, _ERROR_BYTES_MAX = 8 * MIB, 4096
+_PART_BYTES: Final = 1 * MIB
+#: Smaller parts of the input are sent together.
+_FEED_BYTES: Final = 64 * 1024
+_Parameters = ParamSpec("_Parameters")
+_Result = TypeVar("_Result")
+
+
+class Stop:
+    """Ends the work of a thread, from another thread."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._is_set = False
+        self._ends: list[Callable[[], None]] = []
+
+    def set(self) -> None:
+        """End what runs now, and what the thread starts later."""
+        with self._lock:
+            self._is_set = True
+            for end in self._ends:
+                end()
+
+    def watch(self, end: Callable[[], None]) -> None:
+        """Remember a function that ends a worker, or a transfer."""
+        with self._lock:
+            self._ends.append(end)
+            if self._is_set:
+                end()
+
+
+#: Ends the workers that the current thread starts.
+stop_of_thread: Final[ContextVar[Stop]] = ContextVar("stop_of_thread")
+_owner: Final = ContextVar("owner", default="")
+
+
+@contextmanager
+def working_for(owner: str) -> Iterator[None]:
+    """Count the memory of the workers that the block starts for an owner of images."""
+    token = _owner.set(owner)
+    try:
+        yield
+    finally:
+        _owner.reset(token)
+
+
+def on_stop(end: Callable[[], None]) -> None:
+    """Call a function if the work of `WorkerTurns.run` in this thread is cancelled."""
+    if stop := stop_of_thread.get(None):
+        stop.watch(end)
+
+
+class WorkerError(Exception):
+    """The worker cannot read what a user has sent. The message says why."""
+
+
+def configure(base: str, changes: Sequence[str], settings: str) -> dict[str, Any]:
+    """Return the configuration of an image with other settings.
+
+    Args:
+        base: The configuration, as JSON.
+        changes: Instructions of a Dockerfile that change the settings.
+        settings: Take these settings instead of those in `base`, as JSON; empty: do not.
+
+    Raises:
+        InvalidArgumentError: An instruction or the settings are invalid.
+    """
+    with tempfile.TemporaryFile() as file:
+        file.write(json.dumps({"base": base, "changes": [*changes], "settings": settings}).encode())
+        file.flush()
+        try:
+            return dict(run("configure", file))
+        except WorkerError as error:
+            raise InvalidArgumentError(f"changes: {error}", field="changes") from None
+
+
+def run(task: str, file: IO[bytes]) -> Any:
+    """Run a task that returns one result.
+
+    Args:
+        task: Name of a function in `tasks`.
+        file: Its input, which is read from the beginning.
+
+    Raises:
+        InvalidArgumentError: An argument of the user is invalid.
+        WorkerError: The input cannot be read, or takes too much memory or time.
+    """
+    # Opened again, so that the worker cannot write to it, and reads from its beginning.
+    with open(f"/proc/self/fd/{file.fileno()}", "rb") as source, _started(task, source) as output:
+        result = output.read(_RESULT_BYTES_MAX + 1)
+        if len(result) > _RESULT_BYTES_MAX:
+            raise WorkerError("its description is too large")
+    return json.loads(result)
+
+
+@contextmanager
+def piped(task: str, parts: Generator[bytes, None, None]) -> Iterator[IO[bytes]]:
+    """Run a task that reads its input while it arrives, and return its output.
+
+    Args:
+        task: Name of a function in `layers`.
+        parts: The input. Another thread reads and closes it before the block ends. What it raises
+            is raised here, instead of what follows from the missing input.
+
+    Raises:
+        WorkerError: The input cannot be read, or takes too much memory or time.
+    """
+    failures: list[BaseException] = []
+    reading, writing = _pipe()
+
+    def feed() -> None:
+        with suppress(BrokenPipeError), open(writing, "wb", _FEED_BYTES) as pipe:
+            while True:
+                try:
+                    data = next(parts, None)
+                except BaseException as error:  # noqa: BLE001 - raised in the other thread
+                    failures.append(error)
+                    return
+                if data is None:
+                    return
+                pipe.write(data)
+
+    feeder = threading.Thread(target=feed, name="image-input")
+    feeder.start()
+    try:
+        with open(reading, "rb") as source, _started(task, source) as output:
+            yield output
+    except WorkerError:
+        feeder.join()
+        if not failures:
+            raise
+    finally:
+        feeder.join()
+        parts.close()
+    if failures:
+        raise failures[0]
+
+
+def read_frames(output: IO[bytes], size_max: int) -> Iterator[bytes]:
+    """Yield the frames of a worker up to an empty one.
+
+    Raises:
+        EOFError: The worker has failed. The end of its block says why.
+    """
+    while len(header := output.read(FRAME.size)) == FRAME.size:
+        (size,) = FRAME.unpack(header)
+        if not size:
+            return
+        if size > size_max:
+            raise WorkerError("its description is too large")
+        if len(data := output.read(size)) < size:
+            break
+        yield data
+    raise EOFError
+
+
+def _pipe() -> tuple[int, int]:
+    """Return a pipe that holds several chunks, so that its ends seldom wait for each other."""
+    reading, writing = os.pipe2(os.O_CLOEXEC)
+    with suppress(OSError):  # a user without root has only some such pipes
+        fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, _PART_BYTES)
+    return reading, writing
+
+
+@contextmanager
+def _started(task: str, source: IO[bytes]) -> Iterator[IO[bytes]]:
+    """Start a worker, and return its output. It has ended when the block ends.
+
+    Args:
+        task: Name of its function.
+        source: Its input. It is closed here, so that a pipe ends with the worker.
+    """
+    reading, writing = _pipe()
+    with open(reading, "rb") as output, tempfile.TemporaryFile() as errors:
+        try:
+            process = _parent.fork(task, [source.fileno(), writing, errors.fileno()])
+        finally:
+            os.close(writing)
+            source.close()
+        # It is an object, so that a late `kill` fails instead of using another descriptor.
+        with process, charged("worker", project_of_owner(_owner.get()), process.fileno()) as charge:
+            on_stop(partial(_kill, process))
+            is_cut = False
+            try:
+                yield output
+            except EOFError:
+                is_cut = True
+            except BaseException:
+                _kill(process)
+                raise
+            finally:
+                output.close()
+                ended = select.poll()
+                ended.register(process, select.POLLIN)
+                ended.poll()
+        errors.seek(0)
+        if (text := errors.read()) != SUCCESS.encode() or is_cut:
+            if charge.is_killed:
+                raise WorkerError("the node ran out of memory while it was read: try again")
+            raise _read_error(text[-_ERROR_BYTES_MAX:])
+
+
+def _kill(process: IO[bytes]) -> None:
+    with suppress(ValueError, OSError):  # it has ended
+        signal.pidfd_send_signal(process.fileno(), signal.SIGKILL)
+
+
+class _Parent:
+    """The process from which workers are forked. It is started when it is needed."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._socket: socket.socket | None = None
+
+    def fork(self, task: str, descriptors: list[int]) -> IO[bytes]:
+        """Start a worker, as `main.py` describes it, and return a descriptor of its process.
+
+        Raises:
+            OSError: It cannot be started.
+        """
+        # The parent can end at any time.
+        for _ in range(2):
+            own, of_worker = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with self._lock, own:
+                parent = self._socket = self._socket or self._start()
+                with of_worker, suppress(ConnectionError):
+                    socket.send_fds(parent, [task.encode()], [*descriptors, of_worker.fileno()])
+                for process in socket.recv_fds(own, 1, 1)[1]:
+                    os.set_inheritable(process, False)
+                    return open(process, "rb", buffering=0)
+                self.close()
+        raise OSError(errno.EIO, "the worker for images does not start")
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+    @staticmethod
+    def _start() -> socket.socket:
+        own, of_parent = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with of_parent:
+            pid = os.posix_spawn(
+                sys.executable,
+                # Without the module `site`, it starts in half the time.
+                [sys.executable, "-SP", "-m", f"{__package__}.main"],
+                {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                file_actions=[
+                    (os.POSIX_SPAWN_DUP2, of_parent.fileno(), 0),
+                    (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
+                    (os.POSIX_SPAWN_DUP2, 1, 2),
+                ],
+                setsid=True,
+            )
+        threading.Thread(target=os.waitpid, args=(pid, 0), name="workers", daemon=True).start()
+        return own
+
+
+_parent: Final = _Parent()
+atexit.register(_parent.close)
+
+
+def _read_error(text: bytes) -> Exception:
+    """Return why a worker has failed."""
+    try:
+        problem = json.loads(text)
+        message = str(problem["message"])
+    except (ValueError, LookupError, TypeError):
+        # Empty if the kernel has killed it.
+        logger.warning("a worker failed", extra={"output": text.decode(errors="replace")})
+        return WorkerError("it takes too much time or memory")
+    if "reason" not in problem:
+        return WorkerError(message)
+    return InvalidArgumentError(message, field=str(problem["field"]), reason=str(problem["reason"]))
+
+
+class WorkerTurns:
+    """Limits the workers, and those of each project. A worker can be busy for an hour.
+
+    The code has threads of its own: if it waited in those of the agent, nothing else could run.
+
+    Args:
+        limit: Workers at the same time. One project can have half of them.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._slots = SharedSlots(limit)
+        self._threads = ThreadPoolExecutor(limit, "image-worker")
+
+    async def run(
+        self,
+        project: str,
+        work: Callable[_Parameters, _Result],
+        *arguments: _Parameters.args,
+        **named: _Parameters.kwargs,
+    ) -> _Result:
+        """Run a function that blocks, and return its result.
+
+        If this is cancelled, the worker is killed, and the function has ended before this call.
+
+        Args:
+            project: The project whose images are read.
+            work: The function. It uses one worker at a time.
+            arguments: Its arguments.
+            named: More of them.
+        """
+        async with self._slots.turn(project):
+            stop, context = Stop(), copy_context()
+            context.run(stop_of_thread.set, stop)
+            context.run(_owner.set, project)
+            running = asyncio.get_running_loop().run_in_executor(
+                self._threads, lambda: context.run(work, *arguments, **named)
+            )
+            return await join_thread(running, stop.set)

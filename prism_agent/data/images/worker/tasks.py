@@ -1,0 +1,188 @@
+"""The tasks of the worker: archives, Dockerfile instructions and settings of images."""
+
+import io
+import json
+import posixpath
+import tarfile
+from typing import IO, Any, Final
+
+import msgspec
+
+from prism_agent.data.images.manifests import choose_manifest, parse_manifest
+from prism_agent.data.images.worker.protocol import ArchivedImage, UnreadableError
+from prism_contract.dockerfile.config import CONFIG_BYTES_MAX, apply
+from prism_contract.dockerfile.parser import parse_change
+from prism_contract.errors import InvalidArgumentError
+from prism_contract.image_names import parse_image
+from prism_contract.limits import MIB
+
+#: Larger lists of images are refused.
+_LIST_BYTES_MAX: Final = 4 * MIB
+#: All headers of an archive, with its list of images. `tarfile` keeps them in memory.
+_HEADER_BYTES_MAX: Final = 16 * MIB
+_FULL_NAME: Final = "io.containerd.image.name"
+_SHORT_NAME: Final = "org.opencontainers.image.ref.name"
+#: Files that only an archive of images has.
+_LISTS: Final = frozenset({"manifest.json", "index.json", "oci-layout"})
+#: The parts of a configuration that a new image keeps. Others, of old versions of Docker, describe
+#: the container in which the image was built.
+_KEPT: Final = frozenset({"architecture", "variant", "os", "config", "rootfs", "history"})
+
+
+#: What the readers of the standard library raise for damaged files.
+_DAMAGED: Final = (
+    OSError, tarfile.TarError, ValueError, RecursionError, LookupError, TypeError, AttributeError,
+)  # fmt: skip
+
+
+# ── Settings ─────────────────────────────────────────────────────────────────────────────────────
+
+
+def configure(file: IO[bytes]) -> dict[str, Any]:
+    """Return the configuration of an image with other settings.
+
+    Args:
+        file: The arguments of `process.configure`, as a JSON object.
+
+    Raises:
+        InvalidArgumentError: An instruction or the settings are invalid.
+    """
+    request = json.load(file)
+    base, text = json.loads(request["base"]), request["settings"]
+    try:
+        settings = json.loads(text) if text else base.get("config") or {}
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgumentError(f"settings_json: {error}", field="settings_json") from None
+    if not isinstance(settings, dict):
+        raise InvalidArgumentError("settings_json: it is no JSON object", field="settings_json")
+    apply(settings, map(parse_change, request["changes"]))
+    config = {**{key: value for key, value in base.items() if key in _KEPT}, "config": settings}
+    if len(json.dumps(config)) > CONFIG_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"changes: the configuration would have more than {CONFIG_BYTES_MAX >> 20} MiB",
+            field="changes",
+        )
+    return config
+
+
+# ── Archives of images ───────────────────────────────────────────────────────────────────────────
+
+
+class _HeaderFile(io.FileIO):
+    """An archive of which only the headers and the list of images are read."""
+
+    _left_bytes = _HEADER_BYTES_MAX
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        if size is None or not 0 <= size <= self._left_bytes:
+            raise tarfile.ReadError("its headers are too large")
+        self._left_bytes -= size
+        return super().read(size) or b""
+
+
+class _Archive:
+    """The files in a tar file. Links lead only to other files in it."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = _HeaderFile(file.fileno(), closefd=False)
+        with tarfile.open(fileobj=self._file, mode="r:") as archive:
+            # `tar -cf layout.tar .` puts ./ before the names.
+            self._members = {posixpath.normpath(each.name): each for each in archive}
+
+    def find(self, name: str) -> tuple[int, int] | None:
+        """Return the position and the size of a file; None if there is none."""
+        member = self._members.get(posixpath.normpath(name))
+        # `docker save` writes a link for a layer that is equal to another one.
+        if member is not None and (member.issym() or member.islnk()):
+            above = posixpath.dirname(member.name) if member.issym() else ""
+            member = self._members.get(posixpath.normpath(posixpath.join(above, member.linkname)))
+        if member is None or not member.isreg() or member.issparse():
+            return None
+        return member.offset_data, member.size
+
+    def need(self, name: str) -> tuple[int, int]:
+        if (found := self.find(name)) is None:
+            raise ValueError(f"it has no file {name[:100]}")
+        return found
+
+    def read(self, name: str) -> bytes:
+        position, size = self.need(name)
+        if size > _LIST_BYTES_MAX:
+            raise ValueError(f"{name[:100]} is too large")
+        self._file.seek(position)
+        return self._file.read(size)
+
+
+def list_images(file: IO[bytes]) -> Any:
+    """Return an `ArchivedImage` for each image in a tar file of `docker save` or of an OCI layout.
+
+    Raises:
+        UnreadableError: It is no such file.
+        InvalidArgumentError: A name in it is invalid.
+    """
+    try:
+        archive = _Archive(file)
+        # Newer versions of Docker write both lists; the first one has the names.
+        if archive.find("manifest.json"):
+            return msgspec.to_builtins(_list_docker(archive))
+        if archive.find("index.json"):
+            return msgspec.to_builtins(_list_layout(archive))
+    except _DAMAGED as error:
+        raise UnreadableError(str(error)) from None
+    raise UnreadableError("it has neither manifest.json nor index.json")
+
+
+def _list_docker(archive: _Archive) -> list[ArchivedImage]:
+    return [
+        ArchivedImage(
+            _complete(name), archive.need(each["Config"]), [*map(archive.find, each["Layers"])]
+        )
+        for each in json.loads(archive.read("manifest.json"))
+        for name in each.get("RepoTags") or [""]
+    ]
+
+
+def _list_layout(archive: _Archive) -> list[ArchivedImage]:
+    def path(digest: str) -> str:
+        return f"blobs/{digest.replace(':', '/')}"
+
+    images = []
+    for each in json.loads(archive.read("index.json"))["manifests"]:
+        annotations = each.get("annotations") or {}
+        short = annotations.get(_SHORT_NAME, "")
+        # A short name such as `latest` is only a tag.
+        full = annotations.get(_FULL_NAME) or (short if "/" in short or ":" in short else "")
+        manifest = parse_manifest(archive.read(path(each["digest"])))
+        if manifest.manifests is not None:
+            if (chosen := choose_manifest(manifest)) is None:
+                raise ValueError("it has no variant for this node's architecture")
+            manifest = parse_manifest(archive.read(path(chosen.digest)))
+        if manifest.config is None:
+            raise ValueError("a manifest has no configuration")
+        layers = [archive.find(path(layer.digest)) for layer in manifest.layers]
+        config = archive.need(path(manifest.config.digest))
+        images.append(ArchivedImage(_complete(full), config, layers))
+    return images
+
+
+def _complete(name: str) -> str:
+    return str(parse_image(name)) if name else ""
+
+
+def check_rootfs(file: IO[bytes]) -> None:
+    """Check that a tar file begins as a root file system can, and not as an archive of images.
+
+    Raises:
+        UnreadableError: It does not.
+    """
+    try:
+        source = _HeaderFile(file.fileno(), closefd=False)
+        with tarfile.open(fileobj=source, mode="r:") as archive:
+            found = (archive.next(), archive.next())
+    except _DAMAGED as error:
+        raise UnreadableError(str(error)) from None
+    names = {member.name.removeprefix("./") for member in found if member}
+    if not names:
+        raise UnreadableError("it is empty")
+    if names & _LISTS:
+        raise UnreadableError("it is an archive of images: leave out --rootfs")

@@ -1,0 +1,330 @@
+"""Gives new images their records, gets and checks the rest of their data, and syncs both."""
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Collection, Coroutine, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from prism_agent.data.chunks.fetcher import DataUnavailableError
+from prism_agent.data.chunks.store import ChunkStore
+from prism_agent.data.images.cache import ImageCache, is_saved
+from prism_agent.data.images.checks import LayerChecks
+from prism_agent.data.images.errors import ImageForgedError
+from prism_agent.data.images.image import OwnedName, check_kernel_directories
+from prism_agent.data.images.layers import LayerFiles
+from prism_agent.data.images.loading import Loader, Offer
+from prism_agent.data.images.manifests import Configuration, Descriptor
+from prism_agent.data.images.network.client import RegistryClient
+from prism_agent.data.images.pull import OnProgress
+from prism_agent.data.images.records import ImageRecord, ImageTable, Layer, size_of
+from prism_agent.data.images.remote import damaged
+from prism_agent.data.images.storing import Transfer, storing
+from prism_agent.data.images.worker.process import working_for
+from prism_agent.storage.directory import sync_path
+from prism_agent.storage.journal import boot_id
+from prism_contract.errors import PrismError
+from prism_contract.image_names import SHARED, split_owner
+from prism_daemon_base.objects import is_object
+
+logger = logging.getLogger(__name__)
+
+#: The rest of an image comes this long after its first part, so that it delays no first command.
+#: The same time is between two looks for such images.
+_REST_AFTER_S: Final = 3.0
+#: Time until the next attempt, if the rest has not come.
+_REST_AGAIN_S: Final = 30.0
+
+
+async def _ignore(_: object) -> None:
+    pass
+
+
+@dataclass(slots=True)
+class ForgeryHooks:
+    """What the rest of the agent does about a forged image. Neither function may raise an error.
+
+    Attributes:
+        report: Tells the leader.
+        stop_users: Stops the sandboxes of the image with a digest.
+    """
+
+    report: Callable[[ImageRecord], Coroutine[None, None, None]] = _ignore
+    stop_users: Callable[[str], Coroutine[None, None, None]] = _ignore
+
+
+class ImageWriter:
+    """Adds images to the table of an `ImageStore`, and completes them.
+
+    Args:
+        chunks: The blobs.
+        table: The images.
+        cache: Removes blobs that nothing needs.
+        loader: Fetches chunks.
+        files: The files of layers.
+        in_use: Returns the digests of the images that sandboxes use.
+        start: Runs work until the store closes.
+        on_change: Called when an image was added, or became complete.
+    """
+
+    def __init__(
+        self,
+        chunks: ChunkStore,
+        table: ImageTable,
+        cache: ImageCache,
+        loader: Loader,
+        files: LayerFiles,
+        in_use: Callable[[], Collection[str]],
+        start: Callable[[Coroutine[None, None, None]], None],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._chunks = chunks
+        self._table = table
+        self._cache = cache
+        self._loader = loader
+        self._files = files
+        self._in_use = in_use
+        self._start = start
+        self._checks = LayerChecks(table, loader.fetcher, cache.limit_bytes)
+        self.forgeries = ForgeryHooks()
+        #: Digests of the images that are to be completed although nobody uses them.
+        self._suspected: set[str] = set()
+        self._on_change = on_change
+        #: Digests of the images that are being completed, sent, or extended by a commit.
+        self.kept: list[str] = []
+        self._writing = asyncio.Lock()
+
+    def open(self) -> None:
+        """Begin to complete the images in use, and sync what an earlier agent process has not."""
+        self._start(self._load_the_rest())
+        for record in self._table.records.values():
+            if record.boot_id:
+                self._start(self._try_sync(record))
+
+    @contextlib.contextmanager
+    def keep(self, digest: str) -> Iterator[None]:
+        """Do not remove an image before the end of the block."""
+        self.kept.append(digest)
+        try:
+            yield
+        finally:
+            self.kept.remove(digest)
+
+    # ── add ──
+
+    async def take(
+        self,
+        transfer: Transfer,
+        config: Configuration,
+        offer: Offer,
+        report: OnProgress,
+        packed: Collection[Descriptor] = (),
+    ) -> list[Layer]:
+        """Get what a start needs of the layers that other nodes offer, and return these layers."""
+        record = self._table.records.get(config.digest)
+        is_disputed = record is not None and [each.blob for each in record.layers] != offer.blobs
+        if record and is_disputed and record.is_complete:
+            raise damaged(transfer.name, "other nodes disagree about its files")
+        if record and record.is_complete and not packed:
+            return record.layers
+        claims = zip(config.layers, offer.blobs, strict=False)
+        if any(map(self._checks.is_known_as_forged, claims)):
+            raise ImageForgedError(transfer.name)
+        # A node that confirms a shared image must not repeat what the first node has said.
+        is_witness = transfer.name.owner == SHARED and not is_object(transfer.name.name)
+        checks_first = is_disputed or is_witness
+        is_whole = checks_first or offer.is_far or bool(self._files.problem)
+        layers = await self._loader.take(transfer, config, offer, packed)
+        transfer.asked_as = offer.asked_as
+        if is_whole:
+            await self.complete_transfer(transfer, config, layers, report)
+        transfer.is_complete = is_whole
+        return layers
+
+    async def complete_transfer(
+        self, transfer: Transfer, config: Configuration, layers: list[Layer], report: OnProgress
+    ) -> None:
+        """Get and check all data of an image that has no record yet."""
+        await self._loader.load_all(transfer.name, layers, report)
+        image = ImageRecord(config.digest, layers, 0.0, asked_as=transfer.asked_as)
+        foreign = [each for each in layers if each.blob not in transfer.indexed]
+        await self._check(transfer.name, image, foreign)
+        transfer.is_complete = True
+
+    async def add(
+        self,
+        transfer: Transfer,
+        config: Configuration,
+        layers: list[Layer],
+        is_kept: bool,
+        pulled_as: str = "",
+    ) -> ImageRecord:
+        """Check an image whose layers are here, and give it its reference."""
+        name = transfer.name
+        for layer in layers:
+            transfer.hold(layer.blob)
+        if not self._table.find(name._replace(name=config.digest)):
+            transfer.check_quota(size_of(layers))
+        check = working_for(name.owner)(check_kernel_directories)  # a worker may unpack the layers
+        await self._loader.run(check, str(name), self._files.stack(layers))
+        known = self._table.records.get(config.digest)
+        if known and transfer.is_complete and not known.is_complete and not _is_same(known, layers):
+            await self._discard([known])
+        # No `await` from here until it has its name.
+        self._cache.check_share(name, self._cache.spaces(layers))
+        if any(self._checks.is_known_as_forged(each.claim) for each in layers):
+            raise ImageForgedError(name)
+        record = self._table.records.get(config.digest)
+        if record is None:
+            self._table.write_config(config.digest, config.data)
+            record = ImageRecord(config.digest, layers, time.time(), boot_id=boot_id())
+            self._table.add(record)
+        if not _is_same(record, layers):
+            raise damaged(name, "other nodes disagree about its files")
+        was_synced = record.is_complete and not record.boot_id
+        record.is_complete |= transfer.is_complete
+        record.asked_as = transfer.asked_as or record.asked_as
+        # Another project must not take the place of the first one's registry.
+        if pulled_as and not record.pulled_as:
+            record.layers, record.pulled_as = layers, pulled_as
+        older = self._table.name(record, name.reference, is_kept)
+        self._table.touch(record.digest)
+        self.kept.append(record.digest)
+        try:
+            if was_synced:
+                await self.write(record)
+            elif is_saved(record):
+                await self.sync(record)
+            else:
+                # First: sandboxes can use the image now, also if this call is cancelled.
+                self._start(self._try_sync(record))
+                await self.write(record)
+            if older is not None:
+                await self.write(older)
+        finally:
+            self.kept.remove(record.digest)
+            self._on_change()
+        return record
+
+    async def write(self, record: ImageRecord) -> None:
+        """Store a record that has changed."""
+        async with self._writing:
+            if self._table.records.get(record.digest) is record:
+                write = partial(self._table.write, record.digest, msgspec.json.encode(record))
+                await asyncio.to_thread(write, durable=not record.boot_id)
+
+    async def sync(self, record: ImageRecord) -> None:
+        """Write an image to the disk, so that it survives a crash of the machine."""
+        await asyncio.to_thread(sync_path, self._chunks.directory)
+        record.boot_id = ""
+        await self.write(record)
+
+    async def _try_sync(self, record: ImageRecord) -> None:
+        await asyncio.sleep(_REST_AFTER_S)
+        try:
+            await self.sync(record)
+        except OSError as error:
+            logger.warning("cannot sync an image", extra={"error": str(error)})
+
+    # ── complete ──
+
+    async def complete(
+        self, record: ImageRecord, reference: str, report: OnProgress, *, can_wait: bool = False
+    ) -> None:
+        """Do what `ImageStore.complete` describes. The reference is for errors."""
+        if record.is_complete:
+            return
+        with self.keep(record.digest), storing(reference):
+            name = OwnedName(split_owner(record.asked_as or record.pulled_as)[0], reference)
+            await self._loader.load_all(name, record.layers, report, can_wait=can_wait)
+            await self._check(name, record, record.layers)
+            await self._loader.run(self._files.note_complete, record.blobs)
+            await asyncio.to_thread(sync_path, self._chunks.directory)
+            record.is_complete, record.boot_id = True, ""
+            await self.write(record)
+        self._on_change()
+
+    async def _load_the_rest(self) -> None:
+        """Complete the images that are in use. Runs until cancelled."""
+        #: The images that were wanted at the last look, and those that have a task.
+        before, loading = set[str](), set[str]()
+        while True:
+            await asyncio.sleep(_REST_AFTER_S)
+            incomplete = {key for key, each in self._table.records.items() if not each.is_complete}
+            self._suspected &= incomplete
+            wanted = incomplete and incomplete.intersection(self._in_use()) | self._suspected
+            for digest in (wanted & before) - loading:
+                loading.add(digest)
+                self._start(self._try_complete(self._table.records[digest], loading.remove))
+            before = wanted
+
+    async def _try_complete(self, record: ImageRecord, on_end: Callable[[str], None]) -> None:
+        try:
+            if self._table.records.get(record.digest) is record:
+                await self.complete(record, record.digest, lambda _: None, can_wait=True)
+        except Exception as error:  # no answer of a source may end the agent
+            is_bug = not isinstance(error, PrismError)
+            logger.warning("an image stays incomplete: %s", error, exc_info=is_bug)
+            if isinstance(error, DataUnavailableError) and record.pulled_as:
+                await self._check_with_registry(record)
+            if self._table.records.get(record.digest) is record:
+                await asyncio.sleep(_REST_AGAIN_S)
+        finally:
+            on_end(record.digest)
+
+    # ── check ──
+
+    def suspect(self, content_digest: str) -> None:
+        """Complete and check an image soon, if this node has a part of it."""
+        incomplete = (each for each in self._table.records.values() if not each.is_complete)
+        self._suspected.update(
+            it.digest for it in incomplete if it.content_digest == content_digest
+        )
+
+    async def _check(
+        self,
+        name: OwnedName,
+        image: ImageRecord,
+        layers: list[Layer],
+        registry: RegistryClient | None = None,
+    ) -> None:
+        """Check some layers of an image, as `LayerChecks.is_genuine` does.
+
+        Raises:
+            ImageForgedError: One is forged. All images that have it are discarded.
+        """
+        for layer in layers:
+            if not await self._checks.is_genuine(name, layer, registry):
+                having = [each for each in self._table.records.values() if each.has(layer)]
+                await self._discard(having or [image])
+                raise ImageForgedError(name)
+
+    async def _check_with_registry(self, record: ImageRecord) -> None:
+        """Check an image that lacks chunks. Otherwise a node could hold one back to stay hidden."""
+        name = OwnedName.parse(record.pulled_as)
+        try:
+            for client in self._loader.registries(name):
+                with contextlib.suppress(PrismError, OSError):  # it is checked again later
+                    if self._table.records.get(record.digest) is record:
+                        await self._check(name, record, record.layers, client)
+        except Exception:  # no answer of a registry may end the agent
+            logger.exception("cannot check an image")
+
+    async def _discard(self, forged: list[ImageRecord]) -> None:
+        """Report forged images, remove them, and stop their sandboxes."""
+        for record in forged:
+            logger.error("an image is forged", extra={"image": record.asked_as or record.digest})
+            self._start(self.forgeries.report(record))
+            if self._table.records.get(record.digest) is record:
+                self._start(self.forgeries.stop_users(record.digest))
+                self._cache.forget(record)
+        await self._cache.collect({blob_id for record in forged for blob_id in record.blobs})
+
+
+def _is_same(record: ImageRecord, layers: list[Layer]) -> bool:
+    return [each.blob for each in record.layers] == [each.blob for each in layers]

@@ -1,0 +1,182 @@
+"""What an object store has of one snapshot or image, and how a node reads it.
+
+    FOLDER/0, FOLDER/1, …   packs: chunks as frames of zstd, one after the other
+    FOLDER/BLOB             for each blob: its index, and the place of each chunk
+    FOLDER/record.json      what this is; written last
+
+A chunk can be in a pack of an earlier folder. No object is ever changed. The leader chooses the
+names of the folders, and says when one is removed.
+"""
+
+import re
+import struct
+import time
+from collections.abc import Generator, Iterator, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from prism_agent.data.chunks.blob import CHUNK_BYTES, INDEX_BYTES_MAX, Blob
+from prism_agent.data.chunks.fetcher import SourceError
+from prism_agent.data.chunks.neighbours import decompress
+from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
+from prism_contract.limits import MIB
+
+#: The name of a folder.
+FOLDER: Final = re.compile("[a-z0-9-]{16,64}")
+RECORD: Final = "record.json"
+#: The number of its folder in `Table.folders`, and the other fields of a `Place`.
+PLACE: Final = struct.Struct("<IIII")
+_RECORD_BYTES_MAX: Final = 16 * MIB
+_TABLE_BYTES_MAX: Final = 2 * INDEX_BYTES_MAX
+#: zstd makes random data slightly larger.
+_FRAME_BYTES_MAX: Final = CHUNK_BYTES + 4096
+#: Data of one request, at most.
+_READ_BYTES_MAX: Final = 8 * MIB
+#: For this time, a store that has failed is asked last.
+_FAILED_S: Final = 30.0
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True):
+    """Describes a folder. The field names are part of the format.
+
+    Attributes:
+        reference: The reference of the object.
+        disk: Id of the blob with the disk of a snapshot; empty: it is an image.
+        snapshot: The record that nodes have of a snapshot.
+        config: The configuration of the image; empty for a snapshot.
+        layers: Of each layer of this image, the id of its blob and the size of its archive.
+    """
+
+    reference: str
+    disk: str = ""
+    snapshot: dict[str, object] = {}
+    config: bytes = b""
+    layers: list[tuple[str, int]] = []
+
+    @property
+    def blobs(self) -> list[str]:
+        """The ids of all blobs, each once."""
+        return [*filter(None, dict.fromkeys((*(blob for blob, _ in self.layers), self.disk)))]
+
+
+class Place(NamedTuple):
+    """Where a compressed chunk is."""
+
+    folder: str
+    pack: int
+    offset: int
+    size: int
+
+
+class Table(msgspec.Struct, frozen=True):
+    """A blob in a folder. The field names are part of the format.
+
+    Attributes:
+        places: A `PLACE` for each chunk.
+    """
+
+    index: bytes
+    first_reads: list[int]
+    folders: list[str]
+    places: bytes
+
+    def place(self, number: int) -> Place:
+        """Return the place of a chunk. Raises an ObjectStoreError if the table is damaged."""
+        if PLACE.size * (number + 1) <= len(self.places):
+            folder, pack, offset, size = PLACE.unpack_from(self.places, PLACE.size * number)
+            if folder < len(self.folders) and 0 < size <= _FRAME_BYTES_MAX:
+                return Place(self.folders[folder], pack, offset, size)
+        raise ObjectStoreError("it sends wrong data")
+
+
+def read_record(bucket: Bucket, folder: str) -> Record:
+    """Return the record of a folder. Blocking. Raises an ObjectStoreError."""
+    try:
+        data = bucket.read(f"{folder}/{RECORD}", _RECORD_BYTES_MAX)
+        return msgspec.json.decode(data, type=Record)
+    except (msgspec.MsgspecError, RecursionError):
+        raise ObjectStoreError("it sends wrong data") from None
+
+
+def read_table(bucket: Bucket, folder: str, blob_id: str) -> Table:
+    """Return the table of a blob. Blocking. Raises an ObjectStoreError."""
+    try:
+        data = decompress(bucket.read(f"{folder}/{blob_id}", _TABLE_BYTES_MAX), _TABLE_BYTES_MAX)
+        table = msgspec.msgpack.decode(data, type=Table)
+        is_valid = all(0 <= each < 1 << 32 for each in table.first_reads)
+        if is_valid and all(map(FOLDER.fullmatch, table.folders)):
+            return table
+    except (SourceError, msgspec.MsgspecError, RecursionError):
+        pass
+    raise ObjectStoreError("it sends wrong data")
+
+
+class StoreSource:
+    """A `Source` with the blobs of one folder."""
+
+    name, kind, is_sequential = "the object store", "object_store", False
+
+    def __init__(self, bucket: Bucket, folder: str) -> None:
+        self._bucket = bucket
+        self._folder = folder
+        #: By the id of the blob, without their indexes.
+        self._tables: dict[str, Table] = {}
+        self._failed_s = float("-inf")
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a call has failed lately."""
+        return time.monotonic() - self._failed_s < _FAILED_S
+
+    def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
+        """Return the index of a blob, and its first reads."""
+        try:
+            table = read_table(self._bucket, self._folder, blob_id)
+        except ObjectStoreError as error:
+            raise self._fail(error) from None
+        self._tables[blob_id] = msgspec.structs.replace(table, index=b"")
+        return table.index, table.first_reads
+
+    def read(
+        self, blob: Blob, numbers: Sequence[int]
+    ) -> Generator[tuple[int, bytes, int], None, None]:
+        """Yield some chunks."""
+        for number, frame in self.read_frames(blob.id, numbers):
+            yield number, decompress(frame, CHUNK_BYTES), len(frame)
+
+    def read_frames(self, blob_id: str, numbers: Sequence[int]) -> Iterator[tuple[int, bytes]]:
+        """Yield the number and the compressed data of some chunks. Raises a SourceError."""
+        if blob_id not in self._tables:
+            self.read_index(blob_id)
+        table = self._tables[blob_id]
+        try:
+            for run in _runs(sorted((table.place(number), number) for number in numbers)):
+                first, last = run[0][0], run[-1][0]
+                size = last.offset + last.size - first.offset
+                data = self._bucket.read(f"{first.folder}/{first.pack}", size, first.offset)
+                for place, number in run:
+                    start = place.offset - first.offset
+                    yield number, data[start : start + place.size]
+        except ObjectStoreError as error:
+            raise self._fail(error) from None
+
+    def _fail(self, error: ObjectStoreError) -> SourceError:
+        self._failed_s = time.monotonic()
+        return SourceError(error.message)
+
+
+def _runs(places: list[tuple[Place, int]]) -> Iterator[list[tuple[Place, int]]]:
+    """Yield the sorted chunks in groups that one request can read."""
+    run: list[tuple[Place, int]] = []
+    for place, number in places:
+        if run and not (
+            place[:2] == (last := run[-1][0])[:2]
+            and place.offset <= last.offset + last.size
+            and place.offset - run[0][0].offset < _READ_BYTES_MAX
+        ):
+            yield run
+            run = []
+        run.append((place, number))
+    if run:
+        yield run

@@ -1,0 +1,1 @@
+"""Gets images from other nodes, and reports to the leader which objects this node has."""

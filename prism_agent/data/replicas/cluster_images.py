@@ -1,0 +1,308 @@
+"""Gets images from other nodes and regions: mostly those that were imported or built."""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from typing import Final
+
+import grpc.aio
+from prism.image.v1 import image_pb2, image_pb2_grpc
+
+from prism_agent.data.chunks.fetcher import DataUnavailableError, Source, SourceError
+from prism_agent.data.chunks.neighbours import Channels, NodeSource
+from prism_agent.data.images.errors import ImageError
+from prism_agent.data.images.fetches import Fetches
+from prism_agent.data.images.image import Image, OwnedName
+from prism_agent.data.images.loading import Offer
+from prism_agent.data.images.manifests import digest_of
+from prism_agent.data.images.pull import OnProgress, PullProgress
+from prism_agent.data.images.records import ImageRecord, content_digest
+from prism_agent.data.images.source import ImageSource
+from prism_agent.data.images.store import ImageStore
+from prism_agent.data.object_store.bucket import Bucket
+from prism_agent.data.object_store.folders import FOLDER, StoreSource
+from prism_contract.errors import (
+    CopyInProgressError,
+    NodeUnreachableError,
+    PrismError,
+)
+from prism_contract.image_names import without_owner
+from prism_contract.rpc.channels import open_channel
+from prism_contract.rpc.status import RemoteError, from_rpc_error, to_status
+from prism_contract.rpc.tls import PeerRole
+from prism_daemon_base.objects import is_object
+
+logger = logging.getLogger(__name__)
+
+#: Attempts of a transfer whose connection breaks, and the time between them.
+_ATTEMPTS: Final = 4
+_RETRY_S: Final = 1.0
+#: The leader may have to wait for a node that hangs, and then for a region that does not answer.
+_FIND_TIMEOUT_S: Final = 30.0
+_UNAVAILABLE: Final = grpc.StatusCode.UNAVAILABLE.value[0]
+_NOT_FOUND: Final = "IMAGE_NOT_FOUND"
+#: With these answers of its registry, an image can still be on another node.
+_NOT_IN_REGISTRY: Final = frozenset(
+    {_NOT_FOUND, "IMAGE_DENIED", "REGISTRY_UNREACHABLE", "REGISTRY_BUSY", "REGISTRY_CLOSED"}
+)
+#: With these answers of the leader, another region has the image, but this node may not get it.
+_REFUSED: Final = frozenset({"REGION_NOT_ALLOWED", "QUOTA_EXCEEDED"})
+
+
+class ClusterImages:
+    """Provides the images of this node, of registries, and of other nodes.
+
+    Objects come from other nodes. Other names are tags of registries, unless the leader finds them
+    in another region. It is asked first: in a public registry, somebody else could own the name.
+
+    Args:
+        images: The images of this node and of registries.
+        store: Stores the images of other nodes.
+        node_id: Id of this node.
+        control: Returns the address of the leader; empty: there is no session now.
+        bucket: The object store; None: this node has none.
+    """
+
+    def __init__(
+        self,
+        images: ImageSource,
+        store: ImageStore,
+        node_id: str,
+        control: Callable[[], str],
+        bucket: Bucket | None = None,
+    ) -> None:
+        self._bucket = bucket
+        self._images = images
+        self._store = store
+        self._node_id = node_id
+        self._control = control
+        self._fetches = Fetches()
+        self._channels = Channels()
+        store.ask_cluster = self._ask_before_pull
+        store.forgeries.report = self._report_forgery
+        store.loader.find_sources = self._find_sources
+
+    def find(self, reference: str) -> Image | None:
+        """Return an image that is on this node, or None."""
+        return self._images.find(reference)
+
+    def load(self, digest: str, owner: str) -> Image | None:
+        """Return the image of a sandbox or snapshot, or None if it is not on this node."""
+        return self._images.load(digest, owner)
+
+    async def pull(self, reference: str, on_progress: OnProgress) -> Image:
+        """Fetch an object from other nodes, or a tag from its registry.
+
+        If the name means an object by now, this waits until the new assignment cancels it.
+
+        Raises:
+            InvalidArgumentError: The reference is invalid.
+            PrismError: The image cannot be fetched or used.
+        """
+        wanted = image_pb2.FindImageRequest(image=OwnedName.parse(reference).reference)
+        if is_object(reference):
+            try:
+                return await self._fetch(wanted, on_progress)
+            except RemoteError as error:
+                if not error.message.startswith("image "):
+                    error.message = f"image {without_owner(reference)}: {error.message}"
+                raise
+        if self._store.problem or not self._control():
+            return await self._images.pull(reference, on_progress)
+        if found := await self._ask_for_tag(wanted, on_progress):
+            return found
+        try:
+            return await self._images.pull(reference, on_progress)
+        except ImageError as error:
+            wanted.after_registry = True
+            if error.reason in _NOT_IN_REGISTRY and (
+                found := await self._ask_for_tag(wanted, on_progress, error)
+            ):
+                return found
+            raise
+
+    async def _ask_for_tag(
+        self,
+        wanted: image_pb2.FindImageRequest,
+        on_progress: OnProgress,
+        failure: ImageError | None = None,
+    ) -> Image | None:
+        """Return the image that the leader has for a tag, or None.
+
+        Raises:
+            ImageError: It cannot be stored; or the `failure` of its registry, with a hint.
+            PrismError: Another region has it, but the project may not have it here.
+        """
+        try:
+            return await self._fetch(wanted, on_progress)
+        except PrismError as error:
+            if isinstance(error, ImageError) or error.reason in _REFUSED:
+                raise
+            note = "; ".join(filter(None, map(error.metadata.get, ("similar", "regions"))))
+            if failure is not None and note:
+                raise type(failure)(f"{failure.message}; {note}", reason=failure.reason) from None
+            if error.reason != _NOT_FOUND:
+                # Such as: there is no leader now.
+                logger.info(
+                    "cannot ask other nodes for an image",
+                    extra={"image": wanted.image, "error": error.message},
+                )
+            return None
+
+    async def _fetch(self, request: image_pb2.FindImageRequest, on_progress: OnProgress) -> Image:
+        """Fetch an image from other nodes. The chunks that this node has are not transferred.
+
+        Raises:
+            ImageError: The image cannot be stored.
+            PrismError: No node has it, or the connection breaks again and again.
+        """
+        request.node_id = self._node_id
+
+        async def with_retries(report: OnProgress) -> Image:
+            attempts_left = _ATTEMPTS
+            while (image := self._images.find(request.image)) is None:
+                try:
+                    return await self._copy(request.image, await self._ask_leader(request), report)
+                except (RemoteError, NodeUnreachableError) as error:
+                    attempts_left -= 1
+                    if not attempts_left or to_status(error).code != _UNAVAILABLE:
+                        raise
+                await asyncio.sleep(_RETRY_S)
+            return image
+
+        return await self._fetches.run(request.SerializeToString(), with_retries, on_progress)
+
+    async def _copy(
+        self, reference: str, found: image_pb2.FindImageResponse, on_progress: OnProgress
+    ) -> Image:
+        """Store an image that the leader has found. Most of its data comes when it is read."""
+        name, is_kept = OwnedName.parse(reference), is_object(reference) and not found.is_cache
+        offer, leader = self._offer(reference, found)
+        try:
+            return await self._store.adopt(name, found.config, offer, is_kept, on_progress)
+        except DataUnavailableError as error:
+            # What the leader has answered says whether it helps to try again.
+            if leader.error is not None:
+                raise from_rpc_error(leader.error) from None
+            raise ImageError(f"image {name}: {error.message}") from None
+
+    async def _ask_before_pull(
+        self, name: OwnedName, digest: str, on_progress: Callable[[PullProgress], None]
+    ) -> Offer | None:
+        """Do what `AskCluster` describes."""
+        request = image_pb2.FindImageRequest(
+            image=name.reference, digest=digest, node_id=self._node_id, before_pull=True
+        )
+
+        async def ask(_: object) -> Offer | None:
+            try:
+                return self._offer(name.reference, await self._ask_leader(request))[0]
+            except PrismError as error:
+                if error.reason == CopyInProgressError.reason:
+                    raise
+                return None
+
+        return await self._fetches.run(request.SerializeToString(), ask, on_progress)
+
+    async def locate(self, reference: str) -> tuple[image_pb2.FindImageResponse, list[Source]]:
+        """Return what the leader says about a snapshot, and the sources of its disk.
+
+        Raises:
+            PrismError: The leader does not find it, or does not answer.
+        """
+        request = image_pb2.FindImageRequest(image=reference, node_id=self._node_id)
+        found = await self._ask_leader(request)
+        near = self._near(found, image_pb2.ReadChunksRequest(image=reference))
+        return found, [*near, self._leader(reference, "", "region" if found.sender else "leader")]
+
+    async def _ask_leader(self, request: image_pb2.FindImageRequest) -> image_pb2.FindImageResponse:
+        async with self._calling_leader() as leader:
+            return await leader.FindImage(request, timeout=_FIND_TIMEOUT_S)
+
+    @contextlib.asynccontextmanager
+    async def _calling_leader(
+        self,
+    ) -> AsyncIterator["image_pb2_grpc.ImageTransferServiceAsyncStub"]:
+        if not (address := self._control()):
+            raise NodeUnreachableError("this node has no session with the control plane")
+        try:
+            async with open_channel(address) as channel:
+                yield image_pb2_grpc.ImageTransferServiceStub(channel)
+        except grpc.aio.AioRpcError as error:
+            raise from_rpc_error(error) from None
+
+    async def _report_forgery(self, record: ImageRecord) -> None:
+        request = image_pb2.ReportForgeryRequest(
+            image=record.asked_as, digest=record.digest, content_digest=record.content_digest,
+            node_id=self._node_id,
+        )  # fmt: skip
+        # The image of a move has no reference. The error of the move says what has happened.
+        for _ in range(_ATTEMPTS if record.asked_as else 0):
+            with contextlib.suppress(PrismError):  # the log of this node has it too
+                async with self._calling_leader() as leader:
+                    await leader.ReportForgery(request, timeout=_FIND_TIMEOUT_S)
+                return
+            await asyncio.sleep(_RETRY_S)
+
+    def _offer(
+        self, reference: str, found: image_pb2.FindImageResponse
+    ) -> tuple[Offer, NodeSource]:
+        """Return the sources of an image, and the last of them, which is the leader.
+
+        Raises:
+            ImageError: The layers are not those that the leader has checked.
+        """
+        digest = digest_of(found.config)
+        if content_digest(digest, found.layer_blobs) != found.content_digest:
+            raise ImageError(
+                f"image {without_owner(reference)}: another node has described it wrongly"
+            )
+        sources = self._near(found, image_pb2.ReadChunksRequest(digest=digest))
+        leader = self._leader(reference, digest, "region" if found.sender else "leader")
+        is_far = found.is_cache or not sources
+        return Offer([*found.layer_blobs], [*sources, leader], reference, is_far), leader
+
+    def _near(
+        self, found: image_pb2.FindImageResponse, request: image_pb2.ReadChunksRequest
+    ) -> list[Source]:
+        """Return the sources that need no leader: the neighbours, and then the object store."""
+        sources: list[Source] = []
+        for each in found.neighbours:
+            node = each.name if each.is_certified else ""
+            channel = partial(self._channels.get, each.address, PeerRole.AGENT, node)
+            sources.append(NodeSource(f"node {each.name}", "neighbour", channel, request))
+        bucket, stored = self._bucket, found.stored
+        if bucket is not None and bucket.name == stored.store and FOLDER.fullmatch(stored.folder):
+            sources.append(StoreSource(bucket, stored.folder))
+        return sources
+
+    def _leader(self, reference: str, digest: str, kind: str = "leader") -> NodeSource:
+        """Return the source that asks whichever node has an image."""
+        request = image_pb2.ReadChunksRequest(image=reference, digest=digest, node_id=self._node_id)
+        return NodeSource("the leader", kind, self._channel_to_leader, request)
+
+    def sources_of_move(
+        self, move_id: str, source: image_pb2.Neighbour, digest: str = ""
+    ) -> list[Source]:
+        """Return the sources of the disks of a move, or of the image with a digest."""
+        request = image_pb2.ReadChunksRequest(move_id=move_id, digest=digest, node_id=self._node_id)
+        name = source.name if source.is_certified else ""
+        channel = partial(self._channels.get, source.address, PeerRole.AGENT, name)
+        return [
+            NodeSource(f"node {source.name}", "neighbour", channel, request),
+            NodeSource("the leader", "leader", self._channel_to_leader, request),
+        ]
+
+    def _channel_to_leader(self) -> grpc.Channel:
+        if not (address := self._control()):
+            raise SourceError("this node has no session with it")
+        return self._channels.get(address, PeerRole.CONTROL, "")
+
+    def _find_sources(self, record: ImageRecord) -> list[Source]:
+        return [self._leader(record.asked_as, record.digest)] if record.asked_as else []
+
+    def close(self) -> None:
+        """End the connections to other nodes."""
+        self._channels.close()

@@ -1,0 +1,88 @@
+"""Converts records of snapshots to messages, and back."""
+
+from google.protobuf import timestamp_pb2
+from prism.sandbox.v1 import sandbox_pb2
+from prism.snapshot.v1 import snapshot_pb2
+
+from prism_agent.data.snapshots.snapshot import Snapshot
+from prism_agent.storage.journal import boot_id
+from prism_contract.errors import InvalidArgumentError
+from prism_contract.limits import DISK_BYTES_MAX
+from prism_contract.names import generate_id
+
+
+def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
+    """Return the message about a snapshot, without the nodes that have it."""
+    spec = sandbox_pb2.SandboxSpec.FromString(snapshot.spec)
+    spec.image, spec.without_memory = snapshot.reference, False
+    # A disk cannot shrink, so no copy may ask for less.
+    spec.limits.disk_bytes = max(spec.limits.disk_bytes, snapshot.disk_bytes)
+    return snapshot_pb2.Snapshot(
+        id=snapshot.id,
+        name=snapshot.name,
+        image=snapshot.image,
+        image_digest=snapshot.image_digest,
+        image_content_digest=snapshot.image_content_digest,
+        disk_bytes=snapshot.disk_bytes,
+        data_bytes=snapshot.data_bytes,
+        sandbox_id=snapshot.sandbox_id,
+        sandbox_name=snapshot.sandbox_name,
+        parent=snapshot.parent,
+        create_time=timestamp(snapshot.create_time_s),
+        expire_time=timestamp(snapshot.expire_time_s),
+        spec=spec,
+        kind=snapshot_pb2.SnapshotKind.ValueType(snapshot.kind),
+        image_bytes=snapshot.image_bytes,
+        host_directories=snapshot.host_directories,
+        memory_format=snapshot.memory_format,
+        memory_bytes=snapshot.memory_bytes,
+        why_no_memory=snapshot.why_no_memory,
+    )
+
+
+def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot:
+    """Return the record of a snapshot that this node gets from another.
+
+    Raises:
+        InvalidArgumentError: A field is invalid.
+    """
+    if not 0 < proto.disk_bytes <= DISK_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"snapshot.disk_bytes: {proto.disk_bytes} is out of range", field="snapshot.disk_bytes"
+        )
+    expire_time_s = _seconds(proto.expire_time) if proto.HasField("expire_time") else 0.0
+    return Snapshot(
+        id=generate_id("snap"),
+        name=proto.name,
+        image=proto.image,
+        image_digest=proto.image_digest,
+        image_content_digest=proto.image_content_digest,
+        host_directories=tuple(proto.host_directories),
+        disk_bytes=proto.disk_bytes,
+        data_bytes=proto.data_bytes,
+        sandbox_id=proto.sandbox_id,
+        sandbox_name=proto.sandbox_name,
+        parent=proto.parent,
+        memory_format=proto.memory_format,
+        memory_bytes=max(proto.memory_bytes, 0),
+        why_no_memory=proto.why_no_memory,
+        create_time_s=_seconds(proto.create_time),
+        expire_time_s=expire_time_s,
+        spec=proto.spec.SerializeToString(deterministic=True),
+        boot_id=boot_id() if expire_time_s or proto.kind == snapshot_pb2.SNAPSHOT_KIND_FORK else "",
+        kind=proto.kind,
+        image_bytes=proto.image_bytes,
+        image_object=image_object,
+        is_copy=True,
+    )
+
+
+def _seconds(time: timestamp_pb2.Timestamp) -> float:
+    return time.seconds + time.nanos / 1e9
+
+
+def timestamp(time_s: float) -> timestamp_pb2.Timestamp | None:
+    """Convert a wall clock time; 0 means "not set" and returns None."""
+    if not time_s:
+        return None
+    return timestamp_pb2.Timestamp(seconds=int(time_s), nanos=int(time_s % 1 * 1e9))

@@ -1,0 +1,118 @@
+"""A snapshot's record, and the errors of snapshots."""
+
+import threading
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from prism_agent.data.disks.user import DiskUser
+from prism_contract import errors
+from prism_contract.image_names import SNAPSHOT
+
+VERSION = 1
+
+
+class SnapshotError(errors.PrismError):
+    """A snapshot cannot be created or used."""
+
+    reason = "SNAPSHOT_FAILED"
+
+
+class SnapshotDiskFullError(SnapshotError, errors.DiskFullError):
+    """The node's disk has no space for the snapshot."""
+
+    reason = "SNAPSHOT_DISK_FULL"
+
+
+class SnapshotQuotaError(SnapshotError, errors.QuotaExceededError):
+    """The snapshot is larger than what the quota of its project leaves."""
+
+    reason = "QUOTA_EXCEEDED"
+
+
+class SnapshotNotFoundError(SnapshotError, errors.NotFoundError):
+    """The snapshot does not exist."""
+
+    reason = "SNAPSHOT_NOT_FOUND"
+
+
+class SnapshotUnusableError(SnapshotError, errors.WrongStateError):
+    """The snapshot does not fit this node."""
+
+    reason = "SNAPSHOT_UNUSABLE"
+
+
+class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The record of a snapshot. The field names are part of the file format."""
+
+    version: int = VERSION
+    #: Names its directory. Each node has another one.
+    id: str
+    #: The id of the object, with the owner in front: evals.17/@….
+    name: str
+    #: A prism.snapshot.v1.SnapshotKind.
+    kind: int = 0
+    #: Reference of the sandbox's image, and its digest; the digest of `host` is empty.
+    image: str
+    image_digest: str = ""
+    #: Digest of all data of that image on the node that created the snapshot.
+    image_content_digest: str = ""
+    image_bytes: int = 0
+    #: On other nodes than its first one: the reference of the object with that image.
+    image_object: str = ""
+    #: Directories of the image `host` on the node that created the snapshot, in their order.
+    host_directories: tuple[str, ...] = ()
+    #: Size of the disk, and of the data on it.
+    disk_bytes: int
+    data_bytes: int
+    #: Of a saved machine: what it needs of a node, and its size. It follows the disk in the file.
+    memory_format: str = ""
+    memory_bytes: int = 0
+    why_no_memory: str = ""
+    sandbox_id: str
+    sandbox_name: str
+    #: The `name` of the snapshot from which the sandbox was started; empty: none.
+    parent: str = ""
+    create_time_s: float
+    #: Wall clock time of its removal; 0: it stays.
+    expire_time_s: float = 0.0
+    #: Serialized prism.sandbox.v1.SandboxSpec of the sandbox.
+    spec: bytes
+    #: If it is temporary, the boot ID of this machine: its files were not synced to the disk,
+    #: so they may be damaged after a reboot.
+    boot_id: str = ""
+    #: Whether another node has created it.
+    is_copy: bool = False
+
+    @property
+    def reference(self) -> str:
+        """What stands for the snapshot in a sandbox's spec."""
+        return f"{SNAPSHOT}{self.name}"
+
+
+def key_of(reference: str) -> str:
+    """Return the name in a `Snapshot.reference`; empty if it is the reference of an image."""
+    return reference.removeprefix(SNAPSHOT) if reference.startswith(SNAPSHOT) else ""
+
+
+def plain_name(name: str) -> str:
+    """Return the name of a snapshot as its users know it: without the owner."""
+    return name.rpartition("/")[2]
+
+
+@dataclass(frozen=True, slots=True)
+class SourceDisk:
+    """The disk of a sandbox that does not start, stop or pause now.
+
+    Attributes:
+        path: The disk.
+        guest: The guest that uses it; None: the sandbox is stopped.
+        stop: Set when the sandbox must stop or be deleted. A copy then ends early.
+        is_of_guest: Whether only the sandbox's own kernel may mount it.
+    """
+
+    path: Path
+    guest: DiskUser | None
+    stop: threading.Event
+    is_of_guest: bool = False

@@ -1,0 +1,368 @@
+"""The snapshots on this node: a directory for each, with a disk and a record.
+
+When the first copy is made, it also gets the index of the disk as a blob.
+
+A directory that is not complete has the prefix `new-`. The next agent process removes it.
+"""
+
+import asyncio
+import contextlib
+import errno
+import functools
+import itertools
+import logging
+import os
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK
+
+from prism_agent.data.chunks.disks import DiskBlob, index_disk
+from prism_agent.data.disks.disk import wait_until_released
+from prism_agent.data.disks.disk_copy import copy_disk, disk_data_bytes, run_copy
+from prism_agent.data.disks.freeze import thaw
+from prism_agent.data.disks.saved_machine import copy_without_memory, find_saved, find_shared
+from prism_agent.data.snapshots.snapshot import (
+    VERSION,
+    Snapshot,
+    SnapshotDiskFullError,
+    SnapshotError,
+    SnapshotQuotaError,
+    SourceDisk,
+    plain_name,
+)
+from prism_agent.storage.directory import sync_path
+from prism_agent.storage.file_remover import remove_tree
+from prism_agent.storage.journal import boot_id
+from prism_contract.errors import AlreadyExistsError, SandboxGoneError
+from prism_contract.limits import MIB
+from prism_daemon_base.files import sync_directory, write_atomically
+
+logger = logging.getLogger(__name__)
+
+#: File name of a disk, in the directory of its snapshot.
+DISK: Final = "disk"
+_RECORD: Final = "snapshot"
+_INDEX: Final = "index"
+#: Disks that are indexed at the same time, and indexes that stay in memory.
+_INDEXED_MAX, _OPEN_BLOBS_MAX = 2, 8
+#: Other snapshots in which a new copy looks for its chunks.
+_SIMILAR_MAX: Final = 3
+#: File in an incomplete snapshot with the path of the disk that may be frozen.
+_FROZEN: Final = "frozen"
+_NEW: Final = "new-"
+#: Delay of the report about the snapshot of forks. Its removal follows the report, and would slow
+#: down the first command in a fork.
+_REPORT_DELAY_S: Final = 0.5
+
+
+class SnapshotStore:
+    """The snapshots on this node. Methods that are not coroutines do not block, except `recover`.
+
+    Args:
+        directory: The directory, on the file system of the sandboxes. Created if necessary.
+        on_change: Called on the event loop after a snapshot was added or removed.
+    """
+
+    def __init__(self, directory: Path, on_change: Callable[[], None] = lambda: None) -> None:
+        self._directory = directory
+        self.on_change = on_change
+        #: Complete snapshots by name.
+        self._snapshots: dict[str, Snapshot] = {}
+        #: Names of the snapshots that are being created.
+        self._new: set[str] = set()
+        #: Held while a name is taken. Threads add snapshots.
+        self._lock = threading.Lock()
+        self._indexers = ThreadPoolExecutor(_INDEXED_MAX, "snapshot-index")
+        #: By snapshot ID: the work on its index, and what stops it.
+        self._indexing: dict[str, tuple[Future[DiskBlob], threading.Event]] = {}
+        self._open_blob = functools.lru_cache(_OPEN_BLOBS_MAX)(self._read_blob)
+
+    def close(self) -> None:
+        """Stop the work on indexes."""
+        for _, stop in tuple(self._indexing.values()):
+            stop.set()
+
+    def recover(self) -> None:
+        """Load the snapshots, and remove what an earlier agent process has left unfinished.
+
+        Call this before anything else uses the disks of sandboxes: one may still be frozen.
+
+        Raises:
+            OSError: The directory cannot be read.
+        """
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        for path in sorted(self._directory.iterdir()):
+            if path.name.startswith(_NEW):
+                with contextlib.suppress(FileNotFoundError):
+                    thaw(Path(os.fsdecode((path / _FROZEN).read_bytes())))
+                remove_tree(path)
+                continue
+            try:
+                snapshot = msgspec.json.decode((path / _RECORD).read_bytes(), type=Snapshot)
+            except (OSError, msgspec.MsgspecError) as error:
+                logger.warning("cannot read a snapshot", extra={"at": str(path), "why": str(error)})
+                continue
+            if snapshot.version > VERSION:
+                logger.warning("a later release made a snapshot", extra={"snapshot": snapshot.name})
+            elif snapshot.boot_id not in ("", boot_id()):
+                remove_tree(path)
+            else:
+                self._snapshots[snapshot.name] = snapshot
+
+    def find(self, name: str) -> Snapshot | None:
+        """Return a snapshot; None if it is not on this node."""
+        return self._snapshots.get(name)
+
+    def all(self) -> list[Snapshot]:
+        """Return all snapshots, the latest first."""
+        return sorted(self._snapshots.copy().values(), key=lambda each: -each.create_time_s)
+
+    def references(self) -> list[str]:
+        """Return the references of all snapshots, the latest first."""
+        return [each.reference for each in self.all()]
+
+    def images_in_use(self) -> set[str]:
+        """Return the digests of the images that the snapshots need."""
+        return {each.image_digest for each in self._snapshots.copy().values()} - {""}
+
+    def image_uses(self) -> set[tuple[str, str]]:
+        """Return the digest of the image of each snapshot, and the snapshot's reference."""
+        return {(each.image_digest, each.reference) for each in self._snapshots.copy().values()}
+
+    def disk(self, snapshot: Snapshot) -> Path:
+        """Return the path of a snapshot's disk. Nothing may change the file."""
+        return self._directory / snapshot.id / DISK
+
+    def measure_removed(self, users: Iterable[tuple[str, Path]]) -> dict[str, int]:
+        """Return the size of the removed snapshots that machines still keep, by owner. Blocking.
+
+        Args:
+            users: The owner and the disk of each sandbox.
+        """
+        # By inode, since a later snapshot can have the same name.
+        kept = {
+            file.st_ino: (owner, file.st_blocks * 512)
+            for owner, disk in users
+            if (file := find_shared(disk))
+        }
+        for snapshot in self.all() if kept else ():
+            with contextlib.suppress(OSError):
+                kept.pop(self.disk(snapshot).stat().st_ino, None)
+        sizes = Counter[str]()
+        for owner, size_bytes in kept.values():
+            sizes[owner] += size_bytes
+        return sizes
+
+    # ── as blobs ──
+
+    def blob(self, snapshot: Snapshot) -> DiskBlob | None:
+        """Return the disk of a snapshot as a blob; None if it has no index yet. Blocking."""
+        try:
+            return self._open_blob(snapshot.id)
+        except (OSError, ValueError):
+            return None
+
+    def _read_blob(self, snapshot_id: str) -> DiskBlob:
+        directory = self._directory / snapshot_id
+        return DiskBlob(directory / DISK, (directory / _INDEX).read_bytes())
+
+    async def index(self, snapshot: Snapshot) -> DiskBlob:
+        """Return the disk of a snapshot as a blob. If this is cancelled, the work goes on.
+
+        The first call reads the whole disk. So a snapshot that stays on its node costs nothing.
+
+        Raises:
+            SnapshotError: The disk cannot be read.
+        """
+
+        def compute() -> DiskBlob:
+            blob = index_disk(self.disk(snapshot), stop)
+            path = self._directory / snapshot.id / _INDEX
+            write_atomically(path, bytes(blob.index.data), not snapshot.boot_id)
+            return blob
+
+        running = self._indexing.get(snapshot.id)
+        if running is None:
+            if (blob := await asyncio.to_thread(self.blob, snapshot)) is not None:
+                return blob
+            if (running := self._indexing.get(snapshot.id)) is None:
+                stop = threading.Event()
+                running = self._indexing[snapshot.id] = self._indexers.submit(compute), stop
+                running[0].add_done_callback(lambda _: self._indexing.pop(snapshot.id, None))
+        waiting = asyncio.wrap_future(running[0])
+        waiting.add_done_callback(asyncio.Future.exception)  # nobody may be waiting by then
+        try:
+            return await asyncio.shield(waiting)
+        except OSError as error:
+            raise explain(snapshot.name, error) from None
+
+    def similar(self, snapshot: Snapshot) -> list[DiskBlob]:
+        """Return the disks here that probably have many chunks of another snapshot. Blocking."""
+        related = [
+            each
+            for each in self.all()
+            # Only the same project can have these names.
+            if each.sandbox_id == snapshot.sandbox_id
+            or (snapshot.parent and snapshot.parent in (each.name, each.parent))
+        ]
+        related.sort(
+            key=lambda it: (it.sandbox_id != snapshot.sandbox_id, it.name != snapshot.parent)
+        )
+        return [*itertools.islice(filter(None, map(self.blob, related)), _SIMILAR_MAX)]
+
+    # ── add ──
+
+    async def save(
+        self,
+        snapshot: Snapshot,
+        source: SourceDisk,
+        data_bytes_max: int = 0,
+        *,
+        with_memory: bool = True,
+    ) -> Snapshot:
+        """Copy the disk of a sandbox.
+
+        Args:
+            snapshot: The record, without the sizes.
+            source: The disk.
+            data_bytes_max: What the quota of the project leaves for it; 0: no limit.
+            with_memory: Also save its memory, if its guest can, or if it is in the disk.
+
+        Returns:
+            The complete record.
+
+        Raises:
+            AlreadyExistsError: This node has a snapshot with this name.
+            SnapshotDiskFullError: The node's disk has too little space.
+            SnapshotQuotaError: The quota has too little room.
+            SnapshotError: The disk cannot be copied.
+            SandboxGoneError: The sandbox is being stopped or deleted.
+        """
+        memory = source.guest.memory if source.guest and with_memory else None
+
+        def copy() -> Snapshot:
+            with self.add(snapshot) as draft:
+                _copy_disk(source, draft, with_memory)
+                disk = draft / DISK
+                file_bytes, machine = disk.stat().st_size if disk.is_file() else 0, find_saved(disk)
+                draft_snapshot = msgspec.structs.replace(
+                    snapshot,
+                    disk_bytes=machine.disk_bytes if machine else file_bytes,
+                    memory_format=machine.machine if machine else "",
+                    memory_bytes=file_bytes - machine.disk_bytes if machine else 0,
+                    why_no_memory=memory.obstacle if memory else "",
+                    data_bytes=disk_data_bytes(disk),
+                )
+                if 0 < data_bytes_max < draft_snapshot.data_bytes:
+                    raise SnapshotQuotaError(
+                        f"snapshot {plain_name(snapshot.name)}: it has "
+                        f"{draft_snapshot.data_bytes / MIB:.0f} MiB of data, and the quota of the "
+                        f"project for snapshots has {data_bytes_max / MIB:.0f} MiB left"
+                    )
+                self.complete(draft_snapshot, draft)
+            return draft_snapshot
+
+        try:
+            is_of_machine = source.guest is not None and source.guest.memory is not None
+            saved = await run_copy(copy, source.stop, is_of_machine=is_of_machine)
+        except OSError as error:
+            raise explain(snapshot.name, error) from None
+        finally:
+            # Also after a cancellation, at which the copy may have been complete.
+            delay_s = _REPORT_DELAY_S if snapshot.kind == SNAPSHOT_KIND_FORK else 0
+            asyncio.get_running_loop().call_later(delay_s, self.on_change)
+        return saved
+
+    @contextlib.contextmanager
+    def add(self, snapshot: Snapshot) -> Iterator[Path]:
+        """Return the directory for a new snapshot. It is removed unless `complete` is called.
+
+        Raises:
+            AlreadyExistsError: This node has a snapshot with this name.
+        """
+        with self._lock:
+            if snapshot.name in self._snapshots or snapshot.name in self._new:
+                raise AlreadyExistsError(f"this node has the snapshot {plain_name(snapshot.name)}")
+            self._new.add(snapshot.name)
+        draft = self._directory / f"{_NEW}{snapshot.id}"
+        try:
+            draft.mkdir(mode=0o700)
+            yield draft
+        finally:
+            self._new.discard(snapshot.name)
+            if draft.exists():
+                remove_tree(draft)
+
+    def complete(self, snapshot: Snapshot, draft: Path, index: bytes = b"") -> None:
+        """Make a snapshot usable whose disk is in the directory of `add`. Blocking.
+
+        A copy comes with its index.
+
+        Raises:
+            OSError: The disk or the record cannot be written.
+        """
+        # A temporary snapshot is removed after a reboot, so it need not survive one.
+        is_durable = not snapshot.boot_id
+        if is_durable:
+            sync_path(draft / DISK)
+        (draft / _FROZEN).unlink(missing_ok=True)
+        if index:
+            write_atomically(draft / _INDEX, index, is_durable)
+        write_atomically(draft / _RECORD, msgspec.json.encode(snapshot), is_durable)
+        draft.rename(self._directory / snapshot.id)
+        if is_durable:
+            sync_directory(self._directory)
+        self._snapshots[snapshot.name] = snapshot
+
+    # ── remove ──
+
+    def remove(self, snapshot: Snapshot) -> None:
+        """Remove a snapshot. Blocking. Sandboxes that were started from it are not affected.
+
+        Raises:
+            OSError: Its files cannot be removed. The next agent process tries again.
+        """
+        if (running := self._indexing.get(snapshot.id)) is not None:
+            running[1].set()
+        if self._snapshots.get(snapshot.name) is snapshot:
+            del self._snapshots[snapshot.name]
+        leaving = self._directory / f"{_NEW}{snapshot.id}"
+        with contextlib.suppress(FileNotFoundError):  # another call removes it
+            (self._directory / snapshot.id).rename(leaving)
+            remove_tree(leaving)
+
+
+def _copy_disk(source: SourceDisk, draft: Path, with_memory: bool) -> None:
+    """Copy the disk of a sandbox into the directory of a new snapshot."""
+
+    def check_stop() -> None:
+        if source.stop.is_set():
+            raise SandboxGoneError("the sandbox was stopped during the snapshot")
+
+    with contextlib.ExitStack() as stack:
+        if source.guest is not None:
+            if with_memory and (memory := source.guest.memory) and not memory.obstacle:
+                memory.save_copy(draft / DISK, check_stop)
+                return
+            if source.guest.share_disk(draft / DISK):
+                return
+            (draft / _FROZEN).write_bytes(os.fsencode(source.path))
+            stack.enter_context(source.guest.freeze_disk())
+        elif source.path.is_file():
+            wait_until_released(source.path)
+        is_saved = with_memory and source.guest is None and find_saved(source.path)
+        (copy_disk if is_saved else copy_without_memory)(source.path, draft / DISK, check_stop)
+
+
+def explain(name: str, error: OSError) -> SnapshotError:
+    """Return the error for the user whose snapshot failed."""
+    text = f"snapshot {plain_name(name)}: {error.strerror or error}"
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return SnapshotDiskFullError(text)
+    return SnapshotError(text)

@@ -1,0 +1,137 @@
+"""Lets one node pull an image from its registry, and all others get it from nodes.
+
+The node that the leader has chosen also says what the data of the image is. Another node counts
+only if it has the same data, so it cannot replace an image by saying that it has one. A new leader
+knows nothing of this, and lets one node pull each image again.
+"""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from prism.image.v1 import image_pb2 as pb
+
+from prism_contract.errors import CopyInProgressError, NotFoundError
+from prism_contract.image_names import split_owner
+from prism_control.api.context import ApiContext
+from prism_control.api.copies.sources import Found, find_by_digest, with_neighbours
+from prism_control.state.machine import Machine
+from prism_control.state.model import NodeRow, NodeState
+
+#: Images that are remembered, the most recently needed ones. Each takes about 1 KiB.
+_IMAGES_MAX: Final = 50_000
+#: Nodes that are remembered for an image, besides the first one.
+_NODES_MAX: Final = 8
+
+
+@dataclass(slots=True)
+class _Pulled:
+    """An image that a node was told to pull.
+
+    Attributes:
+        reference: The short reference for which it needed the image.
+        content_digest: What it has said about the image; empty: it was not asked in time yet.
+        others: Ids of the nodes that were sent to other nodes for the image, the latest last.
+    """
+
+    node_id: str
+    reference: str
+    content_digest: str = ""
+    others: list[str] = field(default_factory=list)
+
+
+class FirstPulls:
+    """The images that nodes have pulled from registries, for each project.
+
+    Args:
+        api: This control node.
+        needs: Takes the id of a node; returns the short references for which it waits.
+    """
+
+    def __init__(self, api: ApiContext, needs: Callable[[str], Iterable[str]]) -> None:
+        self._api = api
+        self._needs = needs
+        #: By the short reference and the digest. A node could name any digest for its reference.
+        self._images: dict[tuple[str, str], _Pulled] = {}
+        #: By a short reference: the digest of the image that a node was last told to pull for it.
+        self._latest: dict[str, str] = {}
+
+    async def find(
+        self, machine: Machine, reader: NodeRow, reference: str, digest: str
+    ) -> pb.FindImageResponse:
+        """Return an image that a node is about to pull, with the nodes that have it.
+
+        Args:
+            machine: The replicated state.
+            reader: The node.
+            reference: The short reference for which it waits, with the owner.
+            digest: The digest that it has got from the registry.
+
+        Raises:
+            CopyInProgressError: Another node pulls the image now.
+            NotFoundError: This node is to pull it.
+        """
+        key = (reference, digest)
+        while (pulled := self._images.get(key)) is not None:
+            # Before the nodes are asked: the pull may end meanwhile.
+            is_running = self._is_running(machine, pulled) and pulled.node_id != reader.id
+            found = await self._ask(machine, pulled, digest, reader)
+            if self._images.get(key) is not pulled:
+                continue
+            if found:
+                self._images[key] = self._images.pop(key)
+                others = (each for each in pulled.others[1 - _NODES_MAX :] if each != reader.id)
+                pulled.others = [*others, reader.id]
+                return with_neighbours(found, reader)
+            if is_running:
+                raise CopyInProgressError("another node pulls it from its registry")
+            del self._images[key]
+        self.note(reader, reference, digest)
+        raise NotFoundError("no other node has the image", reason="IMAGE_NOT_FOUND")
+
+    def note(self, node: NodeRow, reference: str, digest: str) -> None:
+        """Record that a node pulls an image, or has pulled it."""
+        self._images.setdefault((reference, digest), _Pulled(node.id, reference))
+        self._latest.pop(reference, None)
+        self._latest[reference] = digest
+        if len(self._images) > _IMAGES_MAX:
+            del self._images[next(iter(self._images))]
+        if len(self._latest) > _IMAGES_MAX:
+            del self._latest[next(iter(self._latest))]
+
+    async def find_latest(self, machine: Machine, reader: NodeRow, reference: str) -> list[Found]:
+        """Return the nodes with the image that was last pulled for a reference."""
+        digest = self._latest.get(reference, "")
+        pulled = self._images.get((reference, digest))
+        return [] if pulled is None else await self._ask(machine, pulled, digest, reader)
+
+    def forget(self, reference: str, digest: str, content_digest: str) -> str:
+        """Let the next node pull an image again. Return the id of its first node, if known."""
+        pulled = self._images.get((reference, digest))
+        if pulled is None or pulled.content_digest != content_digest:
+            return ""
+        return self._images.pop((reference, digest)).node_id
+
+    def _is_running(self, machine: Machine, pulled: _Pulled) -> bool:
+        node = machine.node(pulled.node_id)
+        is_there = node is not None and node.state is NodeState.READY
+        return (
+            is_there
+            and not pulled.content_digest
+            and pulled.reference in self._needs(pulled.node_id)
+        )
+
+    async def _ask(
+        self, machine: Machine, pulled: _Pulled, digest: str, reader: NodeRow
+    ) -> list[Found]:
+        """Return the nodes with an image. It is empty unless one of them has all of it."""
+        ids = {pulled.node_id, *pulled.others} - {reader.id}
+        nodes = [row for row in map(machine.node, ids) if row is not None]
+        found = await find_by_digest(self._api, split_owner(pulled.reference)[0], digest, nodes)
+        for image, node in found:
+            if node.id == pulled.node_id and not pulled.content_digest:
+                pulled.content_digest = image.content_digest
+        found = [each for each in found if each[0].content_digest == pulled.content_digest]
+        # The reader gets the first description, and would have to refuse a wrong one.
+        found.sort(key=lambda each: each[1].id != pulled.node_id)
+        return found if any(image.is_complete for image, _ in found) else []

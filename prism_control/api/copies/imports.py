@@ -1,0 +1,234 @@
+"""Makes objects of the images and snapshots of other regions (docs/adr/0120).
+
+Such an object gets its row first. Then one node gets its data, and all others get it from there.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from weakref import WeakValueDictionary
+
+from msgspec.structs import replace
+from prism.image.v1 import image_pb2 as pb
+from prism.snapshot.v1 import snapshot_pb2
+
+from prism_contract.errors import (
+    AlreadyExistsError,
+    CopyInProgressError,
+    NotFoundError,
+    PrismError,
+    WrongStateError,
+)
+from prism_contract.image_names import (
+    SHARED,
+    SNAPSHOT,
+    split_owner,
+    without_owner,
+)
+from prism_control.api import records
+from prism_control.api.context import ApiContext
+from prism_control.api.copies import sources
+from prism_control.api.copies.regions import OtherRegions, Search, Sender
+from prism_control.api.projects.quota import StoredQuota
+from prism_control.state.model import NodeRow, NodeState
+from prism_control.state.objects import FinishSave, Kind, SavedRow
+
+
+@dataclass(slots=True)
+class _Transfer:
+    """The data of an object on its way from another region to one node.
+
+    Attributes:
+        needed_by: Ids of the sandboxes and pulls on the node that wait for it. The transfer is over
+            when none of them waits any more, so it needs no timer.
+    """
+
+    node_id: str
+    sender: Sender
+    total_bytes: int
+    needed_by: list[str]
+    done_bytes: int = 0
+
+    def in_progress(self) -> CopyInProgressError:
+        """Return the answer for other nodes, which show this progress."""
+        done_bytes = min(self.done_bytes, self.total_bytes)
+        return CopyInProgressError(
+            f"another node gets it from the region {self.sender.region}",
+            metadata={"done_bytes": str(done_bytes), "total_bytes": str(self.total_bytes)},
+        )
+
+
+class RegionImports:
+    """Looks names up in other regions, and knows which node gets what from there.
+
+    Args:
+        api: This control node.
+        quota: Checks the quotas of projects.
+        regions: Calls the other regions.
+        waits: Takes the ids of a node, and of a sandbox or a pull. Returns whether that one waits.
+    """
+
+    def __init__(
+        self,
+        api: ApiContext,
+        quota: StoredQuota,
+        regions: OtherRegions,
+        waits: Callable[[str, str], bool],
+    ) -> None:
+        self._api = api
+        self._quota = quota
+        self._regions = regions
+        self._waits = waits
+        #: By name: held while it is bound, so that many nodes get one object.
+        self._binding = WeakValueDictionary[str, asyncio.Lock]()
+        #: By reference. Those that are over stay until the next one begins.
+        self._transfers: dict[str, _Transfer] = {}
+
+    # ── names ──
+
+    async def look_up(self, name: str, node: NodeRow, *, is_patient: bool) -> str:
+        """Bind a name to the latest image or snapshot that other regions have under it, if any.
+
+        Args:
+            name: The short name, with its owner.
+            node: The node that will probably get the data.
+            is_patient: As for `OtherRegions.search`.
+
+        Returns:
+            The `note` of the search.
+
+        Raises:
+            WrongStateError: This region has a copy of another snapshot with this name.
+            PrismError: The project has no room for it, or may not have it here.
+        """
+        search = await self._search(name, "", is_patient=is_patient)
+        if search.found is None:
+            return search.note
+        found, region = search.found[0], search.found[1].region
+        async with self._binding.setdefault(name, asyncio.Lock()):
+            known = self._api.machine().catalogue.named(name)
+            if known is not None and (not known.origin or known.content == _content(found)):
+                return ""
+            if known is not None and known.is_snapshot:
+                raise WrongStateError(
+                    f"snapshot {known.plain_name}: the region {region} has another one with this "
+                    f"name now: first remove the copy with `prismctl --region "
+                    f"{self._api.region()} snapshot rm {known.plain_name}`"
+                )
+            async with records.leased(self._api) as lease:
+                save = self._describe(lease, name, found, node, region)
+                with contextlib.suppress(AlreadyExistsError):  # this region has its own by now
+                    await self._quota.record(save)
+        return ""
+
+    def _describe(
+        self,
+        lease: str,
+        name: str,
+        found: pb.FindImageResponse | snapshot_pb2.Snapshot,
+        node: NodeRow,
+        region: str,
+    ) -> FinishSave:
+        if isinstance(found, snapshot_pb2.Snapshot):
+            found.origin = region
+            if found.kind != snapshot_pb2.SNAPSHOT_KIND_TEMPLATE:
+                found.ClearField("kind")  # it belongs to no sandbox here
+            return records.snapshot_save(self._api, lease, name, found, node)
+        image = pb.Image(size_bytes=sum(found.layer_sizes))
+        image.digest, image.content_digest = _content(found)
+        row = records.image_row(self._api, lease, name, image, node)
+        return FinishSave(lease, (replace(row, copies=1, origin=region),))
+
+    async def _search(self, name: str, digest: str, *, is_patient: bool) -> Search:
+        (owner, plain), machine = split_owner(name), self._api.machine()
+        request: pb.FindImageRequest | snapshot_pb2.GetSnapshotRequest
+        if plain.startswith(SNAPSHOT):
+            method, plain = "GetSnapshot", plain.removeprefix(SNAPSHOT)
+            request = snapshot_pb2.GetSnapshotRequest(name=plain, with_content_digest=True)
+        else:
+            method = "FindImage"
+            request = pb.FindImageRequest(image=plain, digest=digest, shared=owner == SHARED)
+        return await self._regions.search(machine, owner, method, request, is_patient=is_patient)
+
+    # ── data ──
+
+    def is_arriving(self, reference: str) -> bool:
+        """Return whether a node is getting an object from another region."""
+        if (transfer := self._transfers.get(reference)) is None:
+            return False
+        node = self._api.machine().node(transfer.node_id)
+        is_there = node is not None and node.state is NodeState.READY
+        return is_there and any(self._waits(transfer.node_id, key) for key in transfer.needed_by)
+
+    async def check_arrived(self, row: SavedRow, reader: NodeRow) -> None:
+        """Raise a CopyInProgressError if another node gets an object, and does not have it yet."""
+        if (transfer := self._to_other(row, reader)) is not None:
+            node = self._api.machine().find_node(transfer.node_id)
+            try:
+                await sources.ask_node(self._api, row, node)
+            except PrismError:
+                raise transfer.in_progress() from None
+
+    def _to_other(self, row: SavedRow, reader: NodeRow) -> _Transfer | None:
+        transfer = self._transfers[row.reference] if self.is_arriving(row.reference) else None
+        return None if transfer is None or transfer.node_id == reader.id else transfer
+
+    async def begin(
+        self, row: SavedRow, reader: NodeRow, needed_by: list[str]
+    ) -> pb.FindImageResponse | None:
+        """Let a node get an object from another region. Return None if it is from this one.
+
+        Raises:
+            CopyInProgressError: Another node does that already.
+            PrismError: No region has it any more, or it may not be copied.
+        """
+        family = row, *self._api.machine().catalogue.children(row)
+        if not (origin := next((each.origin for each in family if each.origin), "")):
+            return None
+        search = await self._search(row.name, row.id, is_patient=True)
+        if search.found is None or _content(search.found[0]) != row.content:
+            nodes = records.holders(self._api.machine(), row)
+            if row.origin and not search.note and all(it.state is NodeState.LOST for it in nodes):
+                with contextlib.suppress(NotFoundError):  # the next sandbox looks the name up again
+                    await records.remove_names(self._api, [row])
+            kind = "snapshot" if row.is_snapshot else "image"
+            raise WrongStateError(
+                f"{kind} {row.plain_name}: the copy from the region {origin} has failed: "
+                f"{search.note or 'it was removed or replaced there'}",
+                reason=f"{kind.upper()}_FAILED",
+            )
+        if (transfer := self._to_other(row, reader)) is not None:
+            raise transfer.in_progress()
+        found, sender = search.found
+        self._transfers = {key: it for key, it in self._transfers.items() if self.is_arriving(key)}
+        self._transfers[row.reference] = _Transfer(reader.id, sender, row.size_bytes, needed_by)
+        answer = sources.describe_snapshot(row) if row.is_snapshot else sources.only_data(found)
+        answer.sender, answer.is_cache = sender.region, row.kind is Kind.BUILD_CACHE
+        return answer
+
+    def read(self, row: SavedRow, request: pb.ReadChunksRequest) -> AsyncIterator[bytes] | None:
+        """Return the encoded responses of another region; None if the reader gets nothing there."""
+        if not self.is_arriving(row.reference):
+            return None
+        transfer = self._transfers[row.reference]
+        far = pb.ReadChunksRequest(
+            image=without_owner(row.name),
+            digest="" if row.is_snapshot else row.id,
+            shared=row.owner == SHARED,
+            blob=request.blob,
+            chunks=request.chunks,
+        )
+
+        async def counted() -> AsyncIterator[bytes]:
+            async for response in self._regions.read(transfer.sender, "ReadChunks", far):
+                transfer.done_bytes += len(response)
+                yield response
+
+        return counted() if transfer.node_id == request.node_id else None
+
+
+def _content(found: pb.FindImageResponse | snapshot_pb2.Snapshot) -> tuple[str, str]:
+    """Return the `SavedRow.content` of what a region has described."""
+    key = found.id if isinstance(found, snapshot_pb2.Snapshot) else sources.digest_of(found)
+    return key, found.content_digest

@@ -1,0 +1,298 @@
+"""Finds the nodes that can send an object or a pulled image, and passes on their chunks."""
+
+import asyncio
+import contextlib
+import hashlib
+import random
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from functools import partial
+from typing import Final, TypeAlias
+
+from msgspec.structs import replace
+from prism.image.v1 import image_pb2 as pb
+from prism.image.v1 import image_pb2_grpc
+from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
+
+from prism_contract.errors import NodeUnreachableError, NotFoundError, PrismError, WrongStateError
+from prism_contract.image_names import SNAPSHOT, add_owner, without_owner
+from prism_contract.names import shorten
+from prism_control.api import records
+from prism_control.api.agent_answers import WrongAnswerError
+from prism_control.api.agent_calls import (
+    AGENT_TIMEOUT_S,
+    ask_some,
+    call_agent,
+    call_options,
+    open_call,
+    pass_on,
+    ready_nodes,
+)
+from prism_control.api.context import ApiContext, commit
+from prism_control.api.forward import Context
+from prism_control.state.machine import Machine
+from prism_control.state.model import NodeRow, object_store_of
+from prism_control.state.objects import Kind, SavedRow, SetContentDigest
+
+#: The description of an image or a snapshot, and a node that can send it.
+Found: TypeAlias = tuple[pb.FindImageResponse, NodeRow]
+#: A node, and the folder of the object store in which it reads; empty: it reads its own replica.
+_Sender: TypeAlias = tuple[NodeRow, str]
+
+READ_CHUNKS: Final = "/prism.image.v1.ChunkService/ReadChunks"
+#: Nodes that are asked to read the object store for one request, one after the other.
+_STORE_READERS_MAX: Final = 3
+#: Nodes to which a node is sent. If all of them fail, it asks the leader.
+_NEIGHBOURS_MAX: Final = 3
+#: Images for which the result of the last search is remembered.
+_SEARCHES_MAX: Final = 10_000
+_BLOB_ID: Final = re.compile("[0-9a-f]{64}")
+
+
+async def find_object(api: ApiContext, row: SavedRow) -> list[Found]:
+    """Return the nodes with the data that a row describes; first the node that has made it.
+
+    If none has all of it, the first one is a node that can read it in the object store.
+
+    Raises:
+        PrismError: As for `with_content_digest`.
+    """
+    machine, row = api.machine(), await with_content_digest(api, row)
+    found = await records.ask_for_copy(
+        machine, row, partial(ask_node, api, row), lambda each: each[0].is_complete
+    )
+    if not any(each.is_complete for each, _ in found):
+        for node, folder in _store_readers(machine, row):
+            with contextlib.suppress(PrismError):
+                return [await ask_node(api, row, node, folder), *found]
+    return found
+
+
+async def ask_node(api: ApiContext, row: SavedRow, node: NodeRow, folder: str = "") -> Found:
+    """Check that a node has an object, or can read it in a folder of the object store.
+
+    The row says what the data is. So no node can make others use something else by its answer.
+
+    Raises:
+        PrismError: It has not, or does not answer.
+    """
+    if row.is_snapshot:
+        if not folder:
+            await _get_snapshot(api, node, row)
+        found = describe_snapshot(row)
+    else:
+        request = pb.FindImageRequest(image=row.reference, digest=row.id, stored_folder=folder)
+        found, _ = await _find_image(api, request, node)
+        if found.content_digest != row.content_digest:
+            raise WrongAnswerError(f"node {node.name} has another image")
+        found.is_cache = row.kind is Kind.BUILD_CACHE
+    found.is_from_store = bool(folder)
+    if (copy := api.machine().catalogue.stored.copies.get(row.reference)) is not None:
+        found.stored.store, found.stored.folder = copy.folder.store, copy.folder.name
+    return found, node
+
+
+def describe_snapshot(row: SavedRow) -> pb.FindImageResponse:
+    """Return a snapshot for a node that gets it, with references in the place of names."""
+    snapshot = snapshot_pb2.Snapshot.FromString(row.details)
+    snapshot.name = row.reference.removeprefix(SNAPSHOT)
+    snapshot.parent, snapshot.spec.image = row.previous.removeprefix(SNAPSHOT), row.reference
+    return pb.FindImageResponse(
+        config=snapshot.SerializeToString(),
+        content_digest=row.content_digest,
+        parent=row.parent,
+        is_complete=True,
+    )
+
+
+async def with_content_digest(api: ApiContext, row: SavedRow) -> SavedRow:
+    """Return a row that has its `content_digest`. A snapshot gets it before its first transfer.
+
+    Only the node that has made the snapshot is asked for it. So no other node can send other data.
+
+    Raises:
+        CopyInProgressError: That node is still computing it.
+        PrismError: That node has failed.
+    """
+    if row.content_digest or not row.is_snapshot:
+        return row
+    machine = api.machine()
+    maker = next((node for node in ready_nodes(machine) if node.id == row.node_id), None)
+    if maker is None:
+        raise unreachable(machine, row)
+    made = await _get_snapshot(api, maker, row, with_content_digest=True)
+    if not _BLOB_ID.fullmatch(made.content_digest):
+        raise WrongAnswerError(f"node {maker.name} has sent an invalid digest")
+    if not api.forwarder.leads:  # it only answers a region, which records the digest itself
+        return replace(row, content_digest=made.content_digest)
+    await commit(api, SetContentDigest(row.reference, made.content_digest), 256)
+    if (latest := api.machine().catalogue.rows.get(row.reference)) is None:
+        raise not_found(row.name)
+    return latest
+
+
+async def _get_snapshot(
+    api: ApiContext, node: NodeRow, row: SavedRow, *, with_content_digest: bool = False
+) -> snapshot_pb2.Snapshot:
+    request = snapshot_pb2.GetSnapshotRequest(
+        name=row.reference.removeprefix(SNAPSHOT), with_content_digest=with_content_digest
+    )
+    agent: snapshot_pb2_grpc.SnapshotServiceAsyncStub
+    agent = snapshot_pb2_grpc.SnapshotServiceStub(api.channel_to(node))
+    return await call_agent(agent.GetSnapshot(request, **call_options(AGENT_TIMEOUT_S)), node.name)
+
+
+async def find_by_digest(
+    api: ApiContext, owner: str, digest: str, nodes: Iterable[NodeRow]
+) -> list[Found]:
+    """Return those of some nodes on which an owner has an image. A digest alone finds nothing."""
+    request = pb.FindImageRequest(image=add_owner(owner, digest), digest=digest)
+    return (await ask_some(nodes, partial(_find_image, api, request)))[0]
+
+
+async def _find_image(api: ApiContext, request: pb.FindImageRequest, node: NodeRow) -> Found:
+    agent: image_pb2_grpc.ImageTransferServiceAsyncStub
+    agent = image_pb2_grpc.ImageTransferServiceStub(api.channel_to(node))
+    image = await call_agent(agent.FindImage(request, **call_options(AGENT_TIMEOUT_S)), node.name)
+    if digest_of(image) != request.digest:
+        raise WrongAnswerError(f"node {node.name} has another image")
+    return only_data(image), node
+
+
+def only_data(image: pb.FindImageResponse) -> pb.FindImageResponse:
+    """Return the answer of a node or a region without the fields that only the leader may set."""
+    return pb.FindImageResponse(
+        config=image.config,
+        content_digest=image.content_digest,
+        layer_sizes=image.layer_sizes,
+        layer_blobs=image.layer_blobs,
+        is_complete=image.is_complete,
+    )
+
+
+def digest_of(image: pb.FindImageResponse) -> str:
+    """Return the digest of an image."""
+    return f"sha256:{hashlib.sha256(image.config).hexdigest()}"
+
+
+def with_neighbours(found: list[Found], reader: NodeRow) -> pb.FindImageResponse:
+    """Return the first answer with some nodes that have the data, first those with all of it."""
+    having = [
+        (not each.is_complete, random.random(), node)  # noqa: S311 - spreads the load
+        for each, node in found
+        if node.id != reader.id and not each.is_from_store
+    ]
+    first = found[0][0]
+    for _, _, node in sorted(having, key=lambda each: each[:2])[:_NEIGHBOURS_MAX]:
+        first.neighbours.add(name=node.name, address=node.address, is_certified=node.is_certified)
+    return first
+
+
+def _store_readers(machine: Machine, row: SavedRow) -> list[_Sender]:
+    """Return some nodes that can read an object in the object store, in a random order."""
+    if (copy := machine.catalogue.stored.copies.get(row.reference)) is None:
+        return []
+    nodes = [node for node in ready_nodes(machine) if object_store_of(node) == copy.folder.store]
+    chosen = random.sample(nodes, min(len(nodes), _STORE_READERS_MAX))
+    return [(node, copy.folder.name) for node in chosen]
+
+
+class ChunkRelay:
+    """Reads chunks for nodes and regions that do not reach a source themselves."""
+
+    def __init__(self, api: ApiContext) -> None:
+        self._api = api
+        #: By owner and digest: the id of the node that a search has found. Many reads follow it.
+        self._found: dict[tuple[str, str], str] = {}
+
+    async def read(
+        self, owner: str, row: SavedRow | None, request: pb.ReadChunksRequest, context: Context
+    ) -> AsyncIterator[bytes]:
+        """Yield the encoded responses of the first source that sends any.
+
+        Args:
+            owner: The owner of the data.
+            row: The object; None: it is a pulled image, with the digest in the request.
+            request: The request of the reader, whose right the caller has checked.
+            context: The call.
+
+        Raises:
+            PrismError: No source has the data, or one has failed after its first response.
+        """
+        wanted = pb.ReadChunksRequest(blob=request.blob, chunks=request.chunks)
+        if row is not None and row.is_snapshot:
+            wanted.image = row.reference
+        else:
+            wanted.digest = request.digest if row is None else row.id
+        failure = not_found(request.image) if row is None else unreachable(self._api.machine(), row)
+        async with contextlib.aclosing(self._senders(owner, row, wanted)) as senders:
+            async for node, wanted.stored_folder in senders:
+                if node.id == request.node_id and not wanted.stored_folder:
+                    continue
+                call = open_call(self._api.channel_to(node), READ_CHUNKS, wanted, context)
+                responses, first = pass_on(call, node.name), None
+                try:
+                    async with asyncio.timeout(None if wanted.stored_folder else AGENT_TIMEOUT_S):
+                        first = await anext(responses, None)
+                except TimeoutError:
+                    failure = NodeUnreachableError(f"node {node.name} does not answer")
+                except PrismError as error:
+                    failure = error
+                if first is not None:
+                    yield first
+                    async for response in responses:
+                        yield response
+                    return
+        raise failure
+
+    async def _senders(
+        self, owner: str, row: SavedRow | None, wanted: pb.ReadChunksRequest
+    ) -> AsyncGenerator[_Sender, None]:
+        machine, key = self._api.machine(), (owner, wanted.digest)
+        known, senders = {self._found.get(key, "")}, list[_Sender]()
+        if row is not None:
+            known.update(machine.catalogue.holders(row))
+            senders += _store_readers(machine, row)
+            if row.is_snapshot:  # a node has all of a disk, or nothing
+                known.update((row.node_id, *machine.catalogue.reporters(row.reference)))
+        senders += ((node, "") for node in ready_nodes(machine) if node.id in known)
+        # The reader checks the data. If it is wrong, its next request may reach another node.
+        random.shuffle(senders)
+        for each in senders:
+            yield each
+        others = [node for node in ready_nodes(machine) if wanted.digest and node.id not in known]
+        for image, node in await find_by_digest(self._api, owner, wanted.digest, others):
+            if image.is_complete and wanted.blob in image.layer_blobs:
+                self._found[key] = node.id
+                if len(self._found) > _SEARCHES_MAX:
+                    del self._found[next(iter(self._found))]
+                yield node, ""
+
+
+def unreachable(machine: Machine, row: SavedRow) -> PrismError:
+    """Return the error if no node that can be reached has an object."""
+    name, why = shorten(row.plain_name), records.why_unreachable(machine, row)
+    if row.is_snapshot:
+        name = row.plain_name
+        text = f"snapshot {name}: {why}; `prismctl snapshot rm {name}` gives it up"
+        return WrongStateError(text, reason="SNAPSHOT_UNKNOWN")
+    return WrongStateError(
+        f"image {name}: {why}; `prismctl image import` stores it again, and `prismctl image rm` "
+        "gives it up",
+        reason="IMAGE_NODE_LOST",
+    )
+
+
+def not_found(name: str, note: str = "") -> PrismError:
+    """Return the error if a name means no object. `note` is the `Search.note` about regions."""
+    plain = without_owner(name)
+    if plain.startswith(SNAPSHOT):
+        text = f"there is no snapshot {plain.removeprefix(SNAPSHOT)!r}: see `prismctl snapshot ls`"
+        text += note and f"; {note}"
+        return NotFoundError(text, field="name", reason="SNAPSHOT_NOT_FOUND")
+    return NotFoundError(
+        f"image {shorten(plain)} is on no other node",
+        field="image",
+        reason="IMAGE_NOT_FOUND",
+        metadata={"regions": note} if note else None,
+    )

@@ -1,0 +1,184 @@
+"""Lets a node store the images of an archive, and commits them."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Sequence
+from typing import Any, Final
+
+from prism.image.v1 import image_pb2
+
+from prism_contract.errors import (
+    WrongStateError,
+)
+from prism_contract.image_names import (
+    short_name,
+    split_owner,
+)
+from prism_contract.limits import IMPORTED_MAX
+from prism_control.api import records
+from prism_control.api.agent_answers import WrongAnswerError, check_answer
+from prism_control.api.agent_calls import (
+    ask_some,
+    find_node,
+    only,
+    open_call,
+    or_failure,
+    pass_on,
+)
+from prism_control.api.context import (
+    ApiContext,
+    latest_machine,
+)
+from prism_control.api.forward import Context
+from prism_control.api.images.pulls import Pulls, choose_node, choose_witnesses
+from prism_control.api.images.references import (
+    as_saved,
+    parse_new_name,
+)
+from prism_control.api.projects.quota import StoredQuota
+from prism_control.state.model import NodeRow
+from prism_control.state.node_groups import InstanceState
+from prism_control.state.objects import FinishSave, SavedRow
+from prism_daemon_base.objects import known_as
+
+_IMPORT: Final = "/prism.image.v1.ImageService/ImportImage"
+#: Parts of an archive, of up to 1 MiB, by which one of two nodes may be ahead of the other.
+_AHEAD_MAX: Final = 4
+
+
+class Imports:
+    """Serves ImportImage on the leader."""
+
+    def __init__(self, api: ApiContext, quota: StoredQuota, pulls: Pulls) -> None:
+        self._api = api
+        self._quota = quota
+        self._pulls = pulls
+
+    async def serve(
+        self, first: image_pb2.ImportImageRequest, requests: AsyncIterator[Any], context: Context
+    ) -> tuple[list[image_pb2.Image], list[image_pb2.NodeFailure]]:
+        """Return the images, or the failure of a node that the client has not chosen.
+
+        Args:
+            first: The first request, with the owner and the size limit.
+            requests: All requests, beginning with `first`.
+            context: The call.
+        """
+        machine, named_node = self._api.machine(), first.node
+        node = find_node(machine, named_node) if named_node else choose_node(machine)
+        # An operator who names a node trusts it.
+        witnesses = choose_witnesses(machine, node) if first.shared and not named_node else []
+        rows: list[SavedRow] = []
+
+        async def store(node: NodeRow) -> list[image_pb2.Image]:
+            with known_as(first.image):
+                if witnesses:
+                    images = await self._send_to_both(node, witnesses[0], requests, context)
+                else:
+                    images = await self._send(node, requests, context)
+            await self._check_stays(node, context)
+            for row in self._imported_rows(images, first, node):
+                rows.append(await self._pulls.keep_equal(row, node, context))
+            return list(map(as_saved, images, rows))
+
+        async with records.leased(self._api) as lease:
+            first.node, first.lease = "", lease
+            answers, failures = (
+                ([await store(node)], []) if named_node else await ask_some([node], store)
+            )
+            if rows:
+                await self._quota.record(FinishSave(lease, tuple(rows)))
+        return [image for each in answers for image in each], failures
+
+    async def _send(
+        self, node: NodeRow, requests: AsyncIterator[Any], context: Context
+    ) -> Sequence[image_pb2.Image]:
+        call = open_call(self._api.channel_to(node), _IMPORT, requests, context)
+        imported = image_pb2.ImportImageResponse.FromString(await only(pass_on(call, node.name)))
+        await check_answer(imported, node.name)
+        return imported.images
+
+    async def _send_to_both(
+        self, node: NodeRow, witness: NodeRow, requests: AsyncIterator[Any], context: Context
+    ) -> Sequence[image_pb2.Image]:
+        """Return the images of an archive if two nodes make the same of it (docs/adr/0179).
+
+        Raises:
+            WrongStateError: They do not, or the witness has failed.
+            PrismError: The first node has failed.
+        """
+        #: By node id, while the node reads. None follows the last request.
+        queues = {each.id: asyncio.Queue[Any](_AHEAD_MAX) for each in (node, witness)}
+
+        async def copy(request: object) -> None:
+            for node_id in (node.id, witness.id):
+                if node_id in queues:
+                    await queues[node_id].put(request)
+
+        async def read(queue: asyncio.Queue[Any]) -> AsyncIterator[Any]:
+            while (request := await queue.get()) is not None:
+                yield request
+
+        async def send(each: NodeRow) -> Sequence[image_pb2.Image]:
+            try:
+                return await self._send(each, read(queues[each.id]), context)
+            finally:
+                if (queue := queues.pop(each.id)).full():
+                    queue.get_nowait()  # `copy` may be waiting
+
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                made = tasks.create_task(send(node))
+                checked = tasks.create_task(or_failure(witness, send(witness)))
+                async for request in requests:
+                    await copy(request)
+                await copy(None)
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+        if isinstance(second := checked.result(), image_pb2.NodeFailure):
+            problem = (
+                f"no second node has confirmed it (node {witness.name}: {second.message}): to "
+                "trust one node alone, name it with --node"
+            )
+        elif _contents(second) != _contents(made.result()):
+            problem = (
+                f"the nodes {node.name} and {witness.name} have got different files: one of them "
+                "is broken or hostile"
+            )
+        else:
+            return made.result()
+        raise WrongStateError(f"image archive: {problem}", reason="IMAGE_NOT_CONFIRMED")
+
+    def _imported_rows(
+        self,
+        images: Sequence[image_pb2.Image],
+        request: image_pb2.ImportImageRequest,
+        node: NodeRow,
+    ) -> list[SavedRow]:
+        """Return the rows of the images that a node has imported for a request.
+
+        Raises:
+            WrongAnswerError: The node has given them other names.
+        """
+        (owner, given), rows = split_owner(request.image), []
+        for number, image in enumerate(images):
+            name = short_name(next(iter(image.references), ""))
+            parse_new_name(split_owner(name)[1])
+            is_other = split_owner(name)[0] != owner or (
+                given and name != short_name(request.image)
+            )
+            if is_other or number >= IMPORTED_MAX:
+                raise WrongAnswerError(f"node {node.name} has stored the image under another name")
+            rows.append(records.image_row(self._api, request.lease, name, image, node, number))
+        return rows
+
+    async def _check_stays(self, node: NodeRow, context: Context) -> None:
+        """Check that a node group has not given up a node, which was empty, during an import."""
+        if self._api.machine().instance(node.name) is None:
+            return
+        instance = (await latest_machine(self._api, context)).instance(node.name)
+        if instance is None or instance.state is InstanceState.STOPPING:
+            raise WrongStateError(f"node {node.name} is being stopped: import the image again")
+
+
+def _contents(images: Iterable[image_pb2.Image]) -> list[tuple[str, ...]]:
+    return [(each.digest, each.content_digest, *each.references) for each in images]

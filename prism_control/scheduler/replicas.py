@@ -1,0 +1,381 @@
+"""Decides which replicas to make: on nodes, and in the object store (docs/data.md)."""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter
+from collections.abc import Collection, Iterable
+from itertools import islice
+from typing import Final, NamedTuple
+
+from prism_contract.downloads import owned_downloads, parse_version
+from prism_contract.limits import NODE_ORIGINALS_MAX
+from prism_control.state.catalogue import Catalogue
+from prism_control.state.machine import Machine
+from prism_control.state.model import (
+    PULLS_IMAGES_LABEL,
+    SNAPSHOTS_LABEL,
+    NodeRow,
+    NodeState,
+    object_store_of,
+)
+from prism_control.state.node_groups import InstanceState
+from prism_control.state.objects import Kind, SavedRow
+from prism_control.state.recordings import superseded
+
+#: Copies to nodes at the same time, and uploads. They share the disks with sandboxes. One owner
+#: gets half of each, so that its large snapshots do not hold up the others.
+COPIES_MAX, UPLOADS_MAX = 8, 16
+#: Of each of the two, on one node.
+_NODE_TASKS_MAX: Final = 2
+#: Earlier copies in which an upload looks for its chunks. The node reads the indexes of each.
+_BASES_MAX: Final = 3
+#: Rows that one pass examines, twice at most. That takes a few milliseconds.
+_ROWS_AT_ONCE: Final = 500
+#: A node that has failed to get something is not asked for it again for this time, which doubles.
+_RETRY_MIN_MS: Final = 2000
+_RETRY_MAX_MS: Final = 600_000
+#: A node has this time to report a copy that it has made.
+_REPORT_MS: Final = 15_000
+
+
+class _Gap(NamedTuple):
+    """A missing replica: in the object store, or on a node."""
+
+    reference: str
+    in_store: bool
+
+
+class Task(NamedTuple):
+    """A node is to get a replica; or, with `store`, to write its replica to this object store."""
+
+    row: SavedRow
+    node_id: str
+    store: str = ""
+
+    @property
+    def gap(self) -> _Gap:
+        """What the task fills."""
+        return _Gap(self.row.reference, bool(self.store))
+
+
+class _Nodes:
+    """What one pass must know about the nodes."""
+
+    def __init__(self, machine: Machine, short_of_space: Collection[str]) -> None:
+        self._machine = machine
+        #: Ids of the nodes whose copies count. One that is SUSPECT will probably answer again.
+        self.staying: set[str] = set()
+        #: Ids of those of them that belong to a node group, and that have no sandboxes too.
+        self.grouped: set[str] = set()
+        self.idle: set[str] = set()
+        #: By whether it is for snapshots: ids of the nodes that can send, and the nodes that take.
+        self.sources: dict[bool, set[str]] = {False: set(), True: set()}
+        self.targets: dict[bool, list[NodeRow]] = {False: [], True: []}
+        #: The object stores that nodes have, and those that a node can read now.
+        self.stores: set[str] = set()
+        self.readable_stores: set[str] = set()
+        for node in machine.nodes():
+            if store := object_store_of(node):
+                self.stores.add(store)
+                if node.state is NodeState.READY:
+                    self.readable_stores.add(store)
+            instance = machine.instance(node.name)
+            is_wanted = instance is None or instance.state is InstanceState.WANTED
+            if node.state is not NodeState.LOST and is_wanted and not node.drain_ms:
+                self.staying.add(node.id)
+            if instance is not None:
+                self.grouped.add(node.id)
+                if not machine.allocated(node.id).slots:
+                    self.idle.add(node.id)
+            if node.state is NodeState.READY:
+                takes = is_wanted and not node.cordoned and node.id not in short_of_space
+                self._add_ready(node, takes=takes)
+
+    def _add_ready(self, node: NodeRow, *, takes: bool) -> None:
+        # A copy that the node could not report would not count.
+        takes = takes and len(self._machine.catalogue.reported(node.id)) < NODE_ORIGINALS_MAX
+        takes = takes and (PULLS_IMAGES_LABEL, "") in node.labels
+        for is_snapshot in (False, True) if (SNAPSHOTS_LABEL, "") in node.labels else (False,):
+            self.sources[is_snapshot].add(node.id)
+            if takes:
+                self.targets[is_snapshot].append(node)
+
+
+class ReplicaPlanner:
+    """Chooses the replicas to make. Each new leader creates a new one.
+
+    An object needs one on a node if fewer nodes that stay have it than it should; the object store
+    counts as one. It also needs one if only idle nodes of node groups have it: they can stop when a
+    node outside the groups has it. The object store gets each durable object, after its parent.
+    """
+
+    def __init__(self) -> None:
+        #: References that this round over the catalogue has not examined yet, the next one last.
+        self._unexamined: list[str] = []
+        #: By owner, in the order of their turns: as keys, the replicas that may be missing.
+        self._wanting: dict[str, dict[_Gap, None]] = {}
+        self._running: dict[_Gap, Task] = {}
+        #: A node that has made a replica and not reported it yet, and until when it may do so.
+        self._unreported: dict[_Gap, tuple[str, int]] = {}
+        #: By node id: the last pause after a failure, and when it ends.
+        self._pauses: dict[_Gap, dict[str, tuple[int, int]]] = {}
+
+    @property
+    def wanting_count(self) -> int:
+        """Number of replicas that were missing when their objects were last examined."""
+        return sum(map(len, self._wanting.values()))
+
+    def notice(self, references: Iterable[str]) -> None:
+        """Examine new objects in the next pass, and not only when their turn comes."""
+        self._unexamined += references
+
+    def plan(self, machine: Machine, now_ms: int, short_of_space: Collection[str]) -> list[Task]:
+        """Return the tasks to begin now. Call `finish` for each of them.
+
+        Args:
+            machine: The replicated state.
+            now_ms: Monotonic time.
+            short_of_space: Ids of the nodes that have reported a shortage.
+        """
+        if not machine.catalogue.rows and not self._wanting:
+            self._unexamined.clear()
+            return []
+        nodes = _Nodes(machine, short_of_space)
+        self._examine(machine, nodes)
+        tasks: list[Task] = []
+        for _ in range(min(_ROWS_AT_ONCE, self.wanting_count)):
+            if len(self._running) >= COPIES_MAX + UPLOADS_MAX * bool(nodes.stores):
+                break
+            gap = self._next_gap(machine, nodes)
+            if gap is None or not self._may_begin(machine, gap, now_ms):
+                continue
+            if (task := self._choose(machine, nodes, gap, now_ms)) is not None:
+                self._running[gap] = task
+                tasks.append(task)
+        return tasks
+
+    def finish(self, task: Task, now_ms: int, *, succeeded: bool) -> None:
+        """Record that a task has ended."""
+        del self._running[task.gap]
+        if task.gap not in self._wanting.get(task.row.owner, ()):
+            return
+        if succeeded and not task.store:
+            self._unreported[task.gap] = task.node_id, now_ms + _REPORT_MS
+        # Also after a success: if the node never reports its replica, another one gets the next.
+        pauses = self._pauses.setdefault(task.gap, {})
+        pause_ms = min(max(2 * pauses.get(task.node_id, (0, 0))[0], _RETRY_MIN_MS), _RETRY_MAX_MS)
+        pauses[task.node_id] = pause_ms, now_ms + pause_ms
+
+    def _examine(self, machine: Machine, nodes: _Nodes) -> None:
+        """Go on with the round over all objects."""
+        rows = machine.catalogue.rows
+        if not self._unexamined:
+            self._unexamined = list(rows)
+        for row in filter(None, map(rows.get, self._unexamined[-_ROWS_AT_ONCE:])):
+            for gap in (_Gap(row.reference, False), _Gap(row.reference, True)):
+                if _is_missing(machine, nodes, gap):
+                    self._wanting.setdefault(row.owner, {})[gap] = None
+        del self._unexamined[-_ROWS_AT_ONCE:]
+
+    def _next_gap(self, machine: Machine, nodes: _Nodes) -> _Gap | None:
+        """Return the replica whose turn it is; None if it is not missing any more."""
+        owner = next(iter(self._wanting))
+        gaps = self._wanting.pop(owner)
+        gap = next(iter(gaps))
+        del gaps[gap]
+        if is_missing := _is_missing(machine, nodes, gap):
+            gaps[gap] = None
+        else:
+            self._pauses.pop(gap, None)
+            self._unreported.pop(gap, None)
+        if gaps:
+            self._wanting[owner] = gaps
+        return gap if is_missing else None
+
+    def _may_begin(self, machine: Machine, gap: _Gap, now_ms: int) -> bool:
+        row = machine.catalogue.rows[gap.reference]
+        if gap in self._unreported:
+            node_id, until_ms = self._unreported[gap]
+            if node_id not in machine.catalogue.holders(row) and now_ms < until_ms:
+                return False
+            del self._unreported[gap]
+        alike, limit = self._running_like(gap), UPLOADS_MAX if gap.in_store else COPIES_MAX
+        if gap in self._running or len(alike) >= limit:
+            return False
+        return sum(task.row.owner == row.owner for task in alike) < limit // 2
+
+    def _running_like(self, gap: _Gap) -> list[Task]:
+        return [task for each, task in self._running.items() if each.in_store == gap.in_store]
+
+    def _choose(self, machine: Machine, nodes: _Nodes, gap: _Gap, now_ms: int) -> Task | None:
+        """Return the task that fills a gap; None: no node can do that now."""
+        catalogue, pauses = machine.catalogue, self._pauses.get(gap, {})
+        row = catalogue.rows[gap.reference]
+        busy = Counter(task.node_id for task in self._running_like(gap))
+        previous = catalogue.rows.get(row.previous)
+        # They need only what has changed.
+        have_previous = () if previous is None else catalogue.holders(previous)
+
+        def rank(node: NodeRow) -> tuple[int, ...]:
+            pause_ms = pauses.get(node.id, (0, 0))[0]
+            if gap.in_store:
+                return pause_ms, node.id != row.node_id
+            free_bytes = node.capacity.disk_bytes - machine.allocated(node.id).disk_bytes
+            return (
+                pause_ms,
+                free_bytes < row.size_bytes,
+                node.id in nodes.grouped,
+                node.id not in have_previous,
+                busy[node.id],
+                len(catalogue.reported(node.id)),
+                -free_bytes,
+            )
+
+        able = (_writers if gap.in_store else _receivers)(machine, nodes, row)
+        suitable = (node for node in able if pauses.get(node.id, (0, 0))[1] <= now_ms)
+        # If the best node is busy, the task waits for it: on a worse one it may have to move again.
+        best = min(suitable, key=rank, default=None)
+        if best is None or busy[best.id] >= _NODE_TASKS_MAX:
+            return None
+        return Task(row, best.id, object_store_of(best) if gap.in_store else "")
+
+
+def _receivers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
+    """Return the nodes that can get a replica now."""
+    catalogue = machine.catalogue
+    holders, sources = set(catalogue.holders(row)), nodes.sources[row.is_snapshot]
+    if catalogue.store_of(row) not in nodes.readable_stores and holders.isdisjoint(sources):
+        if row.kind is not Kind.BASE:
+            return []
+        # The nodes of its snapshots have the data, but only as the cache of a registry.
+        children = islice(catalogue.children(row), _ROWS_AT_ONCE)
+        having = {each for child in children for each in catalogue.holders(child)}
+        if catalogue.is_pinned(row):
+            having.add(row.node_id)
+        return [machine.find_node(each) for each in sorted(having & sources)]
+    only_leaves_group = len(holders & nodes.staying) >= row.copies
+    return [
+        node
+        for node in nodes.targets[row.is_snapshot]
+        if node.id not in holders and not (only_leaves_group and node.id in nodes.grouped)
+    ]
+
+
+def _writers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
+    """Return the nodes that can write an object to their object store now."""
+    catalogue = machine.catalogue
+    # Otherwise the store would count as a replica from which no sandbox can start.
+    if row.parent and catalogue.store_of(catalogue.rows[row.parent]) not in nodes.stores:
+        return []
+    holders = (each for each in catalogue.holders(row) if each in nodes.sources[row.is_snapshot])
+    return list(filter(object_store_of, map(machine.find_node, holders)))
+
+
+def count_moving(machine: Machine) -> Counter[str]:
+    """Return by node id how many rows are being copied so that the node can go without a loss."""
+    nodes, catalogue = _Nodes(machine, ()), machine.catalogue
+    leaving = nodes.sources[False] - (nodes.staying - nodes.idle)
+    moving = Counter(row.node_id for row in catalogue.unreported() if row.node_id in leaving)
+    for node_id in leaving:
+        for reference in catalogue.reported(node_id):
+            row = catalogue.rows.get(reference)
+            if row is None or node_id not in nodes.sources[row.is_snapshot]:
+                continue
+            holders = set(catalogue.holders(row))
+            is_only = node_id in holders and not (holders & nodes.staying) - {node_id}
+            is_only = is_only and catalogue.store_of(row) not in nodes.stores
+            if is_only and _wants_copy(machine, nodes, row):
+                # A copy on another node of a group does not let an idle node go for good.
+                excluded = holders | nodes.grouped if node_id in nodes.staying else holders
+                targets = nodes.targets[row.is_snapshot]
+                moving[node_id] += any(node.id not in excluded for node in targets)
+    return moving
+
+
+def replaced_versions(machine: Machine, recordings: Collection[list[SavedRow]]) -> list[SavedRow]:
+    """Return the versions of some recordings that can go, because later ones are as safe."""
+    if not recordings:
+        return []
+    nodes, catalogue = _Nodes(machine, ()), machine.catalogue
+    ready = nodes.staying & {it.id for it in machine.nodes() if it.state is NodeState.READY}
+
+    def is_stored(row: SavedRow) -> bool:
+        return bool(catalogue.store_of(row))
+
+    def copies(row: SavedRow) -> int:
+        return len(ready.intersection(catalogue.holders(row))) + is_stored(row)
+
+    found: list[SavedRow] = []
+    for versions in recordings:
+        if old := superseded(versions, copies, is_stored):
+            loading = _loading(machine, versions)
+            found += (row for row in old if row.reference not in loading)
+    return found
+
+
+def _loading(machine: Machine, versions: list[SavedRow]) -> set[str]:
+    """Return the references of the versions of a recording that sandboxes still load on demand."""
+    catalogue, recording = (
+        machine.catalogue,
+        (versions[0].owner, parse_version(versions[0].name)[0]),
+    )
+    latest = {
+        each: row.reference for row in versions for each in catalogue.reporters(row.reference)
+    }
+
+    def has_user(node_id: str) -> bool:
+        used = map(owned_downloads, {row.spec.downloads for row in machine.sandboxes_on(node_id)})
+        return any((each.owner, each.recording) == recording for each in used)
+
+    return {
+        reference
+        for node_id, reference in latest.items()
+        if catalogue.reported(node_id)[reference].is_partial and has_user(node_id)
+    }
+
+
+def _is_missing(machine: Machine, nodes: _Nodes, gap: _Gap) -> bool:
+    catalogue = machine.catalogue
+    if (row := catalogue.rows.get(gap.reference)) is None:
+        return False
+    if not gap.in_store:
+        return _wants_copy(machine, nodes, row)
+    if not nodes.stores or catalogue.store_of(row) in nodes.stores:
+        return False
+    return row.is_durable or any(child.is_durable for child in catalogue.children(row))
+
+
+def _wants_copy(machine: Machine, nodes: _Nodes, row: SavedRow) -> bool:
+    if row.origin or row.kind is Kind.BUILD_CACHE:
+        return False
+    staying = nodes.staying.intersection(machine.catalogue.holders(row))
+    if machine.catalogue.store_of(row) in nodes.stores:
+        return len(staying) + 1 < row.copies
+    has_fixed_node = not nodes.staying <= nodes.grouped
+    return len(staying) < row.copies or (has_fixed_node and staying <= nodes.idle)
+
+
+def marks_of(texts: Iterable[str]) -> tuple[int, ...]:
+    """Return `StoredCopy.marks` for texts that related copies share, such as the ids of layers."""
+    return tuple(sorted({zlib.crc32(each.encode()) for each in texts if each}))
+
+
+def choose_bases(catalogue: Catalogue, upload: Task, marks: Iterable[int]) -> list[str]:
+    """Return the folders that probably have the most chunks of an upload.
+
+    They are of the same owner. So no project can notice, or depend on, the data of another.
+    """
+    left, bases = set(marks), list[str]()
+    related = [
+        (row.create_ms, copy)
+        for row in catalogue.of_owner(upload.row.owner)
+        if (copy := catalogue.stored.copies.get(row.reference)) is not None
+        if copy.folder.store == upload.store and not left.isdisjoint(copy.marks)
+    ]
+    while related and len(bases) < _BASES_MAX:
+        _, best = max(related, key=lambda it: (len(left.intersection(it[1].marks)), it[0]))
+        bases.append(best.folder.name)
+        left.difference_update(best.marks)
+        related = [each for each in related if not left.isdisjoint(each[1].marks)]
+    return bases

@@ -1,0 +1,210 @@
+"""The rows and commands of the catalogue: objects, their names, and leases (docs/data.md).
+
+See `state.commands` before you change a command, and `state.model` before you change a row.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+from msgspec import Struct
+
+from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
+from prism_control.state.model import Originals
+
+_ROW_BYTES: Final = 1024
+
+
+class Kind(enum.IntEnum):
+    """What an object is. The first four have the numbers of prism.snapshot.v1.SnapshotKind."""
+
+    SNAPSHOT = 0
+    #: The disk from which forks start.
+    FORK = 1
+    #: The disk and the memory of a sandbox that is paused to disk.
+    PAUSED = 2
+    #: A template whose program runs already. The gateway can make it again.
+    TEMPLATE = 3
+    #: An image that was imported, committed or built.
+    IMAGE = 10
+    #: An image that an operator has pulled for all projects.
+    PULLED = 11
+    #: The image of snapshots, which came from a registry or from another region. It has no name.
+    BASE = 12
+    #: An image after a slow step of a build. Nodes may evict it.
+    BUILD_CACHE = 13
+    #: A version of a recording.
+    RECORDING = 14
+
+
+#: Objects that belong to sandboxes. Users can look them up by name, but the name keeps nothing.
+OF_SANDBOXES: Final = frozenset({Kind.FORK, Kind.PAUSED})
+_TEMPORARY: Final = frozenset({Kind.FORK, Kind.BASE, Kind.BUILD_CACHE})
+
+
+class SavedRow(Struct, frozen=True, array_like=True, gc=False):
+    """An object: a snapshot or an image that the cluster keeps. Its data never changes.
+
+    Attributes:
+        reference: Its id with its owner; see `prism_daemon_base.objects`.
+        name: The short name under which it was saved, or snapshot://NAME, with the owner.
+        id: What clients see: the digest of the image, or the id of the snapshot.
+        content_digest: As in prism.image.v1.Image or prism.snapshot.v1.Snapshot.
+        node_id: The node that had the first replica.
+        copies: How many replicas it should have.
+        origin: The region in which it was made, if that is another one. Then it is a cache here.
+        expire_ms: When its name is removed; 0: never.
+        details: For a snapshot: its prism.snapshot.v1.Snapshot, encoded, without the replicas.
+        request_id: Of the call that has created a snapshot.
+        sandbox_id: The sandbox of a snapshot.
+        previous: The reference of a snapshot that probably has most chunks of this one, or of an
+            equal image of which `node_id` has a replica too.
+        parent: The reference of the object that it needs: the image of a snapshot. Empty: none.
+        is_named: Whether `name` still points to it.
+    """
+
+    reference: str
+    name: str
+    kind: Kind
+    id: str
+    content_digest: str = ""
+    size_bytes: int = 0
+    create_ms: int = 0
+    node_id: str = ""
+    copies: int = 1
+    origin: str = ""
+    expire_ms: int = 0
+    details: bytes = b""
+    request_id: str = ""
+    sandbox_id: str = ""
+    previous: str = ""
+    parent: str = ""
+    is_named: bool = True
+
+    @property
+    def owner(self) -> str:
+        """The owner in the reference."""
+        return split_owner(self.reference)[0]
+
+    @property
+    def plain_name(self) -> str:
+        """The name for messages: without the owner, and without snapshot://."""
+        return without_owner(self.name).removeprefix(SNAPSHOT)
+
+    @property
+    def is_snapshot(self) -> bool:
+        """Whether it is a snapshot, and not an image."""
+        return self.kind < Kind.IMAGE
+
+    @property
+    def is_cache(self) -> bool:
+        """Whether it can be made or copied again, so that nothing is lost with it."""
+        return bool(self.origin) or self.kind in (Kind.BUILD_CACHE, Kind.TEMPLATE)
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether it is meant to survive the loss of a node."""
+        return not (self.origin or self.expire_ms or self.kind in _TEMPORARY)
+
+    @property
+    def content(self) -> tuple[str, str]:
+        """The two digests of an image. Several objects can have the same ones."""
+        return self.id, self.content_digest
+
+    @property
+    def row_bytes(self) -> int:
+        """About how much memory the row takes."""
+        return _ROW_BYTES + len(self.details)
+
+
+class Lease(Struct, frozen=True, array_like=True, gc=False):
+    """Permits a node to write objects that have no rows yet.
+
+    Attributes:
+        id: See `prism_daemon_base.objects`.
+        holder: Stands for the call on the leader. The collector ends the leases of other calls.
+        pin: The object from which the saved sandbox has started; empty: none.
+    """
+
+    id: str
+    holder: str
+    pin: str = ""
+
+
+class Series(Struct, frozen=True, array_like=True, gc=False):
+    """The leases that one leader process has taken. This row is the tombstone of all of them.
+
+    An object whose lease has ended, and which has no row, was removed or never committed.
+
+    Attributes:
+        count: The leases have the numbers from 1 to this one.
+        undecided: Numbers of leases that were open when writes were lost. Their saves may have
+            been acknowledged.
+    """
+
+    id: str
+    count: int = 0
+    undecided: tuple[int, ...] = ()
+
+
+class NodeReport(Struct, frozen=True, array_like=True, gc=False):
+    """What a node has reported last, for a snapshot of the state."""
+
+    node_id: str
+    originals: Originals
+
+
+class BeginSave(Struct, frozen=True, array_like=True, gc=False, tag=130):
+    """Takes the next lease of a series. Result: Leased.
+
+    Attributes:
+        sandbox_id: The sandbox that is saved; empty: none. The lease keeps its image.
+        salt: Becomes a part of its id.
+    """
+
+    series: str
+    holder: str
+    sandbox_id: str = ""
+    salt: str = ""
+
+
+class FinishSave(Struct, frozen=True, array_like=True, gc=False, tag=131):
+    """Adds objects, binds their names, and ends their lease. Result: Applied, or Refused.
+
+    An image takes its name from an older one, but a snapshot does not. A copy from another region
+    never takes the name of what was made in this one. If the name of an image still points to its
+    `previous`, that object stays with its replicas, and the new one is dropped.
+
+    Attributes:
+        base: The image of the snapshot in `rows`. It is added unless an object has it already.
+    """
+
+    lease: str
+    rows: tuple[SavedRow, ...]
+    base: SavedRow | None = None
+
+
+class EndLeases(Struct, frozen=True, array_like=True, gc=False, tag=132):
+    """Gives up saves. Nodes delete what they have written for them. Result: Applied."""
+
+    leases: tuple[str, ...]
+
+
+class RemoveNames(Struct, frozen=True, array_like=True, gc=False, tag=133):
+    """Takes their names from objects. Result: Applied, or Refused if none of them has its name."""
+
+    references: tuple[str, ...]
+
+
+class PinSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=134):
+    """Pins the images of sandboxes that were created before their images. Result: Applied."""
+
+    sandbox_ids: tuple[str, ...]
+
+
+class SetContentDigest(Struct, frozen=True, array_like=True, gc=False, tag=110):
+    """Gives a snapshot its digest, if it has none. Result: Applied."""
+
+    reference: str
+    content_digest: str

@@ -1,0 +1,73 @@
+"""References of objects: saved data that never changes, and has an id (docs/data.md).
+
+A lease is SERIES-NUMBERxSALT, and the objects that are saved under it have the ids @LEASE-PART. The
+random salt keeps a node from guessing an id, and from claiming a replica that it was never given.
+
+With its owner, an id has the place of a name: `evals.17//@…` or `snapshot://evals.17/@…`. No valid
+name begins with @, so clients cannot write such a reference.
+"""
+
+import contextlib
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from prism_contract.errors import PrismError
+from prism_contract.image_names import SNAPSHOT, add_owner, split_owner, without_owner
+
+_ID: Final = re.compile(r"@([0-9a-f]{12}-[1-9][0-9]{0,15}(?:x[0-9a-f]{16})?)-[0-9]{1,4}")
+#: Begins the names of the images that the catalogue does not know, and of such snapshots.
+_UNKNOWN_IMAGE, _UNKNOWN_SNAPSHOT = "localhost/prism/unknown:", f"{SNAPSHOT}unknown-"
+
+
+def object_reference(owner: str, lease: str, part: int = 0, *, is_snapshot: bool = False) -> str:
+    """Return the reference of an object that is saved under a lease."""
+    return add_owner(owner, f"{SNAPSHOT if is_snapshot else ''}@{lease}-{part}")
+
+
+def lease_of(reference: str) -> str:
+    """Return the lease under which an object was saved; empty if the reference is a name."""
+    found = _ID.fullmatch(reference.rpartition("/")[2])
+    return found[1] if found else ""
+
+
+def split_lease(lease: str) -> tuple[str, int]:
+    """Return the series and the number of a lease; ("", 0) for an empty one."""
+    series, _, rest = lease.partition("-")
+    return series, int(rest.partition("x")[0] or 0)
+
+
+def is_object(reference: str) -> bool:
+    """Return whether a reference has the id of an object, and not a name."""
+    return bool(lease_of(reference))
+
+
+def unknown_name(reference: str) -> str:
+    """Return the name under which users see an object that the catalogue does not know."""
+    prefix = _UNKNOWN_SNAPSHOT if reference.startswith(SNAPSHOT) else _UNKNOWN_IMAGE
+    return add_owner(split_owner(reference)[0], prefix + reference.rpartition("@")[2])
+
+
+def unknown_reference(name: str) -> str:
+    """Return the reference that was given to `unknown_name`; empty for other names."""
+    owner, plain = split_owner(name)
+    for prefix, scheme in ((_UNKNOWN_IMAGE, ""), (_UNKNOWN_SNAPSHOT, SNAPSHOT)):
+        if plain.startswith(prefix):
+            return add_owner(owner, f"{scheme}@{plain.removeprefix(prefix)}")
+    return ""
+
+
+def with_name(text: str, name: str) -> str:
+    """Return a message for users, with a name in the place of each id."""
+    return _ID.sub(lambda _: without_owner(name).removeprefix(SNAPSHOT), text)
+
+
+@contextlib.contextmanager
+def known_as(name: str) -> Iterator[None]:
+    """Apply `with_name` to the message of a PrismError that the block raises."""
+    try:
+        yield
+    except PrismError as error:
+        error.message = with_name(error.message, name)
+        error.args = (error.message,)
+        raise

@@ -1,0 +1,179 @@
+"""The disk of a node, in memory. Each layer and each disk of a sandbox is one chunk of text."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
+
+from prism_agent.data.chunks.blob import name_of
+from prism_agent.data.images.manifests import digest_of
+from prism_agent.data.images.records import Layer
+
+
+@dataclass(order=True)
+class MemoryPath:
+    """Replaces `Path`. `files` has the latest write last, and None for a directory."""
+
+    path: str
+    files: dict[str, Any]
+
+    def __truediv__(self, name: str) -> MemoryPath:
+        return MemoryPath(f"{self.path}/{name}", self.files)
+
+    @property
+    def name(self) -> str:
+        return self.path.rpartition("/")[2]
+
+    @property
+    def stem(self) -> str:
+        return self.name.partition(".")[0]
+
+    def with_suffix(self, suffix: str) -> MemoryPath:
+        return MemoryPath(self.path.rpartition(".")[0] + suffix, self.files)
+
+    def mkdir(self, **_: object) -> None:
+        self.files.setdefault(self.path)
+
+    def exists(self) -> bool:
+        return self.path in self.files
+
+    is_file = exists
+
+    def iterdir(self) -> list[MemoryPath]:
+        found = (each for each in self.files if each.rpartition("/")[0] == self.path)
+        return [MemoryPath(each, self.files) for each in found]
+
+    def glob(self, pattern: str) -> list[MemoryPath]:
+        return [each for each in self.iterdir() if each.path.endswith(pattern[1:])]
+
+    def stat(self) -> SimpleNamespace:
+        size, order = len(self.read_bytes()), list(self.files).index(self.path)
+        return SimpleNamespace(st_size=size, st_mtime=order, st_mtime_ns=order)
+
+    def read_bytes(self) -> bytes:
+        if not self.exists():
+            raise FileNotFoundError(self.path)
+        return self.files[self.path]
+
+    def write_bytes(self, data: bytes, durable: bool = False) -> None:
+        self.unlink()
+        self.files[self.path] = data
+
+    def unlink(self, **_: object) -> None:
+        self.files.pop(self.path, None)
+
+    def remove_tree(self, **_: object) -> dict[str, Any]:
+        inside = [each for each in self.files if f"{each}/".startswith(f"{self.path}/")]
+        return {each.removeprefix(self.path): self.files.pop(each) for each in inside}
+
+    def rename(self, target: MemoryPath) -> None:
+        self.files.update({target.path + key: it for key, it in self.remove_tree().items()})
+
+
+class Index:
+    """The index of a blob. Like a real one, it lists the files: here, that repeats the chunk."""
+
+    count = content_chunks = 1
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+        self.stored_bytes = self.size_bytes = self.device_bytes = len(data)
+
+    def size(self, number: int = 0) -> int:
+        return len(self.data)
+
+    disk_bytes = size
+
+    def name(self, number: int) -> str:
+        return name_of(self.data)
+
+
+class Blob:
+    """Replaces `Blob` and `DiskBlob`. The file with its chunk can be missing."""
+
+    def __init__(self, path: MemoryPath, index: bytes) -> None:
+        self.path, self.index, self.id = path, Index(index), name_of(index)
+
+    def has(self, number: int) -> bool:
+        return self.path.exists()
+
+    def read(self, number: int) -> bytes | None:
+        return self.path.read_bytes() if self.has(number) else None
+
+    def missing(self) -> list[int]:
+        return [] if self.has(0) else [0]
+
+    def first_reads(self) -> list[int]:
+        return []
+
+    def remove_damaged(self) -> None:
+        pass
+
+
+class Chunks:
+    """Replaces `ChunkStore`."""
+
+    used_bytes = 0
+
+    def __init__(self, directory: MemoryPath) -> None:
+        self.directory = directory
+        self._indexes: dict[str, bytes] = directory.files.setdefault(directory.path, {})
+
+    def ids(self) -> set[str]:
+        return set(self._indexes)
+
+    def open(self, blob_id: str) -> Blob:
+        if blob_id not in self._indexes:
+            raise FileNotFoundError(blob_id)
+        return Blob(self.directory / blob_id, self._indexes[blob_id])
+
+    def add_index(self, blob_id: str, data: bytes, first_reads: object = ()) -> Blob:
+        self._indexes[blob_id] = data
+        return self.open(blob_id)
+
+    def add_chunk(self, blob: Blob, number: int, data: bytes) -> None:
+        self.open(blob.id).path.write_bytes(data)
+
+    def keep(self, draft: Draft, blob_id: str) -> None:
+        self.add_chunk(self.add_index(blob_id, draft.data), 0, draft.data)
+
+    def discard(self, blob_id: str) -> None:
+        self.open(blob_id).path.unlink()
+        del self._indexes[blob_id]
+
+    def _do_nothing(self, *_: object) -> None:
+        pass
+
+    link_chunk = remove = recover = measure = _do_nothing
+
+
+class Draft:
+    """Replaces `Draft` and `IndexBuilder`."""
+
+    def __init__(self, chunks: Chunks | None = None) -> None:
+        self.directory, self.data, self.disk_bytes = self, b"", 0
+
+
+def index_layer(draft: Draft, archive: Iterable[bytes], check: Callable[[int], None]) -> Layer:
+    data = draft.data = b"".join(archive)
+    check(len(data))
+    return Layer(digest_of(data), name_of(data), len(data), len(data))
+
+
+class Mounts:
+    """Replaces `LayerFiles`. A mounted layer is the id of its blob."""
+
+    problem = ""
+
+    def __init__(self, *_: object) -> None:
+        pass
+
+    recover = release = note_complete = __init__
+
+    def stack(self, layers: Iterable[Layer]) -> tuple[str, ...]:
+        return tuple(each.blob for each in layers)
+
+    async def close(self, **_: object) -> None:
+        pass

@@ -1,0 +1,164 @@
+"""What happens to a simulated cluster besides the calls of its clients."""
+
+import asyncio
+import contextlib
+from collections import defaultdict
+from random import Random
+
+from prism_contract.errors import PrismError
+from prism_control.state import commands
+from prism_control.state.machine import Machine
+from prism_control.state.saved_copies import DistrustCopies
+from prism_control.state.snapshot import encode_snapshot
+from tests.sim.data.clients import Clients, now_s
+from tests.sim.data.cluster import SimCluster
+from tests.sim.data.model import Span
+from tests.sim.data.node import Agent, Node
+from tests.sim.data.processes import delay
+from tests.sim.data.steps import Step
+
+#: A node counts as SUSPECT after this time without its agent.
+_SUSPECT_S = 0.5
+
+
+def draw_faults(random: Random) -> list[str]:
+    """Return the kinds of the faults of a run. Many runs have none, so that no call may fail."""
+    kinds = ("restart_agent", "new_leader", "election", "store_fails")
+    # Not both: a backup does not know where the data of a drained node has gone.
+    rare = random.choice(([], [], ["drain"], ["restore"]))
+    return [*random.choices(kinds, k=random.choice((0, 0, 1, 2, 4))), *rare]
+
+
+def _copy(machine: Machine) -> Machine:
+    return Machine.from_snapshot(encode_snapshot(machine.snapshot_view()))
+
+
+class Faults:
+    """Each method causes a fault, and returns when that is over."""
+
+    def __init__(self, cluster: SimCluster, clients: Clients) -> None:
+        self._cluster, self._clients = cluster, clients
+        #: By the name of a process, which has one fault at a time.
+        self._turns = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        #: What a restored backup does not know: replicas by node and reference, and folders.
+        self.unknown_replicas: set[tuple[str, str]] = set()
+        self.unknown_folders: set[str] = set()
+        self.has_restored = False
+
+    async def inject(self, step: Step) -> None:
+        self._clients.counts[step.kind] += 1
+        await getattr(self, step.kind)(step)
+
+    async def store_fails(self, step: Step) -> None:
+        with self._clients.fault():
+            self._cluster.bucket.outages += 1
+            await asyncio.sleep(step.lasts_s)
+            self._cluster.bucket.outages -= 1
+
+    # ── nodes ──
+
+    def _kill_agent(self, name: str) -> Agent:
+        agent = self._cluster.agents[name]
+        agent.kill()
+        agent.serves.clear()
+        self._cluster.leader.disconnect(agent)
+        return agent
+
+    async def _start_agent(self, node: Node) -> None:
+        agent = self._cluster.agents[node.name] = Agent(node)
+        self._cluster.leader.connect(agent)
+        await self._cluster.wait("no session", lambda: not agent.leader)
+
+    async def restart_agent(self, step: Step) -> None:
+        async with self._turns[step.node]:
+            with self._clients.fault():
+                agent = self._kill_agent(step.node)
+                await asyncio.sleep(min(step.lasts_s, _SUSPECT_S))
+                if step.lasts_s > _SUSPECT_S:
+                    await self._commit(commands.SuspectNode(agent.node.id, agent.incarnation, 0))
+                    await asyncio.sleep(step.lasts_s - _SUSPECT_S)
+                await self._start_agent(agent.node)
+
+    async def drain(self, step: Step) -> None:
+        """Drain a node. When the cluster says that nothing would be lost, destroy its disk."""
+        cluster, node = self._cluster, self._cluster.agents[step.node].node
+
+        def left() -> object:
+            machine = cluster.machine
+            names = [row.name for row in machine.sandboxes_on(node.id)]
+            return names or machine.only_copies().on(machine.find_node(node.id))
+
+        await self._commit(commands.DrainNode(node.id))
+        await asyncio.sleep(step.lasts_s)
+        rows = cluster.machine.sandboxes_on(node.id)
+        for row in rows:
+            self._clients.give_up(row.name)
+        await self._commit(commands.MoveSandboxes(node.id, tuple(row.id for row in rows)))
+        async with self._turns[step.node]:
+            await cluster.wait("a drain does not end", left)
+            with self._clients.fault():
+                self._kill_agent(step.node)
+                await self._commit(commands.RemoveNode(node.id, force=True))
+                await self._start_agent(Node(node.name, node.bucket))
+
+    async def _commit(self, command: commands.Command) -> None:
+        while True:
+            with contextlib.suppress(PrismError):
+                await self._cluster.leader.submit(command)
+                return
+            await asyncio.sleep(0.1)
+
+    # ── the leader ──
+
+    async def election(self, step: Step) -> None:
+        """Let the same process lead again, with its calls and its memory."""
+        async with self._turns["leader"]:
+            with self._clients.fault(is_election=True):
+                leader = self._cluster.leader
+                leader.step_down()
+                await asyncio.sleep(step.lasts_s)
+                leader.leads = True
+                leader.changed.notify()
+                for agent in self._cluster.agents.values():
+                    leader.connect(agent)
+                await self._cluster.wait_for_sessions()
+
+    async def new_leader(self, step: Step) -> None:
+        """Kill the leader. The next one gets the state from a snapshot."""
+        cluster = self._cluster
+        async with self._turns["leader"]:
+            with self._clients.fault():
+                cluster.leader.step_down()
+                cluster.leader.kill()
+                await asyncio.sleep(step.lasts_s / 4)
+                cluster.start_leader(_copy(cluster.machine))
+                await cluster.wait_for_sessions()
+
+    async def restore(self, step: Step) -> None:
+        """Make a backup, and go back to it later, with the same nodes."""
+        cluster, clients = self._cluster, self._clients
+        backup, backup_s, known = _copy(cluster.machine), now_s(), set(clients.running)
+        earlier_folders = set(cluster.bucket.folders)
+        await asyncio.sleep(step.lasts_s)
+        async with self._turns["leader"]:
+            with clients.fault():
+                cluster.leader.step_down()
+                cluster.leader.kill()
+                for sandbox in set(clients.created) - known:
+                    clients.give_up(sandbox)
+                await delay()
+                lost = cluster.machine.catalogue
+                self.has_restored = True
+                self.unknown_folders = {*cluster.bucket.folders, *lost.stored.garbage}
+                self.unknown_folders.update(each.name for each in lost.stored.uploads.values())
+                self.unknown_folders -= earlier_folders
+                self.unknown_replicas = {
+                    (cluster.machine.find_node(node_id).name, reference)
+                    for reference in lost.rows.keys() - backup.catalogue.rows.keys()
+                    for node_id in lost.reporters(reference)
+                }
+                clients.model.restored(Span(backup_s, now_s()))
+                cluster.removed -= backup.catalogue.rows.keys()
+                cluster.start_leader(backup)
+                cluster.leader.apply(DistrustCopies())
+                await cluster.wait_for_sessions()

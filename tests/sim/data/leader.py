@@ -1,0 +1,215 @@
+"""A leader with the real state machine, and the real services and duties for saved data.
+
+A queue stands for Raft, and a few lines for the scheduler and the sessions of the agents.
+`tests.sim.plane` simulates the real ones.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from prism.sandbox.v1 import sandbox_pb2 as pb
+from prometheus_client import CollectorRegistry
+
+from prism_contract.errors import NotLeaderError, OutcomeUnknownError
+from prism_control.api.context import ApiContext, commit
+from prism_control.api.copies.regions import OtherRegions
+from prism_control.api.copies.table import CopyTable
+from prism_control.api.forward import Forwarder
+from prism_control.api.images.service import ImageServicer
+from prism_control.api.images.transfers import ImageTransferServicer
+from prism_control.api.projects.quota import StoredQuota
+from prism_control.api.sandboxes.forks import ForkHandler, check_fork
+from prism_control.api.sandboxes.requests import create_command
+from prism_control.api.snapshots.service import SnapshotServicer
+from prism_control.api.waiter import SandboxWaiter
+from prism_control.driver.replica import Replica
+from prism_control.encoding.secret_cipher import SecretCipher
+from prism_control.metrics import LeaderMetrics
+from prism_control.node.catalogue_keeper import CatalogueKeeper
+from prism_control.state import commands, model
+from prism_control.state.commands import Command
+from prism_control.state.events import Event, SandboxChanged
+from prism_control.state.machine import Machine
+from prism_daemon_base.notifier import Notifier
+from tests.sim.data.channels import Channels
+from tests.sim.data.node import Agent
+from tests.sim.data.processes import Process, delay, running_loop
+from tests.sim.plane.loop import EPOCH_S
+
+LEADER = "leader"
+_METRICS = LeaderMetrics(CollectorRegistry())
+_CAPACITY = model.ResourceAmounts(10**7, 1 << 50, 1 << 50, 1000)
+
+
+def registration(
+    node_id: str, name: str, incarnation: str, labels: Iterable[tuple[str, str]], *state: Any
+) -> Command:
+    return commands.RegisterNode(
+        node_id, name, incarnation, name, _CAPACITY, (), tuple(sorted(labels)), "", 60_000, 1000,
+        *state,
+    )  # fmt: skip
+
+
+class Leader(Process):
+    """One process of a control node. `on_apply` is called after each command."""
+
+    leader_api_address = ""
+
+    def __init__(self, machine: Machine, copies: int, on_apply: Callable[[], None]) -> None:
+        super().__init__(LEADER)
+        self.machine, self._on_apply = machine, on_apply
+        self.leads, self.changed = True, Notifier()
+        self._proposed = deque[tuple[Command, asyncio.Future[Any]]]()
+        #: By node id: the agent, the task of its session, and whether it has new assignments.
+        self._sessions: dict[str, tuple[Agent, asyncio.Task[None], asyncio.Event]] = {}
+        self._must_place = asyncio.Event()
+        replica = self._replica = Replica()
+        replica.machine, replica.listener = machine, self._observe
+        pool: Any = Channels()
+        api = self._api = ApiContext(
+            lambda: machine, replica.changed, replica.sandbox_changed, self.submit, None,
+            self._read_barrier, Forwarder(self, pool), pool, lambda _: 0, lambda *_: None,
+            SecretCipher(), copies_wanted=copies,
+        )  # fmt: skip
+        quota = StoredQuota(api)
+        table = CopyTable(api, quota, OtherRegions(api, pool))
+        transfers = ImageTransferServicer(api, table)
+        self._forks = ForkHandler(api, SandboxWaiter(api), quota)
+        self.services = {
+            "ImageService": ImageServicer(api, quota, table),
+            "SnapshotService": SnapshotServicer(api, quota, table.regions),
+            "ImageTransferService": transfers,
+            "ChunkService": transfers,
+            "SandboxService": self,
+        }
+        running_loop().servers[LEADER] = self
+        self.start(CatalogueKeeper(api, table, tuple, _METRICS).run())
+        self.start(self._place())
+
+    async def CreateSandbox(self, request: pb.CreateSandboxRequest, context: Any) -> bytes:
+        await commit(self._api, *create_command(request, self.machine, ""))
+        return b""
+
+    async def ForkSandbox(self, request: pb.ForkSandboxRequest, context: Any) -> Any:
+        check_fork(request)
+        forward = self._api.forwarder.call
+        return await forward(request, context, lambda it, _: self._forks.fork(it, context))
+
+    # ── the log ──
+
+    def submit(self, command: Command, size: int = 0) -> asyncio.Future[Any]:
+        """Propose a command. It is committed also if its caller is cancelled."""
+        if not self.leads:
+            raise NotLeaderError("this control node does not lead")
+        loop = running_loop()
+        self._proposed.append((command, result := loop.create_future()))
+        loop.call_later(loop.delay_s(), self._commit_next, context=self.context)
+        return result
+
+    def _commit_next(self) -> None:
+        if self._proposed:
+            command, future = self._proposed.popleft()
+            result = self.apply(command)
+            if not future.done():
+                future.set_result(result)
+
+    def apply(self, command: Command) -> Any:
+        loop = running_loop()
+        data = commands.encode(commands.Proposal(int((EPOCH_S + loop.time()) * 1000), (command,)))
+        (result,) = self._replica.apply(self.machine.applied_index + 1, data)
+        if loop.trace:
+            loop.trace(f"  log: {command} → {type(result).__name__}")
+        self._on_apply()
+        return result
+
+    async def _read_barrier(self) -> None:
+        await delay()
+        while not self.leads:
+            await self.changed.wait()
+
+    def step_down(self) -> None:
+        """Stop leading. Some of the open proposals are committed, but no caller learns which."""
+        self.leads = False
+        self.changed.notify()
+        for agent, _, _ in list(self._sessions.values()):
+            self.disconnect(agent)
+        committed = running_loop().random.randint(0, len(self._proposed))
+        for number, (command, future) in enumerate(self._proposed):
+            if number < committed:
+                self.apply(command)
+            if not future.done():
+                future.set_exception(OutcomeUnknownError("the leader has changed"))
+                future.exception()  # the caller may be killed before it looks
+        self._proposed.clear()
+
+    # ── the scheduler ──
+
+    def _observe(self, events: list[Event]) -> None:
+        for event in events:
+            if isinstance(event, SandboxChanged) and event.row.node_id in self._sessions:
+                self._sessions[event.row.node_id][2].set()
+        if self.machine.waiting_count:
+            self._must_place.set()
+
+    async def _place(self) -> None:
+        """Place each sandbox on the node in its label, or else on any other one."""
+        while await self._must_place.wait():
+            await self._read_barrier()
+            self._must_place.clear()
+            ready = (it for it in self.machine.nodes() if it.state is model.NodeState.READY)
+            nodes = {it.name: it.id for it in ready if not it.cordoned}
+            for row in self.machine.pending() if nodes else ():
+                node_id = nodes.get(dict(row.spec.labels)["node"], nodes[min(nodes)])
+                placement = commands.Placement(row.id, row.generation, node_id)
+                self.apply(commands.AssignSandboxes((placement,)))
+
+    # ── sessions ──
+
+    def connect(self, agent: Agent) -> None:
+        if self.leads and agent.is_alive:
+            changed = asyncio.Event()
+            self._sessions[agent.node.id] = agent, self.start(self._serve(agent, changed)), changed
+
+    def disconnect(self, agent: Agent) -> None:
+        agent.leader = ""
+        if session := self._sessions.pop(agent.node.id, None):
+            session[1].cancel()
+
+    async def _serve(self, agent: Agent, changed: asyncio.Event) -> None:
+        await agent.serves.wait()
+        node, (names, originals), reports = agent.node, agent.images(), agent.reports()
+        labels = [(model.PULLS_IMAGES_LABEL, ""), (model.SNAPSHOTS_LABEL, "")]
+        labels += ((model.IMAGE_LABEL + each, "") for each in names)
+        labels += [(model.OBJECT_STORE_LABEL, node.bucket.name)] if node.bucket else []
+        await delay()
+        await self.submit(
+            registration(node.id, node.name, agent.incarnation, labels, reports, originals)
+        )
+        agent.leader, who = LEADER, (node.id, agent.incarnation)
+        changed.set()
+        self._on_apply()
+
+        async def forward(news: asyncio.Event, read: Any, deliver: Any) -> None:
+            last = None
+            while await news.wait():
+                news.clear()
+                if (message := read()) != last:
+                    await delay()
+                    if self.leads:
+                        deliver(last := message)
+
+        def report(now: tuple[commands.Report, ...]) -> None:
+            nonlocal reports
+            new, reports = tuple(each for each in now if each not in reports), now
+            self.submit(commands.ReportSandboxes(*who, new))
+
+        def report_images(images: Any) -> None:
+            self.submit(commands.SetNodeImages(*who, *images))
+
+        await asyncio.gather(
+            forward(changed, lambda: self.machine.sandboxes_on(node.id), agent.assign),
+            forward(agent.has_reports, agent.reports, report),
+            forward(agent.has_images, agent.images, report_images),
+        )

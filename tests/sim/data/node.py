@@ -1,0 +1,214 @@
+"""An agent with the real stores, fetchers and services for data. Its sandboxes are only files."""
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
+from typing import Any
+
+from prism.image.v1 import image_pb2
+
+from prism_agent.api.commits import Committer
+from prism_agent.api.copies import ImageTransferService
+from prism_agent.api.images import ImageService
+from prism_agent.api.object_store import ObjectStoreService
+from prism_agent.api.snapshots import SnapshotService
+from prism_agent.data.images.image import Image, OwnedName
+from prism_agent.data.images.settings import ImageSettings
+from prism_agent.data.images.source import NodeImages, names_to_report
+from prism_agent.data.images.store import ImageStore
+from prism_agent.data.replicas.cluster_images import ClusterImages
+from prism_agent.data.replicas.originals import originals_to_report
+from prism_agent.data.snapshots.fetch import SnapshotFetcher
+from prism_agent.data.snapshots.snapshot import SourceDisk
+from prism_agent.data.snapshots.source import ImagesAndSnapshots
+from prism_agent.data.snapshots.store import SnapshotStore
+from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
+from prism_contract.names import generate_id
+from prism_control.encoding.rows import assignment_proto
+from prism_control.state.commands import Report
+from prism_control.state.model import (
+    DesiredState,
+    ObservedState,
+    Original,
+    Originals,
+    SandboxRow,
+    start_image,
+)
+from prism_daemon_base.objects import object_reference
+from tests.sim.data.disk import MemoryPath
+from tests.sim.data.outside import Bucket, config_of
+from tests.sim.data.processes import Process, delay, running_loop
+
+
+@dataclass
+class Sandbox:
+    """What survives the agent. `image` is a digest, and `layers` has the ids of blobs."""
+
+    row: SandboxRow
+    report: Report | None = None
+    image: str = ""
+    layers: tuple[Any, ...] = ()
+    disk: bytes = b""
+
+    @property
+    def state(self) -> ObservedState:
+        return self.report.state if self.report else ObservedState.STARTING
+
+
+@dataclass
+class Node:
+    """A machine. Its name is also its address."""
+
+    name: str
+    bucket: Bucket | None
+    id: str = field(default_factory=lambda: generate_id("node"))
+    files: dict[str, Any] = field(default_factory=dict)
+    sandboxes: dict[str, Sandbox] = field(default_factory=dict)
+
+
+class _Committer(Committer):
+    def _read(self, disk: SourceDisk, *_: object) -> Iterator[bytes]:
+        yield disk.path.read_bytes()
+
+
+class _ImageService(ImageService):
+    async def ImportImage(self, requests: Any, context: object) -> image_pb2.ImportImageResponse:
+        """Do what `import_rootfs` does, without a tar file."""
+        first, store = await anext(requests), self._store
+        async with store.begin(OwnedName.parse(object_reference("", first.lease)), 0) as transfer:
+            layer = await store.transfers.store(transfer, lambda: [first.data])
+            stored = await store.save(transfer, config_of(first.data), [layer])
+        image = self._proto(replace(stored, references=(first.image,)))
+        return image_pb2.ImportImageResponse(images=[image])
+
+
+class Agent(Process):
+    """One process of a node's agent. For the services, it is also the `SandboxManager`."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(node.name)
+        self.node, self.incarnation = node, generate_id("run")
+        #: The address of the leader; empty: there is no session.
+        self.leader = ""
+        self.serves, self.has_reports, self.has_images = (asyncio.Event() for _ in range(3))
+        self._starts: dict[str, asyncio.Task[None]] = {}
+        self._disks: dict[str, asyncio.Lock] = {}
+        root: Any = MemoryPath("", node.files)
+        self.store = ImageStore(root / "images", ImageSettings(), self._images_in_use)
+        self.snapshots = SnapshotStore(root / "snapshots", self.has_images.set)
+        self.store.on_change = self.has_images.set
+        own = NodeImages(Image("host", "", ()), self.store)
+        others = ClusterImages(own, self.store, node.id, lambda: self.leader, node.bucket)
+        fetcher = SnapshotFetcher(self.snapshots, self.store.fetcher, others.locate)
+        self._images = ImagesAndSnapshots(others, self.snapshots, fetcher.fetch, self.store)
+        running_loop().servers[node.name] = self
+        self.start(self._run())
+
+    async def _run(self) -> None:
+        node, snapshots, me = self.node, self.snapshots, (self.node.id, self.name)
+        snapshots.recover()
+        async with self.store as store:
+            transfers = ImageTransferService(store, snapshots, node.bucket, node.name)
+            committer = _Committer(store, self, None)
+            self.services = {
+                "ImageService": _ImageService(store, me, committer, self._images.pull),
+                "SnapshotService": SnapshotService(snapshots, self, self._images, me),
+                "ObjectStoreService": ObjectStoreService(node.bucket, store, snapshots),
+                "ImageTransferService": transfers,
+                "ChunkService": transfers,
+            }
+            self.serves.set()
+            await store.delete_unused()
+
+    def _images_in_use(self) -> set[str]:
+        used = {each.image for each in self.node.sandboxes.values()} - {""}
+        return used | self.snapshots.images_in_use()
+
+    # ── the session ──
+
+    def images(self) -> tuple[tuple[str, ...], Originals]:
+        listed = originals_to_report(self.store, self.snapshots, ()).listed
+        names = tuple(sorted(names_to_report(self.store, self.snapshots.references)))
+        return names, Originals(tuple(Original(it.reference, it.is_partial) for it in listed))
+
+    def reports(self) -> tuple[Report, ...]:
+        return tuple(each.report for each in self.node.sandboxes.values() if each.report)
+
+    def assign(self, rows: list[SandboxRow]) -> None:
+        """Take all sandboxes that the leader has on this node, and end the others."""
+        sandboxes, assigned = self.node.sandboxes, {row.id: row for row in rows}
+        for row in rows:
+            sandboxes.setdefault(row.id, Sandbox(row))
+        for key, sandbox in list(sandboxes.items()):
+            row = assigned.get(key)
+            is_over = row is None or row.desired is DesiredState.DELETED
+            if key in self._starts and (is_over or start_image(row) != start_image(sandbox.row)):
+                self._starts.pop(key).cancel()
+            sandbox.row = row or sandbox.row
+            if sandbox.state is ObservedState.DELETED:
+                if row is None:
+                    del sandboxes[key]
+            elif is_over:
+                self.start(self._delete(sandbox))
+            elif sandbox.state is ObservedState.STARTING and key not in self._starts:
+                self._starts[key] = self.start(self._start(sandbox))
+
+    # ── sandboxes ──
+
+    def _report(self, sandbox: Sandbox, state: ObservedState, *why: str) -> None:
+        row = sandbox.row
+        sandbox.report = Report(row.id, row.generation, state, *why, image_digest=sandbox.image)
+        self.has_reports.set()
+
+    async def _start(self, sandbox: Sandbox) -> None:
+        reference = start_image(sandbox.row)
+        try:
+            while (image := self._images.find(reference)) is None:
+                await self._images.pull(reference, lambda _: None)
+                await delay()
+            sandbox.image, sandbox.layers = image.digest, image.layers
+            await delay()
+            sandbox.disk = image.disk.read_bytes() if image.disk else b""
+        except (PrismError, OSError) as error:
+            reason = getattr(error, "reason", "START_FAILED")
+            self._report(sandbox, ObservedState.FAILED, reason, str(error))
+        else:
+            self._report(sandbox, ObservedState.READY)
+
+    async def _delete(self, sandbox: Sandbox) -> None:
+        async with self._disks.setdefault(sandbox.row.id, asyncio.Lock()):
+            sandbox.image = ""
+            self._report(sandbox, ObservedState.DELETED)
+
+    def running(self, sandbox_id: str) -> Sandbox:
+        sandbox = self.node.sandboxes.get(sandbox_id)
+        if sandbox is None or sandbox.state is not ObservedState.READY:
+            raise SandboxGoneError("the sandbox does not run")
+        return sandbox
+
+    def require(self, *_: object) -> None:
+        pass
+
+    @contextlib.asynccontextmanager
+    async def hold_disk(self, sandbox_id: str, **_: object) -> AsyncIterator[Any]:
+        async with self._disks.setdefault(sandbox_id, asyncio.Lock()):
+            sandbox = self.running(sandbox_id)
+            sent = assignment_proto(sandbox.row, with_spec=True)
+            wanted = SimpleNamespace(
+                name=sent.name, pin=sent.pin, spec=sent.spec.SerializeToString()
+            )
+            record = SimpleNamespace(sandbox_id=sandbox_id, image=sandbox.image, wanted=wanted)
+            yield record, SourceDisk(MemoryPath("", {"": sandbox.disk}), None, threading.Event())
+
+    def files(self, sandbox_id: str, *, with_data: bool) -> frozenset[str]:
+        """Return the files of a sandbox. With their data, this blocks until that has come."""
+        sandbox, read = self.running(sandbox_id), self.store.fetcher.read_content
+        try:
+            blobs = map(self.store.chunks.open, sandbox.layers)
+            parts = [b"".join(read(each)) if with_data else each.index.data for each in blobs]
+        except OSError as error:
+            raise WrongStateError(f"a mounted layer was deleted: {error}") from None
+        return frozenset(b" ".join((*parts, sandbox.disk)).decode().split())

@@ -1,0 +1,133 @@
+"""The object store and the registry. Only threads call them."""
+
+import json
+import threading
+from collections.abc import Iterator, Sequence
+from typing import Any, Self
+
+from prism_agent.data.chunks.fetcher import SourceError
+from prism_agent.data.images.errors import ImageNotFoundError, RegistryError
+from prism_agent.data.images.image import OwnedName
+from prism_agent.data.images.manifests import (
+    Configuration,
+    Descriptor,
+    config_of_rootfs,
+    digest_of,
+    parse_config,
+)
+from prism_agent.data.images.remote import RemoteImage
+from prism_agent.data.object_store.bucket import ObjectStoreError
+from prism_agent.data.object_store.folders import Record
+from tests.sim.data.clients import PULLED_FILE
+from tests.sim.data.disk import Blob
+from tests.sim.data.processes import block
+from tests.sim.data.steps import PULLED
+
+
+def config_of(layer: bytes) -> Configuration:
+    """Return the configuration of an image with one layer."""
+    return parse_config("image", json.dumps(config_of_rootfs(digest_of(layer))).encode())
+
+
+class Bucket:
+    """The object store. A request that fails may have had its effect."""
+
+    name = "bucket"
+
+    def __init__(self) -> None:
+        #: By name: the record, and for each blob its data or the folder that has it.
+        self.folders: dict[str, dict[str, Any]] = {}
+        self.outages = 0
+
+    def _travel(self) -> None:
+        block()
+        if self.outages:
+            raise ObjectStoreError("the object store does not answer")
+
+    def read(self, folder: str, key: str = "record") -> Any:
+        self._travel()
+        if (found := self.folders.get(folder, {}).get(key)) is None:
+            raise ObjectStoreError("the object store does not have it")
+        return self.read(found, key) if isinstance(found, str) else found
+
+    def write_folder(
+        self,
+        folder: str,
+        record: Record,
+        blobs: Sequence[Blob],
+        bases: Sequence[str],
+        stop: threading.Event,
+    ) -> list[str]:
+        content: dict[str, Any] = {blob.id: blob.path.read_bytes() for blob in blobs}
+        for base in bases:
+            for key, found in self.folders.get(base, {}).items():
+                if key in content:
+                    content[key] = found if isinstance(found, str) else base
+        if stop.is_set():
+            raise ObjectStoreError("the upload was stopped")
+        self._travel()
+        self.folders[folder] = {**content, "record": record}
+        self._travel()
+        return [each for each in content.values() if isinstance(each, str)]
+
+    def remove_folder(self, folder: str) -> None:
+        self._travel()
+        self.folders.pop(folder, None)
+        self._travel()
+
+
+class FolderSource:
+    """Replaces `StoreSource`."""
+
+    name, kind, is_sequential, has_failed = "the object store", "object_store", False, False
+
+    def __init__(self, bucket: Bucket, folder: str) -> None:
+        self._bucket, self._folder = bucket, folder
+
+    def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
+        try:
+            return self._bucket.read(self._folder, blob_id), ()
+        except ObjectStoreError as error:
+            raise SourceError(error.message) from None
+
+    def read(self, blob: Blob, numbers: object) -> Iterator[tuple[int, bytes, int]]:
+        yield 0, self.read_index(blob.id)[0], 1
+
+    def read_frames(self, blob_id: str, numbers: object) -> Iterator[tuple[int, bytes]]:
+        yield 0, self.read_index(blob_id)[0]
+
+
+class Registry:
+    """Has one image. Replaces `Remote`, its clients, and `RegistrySource`."""
+
+    name, kind, is_sequential, has_failed = "the registry", "registry", False, False
+    _LAYER = PULLED_FILE.encode()
+
+    def __init__(self) -> None:
+        self.is_gone = False
+
+    def clients(self, name: OwnedName) -> list[Self]:
+        return [self]
+
+    def find(self, name: OwnedName) -> RemoteImage:
+        if name.name != PULLED or self.is_gone:
+            raise ImageNotFoundError(f"image {name}: the registry does not have it")
+        return RemoteImage(self, config_of(self._LAYER), [Descriptor(digest_of(self._LAYER), 1)])
+
+    def stream_blob(self, *_: object) -> Iterator[bytes]:
+        block()
+        if self.is_gone:
+            raise RegistryError("the registry does not answer")
+        yield self._LAYER
+
+    def abort(self) -> None:
+        pass
+
+    def read_index(self, blob_id: str) -> None:
+        raise SourceError("it has no indexes")
+
+    def read(self, blob: Blob, numbers: object) -> Iterator[tuple[int, bytes, int]]:
+        if self.is_gone:
+            raise SourceError("it does not answer")
+        block()
+        yield 0, self._LAYER, 1

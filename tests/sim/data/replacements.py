@@ -1,0 +1,114 @@
+"""All that the simulation replaces inside the real code: clocks, threads, sockets and bytes."""
+
+import contextlib
+import functools
+import json
+import sys
+from collections.abc import Iterator
+from datetime import datetime
+from types import ModuleType
+from types import SimpleNamespace as Fake
+from typing import Any
+
+from prism_agent.data.chunks.fetcher import Fetcher
+from tests.sim.data import channels, disk, outside, processes
+from tests.sim.plane.loop import VirtualSecrets, VirtualTime
+
+_DISK = Fake(f_blocks=1 << 30, f_bavail=1 << 30, f_frsize=4096, f_files=0)
+
+
+def _do_nothing(*_: object) -> None:
+    pass
+
+
+class _Fetcher(Fetcher):
+    """Has no socket for chunk servers."""
+
+    __enter__ = __exit__ = _do_nothing
+
+
+def _copy_disk(source: disk.MemoryPath, target: disk.MemoryPath, check_stop: Any) -> None:
+    check_stop()
+    target.write_bytes(source.read_bytes())
+    processes.block()
+
+
+def _receive_disk(fetcher: Fetcher, blob: Any, sources: Any, *_: object) -> None:
+    fetcher.read_chunks(blob, [0], sources, lambda _, data: blob.path.write_bytes(data))
+
+
+def _replacements(
+    loop: processes.ProcessLoop, registry: outside.Registry
+) -> dict[str, dict[str, object]]:
+    """Return the new values of global names, by the beginning of the names of their modules."""
+    random, time = loop.random, VirtualTime(loop)
+    return {
+        "prism_": {"time": time, "random": random},
+        "prism_contract.names": {"os": Fake(urandom=random.randbytes)},
+        "prism_contract.image_names": {"secrets": VirtualSecrets(random)},
+        "prism_control.api.leader_memory": {"secrets": VirtualSecrets(random)},
+        "prism_control.node.replicator": {
+            "uuid": Fake(uuid4=lambda: Fake(hex=random.randbytes(16).hex()))
+        },
+        "prism_agent.data.chunks.fetcher": {"threading": Fake(Condition=processes.Condition)},
+        "prism_agent.data.images.": {
+            "os": Fake(statvfs=lambda _: _DISK, utime=_do_nothing, geteuid=lambda: 0),
+            "datetime": Fake(now=lambda zone: datetime.fromtimestamp(time.time(), zone)),
+        },
+        "prism_agent.": {
+            "ThreadPoolExecutor": processes.Threads,
+            # The network.
+            "open_channel": channels.Channel,
+            "Channels": channels.Channels,
+            "Fetcher": _Fetcher,
+            "zstandard": Fake(
+                compress=lambda data, _: data, ZstdCompressor=lambda _: Fake(compress=bytes)
+            ),
+            "decompress": lambda data, _: data,
+            "Remote": lambda *_: registry,
+            "RegistrySource": lambda *_: registry,
+            "StoreSource": outside.FolderSource,
+            "read_record": outside.Bucket.read,
+            "write_folder": outside.Bucket.write_folder,
+            "remove_folder": outside.Bucket.remove_folder,
+            # Files.
+            "boot_id": lambda: "boot",
+            "write_atomically": disk.MemoryPath.write_bytes,
+            "remove_tree": disk.MemoryPath.remove_tree,
+            **dict.fromkeys(("sync_path", "sync_directory", "check_space"), _do_nothing),
+            # Layers.
+            "ChunkStore": disk.Chunks,
+            "Draft": disk.Draft,
+            "IndexBuilder": disk.Draft,
+            "index_layer": disk.index_layer,
+            "LayerFiles": disk.Mounts,
+            "check_kernel_directories": _do_nothing,
+            "configure": lambda config, *_: json.loads(config),
+            # The disks of sandboxes.
+            "DiskBlob": disk.Blob,
+            "index_disk": lambda path, _: disk.Blob(path, path.read_bytes()),
+            "disk_data_bytes": lambda path: len(path.read_bytes()),
+            "copy_without_memory": _copy_disk,
+            "receive_disk": _receive_disk,
+            **dict.fromkeys(("find_saved", "wait_until_released"), _do_nothing),
+        },
+    }
+
+
+@functools.cache
+def _modules_with(prefix: str, name: str) -> list[ModuleType]:
+    found = [it for key, it in sys.modules.items() if key.startswith(prefix) and name in vars(it)]
+    assert found, f"no module {prefix}* has {name} any more"
+    return found
+
+
+@contextlib.contextmanager
+def replaced(loop: processes.ProcessLoop, registry: outside.Registry) -> Iterator[None]:
+    """Apply the replacements during the block."""
+    with contextlib.ExitStack() as undo:
+        for prefix, values in _replacements(loop, registry).items():
+            for name, value in values.items():
+                for module in _modules_with(prefix, name):
+                    undo.callback(setattr, module, name, getattr(module, name))
+                    setattr(module, name, value)
+        yield

@@ -1,0 +1,138 @@
+"""One run of the simulation: the steps of a seed, and then the checks that need a calm cluster."""
+
+import contextlib
+import gc
+import logging
+import traceback
+from collections import Counter
+from collections.abc import Iterator
+from random import Random
+
+import grpc.aio
+from prism.image.v1 import image_pb2, image_pb2_grpc
+
+from prism_agent.data.images.manifests import digest_of
+from prism_contract.errors import PrismError
+from prism_control.state.catalogue import Status
+from prism_control.state.commands import SuspectNode
+from prism_daemon_base.objects import unknown_name
+from tests.sim.data.channels import Channel
+from tests.sim.data.clients import PULLED_FILE, Clients
+from tests.sim.data.cluster import SimCluster
+from tests.sim.data.faults import Faults, draw_faults
+from tests.sim.data.leader import LEADER, registration
+from tests.sim.data.model import ViolationError
+from tests.sim.data.outside import Registry
+from tests.sim.data.processes import Process, ProcessLoop, current, running_loop
+from tests.sim.data.replacements import replaced
+from tests.sim.data.steps import PULLED, Step, draw_steps
+from tests.sim.run import Result, Trace
+
+#: Short runs find as much in the same time, and are easier to read.
+_STEPS_MIN, _STEPS_MAX = 5, 16
+#: Virtual time after which a run counts as hanging.
+_RUN_S = 1000
+
+
+def steps_of(seed: int) -> list[Step]:
+    random = Random(f"steps {seed}")
+    return draw_steps(random, random.randint(_STEPS_MIN, _STEPS_MAX), draw_faults(random))
+
+
+def run_data(seed: int, steps: list[Step] | None = None, trace: Trace = None) -> Result:
+    """Run the steps of a seed, or other steps with its cluster and its delays."""
+    loop, registry, counts = ProcessLoop(Random(seed)), Registry(), Counter[str]()
+    if trace is not None:
+        loop.trace = lambda text: trace(f"{loop.time():.4f} {text}")
+    try:
+        with replaced(loop, registry), _undisturbed():
+            loop.run(_simulate(steps_of(seed) if steps is None else steps, registry, counts))
+    except Exception as error:  # noqa: BLE001 - any exception is a finding
+        kind = "" if isinstance(error, ViolationError) else f"{type(error).__name__}: "
+        return Result(seed, f"{kind}{error}", traceback.format_exc(), counts)
+    return Result(seed, counts=counts)
+
+
+@contextlib.contextmanager
+def _undisturbed() -> Iterator[None]:
+    """Hide the warnings that faults cause. Python's collector would run code at random times."""
+    logging.disable(logging.WARNING)
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+        logging.disable(logging.NOTSET)
+
+
+async def _simulate(steps: list[Step], registry: Registry, counts: Counter[str]) -> None:
+    loop = running_loop()
+    loop.call_later(_RUN_S, loop.fail, ViolationError("the run hangs"))
+    current.set(Process("client"))
+    cluster = SimCluster(loop.random.choice((1, 2, 2)), loop.random.choice((0, 0, 2, 3)))
+    clients = Clients(cluster, lambda text: loop.trace and loop.trace(text))
+    clients.counts = counts
+    faults = Faults(cluster, clients)
+    await cluster.wait_for_sessions()
+    await clients.run(steps, faults.inject)
+    await clients.check_sandboxes()
+    # A backup can have objects whose data was deleted.
+    if not faults.has_restored and loop.random.random() < 0.5:
+        await cluster.wait("replicas stay missing", lambda: _lacking_replicas(cluster))
+        registry.is_gone = True
+    await clients.check_starts()
+    await _check_rights(cluster)
+    await clients.remove_all()
+    await _check_space(cluster, faults)
+
+
+def _lacking_replicas(cluster: SimCluster) -> list[str]:
+    catalogue = cluster.machine.catalogue
+    return [
+        row.reference
+        for row in catalogue.rows.values()
+        if len(catalogue.holders(row)) + bool(catalogue.store_of(row)) < row.copies
+    ]
+
+
+async def _check_rights(cluster: SimCluster) -> None:
+    """Check that a node without sandboxes gets nothing, although it knows ids and digests."""
+    name, leader = "stranger", Channel(LEADER)
+    cluster.leader.apply(registration(name, name, name, ()))
+    cluster.leader.apply(SuspectNode(name, name, 0))
+    for row in list(cluster.machine.catalogue.rows.values())[-1:]:
+        wanted = {"image": row.reference, "digest": "" if row.is_snapshot else row.id}
+        find = image_pb2_grpc.ImageTransferServiceStub(leader).FindImage
+        read = image_pb2_grpc.ChunkServiceStub(leader).ReadChunks
+        for call in (
+            find(image_pb2.FindImageRequest(node_id=name, **wanted)),
+            read(image_pb2.ReadChunksRequest(node_id=name, **wanted)),
+        ):
+            with contextlib.suppress(grpc.aio.AioRpcError):
+                _ = [each async for each in call]
+            if await call.code() is not grpc.StatusCode.PERMISSION_DENIED:
+                raise ViolationError(f"a node has a right without a reference: {row.reference}")
+
+
+async def _check_space(cluster: SimCluster, faults: Faults) -> None:
+    """Check that only unknown objects and pulled images are left, and nothing after their `rm`."""
+    catalogue, agents = cluster.machine.catalogue, cluster.agents.values()
+
+    def objects() -> list[str]:
+        return [*catalogue.rows, *catalogue.leases, *catalogue.reported_as(Status.TOMBSTONE)]
+
+    def data() -> list[str]:
+        files = [it.name + path for it in agents for path, data in it.node.files.items() if data]
+        return [*files, *sorted(cluster.bucket.folders.keys() - faults.unknown_folders)]
+
+    await cluster.wait("objects stay without references", objects)
+    kept = {(it.name, each.reference) for it in agents for each in it.images()[1].listed}
+    if destroyed := faults.unknown_replicas - kept:
+        raise ViolationError(f"a restored backup has destroyed data: {sorted(destroyed)}")
+    unknown = catalogue.reported_as(Status.UNKNOWN) if faults.has_restored else []
+    for name in (PULLED, *map(unknown_name, unknown)):
+        with contextlib.suppress(PrismError):
+            await cluster.remove(name)
+    for agent in agents:  # an interrupted pull leaves its layers in the cache, on purpose
+        await agent.store.cache.remove_spare("", [digest_of(PULLED_FILE.encode())])
+    await cluster.wait("space is not freed", data, every_s=0.25)

@@ -1,0 +1,54 @@
+"""The simulation of saved data with a few seeds, and its model."""
+
+import pytest
+
+from tests.sim.data.model import NOTHING, Model, Span, ViolationError
+from tests.sim.data.mutants import DATA_MUTANTS
+from tests.sim.data.run import run_data, steps_of
+from tests.sim.data.steps import PULLED, Step, shrink
+
+OLD, NEW = frozenset({"old"}), frozenset({"new"})
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_saved_data_violates_no_invariant(seed: int) -> None:
+    result = run_data(seed)
+    assert not result.failure, f"python -m tests.sim.data --seed {seed} --trace\n{result.details}"
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_drain_waits_for_a_fork_that_loads_a_pulled_image_on_another_node(seed: int) -> None:
+    steps = [
+        Step("create", name=PULLED, node="one", waits=True),
+        Step("fork", name=PULLED, node="two", waits=True),
+        Step("drain", node="one"),
+    ]
+    assert not run_data(seed, steps).details
+
+
+def test_a_seed_gives_the_same_events_each_time() -> None:
+    first, second = list[str](), list[str]()
+    run_data(1, trace=first.append)
+    run_data(1, trace=second.append)
+    assert first
+    assert first == second
+
+
+def test_a_failure_is_shrunk_to_a_few_steps() -> None:
+    mutant = next(each for each in DATA_MUTANTS if "may read each object" in each.title)
+    seed = mutant.seeds_needed() - 1
+    with mutant.active():
+        steps = shrink(steps_of(seed), lambda fewer: bool(run_data(seed, fewer).failure))
+    assert 0 < len(steps) <= 3
+
+
+@pytest.mark.parametrize("later", [NEW, NOTHING], ids=["replaced", "removed"])
+def test_the_model_accepts_an_old_image_only_until_the_next_answer(later: frozenset[str]) -> None:
+    model = Model()
+    model.bound("app", OLD, Span(0, 1))
+    model.bound("app", later, Span(2, 5))
+    model.found("app", OLD, Span(3, 4))
+    model.check_names()
+    model.found("app", OLD, Span(6, 7))
+    with pytest.raises(ViolationError, match="not linearizable"):
+        model.check_names()

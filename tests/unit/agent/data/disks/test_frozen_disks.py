@@ -1,0 +1,78 @@
+"""Copies of mounted disks, and disks that an agent process froze before it was killed."""
+
+import contextlib
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from prism_agent.api.commits import thaw_disks
+from prism_agent.data.disks.disk import Disks
+from prism_agent.data.disks.freeze import frozen, share_mounted
+from prism_contract.limits import MIB
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount disks")
+_AGENT = """
+import os, signal, sys
+from pathlib import Path
+from prism_agent.data.disks.freeze import frozen
+with frozen(Path(sys.argv[1])):
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@contextlib.contextmanager
+def mounted(disk: Path, size_bytes: int = 100 * MIB) -> Iterator[Path]:
+    """Mount a disk, which is created if necessary; yield the path of a file on it."""
+    mount = Disks(disk.with_name("templates")).open(disk, size_bytes)
+    try:
+        yield Path(f"/proc/self/fd/{mount}/0/upper/file")
+    finally:
+        os.close(mount)
+
+
+def test_disk_can_be_written_after_the_agent_was_killed(tmp_path: Path) -> None:
+    with mounted(tmp_path / "disk") as file:
+        killed = subprocess.run([sys.executable, "-c", _AGENT, tmp_path / "disk"], check=False)
+        assert killed.returncode == -9
+        file.write_text("written")  # waits as long as the disk is frozen
+
+
+def test_next_agent_process_thaws_the_disk_of_a_commit(tmp_path: Path) -> None:
+    disk, notes = tmp_path / "disk", tmp_path / "frozen"
+    notes.mkdir()
+    (notes / "sb-1").write_bytes(os.fsencode(disk))
+    with mounted(disk) as file:
+        # The end of the block fails, because the disk is not frozen any more.
+        with pytest.raises(OSError, match="written meanwhile"), frozen(disk):
+            thaw_disks(notes)
+        file.write_text("written")
+    assert not list(notes.iterdir())
+
+
+@pytest.fixture
+def xfs(tmp_path: Path) -> Iterator[Path]:
+    """A file system on which files can share blocks."""
+    image, directory = tmp_path / "xfs", tmp_path / "mounted"
+    directory.mkdir()
+    with image.open("wb") as file:
+        file.truncate(400 * MIB)
+    subprocess.run(["mkfs.xfs", "-q", str(image)], check=True)
+    subprocess.run(["mount", "-o", "loop", str(image), str(directory)], check=True)
+    try:
+        yield directory
+    finally:
+        # The disks are released shortly after their last mount.
+        subprocess.run(["umount", "--lazy", str(directory)], check=True)
+
+
+def test_copy_without_a_freeze_has_all_files(xfs: Path) -> None:
+    with mounted(xfs / "disk") as file:
+        file.write_text("written")
+        assert share_mounted(xfs / "disk", xfs / "copy")
+        file.write_text("changed later")
+    with mounted(xfs / "copy") as file:
+        assert file.read_text() == "written"

@@ -1,0 +1,173 @@
+"""Volumes in a directory that several nodes have. Only one of them may use a volume."""
+
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from prism_agent.data.disks import shared_volumes
+from prism_agent.data.disks.shared_volumes import SharedVolumes, open_directory
+from prism_agent.storage.directory import SharedDirectory
+
+SIZE = 4 << 20
+
+
+class Node:
+    """A node that mounts nothing, and only opens the disk."""
+
+    def __init__(self, directory: Path, name: str) -> None:
+        found = SharedDirectory(directory, open_directory(directory), name)
+        self.volumes = SharedVolumes(found, f"nd-{name}")
+
+    def open(self, epoch: int, volume: str = "vol-1") -> Path:
+        found: list[Path] = []
+
+        def mount(path: Path) -> int:
+            found.append(path)
+            return 0
+
+        self.volumes.mount(volume, SIZE, epoch, mount)
+        return found[0]
+
+
+@pytest.fixture(autouse=True)
+def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shared_volumes, "_RELEASE_TIMEOUT_S", 0.0)
+
+
+def write(disk: Path, text: bytes) -> None:
+    with disk.open("r+b") as file:
+        file.write(text)
+
+
+def read(disk: Path, size: int = 3) -> bytes:
+    return disk.read_bytes()[:size]
+
+
+def test_late_writes_of_a_lost_node_do_not_reach_the_next_one(tmp_path: Path) -> None:
+    one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
+    old = one.open(1)
+    write(old, b"old")
+    with old.open("r+b") as still_open:
+        new = two.open(2)
+        assert (new != old, read(new)) == (True, b"old")
+        still_open.write(b"BAD")
+    assert read(new) == b"old"
+    assert sorted(os.listdir(new.parent)) == ["claim-2", "disk-2"]
+    with pytest.raises(OSError, match="is used by two now"):
+        one.open(1)
+    assert read(two.open(2)) == b"old"
+
+
+def test_a_volume_is_not_copied_while_its_last_node_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
+    disk = one.open(1)
+
+    def write_meanwhile(_source: int, _target: int) -> bool:
+        write(disk, b"new")
+        return False
+
+    monkeypatch.setattr(shared_volumes, "share_blocks", write_meanwhile)
+    with pytest.raises(OSError, match="node one still writes"):
+        two.open(2)
+    monkeypatch.undo()
+    monkeypatch.setattr(shared_volumes, "_RELEASE_TIMEOUT_S", 0.0)
+    assert read(two.open(2)) == b"new"
+
+
+def test_a_node_that_is_late_does_not_use_the_volume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    late, other = Node(tmp_path, "late"), Node(tmp_path, "other")
+    create = shared_volumes.create_empty
+
+    def overtake(path: Path, size_bytes: int) -> None:
+        monkeypatch.setattr(shared_volumes, "create_empty", create)
+        other.open(2)
+        create(path, size_bytes)
+
+    monkeypatch.setattr(shared_volumes, "create_empty", overtake)
+    with pytest.raises(OSError, match="is used by other now"):
+        late.open(1)
+
+
+def test_nodes_remove_their_own_volumes_and_those_that_clients_have_removed(tmp_path: Path) -> None:
+    one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
+
+    def found() -> list[str]:
+        return sorted(path.name for path in tmp_path.glob("vol-*"))
+
+    for volume, node in (("vol-1", one), ("vol-2", one), ("vol-3", two), ("vol-4", two)):
+        node.open(1, volume)
+    one.volumes.remove_unlisted({"vol-1"}, (), 0.0)  # the list is older than the volumes
+    assert len(found()) == 4
+    one.volumes.remove_unlisted({"vol-1"}, ("vol-3",), float("inf"))
+    assert found() == ["vol-1", "vol-3", "vol-4"]
+    one.volumes.release_unused()
+    assert found() == ["vol-1", "vol-4"]
+    assert one.volumes.remove_unlisted((), (), float("inf"), rescue=True)
+    assert found() == ["vol-4"]
+    assert [path.stem for path in tmp_path.glob("rescued/*") if any(path.iterdir())] == ["vol-1"]
+
+
+def test_a_node_releases_a_volume_for_which_the_next_one_waits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
+    disk = one.open(1)
+    monkeypatch.setattr(shared_volumes, "_RELEASE_TIMEOUT_S", 30.0)
+    with ThreadPoolExecutor(1) as threads:
+        opened = threads.submit(two.open, 2)
+        while not (disk.parent / "claim-2").exists():
+            assert not opened.done()
+        assert one.volumes.release_unused()
+        assert opened.result(10) == disk
+
+
+def test_a_node_does_not_create_volumes_where_nothing_is_mounted(tmp_path: Path) -> None:
+    node = Node(tmp_path, "one")
+    (tmp_path / "prism-shared-volumes").write_text("dir-other\n")
+    with pytest.raises(OSError, match="mount it again"):
+        node.open(1)
+
+
+def test_a_claim_that_is_damaged_does_not_make_an_empty_volume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
+    disk = one.open(1)
+    (disk.parent / "claim-1").write_text('{"node_id": "nd-')
+    monkeypatch.setattr(shared_volumes, "_RELEASE_INTERVAL_S", 0.0)
+    with pytest.raises(OSError, match="claim-1 is damaged"):
+        two.open(2)
+    assert disk.exists()
+
+
+def test_file_server_that_hangs_keeps_no_thread(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Sandboxes without shared volumes need the threads of the agent."""
+    node = Node(tmp_path, "one")
+    node.open(1)
+    monkeypatch.setattr(shared_volumes, "_ANSWER_TIMEOUT_S", 0.1)
+    identity = tmp_path / "prism-shared-volumes"
+    content = identity.read_bytes()
+    identity.unlink()
+    os.mkfifo(identity)  # a read waits until somebody writes
+    before = set(threading.enumerate())
+    for _ in range(3):
+        with pytest.raises(OSError, match="does not answer"):
+            node.open(1)
+        with pytest.raises(OSError, match="does not answer"):
+            node.volumes.release_unused()
+    (waiting,) = set(threading.enumerate()) - before
+    identity.write_bytes(content)  # the server answers again
+    waiting.join()
+    identity.unlink()
+    identity.write_bytes(content)
+    monkeypatch.undo()
+    node.open(1)

@@ -1,0 +1,38 @@
+"""Snapshots that come from other nodes."""
+
+import os
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+from prism.image.v1 import image_pb2
+
+from prism_agent.data.chunks.disks import index_disk
+from prism_agent.data.chunks.fetcher import Fetcher
+from prism_agent.data.chunks.store import ChunkStore
+from prism_agent.data.snapshots.fetch import SnapshotFetcher
+from prism_agent.data.snapshots.messages import to_proto
+from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
+from prism_contract.limits import MIB
+from tests.unit.agent.data.chunks.test_disks import NEVER, Sender
+from tests.unit.agent.data.snapshots.conftest import open_store, snapshot
+
+
+async def test_a_snapshot_that_claims_to_be_empty_does_not_fill_the_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "disk").write_bytes(b"x".ljust(MIB // 4, b"\0") * 4 * 70)
+    sender = Sender(index_disk(tmp_path / "disk", NEVER))
+    claimed = to_proto(replace(snapshot(), disk_bytes=70 * MIB, data_bytes=0))
+    found = image_pb2.FindImageResponse(
+        config=claimed.SerializeToString(), content_digest=sender.blob.id
+    )
+    fetcher = SnapshotFetcher(
+        open_store(tmp_path / "snapshots"),
+        Fetcher(ChunkStore(tmp_path / "chunks"), lambda _: ()),
+        AsyncMock(return_value=(found, [sender])),
+    )
+    monkeypatch.setattr(os, "statvfs", lambda _: Mock(f_frsize=MIB, f_blocks=10_000, f_bavail=100))
+    with pytest.raises(SnapshotDiskFullError):
+        await fetcher.fetch("ready", lambda _: None)

@@ -1,0 +1,270 @@
+"""Which nodes get replicas of objects, and what is written to the object store."""
+
+from collections import Counter
+from functools import partial
+
+import pytest
+from msgspec.structs import replace
+
+from prism_contract.downloads import version_name
+from prism_control.scheduler.replicas import (
+    ReplicaPlanner,
+    Task,
+    choose_bases,
+    count_moving,
+    replaced_versions,
+)
+from prism_control.state import commands as c
+from prism_control.state.model import (
+    OBJECT_STORE_LABEL,
+    PULLS_IMAGES_LABEL,
+    SNAPSHOTS_LABEL,
+    SandboxState,
+)
+from prism_control.state.node_groups import ChangeInstances, InstanceChange
+from prism_control.state.objects import (
+    Kind,
+    SavedRow,
+)
+from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.recordings import details_for
+from tests.unit.control.scaling.test_policy import ENDING, WANTED, Fleet, group
+from tests.unit.control.state.builders import register
+
+LABELS = ((PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, ""))
+READY = "snapshot://ready"
+
+
+class Cluster:
+    """Nodes whose ids are their names. Those that begin with g belong to a node group."""
+
+    def __init__(self, *names: str) -> None:
+        self.run = (fleet := Fleet(group())).run
+        self.machine, self.planner, self.now_ms = fleet.driver.machine, ReplicaPlanner(), 0
+        self.driver = fleet.driver
+        self.save = partial(self.driver.save, copies=2)
+        for name in names:
+            if name.startswith("g"):
+                self.run(ChangeInstances((InstanceChange(name, "cpu", WANTED),)))
+            self.run(register(name, name=name, labels=LABELS))
+
+    def finish(self, task: Task) -> None:
+        self.planner.finish(task, self.now_ms, succeeded=True)
+        if task.store:
+            self.driver.upload(task.row, task.store)
+        else:
+            self.driver.hold(task.node_id, task.row.reference)
+
+    def plan(self, after_ms: int = 0, short: tuple[str, ...] = ()) -> list[Task]:
+        self.now_ms += after_ms
+        return self.planner.plan(self.machine, self.now_ms, short)
+
+    def settle(self) -> list[str]:
+        """Make all copies, and return their nodes."""
+        nodes = []
+        while tasks := self.plan():
+            for task in tasks:
+                self.finish(task)
+                nodes.append(task.node_id)
+        return nodes
+
+
+def test_a_second_copy_is_made_once_and_again_when_a_node_is_lost():
+    cluster = Cluster("a", "b", "c")
+    cluster.save(READY, "a")
+    assert cluster.settle() == ["b"]
+    cluster.run(c.SuspectNode("a", "i1", 0))
+    assert cluster.settle() == []
+    cluster.run(c.LoseNode("a", "i1", 0))
+    assert cluster.settle() == ["c"]
+    assert cluster.planner.wanting_count == 0
+
+
+def test_nothing_is_copied_without_a_source_or_a_target_and_that_is_counted():
+    cluster = Cluster("a", "b")
+    cluster.save(READY, "a")
+    cluster.save("snapshot://lost")
+    cluster.run(c.CordonNode("b", True))
+    assert (cluster.settle(), cluster.planner.wanting_count) == ([], 2)
+    cluster.run(c.CordonNode("b", False))
+    assert cluster.plan(short=("b",)) == []
+    assert cluster.settle() == ["b"]
+
+
+def test_nodes_that_stay_and_have_room_come_first():
+    cluster = Cluster("a", "g1", "z")
+    small = replace(register().capacity, disk_bytes=1)
+    cluster.run(register("b", name="b", labels=LABELS, capacity=small))
+    cluster.save(READY, "a", copies=4, size_bytes=100)
+    assert cluster.settle() == ["z", "g1", "b"]
+
+
+def test_a_node_that_fails_is_asked_ever_less_and_others_get_their_turn():
+    cluster = Cluster("a", "b")
+    cluster.save(READY, "a")
+    times = []
+    for _ in range(20):
+        for task in cluster.plan(1000):
+            times.append(cluster.now_ms // 1000)
+            cluster.planner.finish(task, cluster.now_ms, succeeded=False)
+    assert times == [1, 3, 7, 15]
+    cluster.run(register("c", name="c", labels=LABELS))
+    assert cluster.settle() == ["c"]
+
+
+def test_a_copy_is_not_made_twice_while_its_report_is_on_the_way():
+    cluster = Cluster("a", "b", "c")
+    cluster.save(READY, "a")
+    (task,) = cluster.plan()
+    assert cluster.plan(60_000) == []
+    cluster.planner.finish(task, cluster.now_ms, succeeded=True)
+    assert cluster.plan(5000) == []
+    assert [each.node_id for each in cluster.plan(60_000)] == ["c"]
+
+
+def test_copies_are_bounded_and_projects_take_turns():
+    cluster = Cluster(*"abcdefh")
+    for project in "pqr":
+        cluster.run(CreateProject("", project, NO_QUOTA, 1, project_id="pj-1"))
+    for number in range(30):
+        cluster.save(f"snapshot://p.1/s{number}", "a")
+    tasks = cluster.plan()
+    assert len(tasks) == 4
+    for number in range(10):
+        cluster.save(f"snapshot://{'qr'[number % 2]}.1/s{number}", "a")
+    tasks += cluster.plan()
+    assert Counter(task.row.owner for task in tasks) == {"p.1": 4, "q.1": 2, "r.1": 2}
+    assert max(Counter(task.node_id for task in tasks).values()) == 2
+
+
+@pytest.mark.parametrize(
+    "command", [c.DrainNode("g1", 0), ChangeInstances((InstanceChange("g1", "cpu", ENDING),))]
+)
+def test_data_leaves_a_node_that_is_about_to_go(command):
+    cluster = Cluster("g1", "g2")
+    cluster.save(READY, "g1", copies=1)
+    assert (cluster.settle(), count_moving(cluster.machine)["g1"]) == ([], 0)
+    cluster.run(command)
+    assert count_moving(cluster.machine)["g1"] == 1
+    assert (cluster.settle(), count_moving(cluster.machine)["g1"]) == (["g2"], 0)
+
+
+def test_data_leaves_idle_nodes_of_a_group_for_a_node_that_stays():
+    cluster = Cluster("g1", "g2", "g3", "z")
+    cluster.save(READY, "g1", "g2")
+    assert cluster.settle() == ["z"]
+
+
+def test_a_copy_from_another_region_gets_no_second_one():
+    cluster = Cluster("a", "b")
+    cluster.save(READY, "a", origin="west")
+    assert cluster.settle() == []
+
+
+def test_the_next_snapshot_of_a_sandbox_goes_where_the_previous_one_is():
+    cluster = Cluster("a", "b", "c")
+    first = cluster.save(READY, "a", "c")
+    cluster.save("snapshot://next", "a", previous=first.reference)
+    assert cluster.settle() == ["c"]
+
+
+def cluster_with(**stores: str) -> Cluster:
+    cluster = Cluster()
+    for name, store in stores.items():
+        labels = (*[(OBJECT_STORE_LABEL, store)] * bool(store), *LABELS)
+        cluster.run(register(name, name=name, labels=labels))
+    return cluster
+
+
+def test_what_is_meant_to_last_is_written_once_by_a_node_that_has_it():
+    cluster = cluster_with(a="", b="s", c="s")
+    row = cluster.save(READY, "a", "b")
+    cluster.save("snapshot://expires", "b", expire_ms=1, copies=1)
+    cluster.save("snapshot://far", "b", origin="west")
+    assert cluster.plan() == [Task(row, "b", "s")]
+    assert cluster.plan() == []
+    cluster.driver.upload(row)
+    cluster.planner.finish(Task(row, "b", "s"), 0, succeeded=True)
+    assert cluster.plan(60_000) == []
+
+
+def test_the_store_gets_the_pulled_image_of_a_snapshot_before_the_snapshot():
+    cluster = cluster_with(a="s")
+    row = cluster.save(READY, "a", base="sha256:1")
+    base = cluster.machine.catalogue.rows[row.parent]
+    for task in (Task(base, "a"), Task(base, "a", "s"), Task(row, "a", "s")):
+        assert cluster.plan() == [task]
+        cluster.finish(task)
+
+
+def test_after_a_failed_upload_the_next_node_tries_it_and_each_waits_ever_longer():
+    cluster, tries = cluster_with(a="s", b="s"), []
+    cluster.save(READY, "a", "b", node_id="b")
+    for _ in range(10):
+        for task in cluster.plan(1000):
+            tries.append(f"{task.node_id}{cluster.now_ms // 1000}")
+            cluster.planner.finish(task, cluster.now_ms, succeeded=False)
+    assert tries == ["b1", "a2", "b3", "a4", "b7", "a8"]
+
+
+def test_a_copy_in_a_store_that_no_node_has_does_not_count():
+    cluster = cluster_with(a="new", b="new")
+    row = cluster.save(READY, "a")
+    cluster.driver.upload(row, "old")
+    assert cluster.plan() == [Task(row, "b"), Task(row, "a", "new")]
+    assert cluster.machine.only_copies().on(cluster.machine.node("a")) == ["snapshot ready"]
+
+
+def test_the_store_counts_as_one_copy_and_is_a_source():
+    cluster = cluster_with(a="s", b="s")
+    row = cluster.save(READY, "a")
+    cluster.driver.upload(row)
+    assert cluster.machine.only_copies().on(cluster.machine.node("a")) == []
+    assert cluster.settle() == []
+    cluster.run(c.LoseNode("a", "i1", 0))
+    assert cluster.settle() == ["b"]
+
+
+def test_bases_are_the_latest_related_copies_of_the_same_owner():
+    cluster = cluster_with(a="s")
+    cluster.driver.add_owners("p.1")
+    for time_ms, (name, marks) in enumerate(
+        {"old": (1, 2), "new": (1, 2), "image": (3,), "other": (4,), "p.1//all": (1, 2, 3)}.items()
+    ):
+        cluster.driver.upload(cluster.save(f"{name}:1", create_ms=time_ms), marks=marks)
+    bases = choose_bases(cluster.machine.catalogue, Task(cluster.save(READY), "a", "s"), (1, 2, 3))
+    assert bases == ["new:1", "image:1"]
+
+
+def two_versions(cluster: Cluster, first_on: str, second_on: str) -> list[SavedRow]:
+    save = partial(cluster.driver.save, kind=Kind.RECORDING)
+    first = save(version_name("suite", 1), first_on)
+    return [first, save(version_name("suite", 2), second_on, details=details_for([first], [first]))]
+
+
+@pytest.mark.parametrize(("recording", "stays"), [("suite", True), ("other", False)])
+def test_an_old_version_of_a_recording_stays_for_the_sandboxes_that_load_it(recording, stays):
+    cluster = cluster_with(a="", n1="")
+    first, _ = versions = two_versions(cluster, "a", "a")
+    cluster.driver.create_in_state(SandboxState.READY, downloads=f"replay:{recording}")
+    cluster.driver.hold("n1", first.reference, is_partial=True)
+    assert replaced_versions(cluster.machine, [versions]) == ([] if stays else [first])
+
+
+def test_a_recording_stays_in_the_store_until_a_later_version_is_there():
+    cluster = cluster_with(a="s", b="s")
+    first, second = versions = two_versions(cluster, "a", "b")
+    cluster.driver.upload(first)
+    assert replaced_versions(cluster.machine, [versions]) == []
+    cluster.driver.upload(second)
+    assert replaced_versions(cluster.machine, [versions]) == [first]
+
+
+def test_a_version_on_a_machine_that_is_taken_away_replaces_no_other():
+    cluster = cluster_with(a="")
+    cluster.run(ChangeInstances((InstanceChange("b", "cpu", WANTED),)))
+    cluster.run(register("b", name="b", labels=LABELS))
+    versions = two_versions(cluster, "a", "b")
+    assert replaced_versions(cluster.machine, [versions]) == versions[:1]
+    cluster.run(ChangeInstances((InstanceChange("b", "cpu", ENDING),)))
+    assert replaced_versions(cluster.machine, [versions]) == []
