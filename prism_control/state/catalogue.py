@@ -59,6 +59,8 @@ class Catalogue:
         self._reports: dict[str, dict[str, Original]] = {}
         #: By node id: the number of things for which its report had no room.
         self._unlisted: dict[str, int] = {}
+        #: References of the objects, except caches, of which no node has ever reported a replica.
+        self.awaited: set[str] = set()
         self.stored = StoredCopies()
 
         # Derived.
@@ -173,12 +175,12 @@ class Catalogue:
         return [each for each in reporters if not self._reports[each][row.reference].is_partial]
 
     def unreported(self) -> list[SavedRow]:
-        """Return the objects in use that only their first nodes have, without saying so yet.
+        """Return the objects that only their first nodes have, without saying so yet.
 
-        A node reports the snapshot of forks late, and has a base at first only as a pulled image.
+        A report can come after the commit, and a base is at first only a pulled image on its node.
         """
-        pinned = filter(None, map(self.rows.get, self._pins))
-        return [it for it in pinned if it.kind in (Kind.BASE, Kind.FORK) and not self.holders(it)]
+        rows = map(self.rows.__getitem__, sorted(self.awaited))
+        return [row for row in rows if row.kind is not Kind.BASE or self.is_pinned(row)]
 
     def store_of(self, row: SavedRow) -> str:
         """Return the object store that has a replica; empty: none has."""
@@ -220,6 +222,8 @@ class Catalogue:
         self._put(row)
         self._count(row, 1)
         self._without_rows.discard(row.reference)
+        if not (row.is_cache or self.holders(row)):
+            self.awaited.add(row.reference)
         if row.parent:
             self._children.setdefault(row.parent, {})[row.reference] = None
         if row.kind is Kind.BASE:
@@ -275,6 +279,7 @@ class Catalogue:
                 del self._children[row.parent]
         if row.reference in self._reporters:
             self._without_rows.add(row.reference)
+        self.awaited.discard(row.reference)
         self.stored.remove(row.reference)
 
     def set_content_digest(self, row: SavedRow, content_digest: str) -> None:
@@ -301,6 +306,7 @@ class Catalogue:
             self._reporters.setdefault(reference, set()).add(node_id)
             if reference not in self.rows and is_object(reference):
                 self._without_rows.add(reference)
+        self.awaited -= {each for each in self.awaited & now.keys() if not now[each].is_partial}
         self._unlisted.pop(node_id, None)
         if now or originals.unlisted:
             self._reports[node_id], self._unlisted[node_id] = now, originals.unlisted

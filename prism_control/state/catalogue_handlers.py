@@ -15,8 +15,10 @@ from prism_control.state.objects import (
     BeginSave,
     EndLeases,
     FinishSave,
+    Kind,
     PinSandboxes,
     RemoveNames,
+    SavedRow,
     SetContentDigest,
 )
 from prism_control.state.results import Applied, Leased, RefusalKind, Refused, Result
@@ -64,6 +66,9 @@ def _check_save(tables: Tables, command: FinishSave) -> Refused | None:
         if row.owner not in (SHARED, tables.image_owner(project)):
             text = f"project: {project!r} was removed meanwhile"
             return Refused(RefusalKind.NOT_FOUND, text, "project")
+        if not row.origin and _may_be_gone(tables, row):
+            text = f"the node with {row.plain_name} is drained or removed: save it on another node"
+            return Refused(RefusalKind.WRONG_STATE, text)
         if known is not None and row.origin and not known.origin:
             text = f"this region has its own {row.plain_name}"
             return Refused(RefusalKind.ALREADY_EXISTS, text, "name")
@@ -73,6 +78,15 @@ def _check_save(tables: Tables, command: FinishSave) -> Refused | None:
             text = "the cluster cannot record more images and snapshots: remove some"
             return Refused(RefusalKind.QUOTA_EXCEEDED, text)
     return None
+
+
+def _may_be_gone(tables: Tables, row: SavedRow) -> bool:
+    """Return whether an operator may have been told that the node of a new object is empty."""
+    if (node := tables.nodes.get(row.node_id)) is None:
+        return bool(row.node_id)
+    # A node reports the answers that it has not saved in a recording yet.
+    is_known = row.kind is Kind.RECORDING or tables.placed.by_node.get(node.id)
+    return bool(node.drain_ms) and not is_known
 
 
 def end_leases(tables: Tables, command: EndLeases) -> Applied:

@@ -24,6 +24,7 @@ from prism_control.state.commands import VERSION
 from prism_control.state.joining import Admission, JoinToken
 from prism_control.state.model import (
     NodeRow,
+    Original,
     PlacementRefusal,
     RegistryLogin,
     SandboxRow,
@@ -85,6 +86,7 @@ class SnapshotView(Struct, frozen=True):
     saved: Sequence[SavedRow] = ()
     leases: Sequence[Lease] = ()
     series: Sequence[Series] = ()
+    awaited: Sequence[Original] = ()
     node_reports: Sequence[NodeReport] = ()
     moves: Sequence[MoveRow] = ()
     stored: Sequence[StoredCopy] = ()
@@ -133,6 +135,7 @@ _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {
     35: ("garbage", Folder),
     37: ("leases", Lease),
     38: ("series", Series),
+    39: ("awaited", Original),
     40: ("moves", MoveRow),
 }
 

@@ -37,6 +37,7 @@ from prism_control.state.model import (
     NO_ORIGINALS,
     NodeRow,
     NodeState,
+    Original,
     RegistryLogin,
     SandboxRow,
     SandboxState,
@@ -496,6 +497,7 @@ class Tables:
             saved=tuple(self.catalogue.rows.values()),
             leases=tuple(self.catalogue.leases.values()),
             series=tuple(self.catalogue.series.values()),
+            awaited=tuple(map(Original, sorted(self.catalogue.awaited))),
             node_reports=self.catalogue.node_reports(),
             moves=tuple(self.moves.values()),
             stored=tuple(self.catalogue.stored.copies.values()),
@@ -511,6 +513,7 @@ class Tables:
         self.joining.admissions.update((each.name, each) for each in view.admissions)
         self.usage.load(view.usage, view.node_totals)
         self.catalogue.load(view.saved, view.leases, view.series, view.node_reports)
+        self.catalogue.awaited = {each.reference for each in view.awaited}
         self.catalogue.stored.load(view.stored, view.uploads, view.garbage)
         for project in view.projects:
             self._load_project(project)

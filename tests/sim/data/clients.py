@@ -119,7 +119,8 @@ class Clients:
         except PrismError as error:
             outcome = "failed"
             self._trace(f"{what} {sandbox}: {error.reason}: {error}")
-            if sandbox not in self._ended:
+            is_refused = what == "import" and "is drained or removed" in error.message
+            if sandbox not in self._ended and not is_refused:
                 text = f"{sandbox} {error.reason}: {error}"
                 self.model.check_failure(what, Span(begin, now_s()), text, name)
         except TimeoutError:

@@ -1,6 +1,7 @@
 """The catalogue: an object stays while something refers to it, and never comes back."""
 
 import pytest
+from msgspec.structs import replace
 
 from prism_control.state import catalogue
 from prism_control.state import commands as c
@@ -55,6 +56,18 @@ def test_nothing_is_committed_after_its_lease_has_ended(state):
     for save in (given_up, removed):
         assert isinstance(state.run_one(save), Refused)
         assert state.status(*save.rows) is Status.TOMBSTONE
+
+
+def test_a_node_is_not_empty_between_a_commit_and_its_report(state):
+    (node,) = state.machine.nodes()
+    first, late = (
+        replace(save, rows=(replace(*save.rows, node_id=node.id),))
+        for save in map(state.begin_save, ("app:1", "app:2"))
+    )
+    state.run(first, c.DrainNode(node.id))
+    for machine in (state.machine, restored(state.machine)):
+        assert machine.only_copies().on(node) == ["image app:1"]
+    assert "is drained" in state.run_one(late).message
 
 
 def test_a_part_of_an_object_is_no_replica(state):
