@@ -76,8 +76,8 @@ class Loader:
         self._early_threads = ThreadPoolExecutor(_EARLY_THREADS_MAX, "first-reads")
         self._turns = SharedSlots(_THREADS_MAX // 2)
         self.fetcher = Fetcher(chunks, self._sources)
-        #: By the id of a blob: the digest of the image in its last offer, and the sources.
-        self._offered: dict[str, tuple[str, list[Source]]] = {}
+        #: By the id of a blob: its last offers, the latest first, as digests of images and sources.
+        self._offered: dict[str, list[tuple[str, list[Source]]]] = {}
         self._opened: set[str] = set()
         #: Returns the sources in the cluster that have an image, when those of its offer are gone.
         self.find_sources: Callable[[ImageRecord], Iterable[Source]] = lambda _: ()
@@ -120,7 +120,7 @@ class Loader:
 
         Those that have failed lately come last. Otherwise each read would wait for them again.
         """
-        offered_for, offered = self._offered.get(blob_id, ("", []))
+        offered_for, offered = self._offered.get(blob_id, [("", [])])[0]
         failed = [each for each in offered if each.has_failed]
         yield from (each for each in offered if each not in failed)
         having = [
@@ -144,8 +144,10 @@ class Loader:
             for client in self.registries(name):
                 yield RegistrySource(client, packed, name.owner)
         yield from failed
-        if (latest := self._offered.get(blob_id)) and latest[1] is not offered:
-            yield from latest[1]  # another image with the layer has come meanwhile
+        # Images that are on their way have no records yet, and one may have come just now.
+        for _, sources in self._offered.get(blob_id, ()):
+            if sources is not offered:
+                yield from sources
 
     async def take(
         self,
@@ -175,7 +177,9 @@ class Loader:
         async with self._cache.removing:
             for blob_id in blobs:
                 transfer.hold(blob_id)
-                self._offered[blob_id] = config.digest, offer.sources
+                earlier = [it for it in self._offered.get(blob_id, ()) if it[0] != config.digest]
+                latest = config.digest, offer.sources
+                self._offered[blob_id] = [latest, *earlier[:_ASKED_IMAGES_MAX]]
                 self.fetcher.try_again(blob_id)  # it may have failed for an image that was removed
         await self._cache.make_room(str(transfer.name), CHUNK_BYTES)
         results = await asyncio.gather(
