@@ -278,6 +278,8 @@ async def test_a_sandbox_that_is_older_than_its_image_pins_it_when_its_node_asks
         await cluster.prism.images.delete(APP)
         (kept,) = cluster.control.call("ListImages", with_unnamed=True).images
         assert kept.digest == cluster.control.call("GetSandbox", sandbox="early").image_digest
+        assert kept.copies[0].in_use
+        assert "it has no name any more" in cluster.run(f"image rm {kept.digest}", status=1)
 
 
 async def test_the_same_image_again_keeps_its_replicas_or_repairs_them(tmp_path: Path) -> None:

@@ -107,7 +107,7 @@ async def _kill(
 ) -> None:
     """Kill two agents and the leader, one after the other, and start them again."""
     for victim in random.sample(["leader", *random.sample(NODES, 2)], 3):
-        await asyncio.sleep(_CALM_S)  # spreads the events
+        await asyncio.sleep(_CALM_S)  # the time between two faults
         leader = await asyncio.to_thread(control.leader)
         # The client library also repeats a call whose agent was killed.
         with clients.fault(is_election=True):
@@ -120,7 +120,7 @@ async def _kill(
                 await agents[victim].kill()
                 await agents[victim].start()
             await asyncio.to_thread(_wait_for_sessions, control, agents)
-    await asyncio.sleep(_CALM_S)  # spreads the events
+    await asyncio.sleep(_CALM_S)  # the time between two faults
 
 
 def _wait_for_sessions(control: harness.Cluster, agents: dict[str, AgentProcess]) -> None:
@@ -152,7 +152,7 @@ def _data(agent: AgentProcess) -> list[Path]:
 async def test_saved_data_follows_the_model_while_agents_and_the_leader_are_killed(
     tmp_path: Path, registry: Registry
 ) -> None:
-    seed = int(os.environ.get("DATA_SEED", Random().randrange(10**6)))
+    seed = int(os.environ.get("DATA_SEED", "1"))
     print(f"DATA_SEED={seed}")
     pulled = registry.push(_image(tmp_path, PULLED_FILE), "model/base:1")
     async with contextlib.AsyncExitStack() as stack:

@@ -140,6 +140,7 @@ def from_rows(machine: Machine, rows: Iterable[SavedRow], owner: str) -> list[im
                 node_name=node.name,
                 references=references,
                 create_time=timestamp(row.create_ms),
+                in_use=not row.is_named,  # otherwise it would be gone
                 is_away=node.state is not NodeState.READY,
             )
         show(image, owner)

@@ -226,6 +226,14 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             return image_pb2.DeleteImageResponse(node_names=sorted({*removed, *(having or ())}))
         removed, failures = await ask_nodes(machine, request.node, remove)
         others = [each for each in failures if each.reason != "IMAGE_NOT_FOUND"]
+        if not removed and any(
+            not row.is_named for row in rows_named(machine, owner, request.image)
+        ):
+            raise WrongStateError(
+                f"image {request.image}: it has no name any more, and is deleted after the last "
+                "sandbox or snapshot that uses it",
+                reason="IMAGE_IN_USE",
+            )
         if not removed and not others:
             raise _not_found(request.image, failures)
         return image_pb2.DeleteImageResponse(node_names=removed, failures=others)
