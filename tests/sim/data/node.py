@@ -147,10 +147,12 @@ class Agent(Process):
             is_over = row is None or row.desired is DesiredState.DELETED
             if key in self._starts and (is_over or start_image(row) != start_image(sandbox.row)):
                 self._starts.pop(key).cancel()
-            sandbox.row = row or sandbox.row
+            before, sandbox.row = sandbox.row.desired, row or sandbox.row
             if sandbox.state is ObservedState.DELETED:
                 if row is None:
                     del sandboxes[key]
+                elif row.desired is not before:  # a restored state has placed it here again
+                    self._report(sandbox, ObservedState.DELETED)
             elif is_over:
                 self.start(self._delete(sandbox))
             elif sandbox.state is ObservedState.STARTING and key not in self._starts:
