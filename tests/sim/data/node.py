@@ -152,7 +152,7 @@ class Agent(Process):
                 if row is None:
                     del sandboxes[key]
                 elif row.desired is not before:  # a restored state has placed it here again
-                    self._report(sandbox, ObservedState.DELETED)
+                    self._report(sandbox, ObservedState.DELETED, "NODE_FORGOT")
             elif is_over:
                 self.start(self._delete(sandbox))
             elif sandbox.state is ObservedState.STARTING and key not in self._starts:
