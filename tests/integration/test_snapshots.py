@@ -135,5 +135,8 @@ async def test_other_nodes_get_committed_images_from_the_node_that_made_them(
             for each in (copy, other):
                 assert await node_of(each) != node
                 assert (await each.exec("cat /srv/a/file")).stdout == "kept\n"
-    assert len(cluster.nodes[0].call("GetImage", image=made).copies) == 2
+    harness.wait_for(
+        "the second replica is whole",
+        lambda: len(cluster.nodes[0].call("GetImage", image=made).copies) == 2,
+    )
     await prism.snapshots.delete("of-made")
