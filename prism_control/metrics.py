@@ -127,7 +127,7 @@ class LeaderMetrics:
         )
         self.copies_missing = Gauge(
             "prism_copies_missing",
-            "Snapshots and saved images that need another copy; 0 on a follower.",
+            "Replicas that are missing, on nodes and in the object store; 0 on a follower.",
             registry=registry,
         )
         self.uploads = Counter(

@@ -269,7 +269,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     async def ImportImage(  # type: ignore[override]  # leaves messages encoded
         self, request_iterator: AsyncIterator[Any], context: ServerCall
     ) -> image_pb2.ImportImageResponse | bytes:
-        """Send an archive to one node. Others get their copies from there."""
+        """Send an archive to a node; for a shared image also to a second node, which checks it."""
         first = await read_first(request_iterator, context)
         if first.image:
             parse_new_name(first.image)

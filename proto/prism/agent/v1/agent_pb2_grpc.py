@@ -1291,7 +1291,7 @@ class ObjectStoreServiceServicer(object):
     """
 
     def WriteFolder(self, request, context):
-        """Writes an image of the node, or a snapshot with its image, to a new folder.
+        """Writes an image of the node, or the disk of a snapshot, to a new folder.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -455,7 +455,7 @@ class ObjectStoreServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ObjectStoreServiceAsyncStub: ...
     WriteFolder: _grpc.UnaryUnaryMultiCallable[_agent_pb2.WriteFolderRequest, _agent_pb2.WriteFolderResponse]
-    """Writes an image of the node, or a snapshot with its image, to a new folder."""
+    """Writes an image of the node, or the disk of a snapshot, to a new folder."""
     RemoveFolder: _grpc.UnaryUnaryMultiCallable[_agent_pb2.RemoveFolderRequest, _agent_pb2.RemoveFolderResponse]
     """Removes all objects of a folder, if it has any."""
 
@@ -465,7 +465,7 @@ class ObjectStoreServiceAsyncStub(ObjectStoreServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     WriteFolder: _aio.UnaryUnaryMultiCallable[_agent_pb2.WriteFolderRequest, _agent_pb2.WriteFolderResponse]  # type: ignore[assignment]
-    """Writes an image of the node, or a snapshot with its image, to a new folder."""
+    """Writes an image of the node, or the disk of a snapshot, to a new folder."""
     RemoveFolder: _aio.UnaryUnaryMultiCallable[_agent_pb2.RemoveFolderRequest, _agent_pb2.RemoveFolderResponse]  # type: ignore[assignment]
     """Removes all objects of a folder, if it has any."""
 
@@ -478,7 +478,7 @@ class ObjectStoreServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _agent_pb2.WriteFolderRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_agent_pb2.WriteFolderResponse, _abc.Awaitable[_agent_pb2.WriteFolderResponse]]:
-        """Writes an image of the node, or a snapshot with its image, to a new folder."""
+        """Writes an image of the node, or the disk of a snapshot, to a new folder."""
 
     @_abc_1.abstractmethod
     def RemoveFolder(
