@@ -1,5 +1,6 @@
 """The agent's Prometheus metrics. No label has a sandbox's ID or name, to keep series few."""
 
+import collections
 from collections.abc import Callable, Iterator
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
@@ -82,11 +83,11 @@ class UsageMetrics(Collector):
 
 
 class DataMetrics(Collector):
-    """Where the data of images has come from, and how long programs have waited for it."""
+    """Where images and snapshots have come from, and how long programs have waited for it."""
 
-    def __init__(self, registry: CollectorRegistry, chunks: ChunkStore, fetcher: Fetcher) -> None:
-        self._chunks = chunks
-        self._fetcher = fetcher
+    def __init__(self, registry: CollectorRegistry, *stores: tuple[ChunkStore, Fetcher]) -> None:
+        self._chunks = [chunks for chunks, _ in stores]
+        self._fetchers = [fetcher for _, fetcher in stores]
         registry.register(self)
 
     def collect(self) -> Iterator[CounterMetricFamily | GaugeMetricFamily]:
@@ -98,22 +99,24 @@ class DataMetrics(Collector):
             labels=["source"],
         )
         # A rate needs a value from before the first bytes.
-        known = {"registry": 0, "neighbour": 0} | dict(self._fetcher.received_bytes)
+        known = collections.Counter(registry=0, neighbour=0)
+        for fetcher in self._fetchers:
+            known.update(dict(fetcher.received_bytes))
         for source, size_bytes in sorted(known.items()):
             received.add_metric([source], size_bytes)
         yield received
         yield CounterMetricFamily(
             "prism_agent_data_wait_seconds",
             "Time in which programs have waited for data of their images.",
-            value=self._fetcher.waited_s,
+            value=sum(each.waited_s for each in self._fetchers),
         )
         yield CounterMetricFamily(
             "prism_agent_data_failed_reads",
             "Requests for data of images that no source has served.",
-            value=self._fetcher.failed_reads,
+            value=sum(each.failed_reads for each in self._fetchers),
         )
         yield GaugeMetricFamily(
             "prism_agent_data_stored_bytes",
             "Size of all chunks on this node.",
-            self._chunks.used_bytes,
+            sum(each.used_bytes for each in self._chunks),
         )

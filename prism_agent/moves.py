@@ -18,8 +18,10 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 from prism.agent.v1 import agent_pb2
 
+from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.chunks.disks import DiskBlob, index_disk, receive_disk
 from prism_agent.data.chunks.fetcher import DataUnavailableError, Source
+from prism_agent.data.chunks.store import ID
 from prism_agent.data.disks.disk import wait_until_released
 from prism_agent.data.disks.disk_copy import check_reserve, check_space
 from prism_agent.data.disks.saved_machine import BESIDE_MEMORY_BYTES_MAX
@@ -29,6 +31,7 @@ from prism_agent.data.images.loading import Offer
 from prism_agent.data.images.manifests import digest_of
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.replicas.cluster_images import ClusterImages
+from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.leader.assignments import to_wanted
 from prism_agent.network import connection_log
 from prism_agent.reconciler.model import Phase
@@ -41,6 +44,7 @@ from prism_agent.storage.journal import is_safe_id
 from prism_agent.storage.record import Record
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.image_names import add_owner, split_owner
+from prism_contract.limits import SNAPSHOT_LAYERS_MAX
 from prism_contract.names import HOST_IMAGE
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.files import sync_directory
@@ -59,8 +63,8 @@ class _Move:
 
     #: Set when the move has ended, or one of its calls was cancelled.
     stop: threading.Event = field(default_factory=threading.Event)
-    #: The disks that its target may read, by the ids of their blobs.
-    offered: dict[str, DiskBlob] = field(default_factory=dict)
+    #: The disks and layers that its target may read, by the ids of their blobs.
+    offered: dict[str, Blob] = field(default_factory=dict)
     #: Ids of the sandboxes that it has brought.
     brought: list[str] = field(default_factory=list)
 
@@ -78,6 +82,7 @@ class Moves:
         sandboxes: The sandboxes of this node.
         volumes: Its volumes.
         store: Its container images.
+        layers: The layers of its snapshots.
         cluster: All of its images, and the connections to other nodes.
         connections: The logs of connections of its sandboxes.
     """
@@ -88,6 +93,7 @@ class Moves:
         sandboxes: SandboxManager,
         volumes: Volumes,
         store: ImageStore,
+        layers: SnapshotLayers,
         cluster: ClusterImages,
         connections: connection_log.ConnectionLogs,
     ) -> None:
@@ -96,6 +102,7 @@ class Moves:
         self._sandboxes = sandboxes
         self._volumes = volumes
         self._store = store
+        self._layers = layers
         self._cluster = cluster
         self._connections = connections
         self._moves: dict[str, _Move] = {}
@@ -116,8 +123,8 @@ class Moves:
             self._moves.setdefault(move_id, _Move())
         self._changed.notify()
 
-    def find_disk(self, move_id: str, blob_id: str) -> DiskBlob | None:
-        """Return a disk that this node offers."""
+    def find_disk(self, move_id: str, blob_id: str) -> Blob | None:
+        """Return a disk or a layer that this node offers."""
         move = self._moves.get(move_id)
         return None if move is None else move.offered.get(blob_id)
 
@@ -146,6 +153,7 @@ class Moves:
             PrismError: A sandbox is not stopped, or a disk or an image cannot be read.
         """
         offer, images = agent_pb2.OfferMoveResponse(), dict[str, Image]()
+        layers: dict[str, str] = {}
         ids = (*request.sandbox_ids, *request.volume_ids)
         async with self._working(request.move_id, ids) as move, contextlib.AsyncExitStack() as held:
             disks = {key: self._volumes.path(key) for key in request.volume_ids}
@@ -155,6 +163,8 @@ class Moves:
                     self._sandboxes.hold_stopped(key)
                 )
                 offer.disks[key].image = record.image
+                offer.disks[key].layers.extend(record.layers)
+                layers.update(dict.fromkeys(record.layers, record.wanted.project))
                 if record.has_memory:
                     offer.disks[key].authority = read_authority(disks[key].parent)
                 owner = split_owner(parse_spec(record.wanted.spec).image)[0]
@@ -173,6 +183,9 @@ class Moves:
                     blob = await move.run(index_disk, path, move.stop)
                     move.offered[blob.id], offer.disks[key].blob = blob, blob.id
             await held.aclose()
+            for blob_id, project in layers.items():
+                await self._layers.complete([blob_id], project)
+                move.offered[blob_id] = await move.run(self._layers.chunks.open, blob_id)
             for image in images.values():
                 offer.host_directories.extend(image.directories)
                 if image.digest:
@@ -197,6 +210,7 @@ class Moves:
             self._check_unknown(records, request.volume_bytes)
             for record in records:
                 await self._get_image(request, record, held)
+                await self._get_layers(request, record, held)
             draft.mkdir(mode=0o700, parents=True)
             held.push_async_callback(move.run, remove_tree, draft)
             sources = self._cluster.sources_of_move(request.move_id, request.source)
@@ -261,6 +275,22 @@ class Moves:
         await self._store.remove(name.reference)
         await self._store.persist(image)
 
+    async def _get_layers(
+        self, request: agent_pb2.ReceiveMoveRequest, record: Record, held: contextlib.AsyncExitStack
+    ) -> None:
+        """Get the layers on which the disk of a sandbox lies, and keep them for now."""
+        if not (blobs := record.layers):
+            return
+        if len(blobs) > SNAPSHOT_LAYERS_MAX or not all(map(ID.fullmatch, blobs)):
+            raise WrongStateError("the source sends wrong data: the layers are invalid")
+        if problem := self._layers.files.problem:
+            raise WrongStateError(f"the node cannot mount the layers of a snapshot: {problem}")
+        sources = self._cluster.sources_of_move(request.move_id, request.source)
+        held.enter_context(self._layers.holding(blobs))
+        with self._layers.offered(blobs, sources):
+            await self._layers.complete(blobs, record.wanted.project)
+        await self._layers.sync()
+
     def _get_disk(
         self,
         blob_id: str,
@@ -318,7 +348,7 @@ def _disk_bytes_max(record: Record) -> int:
 
 
 def _record(sandbox: agent_pb2.MovedSandbox, offer: agent_pb2.OfferMoveResponse) -> Record:
-    """Return the record of a sandbox on its new node. Only the image is the source's word."""
+    """Return the record of a sandbox on its new node. Only its files are the source's word."""
     # The deadline can change during the move. The first assignment after it brings the right one.
     wanted = replace(to_wanted(sandbox.assignment), expire_time_s=0.0)
     image = offer.disks[wanted.sandbox_id].image
@@ -329,4 +359,5 @@ def _record(sandbox: agent_pb2.MovedSandbox, offer: agent_pb2.OfferMoveResponse)
         runtime=sandbox.runtime,
         phase_time_s=time.time(),
         image=image,
+        layers=tuple(offer.disks[wanted.sandbox_id].layers),
     )

@@ -3,7 +3,7 @@
 import contextlib
 import os
 import tempfile
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -13,8 +13,7 @@ from prism_agent.data.disks.disk import (
     mount_again,
     wait_until_released,
 )
-from prism_agent.data.disks.freeze import thaw
-from prism_agent.data.disks.user import DiskUser
+from prism_agent.data.disks.freeze import noting_freeze
 from prism_agent.data.images import imports
 from prism_agent.data.images.changes import read_changes
 from prism_agent.data.images.image import Image, OwnedName, StoredImage
@@ -75,11 +74,7 @@ class Committer:
         store, name = self._store, OwnedName.parse(reference)
         async with store.begin(name, 0) as transfer, contextlib.AsyncExitStack() as stack:
             self._sandboxes.require(sandbox_id, Capability.COMMIT)
-            # Without root, nothing can freeze the files of a running sandbox.
-            holding = self._sandboxes.hold_disk(
-                sandbox_id, accepts_directory=True, may_change=True, for_files=True
-            )
-            async with holding as (record, disk):
+            async with self._sandboxes.hold_disk(sandbox_id, for_files=True) as (record, disk):
                 base = store.load(record.image, name.owner) if record.image else None
                 if base is None and record.image not in ("", HOST_IMAGE):
                     raise WrongStateError("the image of the sandbox was removed from its node")
@@ -136,32 +131,8 @@ class Committer:
             mount = Disks.mount(copy)
             stack.callback(discard, mount)
         else:
-            stack.enter_context(self._frozen(disk.guest, disk.path))
+            stack.enter_context(noting_freeze(self._directory, disk.path))
+            stack.enter_context(disk.guest.freeze_disk())
             mount = mount_again(disk.path)
             stack.callback(os.close, mount)
         return Path(f"/proc/self/fd/{mount}")
-
-    @contextlib.contextmanager
-    def _frozen(self, guest: DiskUser, disk: Path) -> Iterator[None]:
-        """Freeze a disk. If the agent is killed meanwhile, `thaw_disks` ends that."""
-        self._directory.mkdir(mode=0o700, exist_ok=True)
-        note = self._directory / disk.parent.name
-        note.write_bytes(os.fsencode(disk))
-        try:
-            with guest.freeze_disk():
-                yield
-        finally:
-            note.unlink()
-
-
-def thaw_disks(directory: Path) -> None:
-    """Let disks be written again that an earlier agent process left frozen.
-
-    Call this before anything else uses the disks.
-
-    Args:
-        directory: The directory of the `Committer`.
-    """
-    for note in directory.iterdir() if directory.is_dir() else ():
-        thaw(Path(os.fsdecode(note.read_bytes())))
-        note.unlink()

@@ -125,13 +125,24 @@ class ImageTransferService(
         if request.move_id and not request.digest:
             return self.find_moving(request.move_id, request.blob)
         if (snapshot := self._snapshots.find(key_of(request.image))) is not None:
-            return await run(self._snapshots.blob, snapshot)
+            if request.blob not in snapshot.blobs:
+                return await run(self._snapshots.blob, snapshot)
+            return await self._open_layer(request.blob, kept)
         image = self._store.load(request.digest, None)  # the id of the blob proves the right
         if image is not None and request.blob in self._store.record(image).blobs:
             kept.enter_context(self._store.keep(image))
             with contextlib.suppress(FileNotFoundError):
                 return await run(self._store.chunks.open, request.blob)
         return None
+
+    async def _open_layer(self, blob_id: str, kept: contextlib.ExitStack) -> Blob | None:
+        layers = self._snapshots.layers
+        kept.enter_context(layers.holding([blob_id]))
+        try:
+            loop = asyncio.get_running_loop()
+            return await loop.run_in_executor(self._threads, layers.chunks.open, blob_id)
+        except FileNotFoundError:
+            return None
 
     # ── for nodes and regions without the object store ──
 

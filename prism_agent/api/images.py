@@ -3,9 +3,9 @@
 import asyncio
 import contextlib
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import IO, Any, Final, TypeAlias
+from typing import IO, Any, Final, Protocol
 
 import grpc.aio
 from prism.image.v1 import image_pb2, image_pb2_grpc
@@ -31,8 +31,6 @@ from prism_contract.names import shorten
 from prism_daemon_base.objects import is_object
 
 _Context = grpc.aio.ServicerContext[Any, Any]
-#: Gets an object from other nodes.
-FetchObject: TypeAlias = Callable[[str, OnProgress], Awaitable[Image]]
 
 #: Time between two messages about the progress of a pull.
 _PROGRESS_INTERVAL_S: Final = 0.5
@@ -44,6 +42,16 @@ _CHECK_BYTES: Final = 64 * MIB
 _CHANGES_MAX, _COMMIT_BYTES_MAX = 1000, 512 * KIB
 
 
+class Objects(Protocol):
+    """Gets images and snapshots from other nodes."""
+
+    async def pull(self, reference: str, on_progress: OnProgress) -> Image:
+        """Get what a start needs."""
+
+    async def complete(self, image: Image, on_progress: OnProgress) -> None:
+        """Get the rest of a result of `pull`."""
+
+
 class ImageService(image_pb2_grpc.ImageServiceServicer):
     """Serves the images of this node to control nodes, which serve them to clients.
 
@@ -51,7 +59,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         store: The images.
         node: The node's id and name.
         committer: Makes images of sandboxes.
-        fetch: Gets objects; None: this node only pulls from registries.
+        objects: Gets objects; None: this node only pulls from registries.
     """
 
     def __init__(
@@ -59,12 +67,12 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         store: ImageStore,
         node: tuple[str, str],
         committer: Committer,
-        fetch: FetchObject | None = None,
+        objects: Objects | None = None,
     ) -> None:
         self._store = store
         self._node_id, self._node_name = node
         self._committer = committer
-        self._fetch = fetch
+        self._objects = objects
 
     async def PullImage(  # type: ignore[override]  # uses context.write and yields nothing
         self, request: image_pb2.PullImageRequest, context: _Context
@@ -82,8 +90,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             nonlocal registry_problem
             try:
                 found, registry_problem = await self._pull(request, record)
-                if found.digest:  # not the image `host` of a snapshot
-                    await self._store.complete(found, record)
+                await (self._objects or self._store).complete(found, record)
                 if request.save_as:
                     await self._store.save_as(found, request.save_as)
             except PrismError as error:
@@ -121,8 +128,8 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         """Return the image for a request, and the `registry_problem`."""
         image, bytes_max = request.image, request.size_bytes_max
         try:
-            if is_object(image) and self._fetch is not None:
-                return await self._fetch(image, on_progress), ""
+            if is_object(image) and self._objects is not None:
+                return await self._objects.pull(image, on_progress), ""
             return await self._store.pull(image, on_progress, size_bytes_max=bytes_max), ""
         except RegistryError as error:
             accepts = request.accept_cached and not image.startswith(SNAPSHOT)

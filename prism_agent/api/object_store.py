@@ -17,7 +17,7 @@ from prism_agent.data.images.store import ImageStore
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
 from prism_agent.data.object_store.folders import FOLDER, Record
 from prism_agent.data.object_store.upload import remove_folder, write_folder
-from prism_agent.data.snapshots.snapshot import key_of
+from prism_agent.data.snapshots.snapshot import Snapshot, key_of, layers_digest
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_daemon_base.cancellation import join_thread
@@ -50,13 +50,7 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
         """Write an object. The image of a snapshot is an object of its own."""
         bucket = self._check(request.store, (request.folder, *request.bases))
         if name := key_of(request.reference):
-            snapshot = self._snapshots.find(name)
-            disk = None if snapshot is None else await self._snapshots.index(snapshot)
-            if snapshot is None or disk is None or disk.id != request.content_digest:
-                raise NotFoundError("the node does not have it", reason="SNAPSHOT_NOT_FOUND")
-            fields = msgspec.to_builtins(snapshot)
-            record = Record(reference=request.reference, disk=disk.id, snapshot=fields)
-            needs = await self._write(bucket, request, record, [disk])
+            needs = await self._write_snapshot(bucket, request, self._snapshots.find(name))
             return agent_pb2.WriteFolderResponse(needs=needs)
         image = self._images.find(request.reference)
         if image is None or image.content_digest != request.content_digest:
@@ -69,6 +63,26 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
             blobs = [await run(self._images.fetcher.open, blob_id) for blob_id in dict(layers)]
             needs = await self._write(bucket, request, record, blobs)
         return agent_pb2.WriteFolderResponse(needs=needs)
+
+    async def _write_snapshot(
+        self, bucket: Bucket, request: agent_pb2.WriteFolderRequest, snapshot: Snapshot | None
+    ) -> list[str]:
+        missing = NotFoundError("the node does not have it", reason="SNAPSHOT_NOT_FOUND")
+        if snapshot is None:
+            raise missing
+        layers = self._snapshots.layers
+        with layers.holding(snapshot.blobs):
+            disks: list[Blob] = [await self._snapshots.index(snapshot)] if snapshot.has_disk else []
+            disk_id = "".join(each.id for each in disks)
+            if (disk_id or layers_digest(snapshot.blobs)) != request.content_digest:
+                raise missing
+            await self._snapshots.load_rest(snapshot)
+            blobs = [await layers.run(layers.fetcher.open, each) for each in snapshot.blobs]
+            record = Record(
+                reference=request.reference, disk=disk_id, layers=[*snapshot.layers],
+                snapshot=msgspec.to_builtins(snapshot),
+            )  # fmt: skip
+            return await self._write(bucket, request, record, [*blobs, *disks])
 
     async def _write(
         self,

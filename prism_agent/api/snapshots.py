@@ -1,7 +1,9 @@
 """The service for the snapshots of this node."""
 
 import asyncio
+import contextlib
 import time
+from collections.abc import AsyncIterator
 from typing import Any, Final
 
 import grpc.aio
@@ -9,8 +11,14 @@ from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.snapshots.messages import to_proto
-from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotNotFoundError, key_of, plain_name
-from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.snapshots.snapshot import (
+    Snapshot,
+    SnapshotNotFoundError,
+    SourceDisk,
+    key_of,
+    plain_name,
+)
+from prism_agent.data.snapshots.store import SnapshotStore, explain
 from prism_agent.sandboxes.handle import parse_spec
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.storage.journal import boot_id
@@ -24,6 +32,26 @@ _Context = grpc.aio.ServicerContext[Any, Any]
 _LISTED_MAX: Final = 2000
 #: How long a call waits for the index of a disk. Another region waits only 2 s for an answer.
 _INDEX_WAIT_S: Final = 1.0
+
+
+@contextlib.asynccontextmanager
+async def hold_files(
+    sandboxes: SandboxManager, store: SnapshotStore, sandbox_id: str
+) -> AsyncIterator[tuple[Record, SourceDisk]]:
+    """Do what `SandboxManager.hold_disk` does, when all layers below the disk are on this node.
+
+    So a new snapshot is whole on its node, and does not depend on the one that its sandbox has.
+    """
+    while True:
+        async with sandboxes.hold_disk(sandbox_id) as (record, disk):
+            if store.layers.has_all(disk.layers):
+                yield record, disk
+                return
+        # Not under the lock, because a stop of the sandbox would wait for the sources.
+        try:
+            await store.layers.complete(disk.layers, record.wanted.project)
+        except OSError as error:
+            raise explain(parse_spec(record.wanted.spec).image, error) from None
 
 
 class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
@@ -51,9 +79,8 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
     async def CreateSnapshot(
         self, request: snapshot_pb2.CreateSnapshotRequest, context: _Context
     ) -> snapshot_pb2.Snapshot:
-        """Save the disk of a sandbox."""
-        holding = self._sandboxes.hold_disk(request.sandbox, accepts_directory=True)
-        async with holding as (record, disk):
+        """Save the files of a sandbox."""
+        async with hold_files(self._sandboxes, self._store, request.sandbox) as (record, disk):
             snapshot = self._new_snapshot(request, record)
             saved = await self._store.save(
                 snapshot,
@@ -115,17 +142,11 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         """Return one snapshot."""
         snapshot = self._find(request.name)
         proto = self._proto(snapshot)
-        if request.with_content_digest:
+        if request.with_content_digest and snapshot.has_disk:
             proto.content_digest = await self._content_digest(snapshot)
         return proto
 
     async def _content_digest(self, snapshot: Snapshot) -> str:
-        if not snapshot.disk_bytes:
-            raise WrongStateError(
-                f"snapshot {plain_name(snapshot.name)}: it can only be used on node "
-                f"{self._node_name}, because the agent there does not run as root; wait until that "
-                "node has room"
-            )
         try:
             async with asyncio.timeout(_INDEX_WAIT_S):
                 return (await self._store.index(snapshot)).id
@@ -136,9 +157,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         self, request: snapshot_pb2.DeleteSnapshotRequest, context: _Context
     ) -> snapshot_pb2.DeleteSnapshotResponse:
         """Remove a snapshot from this node."""
-        snapshot = self._find(request.name)
-        await asyncio.to_thread(self._store.remove, snapshot)
-        self._store.on_change()
+        await self._store.delete(self._find(request.name))
         return snapshot_pb2.DeleteSnapshotResponse(node_names=[self._node_name])
 
     def _find(self, name: str) -> Snapshot:
@@ -149,7 +168,8 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
 
     def _proto(self, snapshot: Snapshot) -> snapshot_pb2.Snapshot:
         proto = to_proto(snapshot)
-        proto.copies.add(node_id=self._node_id, node_name=self._node_name)
+        if not snapshot.is_partial:
+            proto.copies.add(node_id=self._node_id, node_name=self._node_name)
         return proto
 
 

@@ -1,5 +1,6 @@
 """Opens files below a directory whose content is hostile, and never leaves that directory."""
 
+import contextlib
 import errno
 import os
 
@@ -9,6 +10,7 @@ _RESOLVE_NO_XDEV, _RESOLVE_NO_MAGICLINKS, _RESOLVE_NO_SYMLINKS = 0x01, 0x02, 0x0
 _RESOLVE_BENEATH, _RESOLVE_IN_ROOT = 0x08, 0x10
 #: openat2 refuses `..` with EAGAIN if anything on the machine was renamed or mounted meanwhile.
 _ATTEMPTS = 1024
+_PATH_BYTES_MAX = 4095
 
 
 def open_below(directory: int, path: str | bytes, flags: int) -> int:
@@ -21,6 +23,16 @@ def open_below(directory: int, path: str | bytes, flags: int) -> int:
         OSError: The file cannot be opened. ELOOP: The path has a link. EXDEV: It leads outside.
     """
     return _open(directory, path, flags, _RESOLVE_BENEATH | _RESOLVE_NO_SYMLINKS)
+
+
+def open_deep(directory: int, path: bytes, flags: int) -> int:
+    """Do what `open_below` does, also for a path that is too long for one system call."""
+    with contextlib.ExitStack() as opened:
+        while len(path) > _PATH_BYTES_MAX:
+            end = path.rindex(b"/", 0, _PATH_BYTES_MAX)
+            directory, path = open_below(directory, path[:end], os.O_PATH), path[end + 1 :]
+            opened.callback(os.close, directory)
+        return open_below(directory, path, flags)
 
 
 def open_inside(root: int, path: str, flags: int, one_mount: bool = False) -> int:

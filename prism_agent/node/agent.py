@@ -15,12 +15,12 @@ from prism.node.v1 import node_pb2
 from prometheus_client import CollectorRegistry
 
 from prism_agent import limits
-from prism_agent.api.commits import Committer, thaw_disks
+from prism_agent.api.commits import Committer
 from prism_agent.api.copies import ImageTransferService
 from prism_agent.api.downloads import DownloadService
 from prism_agent.api.execs import AgentService
 from prism_agent.api.health import Health
-from prism_agent.api.images import FetchObject, ImageService
+from prism_agent.api.images import ImageService, Objects
 from prism_agent.api.moves import MoveService
 from prism_agent.api.node import NodeService, VolumeService
 from prism_agent.api.object_store import ObjectStoreService
@@ -28,6 +28,7 @@ from prism_agent.api.peers import PeerCheck, ask_leader
 from prism_agent.api.resources import Resources
 from prism_agent.api.services import CallerCheck, add_services
 from prism_agent.api.snapshots import SnapshotService
+from prism_agent.data.disks.freeze import thaw_disks
 from prism_agent.data.disks.rescue import describe_rescued
 from prism_agent.data.disks.shared_volumes import SharedVolumes, open_directory
 from prism_agent.data.disks.volumes import Volumes, keep_releasing, release_last
@@ -40,6 +41,7 @@ from prism_agent.data.object_store.bucket import Bucket
 from prism_agent.data.replicas.cluster_images import ClusterImages
 from prism_agent.data.replicas.originals import originals_to_report
 from prism_agent.data.snapshots.fetch import SnapshotFetcher
+from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.downloads.cluster import Cluster
@@ -62,6 +64,7 @@ from prism_agent.runtime.registry import runs_programs
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.storage.directory import DataDirectory, SharedDirectory
+from prism_agent.storage.record import Record
 from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import StartupError
 from prism_contract.rpc import tls
@@ -80,8 +83,6 @@ Background: TypeAlias = Callable[[], Coroutine[None, None, None]]
 _DRAIN_S: Final = 1.0
 #: Time to delete the sandboxes with --on-exit=delete. The next agent process deletes the rest.
 _DELETE_S: Final = 30.0
-#: File name of the directory with the names of frozen disks.
-_FROZEN: Final = "frozen"
 
 
 class Agent:
@@ -156,6 +157,9 @@ class Agent:
                 metrics_server.stop()
                 if self._snapshots is not None:
                     self._snapshots.close()
+                    users = self._snapshots.users
+                    is_needed = users is None or any(users().values())
+                    await self._snapshots.layers.close(is_needed=is_needed)
                 if self._cluster_images is not None:
                     self._cluster_images.close()
                 if self._cgroups is not None and self._cgroups.close() and self._settings.zram:
@@ -178,12 +182,12 @@ class Agent:
         snapshots = await self._open_snapshots(data)
         machine = await prepare_machine(settings, data, self._cgroups)
         metrics = machine.create_metrics(registry)
-        DataMetrics(registry, store.chunks, store.fetcher)
+        DataMetrics(registry, *((it.chunks, it.fetcher) for it in (store, snapshots.layers)))
         node_images = NodeImages(machine.image, store)
-        images = self._image_source(node_id, node_images, store, snapshots)
+        images, fetcher = self._image_source(node_id, node_images, store, snapshots)
         reports = ReportQueue()
-        sandboxes = self._create_sandboxes(data, machine, images, reports, metrics)
-        _pass_on_failed_reads(store, sandboxes)
+        sandboxes = self._create_sandboxes(data, machine, images, snapshots, reports, metrics)
+        _pass_on_failed_reads(store, snapshots.layers, sandboxes)
         store.forgeries.stop_users = sandboxes.stop_users_of_forged
         downloads = self._open_downloads(data, machine, store)
 
@@ -197,7 +201,7 @@ class Agent:
         )  # fmt: skip
         volumes = Volumes(data.path, SharedVolumes.of(data))
         moves = await self._open_moves(
-            data, sandboxes, volumes, store, machine.networks.connections
+            data, sandboxes, volumes, store, snapshots.layers, machine.networks.connections
         )
         if settings.control:
             self.session = Session(
@@ -215,7 +219,7 @@ class Agent:
             server,
             AgentService(sandboxes, direct, machine.networks.connections),
             NodeService(resources, health),
-            self._image_service(data, store, sandboxes, images.pull),
+            self._image_service(data, store, sandboxes, images),
             SnapshotService(snapshots, sandboxes, images, (node_id, settings.name)),
             transfers,
             ObjectStoreService(self._bucket, store, snapshots),
@@ -226,10 +230,13 @@ class Agent:
 
         # The sandboxes of an earlier agent process are there before the first call.
         await sandboxes.adopt()
+        snapshots.users = sandboxes.layers_in_use
         if not sandboxes.has_processes():
             await asyncio.to_thread(remove_old_copies, machine.image, data.path / "image")
         background = [
             *self._background(data, machine, sandboxes, snapshots, store, node, volumes.shared),
+            snapshots.keep_collecting,
+            fetcher.load_the_rest,
             direct.run,
             downloads.run,
             sandboxes.watch_reads,
@@ -252,8 +259,10 @@ class Agent:
 
     async def _open_snapshots(self, data: DataDirectory) -> SnapshotStore:
         # First, because an earlier agent process may have left the disk of a sandbox frozen.
-        await asyncio.to_thread(thaw_disks, data.path / _FROZEN)
-        self._snapshots = SnapshotStore(data.snapshots, self._report_images)
+        await asyncio.to_thread(thaw_disks, data.frozen)
+        layers = SnapshotLayers(data.layers, data.path / "image", data.frozen)
+        await asyncio.to_thread(layers.open)
+        self._snapshots = SnapshotStore(data.snapshots, layers, data.frozen, self._report_images)
         await asyncio.to_thread(self._snapshots.recover)
         return self._snapshots
 
@@ -263,10 +272,11 @@ class Agent:
         sandboxes: SandboxManager,
         volumes: Volumes,
         store: ImageStore,
+        layers: SnapshotLayers,
         connections: ConnectionLogs,
     ) -> Moves:
         cluster = cast("ClusterImages", self._cluster_images)
-        moves = Moves(data, sandboxes, volumes, store, cluster, connections)
+        moves = Moves(data, sandboxes, volumes, store, layers, cluster, connections)
         await asyncio.to_thread(moves.recover)
         return moves
 
@@ -295,6 +305,7 @@ class Agent:
         data: DataDirectory,
         machine: Machine,
         images: ImagesAndSnapshots,
+        snapshots: SnapshotStore,
         reports: ReportQueue,
         metrics: AgentMetrics,
     ) -> SandboxManager:
@@ -311,17 +322,18 @@ class Agent:
             machine.secrets,
             machine.devices,
             None if machine.cgroups is None else machine.cgroups.shared_memory,
+            snapshots.layers.stack,
         )
         return self._sandboxes
 
     def _image_service(
-        self, data: DataDirectory, store: ImageStore, sandboxes: SandboxManager, fetch: FetchObject
+        self, data: DataDirectory, store: ImageStore, sandboxes: SandboxManager, objects: Objects
     ) -> ImageService:
         return ImageService(
             store,
             (data.state.node_id, self._settings.name),
-            Committer(store, sandboxes, data.path / _FROZEN),
-            fetch,
+            Committer(store, sandboxes, data.frozen),
+            objects,
         )
 
     def _background(
@@ -348,14 +360,14 @@ class Agent:
 
     def _image_source(
         self, node_id: str, node_images: NodeImages, store: ImageStore, snapshots: SnapshotStore
-    ) -> ImagesAndSnapshots:
+    ) -> tuple[ImagesAndSnapshots, SnapshotFetcher]:
         """Return what gets images and snapshots."""
         store.on_change = self._report_images
         cluster_images = self._cluster_images = ClusterImages(
             node_images, store, node_id, self._leader_address, self._bucket
         )
-        fetcher = SnapshotFetcher(snapshots, store.fetcher, cluster_images.locate)
-        return ImagesAndSnapshots(cluster_images, snapshots, fetcher.fetch, store)
+        fetcher = SnapshotFetcher(snapshots, cluster_images.locate, cluster_images.through_leader)
+        return ImagesAndSnapshots(cluster_images, snapshots, fetcher.fetch, store), fetcher
 
     def _describe_node(
         self, data: DataDirectory, machine: Machine, store: ImageStore
@@ -495,8 +507,14 @@ def _advertised(settings: Settings, listening: Address) -> str:
     return str(Address(own_host(control), listening.port))
 
 
-def _pass_on_failed_reads(store: ImageStore, sandboxes: SandboxManager) -> None:
-    sandboxes.failed_reads.find = store.failed_read
+def _pass_on_failed_reads(
+    store: ImageStore, layers: SnapshotLayers, sandboxes: SandboxManager
+) -> None:
+    def find(record: Record, since_s: float | None) -> str:
+        of_image = store.failed_read(record.image, record.mounted_s, since_s)
+        return of_image or layers.failed_read(record.layers, record.mounted_s, since_s)
+
+    sandboxes.failed_reads.find = find
     loop = asyncio.get_running_loop()
 
     def on_failed_read(_blob_id: str, reason: str) -> None:
@@ -504,7 +522,7 @@ def _pass_on_failed_reads(store: ImageStore, sandboxes: SandboxManager) -> None:
             logger.warning("a read of an image fails", extra={"error": reason})
             loop.call_soon_threadsafe(sandboxes.read_has_failed.set)
 
-    store.fetcher.on_failure = on_failed_read
+    store.fetcher.on_failure = layers.fetcher.on_failure = on_failed_read
 
 
 def _offer_devices(offered: node_pb2.ResourceAmounts, counts: Mapping[str, int]) -> None:

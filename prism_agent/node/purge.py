@@ -8,7 +8,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry
 
 from prism_agent import limits
-from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.disks.freeze import thaw_disks
 from prism_agent.linux import cgroup_discovery, user_namespace, zram
 from prism_agent.linux.mounts import unmount_below
 from prism_agent.metrics import AgentMetrics
@@ -37,7 +37,7 @@ async def purge(data_dir: Path) -> None:
     try:
         cgroups, _ = cgroup_discovery.find_on_this_machine(data.state.node_id)
         # The processes of a sandbox whose disk is frozen could not be killed.
-        SnapshotStore(data.snapshots).recover()
+        thaw_disks(data.frozen)
         journal = Journal(data.sandboxes)
         known = registry.known_runtimes(data, journal, cgroups)
         sandboxes = SandboxManager(

@@ -56,6 +56,7 @@ def tree_settings(image: Image, base: Path, add: Callable[[int], int]) -> Iterat
     Raises:
         OSError, ImageError: A layer cannot be mounted.
     """
+    yield from (f"snapshot={add(layer.mount())}" for layer in image.saved)
     yield "tree=/"
     for layer in (*image.layers, base):
         yield f"layer={layer}" if isinstance(layer, Path) else f"layer-mount={add(layer.mount())}"

@@ -11,11 +11,12 @@ from typing import TypeAlias
 from prism_agent.data.chunks.fetcher import DataUnavailableError
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.storage.record import Record
 from prism_contract.causes import unread
 from prism_contract.errors import PrismError
 
-#: Takes the arguments of `ImageStore.failed_read`, and returns its result.
-FindFailure: TypeAlias = Callable[[str, float, float | None], str]
+#: Does what `ImageStore.failed_read` does, for the image and the layers of a sandbox.
+FindFailure: TypeAlias = Callable[[Record, float | None], str]
 
 
 class FailedReads:
@@ -27,13 +28,13 @@ class FailedReads:
 
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report
-        self.find: FindFailure = lambda _digest, _mounted_s, _since_s: ""
+        self.find: FindFailure = lambda _record, _since_s: ""
 
     def since(self, handle: SandboxHandle, since_s: float) -> str:
         """Return why a read has failed after a wall clock time; empty if none has."""
         if not handle.record.image:
             return ""
-        reason = self.find(handle.record.image, handle.record.mounted_s, since_s)
+        reason = self.find(handle.record, since_s)
         if reason:
             self.update(handle)
         return reason and _message(reason)
@@ -53,7 +54,7 @@ class FailedReads:
         """Report a sandbox if its reads have begun to fail, or cannot fail any more."""
         record = handle.record
         is_running = record.image and record.phase is Phase.READY
-        reason = self.find(record.image, record.mounted_s, None) if is_running else ""
+        reason = self.find(record, None) if is_running else ""
         # Each report is an entry in the log of the control plane, so the first reason stays.
         if bool(reason) != bool(handle.failed_read):
             handle.failed_read = reason and _message(reason)

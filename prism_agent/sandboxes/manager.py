@@ -71,7 +71,7 @@ from prism_agent.sandboxes.start import StartHandler
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stop import StopHandler
 from prism_agent.sandboxes.stopped_files import StoppedFiles
-from prism_agent.sandboxes.supplies import Supplies
+from prism_agent.sandboxes.supplies import StackLayers, Supplies
 from prism_agent.secrets.store import SecretStore
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
@@ -120,6 +120,7 @@ class SandboxManager:
         devices: The devices that sandboxes can have.
         shared_memory: Returns the limit of the memory of all sandboxes, and how much of it they
             need; None: nothing keeps memory and disk space free.
+        stack: As in `Supplies`.
     """
 
     def __init__(
@@ -134,6 +135,7 @@ class SandboxManager:
         secrets: SecretStore | None = None,
         devices: DevicePool | None = None,
         shared_memory: Callable[[], tuple[int, int]] | None = None,
+        stack: StackLayers = lambda _: (),
     ) -> None:
         self.reconciler = reconciler
         self._reports = reports
@@ -141,7 +143,7 @@ class SandboxManager:
         self.secrets = secrets or SecretStore()
         self._metrics = metrics
         self._supplies = supplies = Supplies(
-            working, images or HostImage(), self.secrets, devices or DevicePool()
+            working, images or HostImage(), self.secrets, devices or DevicePool(), stack
         )
         self._state = state = AgentState(journal, known, reconciler, self.perform, self._make_execs)
         #: What the sandboxes have used, for bills.
@@ -421,41 +423,27 @@ class SandboxManager:
         self,
         sandbox_id: str,
         *,
-        accepts_directory: bool = False,
-        may_change: bool = False,
         for_files: bool = False,
     ) -> AsyncIterator[tuple[Record, SourceDisk]]:
         """Return the record and the disk of a sandbox that does not start or pause meanwhile.
 
+        If the agent does not run as root, a directory takes the place of the disk.
+
         Args:
             sandbox_id: The sandbox.
-            accepts_directory: If the agent does not run as root, return the directory that takes
-                the place of the disk.
-            may_change: Accept this directory also while the sandbox runs. Nothing can freeze it.
             for_files: The caller reads its files. If only its own kernel can, that is started.
 
         Raises:
             NotFoundError: The sandbox is not on this node.
-            WrongStateError: It is neither READY nor PAUSED nor STOPPED; or it has a directory, is
-                not STOPPED, and `may_change` is not set.
+            WrongStateError: It is neither READY nor PAUSED nor STOPPED.
             NotServedError: It has no disk of its own.
         """
         handle = self._find(sandbox_id, _WITH_DISK)
         async with handle.disk:
             handle = self._find(sandbox_id, _WITH_DISK)  # it may have changed during the wait
             path = self._state.journal.directory(sandbox_id) / DISK
-            has_disk = path.is_file() or (accepts_directory and path.is_dir())
-            if not has_disk:
-                raise NotServedError(
-                    "a copy of the disk of a sandbox without one, because its agent does not "
-                    "run as root,"
-                )
-            if path.is_dir() and handle.running is not None and not may_change:
-                raise WrongStateError(
-                    f"sandbox {handle.record.wanted.name or sandbox_id} is running: stop it first, "
-                    "because an agent without root cannot copy files that may change meanwhile",
-                    reason="SANDBOX_RUNNING",
-                )
+            if not path.exists():
+                raise NotServedError("a copy of the disk of a sandbox without one")
             running, is_of_guest = handle.running, await self._mark_disk(handle)
             async with contextlib.AsyncExitStack() as stack:
                 stop = stack.enter_context(handle.disk.copying())
@@ -464,7 +452,11 @@ class SandboxManager:
                 elif for_files and is_of_guest:
                     self._find_for_files(sandbox_id, _WITH_DISK)
                 guest = None if running is None else running.guest
-                yield handle.record, SourceDisk(path, guest, stop, is_of_guest)
+                record = handle.record
+                yield (
+                    record,
+                    SourceDisk(path, guest, stop, is_of_guest, record.layers, record.disk_key),
+                )
 
     async def _mark_disk(self, handle: SandboxHandle) -> bool:
         """Return whether a guest has written a disk. If so, its copies say that too."""
@@ -523,6 +515,11 @@ class SandboxManager:
         """Return the network of a running sandbox; None while it may be changing."""
         handle = self._state.handles.get(sandbox_id)
         return None if handle is None or handle.is_resizing else handle.spec.network
+
+    def layers_in_use(self) -> dict[str, tuple[str, ...]]:
+        """Return the `Record.layers` of each sandbox, by its `Record.disk_key`. For any thread."""
+        handles = list(self._state.handles.values())
+        return {each.record.disk_key: each.record.layers for each in handles}
 
     def images_in_use(self) -> set[str]:
         """Return the digests of the images that sandboxes use, also while they are stopped."""

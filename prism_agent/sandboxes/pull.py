@@ -3,12 +3,12 @@
 import asyncio
 import logging
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final
 
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.disk_copy import disk_data_bytes
 from prism_agent.data.disks.snapshot_disk import copy_for_sandbox
+from prism_agent.data.images.image import Image
 from prism_agent.data.images.pull import PullProgress
 from prism_agent.data.images.source import ImageSource
 from prism_agent.errors import StartError
@@ -66,8 +66,8 @@ class PullHandler:
             try:
                 with tracing.sandbox_span("pull image", sandbox_id), known_as(image):
                     found = await self._images.pull(pin or image, record)
-                if found.disk is not None:
-                    await self._copy_disk(sandbox_id, found.disk, record)
+                if found.disk or found.make_disk:
+                    await self._copy_disk(sandbox_id, found, record)
             except PrismError as error:
                 reason, message = error.reason, error.message
             except StartError as error:
@@ -87,15 +87,15 @@ class PullHandler:
             state.perform(state.reconciler.pulled(sandbox_id))
 
     async def _copy_disk(
-        self, sandbox_id: str, source: Path, record: Callable[[PullProgress], None]
+        self, sandbox_id: str, source: Image, record: Callable[[PullProgress], None]
     ) -> None:
         """Give a sandbox a copy of the disk of a snapshot, unless it has one."""
         disk = self._state.journal.directory(sandbox_id) / DISK
         handle = self._state.handles[sandbox_id]
-        total_bytes = disk_data_bytes(source)
+        total_bytes = 0 if source.disk is None else disk_data_bytes(source.disk)
 
         def report() -> None:
-            if source.is_file():
+            if total_bytes:
                 done_bytes = disk_data_bytes(disk.with_suffix(".new"))
                 record(PullProgress(min(done_bytes, total_bytes - 1), total_bytes))
 

@@ -21,7 +21,7 @@ from prism_agent.data.disks.saved_machine import (
     link_of,
     remove_old_links,
 )
-from prism_agent.data.disks.snapshot_disk import SlowCopyError, copy_quickly
+from prism_agent.data.disks.snapshot_disk import SlowCopyError, check_disk_limit, copy_quickly
 from prism_agent.data.images.image import Image
 from prism_agent.errors import StartError, first_exception
 from prism_agent.execs.context import RunningSandbox
@@ -109,11 +109,17 @@ class StartHandler:
         record.runtime = runtime.name
         directory = state.journal.directory(record.sandbox_id)
         disk = directory / DISK
-        # The sandbox needs a snapshot only until it has a copy of its disk.
-        is_copy = handle.spec.image.startswith(SNAPSHOT) and not disk.exists()
+        is_new = not disk.exists()
+        record.disk_number += is_new
+        # The sandbox needs the record of a snapshot only until it has its disk and its layers.
+        is_copy = handle.spec.image.startswith(SNAPSHOT) and is_new
         image = self._choose_image(handle, is_copy)
         if image is None:
             return False
+        if (image.saved or image.make_disk) and Capability.OWN_KERNEL in runtime.capabilities:
+            raise StartError(
+                "the snapshot is not of a virtual machine: create the sandbox with another runtime"
+            )
         # Calls that read its files while it was stopped.
         await handle.connections.close("the sandbox was started during the call; repeat it")
         writing = self._writers.admit(handle) if handle.spec.volumes else nullcontext()
@@ -155,11 +161,13 @@ class StartHandler:
             image = images.load(record.image, split_owner(reference)[0])
             if image is None:
                 raise StartError(f"image {without_owner(reference)} was removed from this node")
+            image = self._supplies.with_layers(image, record)
         else:
             with known_as(reference):
                 image = images.find(record.wanted.pin or reference)
             if image is None:
                 return None
+            record.layers = tuple(each.blob for each in reversed(image.saved))
         # The disk can also be a copy from another node, which came like an image.
         is_of_snapshot = reference.startswith(SNAPSHOT)
         record.image = image.digest or (HOST_IMAGE if is_of_snapshot else record.image)
@@ -172,13 +180,14 @@ class StartHandler:
             False if that takes long. Then the sandbox waits for the copy as for an image, so that
             others can start.
         """
-        if image.disk is None:
+        check_disk_limit(image, handle.spec)
+        if not (image.disk or image.make_disk):
             return True
         # A later agent process must know the image that belongs to the disk.
         self._state.journal.write(handle.record)
         try:
             with tracing.span("copy disk"):
-                await copy_quickly(image.disk, disk, handle.spec)
+                await copy_quickly(image, disk, handle.spec)
         except SlowCopyError:
             return False
         return True

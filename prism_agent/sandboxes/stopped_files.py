@@ -141,5 +141,6 @@ class StoppedFiles:
             raise StartError("its image was removed from this node")
         spec = sandbox_pb2.SandboxSpec(image=handle.spec.image, limits=handle.spec.limits)
         own = self._state.journal.directory(record.sandbox_id) / DISK
+        image = self._supplies.with_layers(image, record)
         disks = SandboxDisks(image, own, handle.spec.volumes, mounts=handle.spec.mounts)
         return RunningSandbox(await runtime.start(record, spec, disks, NO_EDITS), image.config)

@@ -1,12 +1,18 @@
 """What the sandboxes of a node are started with."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TypeAlias
 
+from prism_agent.data.images.image import Image, MountedLayer
 from prism_agent.data.images.source import ImageSource
 from prism_agent.devices.pool import DevicePool
 from prism_agent.runtime.base import Runtime
 from prism_agent.secrets.store import SecretStore
+from prism_agent.storage.record import Record
+
+#: Takes `Record.layers`, and returns `Image.saved`.
+StackLayers: TypeAlias = Callable[[Sequence[str]], tuple[MountedLayer, ...]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,3 +30,8 @@ class Supplies:
     images: ImageSource
     secrets: SecretStore
     devices: DevicePool
+    stack: StackLayers = lambda _: ()
+
+    def with_layers(self, image: Image, record: Record) -> Image:
+        """Return the image of a sandbox together with the layers on which its disk lies."""
+        return replace(image, saved=self.stack(record.layers)) if record.layers else image

@@ -69,6 +69,9 @@ class DataDirectory:
         self.path = path
         self.sandboxes = path / "sandboxes"
         self.snapshots = path / "snapshots"
+        self.layers = path / "layers"
+        #: Has the names of the disks that may be frozen.
+        self.frozen = path / "frozen"
         #: Where the volumes are that other nodes can use too; None: there are none.
         self.shared_volumes: SharedDirectory | None = None
         self._lock = self._open(path)

@@ -24,12 +24,21 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     #: Digest of its image; empty: the image `host`. A stopped sandbox needs the same image again,
     #: even if the reference in its spec now stands for another one.
     image: str = ""
+    #: Ids of the layers of a snapshot that lie between that image and its disk, the lowest first.
+    layers: tuple[str, ...] = ()
+    #: Changes whenever it gets a new disk.
+    disk_number: int = 0
     #: Wall clock time at which it has last got the files of that image.
     mounted_s: float = 0.0
     #: The `start_count` of an unfinished start that lets saved programs go on; 0: there is none.
     resuming_start: int = 0
     #: Full names of its devices, such as nvidia.com/gpu=0.
     devices: tuple[str, ...] = ()
+
+    @property
+    def disk_key(self) -> str:
+        """What stands for its present disk on this node."""
+        return f"{self.sandbox_id}/{self.wanted.generation}/{self.disk_number}"
 
     @classmethod
     def unassigned(cls, sandbox_id: str, name: str, runtime: str) -> "Record":

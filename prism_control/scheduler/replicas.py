@@ -69,9 +69,10 @@ class _Nodes:
         #: Ids of those of them that belong to a node group, and that have no sandboxes too.
         self.grouped: set[str] = set()
         self.idle: set[str] = set()
-        #: By whether it is for snapshots: ids of the nodes that can send, and the nodes that take.
-        self.sources: dict[bool, set[str]] = {False: set(), True: set()}
-        self.targets: dict[bool, list[NodeRow]] = {False: [], True: []}
+        #: Ids of the nodes that can send; the nodes that take, and those of them with root.
+        self.sources: set[str] = set()
+        self._targets: list[NodeRow] = []
+        self._targets_with_root: list[NodeRow] = []
         #: The object stores that nodes have, and those that a node can read now.
         self.stores: set[str] = set()
         self.readable_stores: set[str] = set()
@@ -95,11 +96,17 @@ class _Nodes:
     def _add_ready(self, node: NodeRow, *, takes: bool) -> None:
         # A copy that the node could not report would not count.
         takes = takes and len(self._machine.catalogue.reported(node.id)) < NODE_ORIGINALS_MAX
-        takes = takes and (PULLS_IMAGES_LABEL, "") in node.labels
-        for is_snapshot in (False, True) if (SNAPSHOTS_LABEL, "") in node.labels else (False,):
-            self.sources[is_snapshot].add(node.id)
-            if takes:
-                self.targets[is_snapshot].append(node)
+        self.sources.add(node.id)
+        if takes and (PULLS_IMAGES_LABEL, "") in node.labels:
+            self._targets.append(node)
+            if (SNAPSHOTS_LABEL, "") in node.labels:
+                self._targets_with_root.append(node)
+
+    def targets_for(self, row: SavedRow) -> list[NodeRow]:
+        """Return the nodes that take an object. Without root, they cannot start all snapshots."""
+        maker = self._machine.node(row.node_id)
+        is_of_root = maker is None or (SNAPSHOTS_LABEL, "") in maker.labels
+        return self._targets_with_root if row.is_snapshot and is_of_root else self._targets
 
 
 class ReplicaPlanner:
@@ -244,7 +251,7 @@ class ReplicaPlanner:
 def _receivers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
     """Return the nodes that can get a replica now."""
     catalogue = machine.catalogue
-    holders, sources = set(catalogue.holders(row)), nodes.sources[row.is_snapshot]
+    holders, sources = set(catalogue.holders(row)), nodes.sources
     if catalogue.store_of(row) not in nodes.readable_stores and holders.isdisjoint(sources):
         if row.kind is not Kind.BASE:
             return []
@@ -257,7 +264,7 @@ def _receivers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
     only_leaves_group = len(holders & nodes.staying) >= row.copies
     return [
         node
-        for node in nodes.targets[row.is_snapshot]
+        for node in nodes.targets_for(row)
         if node.id not in holders and not (only_leaves_group and node.id in nodes.grouped)
     ]
 
@@ -268,19 +275,19 @@ def _writers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
     # Otherwise the store would count as a replica from which no sandbox can start.
     if row.parent and catalogue.store_of(catalogue.rows[row.parent]) not in nodes.stores:
         return []
-    holders = (each for each in catalogue.holders(row) if each in nodes.sources[row.is_snapshot])
+    holders = (each for each in catalogue.holders(row) if each in nodes.sources)
     return list(filter(object_store_of, map(machine.find_node, holders)))
 
 
 def count_moving(machine: Machine) -> Counter[str]:
     """Return by node id how many rows are being copied so that the node can go without a loss."""
     nodes, catalogue = _Nodes(machine, ()), machine.catalogue
-    leaving = nodes.sources[False] - (nodes.staying - nodes.idle)
+    leaving = nodes.sources - (nodes.staying - nodes.idle)
     moving = Counter(row.node_id for row in catalogue.unreported() if row.node_id in leaving)
     for node_id in leaving:
         for reference in catalogue.reported(node_id):
             row = catalogue.rows.get(reference)
-            if row is None or node_id not in nodes.sources[row.is_snapshot]:
+            if row is None:
                 continue
             holders = set(catalogue.holders(row))
             is_only = node_id in holders and not (holders & nodes.staying) - {node_id}
@@ -288,7 +295,7 @@ def count_moving(machine: Machine) -> Counter[str]:
             if is_only and _wants_copy(machine, nodes, row):
                 # A copy on another node of a group does not let an idle node go for good.
                 excluded = holders | nodes.grouped if node_id in nodes.staying else holders
-                targets = nodes.targets[row.is_snapshot]
+                targets = nodes.targets_for(row)
                 moving[node_id] += any(node.id not in excluded for node in targets)
     return moving
 

@@ -163,7 +163,7 @@ EGRESS_READY: Final = "ready"
 IMAGE_LABEL: Final = "prism/image/"
 #: Node label: the agent can pull images.
 PULLS_IMAGES_LABEL: Final = "prism/pulls-images"
-#: Node label: the agent can get snapshots from other nodes.
+#: Node label: the agent can start sandboxes from the snapshots of all other nodes.
 SNAPSHOTS_LABEL: Final = "prism/snapshots"
 #: Node label: the object store that the agent has, as BUCKET[/PREFIX].
 OBJECT_STORE_LABEL: Final = "prism/object-store"

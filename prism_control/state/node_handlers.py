@@ -98,7 +98,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
     is_leaving = instance is not None and instance.state is not InstanceState.WANTED
     # In its new session, the agent drops all that does not belong to its node yet.
     tables.cancel_moves(command.node_id)
-    tables.catalogue.set_report(command.node_id, command.originals)
+    tables.set_report(command.node_id, command.originals)
     node = tables.put_node(
         NodeRow(
             id=command.node_id,
@@ -284,7 +284,7 @@ def set_images(tables: Tables, command: SetNodeImages) -> Applied:
         return Applied()
     others = {label for label in node.labels if not label[0].startswith(IMAGE_LABEL)}
     labels = tuple(sorted(others | {(IMAGE_LABEL + image, "") for image in command.images}))
-    tables.catalogue.set_report(node.id, command.originals)
+    tables.set_report(node.id, command.originals)
     if labels != node.labels:
         tables.put_node(replace(node, labels=labels))
     return Applied()

@@ -20,7 +20,7 @@ class Kind(enum.IntEnum):
     """What an object is. The first four have the numbers of prism.snapshot.v1.SnapshotKind."""
 
     SNAPSHOT = 0
-    #: The disk from which forks start.
+    #: The files from which forks start.
     FORK = 1
     #: The disk and the memory of a sandbox that is paused to disk.
     PAUSED = 2

@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from prism_contract.image_names import SNAPSHOT
 from prism_contract.limits import MIB
 from prism_contract.names import HOST_IMAGE
 from prism_control.state.catalogue import Catalogue
@@ -38,6 +39,7 @@ from prism_control.state.model import (
     NodeRow,
     NodeState,
     Original,
+    Originals,
     RegistryLogin,
     SandboxRow,
     SandboxState,
@@ -73,6 +75,9 @@ CANDIDATES_MAX: Final = 2000
 #: an empty cache.
 _SPECS_MAX: Final = 4096
 SPECS_BYTES_MAX: Final = 32 * MIB
+
+#: States in which a sandbox has its files on its node.
+_STARTED: Final = frozenset({SandboxState.READY, SandboxState.PAUSED})
 
 
 class Tables:
@@ -290,8 +295,8 @@ class Tables:
         has_failed = state is SandboxState.FAILED
         if state is SandboxState.DELETED or (has_failed and not fresh.image_digest):
             pin = ""
-        elif has_failed or (state is SandboxState.READY and not may_begin_anew(fresh.spec)):
-            pin = self.catalogue.image_of(pin)  # it has its own copy of a snapshot's disk
+        elif has_failed or self._has_its_snapshot(fresh):
+            pin = self.catalogue.image_of(pin)
         if pin != fresh.pin:
             fresh = replace(fresh, pin=pin)
         if (after := pins_of(fresh)) != before:
@@ -300,6 +305,29 @@ class Tables:
             for reference in before:
                 self.catalogue.unpin(reference)
         return fresh
+
+    def _has_its_snapshot(self, row: SandboxRow) -> bool:
+        """Return whether a sandbox has started from a snapshot of which its node has all data.
+
+        The node keeps that data for it from then on, whatever happens to the snapshot.
+        """
+        snapshot = self.catalogue.rows.get(row.pin)
+        if snapshot is None or not snapshot.is_snapshot or may_begin_anew(row.spec):
+            return False
+        is_maker = snapshot.node_id == row.node_id and not snapshot.origin
+        has_all = is_maker or row.node_id in self.catalogue.holders(snapshot)
+        return has_all and row.state in _STARTED
+
+    def set_report(self, node_id: str, originals: Originals) -> None:
+        """Take the report of a node. Its sandboxes give up the snapshots that it has loaded."""
+        before = self.catalogue.reported(node_id)
+        self.catalogue.set_report(node_id, originals)
+        new = {it.reference for it in originals.listed if before.get(it.reference) != it}
+        if any(each.startswith(SNAPSHOT) for each in new):
+            for sandbox_id in sorted(self.placed.by_node.get(node_id, ())):
+                row = self.sandboxes[sandbox_id]
+                if row.pin in new and self._has_its_snapshot(row):
+                    self.update_sandbox(row)
 
     def _release_volumes(self, row: SandboxRow) -> None:
         """Let other nodes use the shared volumes of a sandbox that was the last one on its node."""

@@ -174,6 +174,21 @@ class ChunkStore:
                 os.makedirs(os.path.dirname(self._in_pool(name)), exist_ok=True)
                 os.link(path, self._in_pool(name))
 
+    def share_chunk(self, blob_id: str, directory: str, name: str, size: int) -> None:
+        """Give a draft a chunk of a blob. Raises an OSError if the blob does not have it."""
+        path = f"{self._blobs}/{blob_id}/{name}"
+        try:
+            os.link(path, f"{directory}/{name}")
+        except OSError as error:
+            if error.errno != errno.EMLINK or (descriptor := open_chunk(path, size)) is None:
+                raise
+            with open(descriptor, "rb") as file:
+                self.put(directory, name, file.read())
+
+    def remove_chunk(self, directory: str, name: str) -> None:
+        """Take a chunk from a draft."""
+        self._remove_chunk(f"{directory}/{name}", self._in_pool(name))
+
     def _link(self, directory: str, name: str, size: int) -> bool:
         descriptor = open_chunk(self._in_pool(name), size)
         if descriptor is None:

@@ -5,11 +5,10 @@ space only for what is changed later. On others the data is copied.
 """
 
 import asyncio
-import contextlib
 import errno
 import fcntl
+import functools
 import os
-import subprocess
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
@@ -34,9 +33,6 @@ _threads: Final = ThreadPoolExecutor(2, "disk-copy")
 #: A copy of a machine also waits for its guest, which is hostile. So each one gets a thread.
 _machine_threads: Final = ThreadPoolExecutor(4096, "machine-copy")
 _Result = TypeVar("_Result")
-#: Interval at which the copy of a directory can be stopped.
-_CHECK_INTERVAL_S: Final = 0.1
-_LOG_BYTES_MAX: Final = 2000
 
 
 async def run_copy(
@@ -55,19 +51,16 @@ async def run_copy(
 
 
 def copy_disk(source: Path, target: Path, on_part: Callable[[], None]) -> None:
-    """Copy a disk, or the directory that takes its place if the agent does not run as root.
+    """Copy a disk.
 
     Args:
-        source: The disk. No process may change a directory meanwhile.
+        source: The disk.
         target: The new disk, which must not exist. After an error it is incomplete.
         on_part: Called again and again during a long copy. An error in it ends the copy.
 
     Raises:
         OSError: ENOSPC: The node's disk has too little space. Or another error.
     """
-    if source.is_dir():
-        _copy_directory(source, target, on_part)
-        return
     with source.open("rb") as file:
         copy_file(file.fileno(), target, on_part)
 
@@ -81,32 +74,15 @@ def remove_disk(path: Path) -> None:
 
 
 def disk_data_bytes(path: Path) -> int:
-    """Return the space that the data of a disk takes, or all files of a directory."""
-    size = path.stat().st_blocks * 512
-    for directory, names, files in os.walk(path):
-        for name in (*names, *files):
-            size += os.lstat(os.path.join(directory, name)).st_blocks * 512
-    return size
+    """Return the space that the data of a disk takes."""
+    return path.stat().st_blocks * 512
 
 
-def _copy_directory(source: Path, target: Path, on_part: Callable[[], None]) -> None:
-    """Copy a directory with all attributes that overlayfs needs."""
-    check_space(target.parent, disk_data_bytes(source))
-    command = ["cp", "--archive", "--reflink=auto", "--", str(source), str(target)]
-    with tempfile.TemporaryFile() as log, subprocess.Popen(command, stderr=log) as copying:  # noqa: S603
-        try:
-            while True:
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    copying.wait(_CHECK_INTERVAL_S)
-                    break
-                on_part()
-        except BaseException:
-            copying.kill()
-            raise
-        if copying.returncode:
-            log.seek(0)
-            reason = log.read(_LOG_BYTES_MAX).decode(errors="replace").partition("\n")[0]
-            raise OSError(errno.EIO, reason or f"cp ended with status {copying.returncode}")
+@functools.cache
+def can_share(directory: Path) -> bool:
+    """Return whether the files in a directory can share blocks."""
+    with tempfile.TemporaryFile(dir=directory) as old, tempfile.TemporaryFile(dir=directory) as new:
+        return share_blocks(old.fileno(), new.fileno())
 
 
 def copy_file(source: int, target: Path, on_part: Callable[[], None] = lambda: None) -> None:

@@ -129,3 +129,28 @@ def _open_mounted(path: Path) -> Iterator[int]:
             os.close(root)
     finally:
         os.close(mount)
+
+
+@contextlib.contextmanager
+def noting_freeze(directory: Path, disk: Path) -> Iterator[None]:
+    """Note in a directory that the block may freeze a disk, for `thaw_disks`."""
+    directory.mkdir(mode=0o700, exist_ok=True)
+    note = directory / disk.parent.name
+    note.write_bytes(os.fsencode(disk))
+    try:
+        yield
+    finally:
+        note.unlink()
+
+
+def thaw_disks(directory: Path) -> None:
+    """Let disks be written again that an earlier agent process left frozen.
+
+    Call this before anything else uses the disks.
+
+    Args:
+        directory: The directory of `noting_freeze`.
+    """
+    for note in directory.iterdir() if directory.is_dir() else ():
+        thaw(Path(os.fsdecode(note.read_bytes())))
+        note.unlink()

@@ -1,4 +1,4 @@
-"""Gives new sandboxes copies of the disks of snapshots. They then start like stopped sandboxes."""
+"""Makes the disks of new sandboxes, for the snapshots that are more than layers."""
 
 import functools
 import threading
@@ -10,6 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk_copy import range_data_bytes, remove_disk, run_copy
 from prism_agent.data.disks.saved_machine import copy_without_memory, find_saved, link_of
+from prism_agent.data.images.image import Image
 from prism_agent.errors import StartError
 from prism_agent.linux import loop_device
 from prism_contract.limits import DISK_BYTES_DEFAULT, MIB
@@ -22,7 +23,16 @@ class SlowCopyError(Exception):
     """The node's file system cannot share blocks, so much data must be copied."""
 
 
-async def copy_quickly(source: Path, disk: Path, spec: sandbox_pb2.SandboxSpec) -> None:
+def check_disk_limit(snapshot: Image, spec: sandbox_pb2.SandboxSpec) -> None:
+    """Raise a StartError if a sandbox would have a smaller disk than the original of a snapshot."""
+    if snapshot.disk_bytes > (limit_bytes := spec.limits.disk_bytes or DISK_BYTES_DEFAULT):
+        raise StartError(
+            f"limits.disk_bytes: the snapshot has a disk of {snapshot.disk_bytes >> 20} MiB, but "
+            f"the limit is {limit_bytes >> 20} MiB: raise it"
+        )
+
+
+async def copy_quickly(source: Image, disk: Path, spec: sandbox_pb2.SandboxSpec) -> None:
     """Do what `copy_for_sandbox` does, if it takes only a short time.
 
     Raises:
@@ -32,7 +42,7 @@ async def copy_quickly(source: Path, disk: Path, spec: sandbox_pb2.SandboxSpec) 
 
     @functools.cache
     def give_up() -> None:
-        if source.is_dir() or _copied_bytes(source) > _QUICK_BYTES:
+        if source.disk is None or _copied_bytes(source.disk) > _QUICK_BYTES:
             raise SlowCopyError
 
     await copy_for_sandbox(source, disk, spec, give_up)
@@ -46,19 +56,18 @@ def _copied_bytes(source: Path) -> int:
 
 
 async def copy_for_sandbox(
-    source: Path, disk: Path, spec: sandbox_pb2.SandboxSpec, on_part: Callable[[], None]
+    source: Image, disk: Path, spec: sandbox_pb2.SandboxSpec, on_part: Callable[[], None]
 ) -> None:
-    """Give a new sandbox a copy of a snapshot's disk. A saved machine in it is shared.
+    """Give a new sandbox the disk of a snapshot. A saved machine in it is shared.
 
     Args:
-        source: The disk of the snapshot.
+        source: The snapshot, which has a `disk` or `make_disk`.
         disk: The disk of the sandbox, which does not exist yet.
         spec: The spec of the sandbox.
         on_part: Called again and again in another thread while data is copied. An error in it ends
             the copy.
 
     Raises:
-        StartError: The sandbox's disk limit is lower than the size of the disk.
         OSError: The copy failed, for example because the node's disk is full.
     """
     stop = threading.Event()
@@ -69,23 +78,19 @@ async def copy_for_sandbox(
         on_part()
 
     def copy() -> None:
-        saved = find_saved(source)
-        size_bytes = source.stat().st_size if saved is None else saved.disk_bytes
-        limit_bytes = spec.limits.disk_bytes or DISK_BYTES_DEFAULT
-        if source.is_file() and size_bytes > limit_bytes:
-            raise StartError(
-                f"limits.disk_bytes: the snapshot has a disk of {size_bytes >> 20} MiB, but the "
-                f"limit is {limit_bytes >> 20} MiB: raise it"
-            )
+        check_disk_limit(source, spec)
         disk.parent.mkdir(mode=0o700, exist_ok=True)
         # If the agent is killed meanwhile, no incomplete disk must have the final name.
         draft = disk.with_suffix(".new")
         remove_disk(draft)
         try:
-            copy_without_memory(source, draft, check)
-            if saved is not None:
-                link_of(disk).unlink(missing_ok=True)
-                link_of(disk).hardlink_to(source)
+            if source.make_disk is not None:
+                source.make_disk(draft, spec.limits.disk_bytes or DISK_BYTES_DEFAULT, check)
+            elif source.disk is not None:
+                copy_without_memory(source.disk, draft, check)
+                if find_saved(source.disk) is not None:
+                    link_of(disk).unlink(missing_ok=True)
+                    link_of(disk).hardlink_to(source.disk)
             loop_device.note_new(draft)
             draft.rename(disk)
         finally:

@@ -3,7 +3,7 @@
 import contextlib
 import os
 import stat
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
@@ -87,6 +87,10 @@ class ImageConfig:
 class MountedLayer(Protocol):
     """A layer whose files are in no directory of the node."""
 
+    @property
+    def blob(self) -> str:
+        """The id of its blob."""
+
     def mount(self) -> int:
         """Return a descriptor of a new mount with its files. Blocking.
 
@@ -113,6 +117,10 @@ class Image:
         disk: The disk of a snapshot, of which each new sandbox gets a copy; None: an empty disk.
         content_digest: A digest of all its data; empty for `host`.
         size_bytes: Size of its layers.
+        saved: The layers of a snapshot that lie on it, topmost first.
+        make_disk: In place of `disk`: creates a disk at a path, with a size. It blocks, and calls
+            its last argument again and again.
+        disk_bytes: The size that the disk of a sandbox must have at least.
     """
 
     reference: str
@@ -123,6 +131,9 @@ class Image:
     disk: Path | None = None
     content_digest: str = ""
     size_bytes: int = 0
+    saved: tuple[MountedLayer, ...] = ()
+    make_disk: Callable[[Path, int, Callable[[], None]], None] | None = None
+    disk_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

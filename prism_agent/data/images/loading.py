@@ -3,10 +3,10 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES, Blob
 from prism_agent.data.chunks.fetcher import Fetcher, Source
@@ -208,14 +208,8 @@ class Loader:
             self._opened.add(blob_id)
         with contextlib.suppress(RuntimeError):  # the agent stops
             if not offer.is_far:
-                self._early_threads.submit(self._fetch_first_reads, blob)
+                self._early_threads.submit(fetch_first_reads, self.fetcher, blob)
         return blob.index.stored_bytes, blob.index.disk_bytes()
-
-    def _fetch_first_reads(self, blob: Blob) -> None:
-        numbers = blob.first_reads()
-        with contextlib.suppress(PrismError, OSError):  # a program that needs them reports it
-            for start in range(0, len(numbers), _FIRST_STEP_CHUNKS):
-                self.fetcher.fetch(blob, numbers[start : start + _FIRST_STEP_CHUNKS])
 
     async def load_all(
         self,
@@ -234,21 +228,67 @@ class Loader:
             DataUnavailableError: No source has some of them.
             OSError: They cannot be stored.
         """
-        sizes = {layer.blob: layer.size_bytes for layer in layers}
-        done_bytes, total_bytes = 0, sum(sizes.values())
-        for blob_id, size_bytes in sizes.items():
-            blob = await self.run(self.fetcher.open, blob_id)
-            await self.run(blob.remove_damaged)
-            missing, done_bytes = await self.run(blob.missing), done_bytes + size_bytes
-            left_bytes = sum(map(blob.index.size, missing))
-            for start in range(0, len(missing), _STEP_CHUNKS):
-                step = missing[start : start + _STEP_CHUNKS]
-                step_bytes = sum(map(blob.index.size, step))
-                await self._cache.make_room(str(name), step_bytes)
-                async with self._turns.turn(name.owner):
-                    began_s = time.monotonic()
-                    await self.run(self.fetcher.fetch, blob, step)
-                if can_wait and (late_s := time.monotonic() - began_s - _STEP_S) > 0:
-                    await asyncio.sleep(min(_PAUSE_MAX_S, _PAUSE_FACTOR * late_s))
-                left_bytes -= step_bytes
-                report(PullProgress(max(0, done_bytes - left_bytes), total_bytes))
+
+        async def fetch(work: Callable[[], None], size_bytes: int) -> None:
+            await self._cache.make_room(str(name), size_bytes)
+            async with self._turns.turn(name.owner):
+                await self.run(work)
+
+        blobs = [*dict.fromkeys(layer.blob for layer in layers)]
+        await fetch_all(self.fetcher, blobs, self.run, fetch, report, can_wait=can_wait)
+
+
+def fetch_first_reads(fetcher: Fetcher, blob: Blob) -> None:
+    """Get the chunks that the first programs have read on another node. Blocking."""
+    numbers = blob.first_reads()
+    with contextlib.suppress(PrismError, OSError):  # a program that needs them reports it
+        for start in range(0, len(numbers), _FIRST_STEP_CHUNKS):
+            fetcher.fetch(blob, numbers[start : start + _FIRST_STEP_CHUNKS])
+
+
+async def fetch_all(
+    fetcher: Fetcher,
+    blob_ids: Sequence[str],
+    run: Callable[..., Awaitable[Any]],
+    run_step: Callable[[Callable[[], None], int], Awaitable[None]],
+    report: OnProgress,
+    *,
+    can_wait: bool,
+) -> None:
+    """Get all chunks of some blobs, which must be kept meanwhile.
+
+    Args:
+        fetcher: Gets them.
+        blob_ids: The blobs.
+        run: Runs a function in a thread.
+        run_step: Does the same for a request with some bytes, when it is its turn.
+        report: Called when the progress changes.
+        can_wait: Leave most of a slow link to the reads of programs.
+
+    Raises:
+        DataUnavailableError: No source has some of them.
+        OSError: They cannot be stored.
+    """
+    took_s = 0.0
+
+    def fetch(blob: Blob, numbers: list[int]) -> None:
+        nonlocal took_s
+        began_s = time.monotonic()
+        fetcher.fetch(blob, numbers)
+        took_s = time.monotonic() - began_s
+
+    sizes = {each: (await run(fetcher.open, each)).index.stored_bytes for each in blob_ids}
+    done_bytes, total_bytes = 0, sum(sizes.values())
+    for blob_id, size_bytes in sizes.items():
+        blob: Blob = await run(fetcher.open, blob_id)
+        await run(blob.remove_damaged)
+        missing, done_bytes = await run(blob.missing), done_bytes + size_bytes
+        left_bytes = sum(map(blob.index.size, missing))
+        for start in range(0, len(missing), _STEP_CHUNKS):
+            step = missing[start : start + _STEP_CHUNKS]
+            step_bytes = sum(map(blob.index.size, step))
+            await run_step(partial(fetch, blob, step), step_bytes)
+            if can_wait and took_s > _STEP_S:
+                await asyncio.sleep(min(_PAUSE_MAX_S, _PAUSE_FACTOR * (took_s - _STEP_S)))
+            left_bytes -= step_bytes
+            report(PullProgress(max(0, done_bytes - left_bytes), total_bytes))

@@ -72,7 +72,7 @@ def _visible_in(mounts: list[int], path: bytes) -> list[int]:
 
 def is_opaque(directory: int) -> bool:
     """Return whether a directory hides the directories with its path in the layers below."""
-    return _overlay_attribute(directory, "opaque") == b"y"
+    return overlay_attribute(directory, "opaque") == b"y"
 
 
 def find_origin(directory: int, name: bytes, above: bytes | None) -> bytes | None:
@@ -90,7 +90,7 @@ def find_origin(directory: int, name: bytes, above: bytes | None) -> bytes | Non
     """
     if is_opaque(directory):
         return None
-    old = _overlay_attribute(directory, "redirect") or name
+    old = overlay_attribute(directory, "redirect") or name
     if old.startswith(b"/"):
         above, old = b"", old[1:]
     if b"\0" in old or not {b"", b".", b".."}.isdisjoint(old.split(b"/")):
@@ -99,15 +99,16 @@ def find_origin(directory: int, name: bytes, above: bytes | None) -> bytes | Non
 
 
 @functools.cache
-def _prefix() -> str:
+def overlay_prefix() -> str:
+    """Return how the names of the attributes of overlayfs begin on this node."""
     # With root on the node, any program can set `user.overlay.*`, and the kernel ignores it.
     return "user.overlay." if is_inside() else "trusted.overlay."
 
 
-def _overlay_attribute(directory: int, name: str) -> bytes:
+def overlay_attribute(directory: int, name: str) -> bytes:
     """Return the value of an attribute of overlayfs; empty if the directory does not have it."""
     try:
-        return system.getxattr(directory, _prefix() + name)
+        return system.getxattr(directory, overlay_prefix() + name)
     except OSError as error:
         if error.errno not in (errno.ENODATA, errno.ENOTSUP):
             raise

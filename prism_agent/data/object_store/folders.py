@@ -42,10 +42,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         reference: The reference of the object.
-        disk: Id of the blob with the disk of a snapshot; empty: it is an image.
+        disk: Id of the blob with the disk of a snapshot; empty: there is none.
         snapshot: The record that nodes have of a snapshot.
         config: The configuration of the image; empty for a snapshot.
-        layers: Of each layer of this image, the id of its blob and the size of its archive.
+        layers: Of each layer of this image or snapshot, the id of its blob and its size.
     """
 
     reference: str

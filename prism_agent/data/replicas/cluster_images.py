@@ -207,7 +207,7 @@ class ClusterImages:
         return await self._fetches.run(request.SerializeToString(), ask, on_progress)
 
     async def locate(self, reference: str) -> tuple[image_pb2.FindImageResponse, list[Source]]:
-        """Return what the leader says about a snapshot, and the sources of its disk.
+        """Return what the leader says about a snapshot, and the sources of its data.
 
         Raises:
             PrismError: The leader does not find it, or does not answer.
@@ -216,6 +216,10 @@ class ClusterImages:
         found = await self._ask_leader(request)
         near = self._near(found, image_pb2.ReadChunksRequest(image=reference))
         return found, [*near, self._leader(reference, "", "region" if found.sender else "leader")]
+
+    def through_leader(self, reference: str) -> Source:
+        """Return the source that asks whichever node has a snapshot."""
+        return self._leader(reference, "")
 
     async def _ask_leader(self, request: image_pb2.FindImageRequest) -> image_pb2.FindImageResponse:
         async with self._calling_leader() as leader:

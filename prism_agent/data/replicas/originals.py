@@ -43,7 +43,7 @@ def _snapshots(images: ImageStore, snapshots: SnapshotStore) -> Iterator[agent_p
             reference=snapshot.reference,
             # A copy is of no use without its image, which arrives later. The original always
             # counts, or its node could be stopped while it still loads the image.
-            is_partial=snapshot.is_copy and lacks_image,
+            is_partial=snapshot.is_partial or (snapshot.is_copy and lacks_image),
         )
 
 

@@ -2,50 +2,117 @@
 
 import asyncio
 import contextlib
+import logging
 import threading
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
 import grpc
+import msgspec
 from prism.image.v1 import image_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_agent.data.chunks.disks import DiskBlob, receive_disk
-from prism_agent.data.chunks.fetcher import DataUnavailableError, Fetcher, Source
+from prism_agent.data.chunks.fetcher import DataUnavailableError, Source
 from prism_agent.data.disks.disk_copy import check_reserve, check_space
 from prism_agent.data.images.fetches import Fetches
 from prism_agent.data.images.pull import OnProgress, PullProgress
 from prism_agent.data.snapshots.messages import from_proto
-from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotError, plain_name
+from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotError, layers_digest, plain_name
 from prism_agent.data.snapshots.store import DISK, SnapshotStore, explain
 from prism_contract.errors import PrismError
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.rpc.status import to_status
 from prism_daemon_base.cancellation import join_thread
 
+logger = logging.getLogger(__name__)
+
 #: Takes a reference. Returns what the leader says about it, and the sources, the best first.
 Locate: TypeAlias = Callable[[str], Awaitable[tuple[image_pb2.FindImageResponse, Sequence[Source]]]]
 #: Attempts of a transfer whose sources fail, and the time between them.
 _ATTEMPTS: Final = 4
 _RETRY_S: Final = 1.0
+#: The rest of a snapshot comes this long after its first part, so that it delays no first command.
+#: If it does not come, the next attempt follows after the second time.
+_REST_AFTER_S, _REST_AGAIN_S = 3.0, 30.0
+#: Snapshots with a layer whose sources are asked for it. Hundreds can have it.
+_ASKED_MAX: Final = 4
 _UNAVAILABLE: Final = grpc.StatusCode.UNAVAILABLE.value[0]
 
 
 class SnapshotFetcher:
     """Gets the snapshots that this node does not have.
 
+    A sandbox starts when the metadata of the layers is here. Their data comes when it is read, and
+    the rest after a few seconds. A disk comes completely.
+
     Args:
         store: Stores them.
-        fetcher: Reads their chunks.
         locate: Asks the leader.
+        through_leader: Takes a reference, and returns the source that asks whichever node has it.
     """
 
-    def __init__(self, store: SnapshotStore, fetcher: Fetcher, locate: Locate) -> None:
+    def __init__(
+        self, store: SnapshotStore, locate: Locate, through_leader: Callable[[str], Source]
+    ) -> None:
         self._store = store
-        self._fetcher = fetcher
+        self._fetcher = store.layers.fetcher
         self._locate = locate
+        self._through_leader = through_leader
+        #: By the name of a snapshot that is arriving, or lacks chunks: its layers and sources.
+        self._offers: dict[str, tuple[Sequence[str], Sequence[Source]]] = {}
+        self._arriving: set[str] = set()
+        store.layers.find_sources = self._sources
         self._fetches = Fetches()
+
+    def _sources(self, blob_id: str) -> Iterator[Source]:
+        """Yield the sources of a layer. Those that have failed lately come last."""
+        offers: dict[str, tuple[Sequence[str], Sequence[Source]]]
+        offers = {it.name: (it.blobs, ()) for it in self._store.all() if it.is_partial}
+        offers |= self._offers.copy()
+        # The leader sends only what the sandboxes of this node refer to.
+        used, failed = self._used(), list[Source]()
+        names = [name for name in reversed(offers) if blob_id in offers[name][0]]
+        names.sort(key=lambda name: name not in self._arriving and offers[name][0] not in used)
+        for name in names[:_ASKED_MAX]:
+            for source in offers[name][1] or [self._through_leader(SNAPSHOT + name)]:
+                if source.has_failed:
+                    failed.append(source)
+                else:
+                    yield source
+        yield from failed
+
+    def _used(self) -> set[Sequence[str]]:
+        """Return the layers of each sandbox."""
+        return set(self._store.users().values()) if self._store.users else set()
+
+    async def load_the_rest(self) -> None:
+        """Complete the snapshots whose layers sandboxes use. Runs until cancelled."""
+
+        async def load(snapshot: Snapshot) -> None:
+            try:
+                await self._store.load_rest(snapshot, can_wait=True)
+            except Exception as error:  # no answer of a source may end the agent
+                is_bug = not isinstance(error, PrismError)
+                logger.warning("a snapshot stays incomplete: %s", error, exc_info=is_bug)
+                await asyncio.sleep(_REST_AGAIN_S)
+            finally:
+                loading.remove(snapshot.name)
+
+        before, loading = set[str](), set[str]()
+        async with asyncio.TaskGroup() as group:
+            while True:
+                await asyncio.sleep(_REST_AFTER_S)
+                lacking = {each.name: each for each in self._store.all() if each.is_partial}
+                for name in self._offers.keys() - lacking.keys() - self._arriving:
+                    del self._offers[name]
+                used = self._used() if lacking else ()
+                wanted = {name for name, each in lacking.items() if each.blobs in used}
+                for name in sorted((wanted & before) - loading):
+                    loading.add(name)
+                    group.create_task(load(lacking[name]))
+                before = wanted
 
     async def fetch(self, name: str, on_progress: OnProgress) -> None:
         """Get a snapshot, unless this node has it.
@@ -78,17 +145,44 @@ class SnapshotFetcher:
         snapshot = from_proto(snapshot_pb2.Snapshot.FromString(found.config), found.parent)
         if snapshot.name != name:
             raise SnapshotError(f"snapshot {plain_name(name)}: the leader has sent another one")
+        self._offers.pop(name, None)
+        self._offers[name] = snapshot.blobs, sources
+        self._arriving.add(name)
+        try:
+            with self._store.layers.holding(snapshot.blobs):
+                await self._store_snapshot(snapshot, found, sources, on_progress)
+        finally:  # it may be complete although this call is cancelled
+            self._arriving.discard(name)
+            self._store.on_change()
+
+    async def _store_snapshot(
+        self,
+        snapshot: Snapshot,
+        found: image_pb2.FindImageResponse,
+        sources: Sequence[Source],
+        on_progress: OnProgress,
+    ) -> None:
+        layers = self._store.layers
+        if not snapshot.has_disk and layers_digest(snapshot.blobs) != found.content_digest:
+            raise _described_wrongly(snapshot)
+        await layers.prepare(snapshot.blobs)
+        # Another region sends only to a sandbox that waits.
+        if snapshot.layers and (found.sender or layers.has_all(snapshot.blobs)):
+            async with self._fetches.turn(found.sender):
+                await layers.complete(snapshot.blobs, snapshot.owner, on_progress)
+            await layers.sync()
+            snapshot = msgspec.structs.replace(snapshot, is_partial=False)
         loop, stop = asyncio.get_running_loop(), threading.Event()
 
         def report(done_bytes: int, total_bytes: int) -> None:
             loop.call_soon_threadsafe(on_progress, PullProgress(done_bytes, total_bytes))
 
+        if not snapshot.has_disk:
+            await join_thread(loop.run_in_executor(None, self._store.put, snapshot))
+            return
         receive = partial(self._receive, snapshot, found.content_digest, sources, stop, report)
         async with self._fetches.turn(found.sender):
-            try:
-                await join_thread(loop.run_in_executor(None, receive), stop.set)
-            finally:  # it may be complete although this call is cancelled
-                self._store.on_change()
+            await join_thread(loop.run_in_executor(None, receive), stop.set)
 
     def _receive(
         self,
@@ -104,9 +198,7 @@ class SnapshotFetcher:
                 blob = DiskBlob(draft / DISK, index)
             file_bytes = snapshot.disk_bytes + snapshot.memory_bytes
             if blob is None or blob.index.device_bytes != file_bytes:
-                raise SnapshotError(
-                    f"snapshot {plain_name(snapshot.name)}: its node has described it wrongly"
-                )
+                raise _described_wrongly(snapshot)
             check_space(draft, snapshot.data_bytes)
             size_bytes, similar = blob.index.size_bytes, self._store.similar(snapshot)
 
@@ -116,3 +208,7 @@ class SnapshotFetcher:
 
             receive_disk(self._fetcher, blob, sources, stop, similar, on_progress)
             self._store.complete(snapshot, draft, index)
+
+
+def _described_wrongly(snapshot: Snapshot) -> SnapshotError:
+    return SnapshotError(f"snapshot {plain_name(snapshot.name)}: its node has described it wrongly")

@@ -4,10 +4,11 @@ from google.protobuf import timestamp_pb2
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_agent.data.snapshots.snapshot import Snapshot
+from prism_agent.data.chunks.store import ID
+from prism_agent.data.snapshots.snapshot import Snapshot, layers_digest
 from prism_agent.storage.journal import boot_id
 from prism_contract.errors import InvalidArgumentError
-from prism_contract.limits import DISK_BYTES_MAX
+from prism_contract.limits import DISK_BYTES_MAX, SNAPSHOT_LAYERS_MAX
 from prism_contract.names import generate_id
 
 
@@ -37,6 +38,14 @@ def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
         memory_format=snapshot.memory_format,
         memory_bytes=snapshot.memory_bytes,
         why_no_memory=snapshot.why_no_memory,
+        layers=[
+            snapshot_pb2.SnapshotLayer(blob=it, size_bytes=size) for it, size in snapshot.layers
+        ],
+        has_disk=snapshot.has_disk,
+        needs_disk=snapshot.needs_disk,
+        added_bytes=snapshot.added_bytes,
+        added_to=snapshot.added_to,
+        content_digest="" if snapshot.has_disk else layers_digest(snapshot.blobs),
     )
 
 
@@ -46,10 +55,14 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
     Raises:
         InvalidArgumentError: A field is invalid.
     """
-    if not 0 < proto.disk_bytes <= DISK_BYTES_MAX:
+    if not proto.has_disk <= proto.disk_bytes <= DISK_BYTES_MAX:
         raise InvalidArgumentError(
             f"snapshot.disk_bytes: {proto.disk_bytes} is out of range", field="snapshot.disk_bytes"
         )
+    blobs = [each.blob for each in proto.layers]
+    is_valid = all(map(ID.fullmatch, blobs)) and len(set(blobs)) == len(blobs)
+    if not is_valid or not (not proto.has_disk) <= len(blobs) <= SNAPSHOT_LAYERS_MAX:
+        raise InvalidArgumentError("snapshot.layers: they are invalid", field="snapshot.layers")
     expire_time_s = _seconds(proto.expire_time) if proto.HasField("expire_time") else 0.0
     return Snapshot(
         id=generate_id("snap"),
@@ -74,6 +87,10 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
         image_bytes=proto.image_bytes,
         image_object=image_object,
         is_copy=True,
+        layers=tuple((each.blob, each.size_bytes) for each in proto.layers),
+        has_disk=proto.has_disk,
+        needs_disk=proto.needs_disk,
+        is_partial=bool(blobs),
     )
 
 

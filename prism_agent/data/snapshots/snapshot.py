@@ -1,11 +1,13 @@
 """A snapshot's record, and the errors of snapshots."""
 
 import threading
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
+from prism_agent.data.chunks.blob import name_of
 from prism_agent.data.disks.user import DiskUser
 from prism_contract import errors
 from prism_contract.image_names import SNAPSHOT
@@ -63,9 +65,19 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     image_object: str = ""
     #: Directories of the image `host` on the node that created the snapshot, in their order.
     host_directories: tuple[str, ...] = ()
-    #: Size of the disk, and of the data on it.
+    #: Size of the sandbox's disk, and of the saved data.
     disk_bytes: int
     data_bytes: int
+    #: The id and the size of each layer, the lowest first.
+    layers: tuple[tuple[str, int], ...] = ()
+    #: Whether it has a copy of the disk, on top of its layers.
+    has_disk: bool = True
+    #: As in `saving.Saved`; `added_to` is a `content_digest`.
+    needs_disk: bool = False
+    added_bytes: int = 0
+    added_to: str = ""
+    #: Whether some chunks of its layers may be only on other nodes.
+    is_partial: bool = False
     #: Of a saved machine: what it needs of a node, and its size. It follows the disk in the file.
     memory_format: str = ""
     memory_bytes: int = 0
@@ -90,6 +102,21 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """What stands for the snapshot in a sandbox's spec."""
         return f"{SNAPSHOT}{self.name}"
 
+    @property
+    def blobs(self) -> tuple[str, ...]:
+        """The ids of its layers, the lowest first."""
+        return tuple(blob_id for blob_id, _ in self.layers)
+
+    @property
+    def owner(self) -> str:
+        """The owner in its name."""
+        return self.name.rpartition("/")[0]
+
+
+def layers_digest(blobs: Iterable[str]) -> str:
+    """Return the `content_digest` of a snapshot that has only layers."""
+    return name_of(" ".join(blobs).encode())
+
 
 def key_of(reference: str) -> str:
     """Return the name in a `Snapshot.reference`; empty if it is the reference of an image."""
@@ -110,9 +137,13 @@ class SourceDisk:
         guest: The guest that uses it; None: the sandbox is stopped.
         stop: Set when the sandbox must stop or be deleted. A copy then ends early.
         is_of_guest: Whether only the sandbox's own kernel may mount it.
+        layers: As in `Record`.
+        key: As `Record.disk_key`.
     """
 
     path: Path
     guest: DiskUser | None
     stop: threading.Event
     is_of_guest: bool = False
+    layers: tuple[str, ...] = ()
+    key: str = ""

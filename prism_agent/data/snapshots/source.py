@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from typing import TypeAlias
 
 from prism_agent.data.images.image import Image
@@ -23,7 +24,7 @@ Fetch: TypeAlias = Callable[[str, Callable[[PullProgress], None]], Awaitable[Non
 
 
 class ImagesAndSnapshots:
-    """Provides images, and snapshots as images that come with a disk.
+    """Provides images, and snapshots as images that come with layers or a disk.
 
     Args:
         images: The images of this node.
@@ -77,11 +78,31 @@ class ImagesAndSnapshots:
                 f"{without_owner(snapshot.image)} than the node that created the snapshot: remove "
                 "the image here with `prismctl image rm --node`, and tell an operator"
             )
-        return replace(image, reference=reference, disk=self._snapshots.disk(snapshot))
+        layers, blobs = self._snapshots.layers, snapshot.blobs
+        image = replace(image, reference=reference, disk_bytes=snapshot.disk_bytes)
+        if not layers.files.problem:
+            image = replace(image, saved=layers.stack(blobs))
+        if snapshot.has_disk:
+            if blobs and layers.files.problem:
+                raise SnapshotUnusableError(
+                    f"snapshot {plain_name(name)}: this node cannot use its disk, because "
+                    f"{layers.files.problem}: use another node"
+                )
+            return replace(image, disk=self._snapshots.disk(snapshot))
+        if snapshot.needs_disk or layers.files.problem:
+            return replace(image, make_disk=partial(layers.make_disk, blobs))
+        return image
 
     def load(self, digest: str, owner: str) -> Image | None:
         """Return the image of a sandbox or snapshot, or None if it is not on this node."""
         return self._images.load(digest, owner)
+
+    async def complete(self, image: Image, on_progress: Callable[[PullProgress], None]) -> None:
+        """Get all data of a result of `pull` that this node does not have yet."""
+        if (snapshot := self._snapshots.find(key_of(image.reference))) is not None:
+            await self._snapshots.load_rest(snapshot, on_progress)
+        if image.digest:  # not the image `host` of a snapshot
+            await self._data.complete(image, on_progress)
 
     async def pull(self, reference: str, on_progress: Callable[[PullProgress], None]) -> Image:
         """Fetch an image from its registry, or a snapshot with its image.
@@ -100,6 +121,8 @@ class ImagesAndSnapshots:
             with known_as(snapshot.image):
                 await self._images.pull(snapshot.image_object, on_progress)
         found = self._find_snapshot(reference)
+        if snapshot is not None and found is not None and found.make_disk is not None:
+            await self._snapshots.load_rest(snapshot, on_progress)
         if found is None:
             raise SnapshotNotFoundError(
                 f"snapshot {plain_name(name)}: it or its image was removed from this node"

@@ -1,7 +1,7 @@
-"""The snapshots on this node: a directory for each, with a disk and a record.
+"""The snapshots on this node: a directory for each, with its record.
 
-When the first copy is made, it also gets the index of the disk as a blob.
-
+Most snapshots are layers (`layers.py`). That of a virtual machine has a copy of its disk in its
+directory, and gets the index of this disk when the first replica is made.
 A directory that is not complete has the prefix `new-`. The next agent process removes it.
 """
 
@@ -11,10 +11,9 @@ import errno
 import functools
 import itertools
 import logging
-import os
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -23,10 +22,13 @@ import msgspec
 from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK
 
 from prism_agent.data.chunks.disks import DiskBlob, index_disk
+from prism_agent.data.chunks.fetcher import DataUnavailableError
 from prism_agent.data.disks.disk import wait_until_released
-from prism_agent.data.disks.disk_copy import copy_disk, disk_data_bytes, run_copy
-from prism_agent.data.disks.freeze import thaw
+from prism_agent.data.disks.disk_copy import can_share, copy_disk, disk_data_bytes, run_copy
+from prism_agent.data.disks.freeze import noting_freeze
 from prism_agent.data.disks.saved_machine import copy_without_memory, find_saved, find_shared
+from prism_agent.data.images.pull import OnProgress
+from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import (
     VERSION,
     Snapshot,
@@ -34,6 +36,7 @@ from prism_agent.data.snapshots.snapshot import (
     SnapshotError,
     SnapshotQuotaError,
     SourceDisk,
+    layers_digest,
     plain_name,
 )
 from prism_agent.storage.directory import sync_path
@@ -41,6 +44,7 @@ from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import boot_id
 from prism_contract.errors import AlreadyExistsError, SandboxGoneError
 from prism_contract.limits import MIB
+from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.files import sync_directory, write_atomically
 
 logger = logging.getLogger(__name__)
@@ -53,12 +57,14 @@ _INDEX: Final = "index"
 _INDEXED_MAX, _OPEN_BLOBS_MAX = 2, 8
 #: Other snapshots in which a new copy looks for its chunks.
 _SIMILAR_MAX: Final = 3
-#: File in an incomplete snapshot with the path of the disk that may be frozen.
-_FROZEN: Final = "frozen"
 _NEW: Final = "new-"
 #: Delay of the report about the snapshot of forks. Its removal follows the report, and would slow
 #: down the first command in a fork.
 _REPORT_DELAY_S: Final = 0.5
+#: Forks get clones of a disk with more new data than this, if the file system can share blocks.
+_CLONED_BYTES_MIN: Final = 32 * MIB
+#: Time between two searches for layers that nothing needs.
+_COLLECT_INTERVAL_S: Final = 1.0
 
 
 class SnapshotStore:
@@ -66,11 +72,24 @@ class SnapshotStore:
 
     Args:
         directory: The directory, on the file system of the sandboxes. Created if necessary.
-        on_change: Called on the event loop after a snapshot was added or removed.
+        layers: Their layers.
+        notes: As for `noting_freeze`.
+        on_change: Called on the event loop after a snapshot was added, completed or removed.
     """
 
-    def __init__(self, directory: Path, on_change: Callable[[], None] = lambda: None) -> None:
-        self._directory = directory
+    def __init__(
+        self,
+        directory: Path,
+        layers: SnapshotLayers,
+        notes: Path,
+        on_change: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._directory, self._notes = directory, notes
+        self.layers = layers
+        #: Returns the layers of each sandbox by its `SourceDisk.key`; None: they are not known yet.
+        self.users: Callable[[], Mapping[str, Sequence[str]]] | None = None
+        #: Whether the layers of forks are still to be synced.
+        self._is_unsynced = False
         self.on_change = on_change
         #: Complete snapshots by name.
         self._snapshots: dict[str, Snapshot] = {}
@@ -78,6 +97,8 @@ class SnapshotStore:
         self._new: set[str] = set()
         #: Held while a name is taken. Threads add snapshots.
         self._lock = threading.Lock()
+        #: Held while a record is written again, or removed.
+        self._writing = asyncio.Lock()
         self._indexers = ThreadPoolExecutor(_INDEXED_MAX, "snapshot-index")
         #: By snapshot ID: the work on its index, and what stops it.
         self._indexing: dict[str, tuple[Future[DiskBlob], threading.Event]] = {}
@@ -91,16 +112,12 @@ class SnapshotStore:
     def recover(self) -> None:
         """Load the snapshots, and remove what an earlier agent process has left unfinished.
 
-        Call this before anything else uses the disks of sandboxes: one may still be frozen.
-
         Raises:
             OSError: The directory cannot be read.
         """
         self._directory.mkdir(mode=0o700, exist_ok=True)
         for path in sorted(self._directory.iterdir()):
             if path.name.startswith(_NEW):
-                with contextlib.suppress(FileNotFoundError):
-                    thaw(Path(os.fsdecode((path / _FROZEN).read_bytes())))
                 remove_tree(path)
                 continue
             try:
@@ -226,7 +243,7 @@ class SnapshotStore:
         *,
         with_memory: bool = True,
     ) -> Snapshot:
-        """Copy the disk of a sandbox.
+        """Save the files of a sandbox. The layers on which its disk lies must be complete.
 
         Args:
             snapshot: The record, without the sizes.
@@ -244,40 +261,87 @@ class SnapshotStore:
             SnapshotError: The disk cannot be copied.
             SandboxGoneError: The sandbox is being stopped or deleted.
         """
-        memory = source.guest.memory if source.guest and with_memory else None
 
-        def copy() -> Snapshot:
-            with self.add(snapshot) as draft:
-                _copy_disk(source, draft, with_memory)
-                disk = draft / DISK
-                file_bytes, machine = disk.stat().st_size if disk.is_file() else 0, find_saved(disk)
-                draft_snapshot = msgspec.structs.replace(
-                    snapshot,
-                    disk_bytes=machine.disk_bytes if machine else file_bytes,
-                    memory_format=machine.machine if machine else "",
-                    memory_bytes=file_bytes - machine.disk_bytes if machine else 0,
-                    why_no_memory=memory.obstacle if memory else "",
-                    data_bytes=disk_data_bytes(disk),
+        def check_quota(size_bytes: int) -> None:
+            if 0 < data_bytes_max < size_bytes:
+                raise SnapshotQuotaError(
+                    f"snapshot {plain_name(snapshot.name)}: it has {size_bytes / MIB:.0f} MiB of "
+                    f"new data or more, and the quota of the project for snapshots has "
+                    f"{data_bytes_max / MIB:.0f} MiB left"
                 )
-                if 0 < data_bytes_max < draft_snapshot.data_bytes:
-                    raise SnapshotQuotaError(
-                        f"snapshot {plain_name(snapshot.name)}: it has "
-                        f"{draft_snapshot.data_bytes / MIB:.0f} MiB of data, and the quota of the "
-                        f"project for snapshots has {data_bytes_max / MIB:.0f} MiB left"
-                    )
-                self.complete(draft_snapshot, draft)
-            return draft_snapshot
 
+        is_fork = snapshot.kind == SNAPSHOT_KIND_FORK
         try:
-            is_of_machine = source.guest is not None and source.guest.memory is not None
-            saved = await run_copy(copy, source.stop, is_of_machine=is_of_machine)
+            if source.is_of_guest or (is_fork and self._is_cloned(source)):
+                copy = functools.partial(
+                    self._save_disk, snapshot, source, with_memory, check_quota
+                )
+                is_of_machine = source.guest is not None and source.guest.memory is not None
+                return await run_copy(copy, source.stop, is_of_machine=is_of_machine)
+            return await self._save_layers(snapshot, source, check_quota)
         except OSError as error:
             raise explain(snapshot.name, error) from None
         finally:
             # Also after a cancellation, at which the copy may have been complete.
-            delay_s = _REPORT_DELAY_S if snapshot.kind == SNAPSHOT_KIND_FORK else 0
-            asyncio.get_running_loop().call_later(delay_s, self.on_change)
-        return saved
+            asyncio.get_running_loop().call_later(_REPORT_DELAY_S * is_fork, self.on_change)
+
+    def _is_cloned(self, source: SourceDisk) -> bool:
+        """Return whether a fork would notice that its data is read, in place of a clone."""
+        if self.layers.has_saved(source) or not source.path.is_file():
+            return False
+        return disk_data_bytes(source.path) > _CLONED_BYTES_MIN and can_share(self._directory)
+
+    async def _save_layers(
+        self, snapshot: Snapshot, source: SourceDisk, check_quota: Callable[[int], None]
+    ) -> Snapshot:
+        with self.layers.holding() as hold:
+            saved = await self.layers.save(source, snapshot.owner, hold, check_quota)
+            snapshot = msgspec.structs.replace(
+                snapshot,
+                disk_bytes=source.path.stat().st_size if source.path.is_file() else 0,
+                data_bytes=saved.data_bytes,
+                layers=saved.layers,
+                has_disk=False,
+                needs_disk=saved.needs_disk,
+                added_bytes=saved.added_bytes,
+                added_to=layers_digest(saved.added_to) if saved.added_to else "",
+            )
+            # The forks need the layers after a reboot, but should not wait for the disk.
+            self._is_unsynced |= bool(snapshot.boot_id)
+            await join_thread(asyncio.get_running_loop().run_in_executor(None, self.put, snapshot))
+        return snapshot
+
+    def put(self, snapshot: Snapshot) -> None:
+        """Add a snapshot that has only layers, which must be held. Blocking. Errors: see `add`."""
+        with self.add(snapshot) as draft:
+            self.complete(snapshot, draft)
+
+    def _save_disk(
+        self,
+        snapshot: Snapshot,
+        source: SourceDisk,
+        with_memory: bool,
+        check_quota: Callable[[int], None],
+    ) -> Snapshot:
+        memory = source.guest.memory if source.guest and with_memory else None
+        with self.add(snapshot) as draft:
+            _copy_disk(source, disk := draft / DISK, self._notes, with_memory)
+            file_bytes, machine = disk.stat().st_size, find_saved(disk)
+            layers = [(it, self.layers.chunks.open(it).index.disk_bytes()) for it in source.layers]
+            check_quota(added_bytes := disk_data_bytes(disk))
+            snapshot = msgspec.structs.replace(
+                snapshot,
+                disk_bytes=machine.disk_bytes if machine else file_bytes,
+                memory_format=machine.machine if machine else "",
+                memory_bytes=file_bytes - machine.disk_bytes if machine else 0,
+                why_no_memory=memory.obstacle if memory else "",
+                data_bytes=added_bytes + sum(size for _, size in layers),
+                layers=tuple(layers),
+                added_bytes=added_bytes,
+                added_to=layers_digest(source.layers) if layers else "",
+            )
+            self.complete(snapshot, draft)
+        return snapshot
 
     @contextlib.contextmanager
     def add(self, snapshot: Snapshot) -> Iterator[Path]:
@@ -300,7 +364,7 @@ class SnapshotStore:
                 remove_tree(draft)
 
     def complete(self, snapshot: Snapshot, draft: Path, index: bytes = b"") -> None:
-        """Make a snapshot usable whose disk is in the directory of `add`. Blocking.
+        """Make a snapshot usable whose disk, if any, is in the directory of `add`. Blocking.
 
         A copy comes with its index.
 
@@ -309,9 +373,10 @@ class SnapshotStore:
         """
         # A temporary snapshot is removed after a reboot, so it need not survive one.
         is_durable = not snapshot.boot_id
-        if is_durable:
+        if is_durable and snapshot.has_disk:
             sync_path(draft / DISK)
-        (draft / _FROZEN).unlink(missing_ok=True)
+        if is_durable and snapshot.layers and not snapshot.is_partial:
+            sync_path(self.layers.chunks.directory)
         if index:
             write_atomically(draft / _INDEX, index, is_durable)
         write_atomically(draft / _RECORD, msgspec.json.encode(snapshot), is_durable)
@@ -320,7 +385,65 @@ class SnapshotStore:
             sync_directory(self._directory)
         self._snapshots[snapshot.name] = snapshot
 
+    async def load_rest(
+        self, snapshot: Snapshot, report: OnProgress = lambda _: None, *, can_wait: bool = False
+    ) -> None:
+        """Get the chunks of a snapshot that are only on other nodes.
+
+        Raises:
+            SnapshotError: No source has some of them, or they cannot be stored.
+        """
+
+        def write(whole: Snapshot) -> None:
+            path = self._directory / whole.id / _RECORD
+            write_atomically(path, msgspec.json.encode(whole), not whole.boot_id)
+
+        try:
+            await self.layers.complete(snapshot.blobs, snapshot.owner, report, can_wait=can_wait)
+            if snapshot.is_partial and self.find(snapshot.name) is snapshot:
+                await self.layers.sync()
+                whole = msgspec.structs.replace(snapshot, is_partial=False)
+                async with self._writing:
+                    if self.find(snapshot.name) is snapshot:
+                        await asyncio.to_thread(write, whole)
+                        self._snapshots[snapshot.name] = whole
+                self.on_change()
+        except DataUnavailableError as error:
+            raise SnapshotError(f"snapshot {plain_name(snapshot.name)}: {error.message}") from None
+        except OSError as error:
+            raise explain(snapshot.name, error) from None
+
     # ── remove ──
+
+    async def delete(self, snapshot: Snapshot) -> None:
+        """Remove a snapshot, and the layers that only it needs. Raises an OSError."""
+        async with self._writing:
+            await asyncio.to_thread(self.remove, snapshot)
+        if snapshot.kind != SNAPSHOT_KIND_FORK:  # the next fork will want its layers
+            others = (each.blobs for each in self._snapshots.copy().values())
+            if snapshot.blobs not in others:
+                self.layers.give_up(snapshot.blobs)
+        await self._collect()
+        self.on_change()
+
+    async def keep_collecting(self) -> None:
+        """Remove the layers that nothing needs, and sync those of forks. Runs until cancelled."""
+        await self.layers.run(self.layers.chunks.measure)
+        while True:
+            await asyncio.sleep(_COLLECT_INTERVAL_S)
+            try:
+                await self._collect()
+                if self._is_unsynced:
+                    self._is_unsynced = False
+                    await self.layers.sync()
+            except OSError as error:
+                logger.warning("cannot tidy the layers of snapshots", extra={"error": str(error)})
+
+    async def _collect(self) -> None:
+        if self.users is not None and not self.layers.is_empty:
+            users, snapshots = self.users(), self._snapshots.copy().values()
+            needed = {blob_id for each in snapshots for blob_id, _ in each.layers}
+            await self.layers.collect(needed.union(*users.values()), users)
 
     def remove(self, snapshot: Snapshot) -> None:
         """Remove a snapshot. Blocking. Sandboxes that were started from it are not affected.
@@ -330,7 +453,7 @@ class SnapshotStore:
         """
         if (running := self._indexing.get(snapshot.id)) is not None:
             running[1].set()
-        if self._snapshots.get(snapshot.name) is snapshot:
+        if (found := self.find(snapshot.name)) is not None and found.id == snapshot.id:
             del self._snapshots[snapshot.name]
         leaving = self._directory / f"{_NEW}{snapshot.id}"
         with contextlib.suppress(FileNotFoundError):  # another call removes it
@@ -338,8 +461,8 @@ class SnapshotStore:
             remove_tree(leaving)
 
 
-def _copy_disk(source: SourceDisk, draft: Path, with_memory: bool) -> None:
-    """Copy the disk of a sandbox into the directory of a new snapshot."""
+def _copy_disk(source: SourceDisk, target: Path, notes: Path, with_memory: bool) -> None:
+    """Copy the disk of a sandbox to a new file."""
 
     def check_stop() -> None:
         if source.stop.is_set():
@@ -348,16 +471,16 @@ def _copy_disk(source: SourceDisk, draft: Path, with_memory: bool) -> None:
     with contextlib.ExitStack() as stack:
         if source.guest is not None:
             if with_memory and (memory := source.guest.memory) and not memory.obstacle:
-                memory.save_copy(draft / DISK, check_stop)
+                memory.save_copy(target, check_stop)
                 return
-            if source.guest.share_disk(draft / DISK):
+            if source.guest.share_disk(target):
                 return
-            (draft / _FROZEN).write_bytes(os.fsencode(source.path))
+            stack.enter_context(noting_freeze(notes, source.path))
             stack.enter_context(source.guest.freeze_disk())
-        elif source.path.is_file():
+        else:
             wait_until_released(source.path)
         is_saved = with_memory and source.guest is None and find_saved(source.path)
-        (copy_disk if is_saved else copy_without_memory)(source.path, draft / DISK, check_stop)
+        (copy_disk if is_saved else copy_without_memory)(source.path, target, check_stop)
 
 
 def explain(name: str, error: OSError) -> SnapshotError:

@@ -52,6 +52,7 @@
 #include "rate.h"
 #include "forward.h"
 #include "requests.h"
+#include "scan/scan.h"
 #include "shared_directory.h"
 #include "start.h"
 #include "state.h"
@@ -269,6 +270,8 @@ int main(int argc, char **argv)
         return load_modules(argv[3]);
     if (argc > 1 && strcmp(argv[1], "wait") == 0)
         return wait_to_launch(argc, argv);
+    if (argc == 2 && strcmp(argv[1], "scan") == 0)
+        return scan();
     if (argc > 1 && strcmp(argv[1], "kill") == 0)
         return kill_programs(argc, argv);
     if (argc > 1 && strcmp(argv[1], "root") == 0)

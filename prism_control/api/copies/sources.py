@@ -77,9 +77,8 @@ async def ask_node(api: ApiContext, row: SavedRow, node: NodeRow, folder: str = 
         PrismError: It has not, or does not answer.
     """
     if row.is_snapshot:
-        if not folder:
-            await _get_snapshot(api, node, row)
         found = describe_snapshot(row)
+        found.is_complete = bool(folder or (await _get_snapshot(api, node, row)).copies)
     else:
         request = pb.FindImageRequest(image=row.reference, digest=row.id, stored_folder=folder)
         found, _ = await _find_image(api, request, node)
@@ -106,7 +105,7 @@ def describe_snapshot(row: SavedRow) -> pb.FindImageResponse:
 
 
 async def with_content_digest(api: ApiContext, row: SavedRow) -> SavedRow:
-    """Return a row that has its `content_digest`. A snapshot gets it before its first transfer.
+    """Return a row that has its `content_digest`. A disk gets it before its first transfer.
 
     Only the node that has made the snapshot is asked for it. So no other node can send other data.
 
@@ -253,13 +252,18 @@ class ChunkRelay:
         if row is not None:
             known.update(machine.catalogue.holders(row))
             senders += _store_readers(machine, row)
-            if row.is_snapshot:  # a node has all of a disk, or nothing
-                known.update((row.node_id, *machine.catalogue.reporters(row.reference)))
+            if row.is_snapshot and not row.origin:  # its report may be on its way
+                known.add(row.node_id)
         senders += ((node, "") for node in ready_nodes(machine) if node.id in known)
         # The reader checks the data. If it is wrong, its next request may reach another node.
         random.shuffle(senders)
         for each in senders:
             yield each
+        if row is not None and row.is_snapshot:  # they have a part of it, or have not said more yet
+            loading = {row.node_id, *machine.catalogue.reporters(row.reference)} - known
+            for node in ready_nodes(machine):
+                if node.id in loading:
+                    yield node, ""
         others = [node for node in ready_nodes(machine) if wanted.digest and node.id not in known]
         for image, node in await find_by_digest(self._api, owner, wanted.digest, others):
             if image.is_complete and wanted.blob in image.layer_blobs:

@@ -71,21 +71,36 @@ class StoredAmounts:
     images: dict[str, int] = field(default_factory=dict)
     #: Digest of the image for each of its complete references.
     references: dict[str, str] = field(default_factory=dict)
-    #: Size of the data of each snapshot by its name with the owner.
+    #: Size of the new data of each snapshot by its name with the owner.
     snapshots: dict[str, int] = field(default_factory=dict)
     #: Size of the removed snapshots that sandboxes still use.
     removed_bytes: int = 0
     #: Size of each image that has no name but is still used, by its digest.
     unnamed: dict[str, int] = field(default_factory=dict)
 
+    #: The `content_digest` of each snapshot that was counted, and the ids of their layers.
+    _counted: set[str] = field(default_factory=set)
+
+    def _new_bytes(self, row: SavedRow) -> int:
+        """Return the size of a snapshot, without the data that earlier ones are known to have."""
+        snapshot = snapshot_pb2.Snapshot.FromString(row.details)
+        size_bytes = row.size_bytes
+        if not snapshot.has_disk and snapshot.layers:
+            new = (each for each in snapshot.layers if each.blob not in self._counted)
+            size_bytes = min(size_bytes, sum(max(0, each.size_bytes) for each in new))
+        if snapshot.added_to and snapshot.added_to in self._counted:
+            size_bytes = min(size_bytes, max(0, snapshot.added_bytes))
+        self._counted.update((row.content_digest, *(each.blob for each in snapshot.layers)))
+        return size_bytes
+
     def add(self, row: SavedRow) -> None:
-        """Count an object. Without a name, it counts only for the size limits."""
+        """Count an object, the oldest first. Without a name, it counts only for the size limits."""
         if row.kind is Kind.PAUSED:  # the disk quota pays for it
             return
         if row.is_snapshot and row.is_named:
-            self.snapshots[row.name.removeprefix(SNAPSHOT)] = row.size_bytes
+            self.snapshots[row.name.removeprefix(SNAPSHOT)] = self._new_bytes(row)
         elif row.is_snapshot:
-            self.removed_bytes += row.size_bytes
+            self.removed_bytes += self._new_bytes(row)
         elif row.is_named:
             self.images[row.id] = row.size_bytes
             self.references[str(parse_image(row.plain_name))] = row.id

@@ -38,7 +38,7 @@ _HOLE_ENTRIES_MAX: Final = 128 * 1024
 _DIRECTORY_ENTRY: Final = struct.Struct("<QHBx")
 _FILE_TYPES: Final = {
     stat.S_IFREG: 1, stat.S_IFDIR: 2, stat.S_IFCHR: 3, stat.S_IFBLK: 4, stat.S_IFIFO: 5,
-    stat.S_IFLNK: 7,
+    stat.S_IFSOCK: 6, stat.S_IFLNK: 7,
 }  # fmt: skip
 _TYPE_BITS: Final = 0o170000
 _PREFIXES: Final = {
@@ -57,8 +57,10 @@ class FileSystem(NamedTuple):
     extents: bytes
 
 
-def build(tree: Tree, archive_bytes: int) -> FileSystem:
+def build(tree: Tree, archive_bytes: int, salt: bytes = b"") -> FileSystem:
     """Return the file system with the files of a layer. The same tree gives the same bytes.
+
+    `salt` gives it another UUID than a layer with the same metadata and other data.
 
     Raises:
         LayerError: Its files or their attributes are too large.
@@ -114,7 +116,7 @@ def build(tree: Tree, archive_bytes: int) -> FileSystem:
         if attributes:
             metadata[position + _INODE.size : position + _INODE.size + len(attributes)] = attributes
     # overlayfs tells its layers apart by their UUIDs.
-    uuid = hashlib.sha256(metadata).digest()[:16]
+    uuid = hashlib.sha256(metadata + salt if salt else metadata).digest()[:16]
     root = positions[tree.root] // _SLOT
     features = _FEATURE_BLOCK_MAPS if units else 0
     _SUPERBLOCK.pack_into(

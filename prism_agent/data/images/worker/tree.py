@@ -95,7 +95,7 @@ class Tree:
         if above != self._last[0]:
             self._last = (above, self._directory(above, entry))
         directory = self._last[1]
-        children = _children(directory)
+        children = children_of(directory)
         if name == _REPLACED:
             directory.attributes = {**(directory.attributes or {}), OPAQUE: b"y"}
             return None
@@ -155,7 +155,7 @@ class Tree:
         """Return a directory, and create missing ones. Links lead to places in this tree."""
         way, names, links = [self.root], path.split(b"/")[::-1], 0
         while names:
-            name, children = names.pop(), _children(way[-1])
+            name, children = names.pop(), children_of(way[-1])
             if name == b"..":
                 way = way[:-1] or way
             if name in (b"", b".", b".."):
@@ -184,7 +184,8 @@ class Tree:
                     waiting.append(node)
 
 
-def _children(directory: Node) -> dict[bytes, Node]:
+def children_of(directory: Node) -> dict[bytes, Node]:
+    """Return the `children` of a node that is a directory."""
     return cast("dict[bytes, Node]", directory.children)
 
 

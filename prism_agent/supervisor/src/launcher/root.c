@@ -19,6 +19,8 @@
 
 #define LAYERS_MAX 256
 #define TREES_MAX 8
+/* Like SNAPSHOT_LAYERS_MAX in prism_contract/limits.py. */
+#define SNAPSHOT_LAYERS_MAX 16
 /* The kernel reads the options of a mount from one page. */
 #define OPTIONS_MAX 4096
 /* Like SPARE_FILES in disks/disk.py. */
@@ -29,6 +31,8 @@ static struct tree {
     int first_layer, layer_count; /* in `layers` */
 } trees[TREES_MAX];
 static int layers[LAYERS_MAX], tree_count, layer_count;
+/* The first layers are those of a snapshot. */
+static int snapshot_count;
 
 int add_tree(const char *path)
 {
@@ -59,6 +63,28 @@ int add_layer(int mount_fd)
     trees[tree_count - 1].layer_count++;
     layers[layer_count++] = mount_fd;
     return 0;
+}
+
+int add_snapshot_layer(int mount_fd)
+{
+    errno = E2BIG;
+    if (tree_count > 0 || snapshot_count == SNAPSHOT_LAYERS_MAX)
+        return -1;
+    snapshot_count++;
+    layers[layer_count++] = mount_fd;
+    return 0;
+}
+
+/* Open a path in a layer of the snapshot, or return -1. Another node may have put links there. */
+static int open_in_snapshot(int layer, int tree, const char *name)
+{
+    char path[32];
+    snprintf(path, sizeof path, STAGE "/%d", layer);
+    int top = open(path, O_PATH | O_DIRECTORY | O_CLOEXEC);
+    snprintf(path, sizeof path, "%d/%s", tree, name);
+    int found = open_below(top, path, O_PATH);
+    close(top);
+    return found;
 }
 
 int clone_lowest(const char *path)
@@ -119,12 +145,20 @@ static const char *attributes = ",redirect_dir=on";
 
 /* Mount the overlay of one tree. With `xino`, all its files have the same device number, also if its layers
  * are on different file systems: otherwise `tar` and `du` take them for other file systems. Some kernels
- * have `metacopy` and `index` by default. Then attributes on the disk would choose the data of a file. */
-static int mount_overlay(const struct tree *tree, int upper, int work)
+ * have `metacopy` by default. Then attributes on the disk would choose the data of a file. `saved` has its
+ * directories in the layers of the snapshot. */
+static int mount_overlay(const struct tree *tree, int upper, int work, const int *saved)
 {
     char options[OPTIONS_MAX], path[64];
+    /* Only with an index do hard links in a layer stay linked when one of them is written. */
+    int links = snapshot_count > 0 ? open_in_snapshot(0, (int)(tree - trees), "links") : -1;
     int length = snprintf(options, sizeof options, "upperdir=/proc/self/fd/%d,workdir=/proc/self/fd/%d,"
-                          "xino=on,metacopy=off,index=off%s,lowerdir=", upper, work, attributes);
+                          "xino=on,metacopy=off,index=%s%s,lowerdir=", upper, work, links < 0 ? "off" : "on",
+                          attributes);
+    if (links >= 0)
+        close(links);
+    for (int i = 0; i < snapshot_count; i++)
+        length += snprintf(options + length, OPTIONS_MAX - (size_t)length, "/proc/self/fd/%d:", saved[i]);
     for (int i = 0; i < tree->layer_count && length < OPTIONS_MAX; i++)
         length += snprintf(options + length, OPTIONS_MAX - (size_t)length, "%s" STAGE "/%d",
                            i ? ":" : "", tree->first_layer + i);
@@ -156,20 +190,25 @@ static void set_spare_files(bool present)
 static int mount_tree(int number)
 {
     char upper_path[32], work_path[32];
-    int upper, work;
+    int upper, work, saved[SNAPSHOT_LAYERS_MAX];
     snprintf(upper_path, sizeof upper_path, "%d/upper", number);
     snprintf(work_path, sizeof work_path, "%d/work", number);
     if ((upper = open_on_disk(upper_path)) < 0 || (work = open_on_disk(work_path)) < 0)
         return launch_failed("the sandbox's disk is damaged");
-    int result = mount_overlay(&trees[number], upper, work), error = errno;
+    for (int i = 0; i < snapshot_count; i++)
+        if ((saved[i] = open_in_snapshot(i, number, "upper")) < 0)
+            return launch_failed("a layer of the snapshot is damaged");
+    int result = mount_overlay(&trees[number], upper, work, saved), error = errno;
     if (result != 0 && error == ENOSPC) {
         set_spare_files(false);
-        result = mount_overlay(&trees[number], upper, work);
+        result = mount_overlay(&trees[number], upper, work, saved);
         error = errno;
         set_spare_files(true);
     }
     close(upper);
     close(work);
+    for (int i = 0; i < snapshot_count; i++)
+        close(saved[i]);
     errno = error;
     return result != 0 ? launch_failed("mount the root file system (overlay; Linux 5.19 or later)") : 0;
 }

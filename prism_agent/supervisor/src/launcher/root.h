@@ -18,6 +18,10 @@
 int add_tree(const char *path);
 int add_layer(int mount_fd);
 
+/* Add a layer of a snapshot, topmost first, before the first tree. It has a directory for each tree, which
+ * lies between the disk and the layers of this tree (data/snapshots/layer.py). Returns as add_layer(). */
+int add_snapshot_layer(int mount_fd);
+
 /* Mount all trees at ROOT. `users` is the sandbox's user namespace, `owner` its root on the host, and
  * `disk` the mount of its disk. If `users` is -1, files are used with the ids that they have. Returns 0
  * or an exit status. From then on the process accesses files as `owner`. */

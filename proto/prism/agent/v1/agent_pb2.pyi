@@ -309,6 +309,7 @@ class OfferedDisk(_message.Message):
     IMAGE_FIELD_NUMBER: _builtins.int
     CONNECTIONS_BLOB_FIELD_NUMBER: _builtins.int
     AUTHORITY_FIELD_NUMBER: _builtins.int
+    LAYERS_FIELD_NUMBER: _builtins.int
     blob: _builtins.str
     """Id of its blob. Empty if there is no disk, because no sandbox has started with it."""
     image: _builtins.str
@@ -317,6 +318,10 @@ class OfferedDisk(_message.Message):
     """For a sandbox: id of the blob with its log of connections. Empty if the log is."""
     authority: _builtins.bytes
     """For a saved sandbox: key and certificate of the authority that its programs trust for its proxy."""
+    @_builtins.property
+    def layers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a sandbox: ids of the layers of a snapshot on which its disk lies, the lowest first."""
+
     def __init__(
         self,
         *,
@@ -324,10 +329,11 @@ class OfferedDisk(_message.Message):
         image: _builtins.str = ...,
         connections_blob: _builtins.str = ...,
         authority: _builtins.bytes = ...,
+        layers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authority", b"authority", "blob", b"blob", "connections_blob", b"connections_blob", "image", b"image"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authority", b"authority", "blob", b"blob", "connections_blob", b"connections_blob", "image", b"image", "layers", b"layers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -653,7 +659,7 @@ class Register(_message.Message):
     pulls_images: _builtins.bool
     """Whether the node can pull images. Then it is suitable for sandboxes with any image."""
     fetches_snapshots: _builtins.bool
-    """Whether the node can get snapshots from other nodes."""
+    """Whether the node can start sandboxes from the snapshots of all other nodes."""
     has_private_networks: _builtins.bool
     """Whether sandboxes of the node can share private networks."""
     object_store: _builtins.str

@@ -87,8 +87,34 @@ class SnapshotCopy(_message.Message):
 Global___SnapshotCopy: _TypeAlias = SnapshotCopy  # noqa: Y015
 
 @_typing.final
+class SnapshotLayer(_message.Message):
+    """A layer of a snapshot."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BLOB_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    blob: _builtins.str
+    """Id of its blob, with which nodes check each chunk."""
+    size_bytes: _builtins.int
+    """Size of its chunks, in bytes. Layers can share chunks."""
+    def __init__(
+        self,
+        *,
+        blob: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotLayer: _TypeAlias = SnapshotLayer  # noqa: Y015
+
+@_typing.final
 class Snapshot(_message.Message):
-    """The saved disk of a sandbox."""
+    """The saved files of a sandbox."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -116,6 +142,11 @@ class Snapshot(_message.Message):
     WHY_NO_MEMORY_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     IMAGE_BYTES_FIELD_NUMBER: _builtins.int
+    LAYERS_FIELD_NUMBER: _builtins.int
+    HAS_DISK_FIELD_NUMBER: _builtins.int
+    NEEDS_DISK_FIELD_NUMBER: _builtins.int
+    ADDED_BYTES_FIELD_NUMBER: _builtins.int
+    ADDED_TO_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "snap-0f3a…"."""
     name: _builtins.str
@@ -129,9 +160,7 @@ class Snapshot(_message.Message):
     higher one.
     """
     data_bytes: _builtins.int
-    """Size of the data on the disk, in bytes. If the node's file system can share blocks, sandboxes and
-    snapshots take only space for what is different between them.
-    """
+    """Size of its data, in bytes. Snapshots take space only for what is different between them."""
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     sandbox_name: _builtins.str
@@ -139,7 +168,9 @@ class Snapshot(_message.Message):
     parent: _builtins.str
     """Name of the snapshot from which the sandbox was started. Empty if there was none."""
     content_digest: _builtins.str
-    """Id of the blob with the disk, with which nodes check each chunk. Empty until the first copy is made."""
+    """A digest of its layers. With `has_disk`: the id of the blob with the disk, which is empty until the
+    first replica is made.
+    """
     origin: _builtins.str
     """The region in which the snapshot was created, if it is another one."""
     previous: _builtins.str
@@ -158,6 +189,16 @@ class Snapshot(_message.Message):
     """What it is for."""
     image_bytes: _builtins.int
     """Size of its image, in bytes."""
+    has_disk: _builtins.bool
+    """Whether it has a copy of a whole disk, as the snapshots of virtual machines do."""
+    needs_disk: _builtins.bool
+    """Whether a new sandbox gets some of the files on its own disk, such as those of its mounts."""
+    added_bytes: _builtins.int
+    """Size of the data that it has added to the previous snapshot of its sandbox, or to the one from which
+    the sandbox has started, in bytes. 0: nothing has changed.
+    """
+    added_to: _builtins.str
+    """The `content_digest` of that snapshot. Empty if there is none."""
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """When the snapshot was created."""
@@ -186,6 +227,10 @@ class Snapshot(_message.Message):
     def host_directories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of the directories of the image "host" on the node that created the snapshot."""
 
+    @_builtins.property
+    def layers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotLayer]:
+        """The layers with its files, the lowest first. Snapshots share them."""
+
     def __init__(
         self,
         *,
@@ -213,10 +258,15 @@ class Snapshot(_message.Message):
         why_no_memory: _builtins.str = ...,
         kind: Global___SnapshotKind.ValueType = ...,
         image_bytes: _builtins.int = ...,
+        layers: _abc.Iterable[Global___SnapshotLayer] | None = ...,
+        has_disk: _builtins.bool = ...,
+        needs_disk: _builtins.bool = ...,
+        added_bytes: _builtins.int = ...,
+        added_to: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "redundancy", b"redundancy", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "kind", b"kind", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "origin", b"origin", "parent", b"parent", "previous", b"previous", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "added_to", b"added_to", "content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "has_disk", b"has_disk", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "kind", b"kind", "layers", b"layers", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "needs_disk", b"needs_disk", "origin", b"origin", "parent", b"parent", "previous", b"previous", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -43,9 +43,9 @@ class SnapshotServiceServicer(object):
     """
 
     def CreateSnapshot(self, request, context):
-        """Saves the disk of a sandbox that is READY, PAUSED or STOPPED. A running sandbox continues; its
-        writes wait while the disk is copied. That takes milliseconds if the node's file system can share
-        blocks (XFS, Btrfs), and otherwise as long as a copy of the data.
+        """Saves the files of a sandbox that is READY, PAUSED or STOPPED, as they are at one moment. That costs
+        what has changed since its last snapshot. A running sandbox continues; if it keeps writing, its
+        writes wait while the last changes are read.
 
         To create a sandbox from the snapshot, send `spec` of the response, changed as needed, with
         CreateSandbox.

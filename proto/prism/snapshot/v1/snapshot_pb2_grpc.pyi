@@ -39,9 +39,9 @@ class SnapshotServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> SnapshotServiceAsyncStub: ...
     CreateSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.CreateSnapshotRequest, _snapshot_pb2.Snapshot]
-    """Saves the disk of a sandbox that is READY, PAUSED or STOPPED. A running sandbox continues; its
-    writes wait while the disk is copied. That takes milliseconds if the node's file system can share
-    blocks (XFS, Btrfs), and otherwise as long as a copy of the data.
+    """Saves the files of a sandbox that is READY, PAUSED or STOPPED, as they are at one moment. That costs
+    what has changed since its last snapshot. A running sandbox continues; if it keeps writing, its
+    writes wait while the last changes are read.
 
     To create a sandbox from the snapshot, send `spec` of the response, changed as needed, with
     CreateSandbox.
@@ -61,9 +61,9 @@ class SnapshotServiceAsyncStub(SnapshotServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.CreateSnapshotRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
-    """Saves the disk of a sandbox that is READY, PAUSED or STOPPED. A running sandbox continues; its
-    writes wait while the disk is copied. That takes milliseconds if the node's file system can share
-    blocks (XFS, Btrfs), and otherwise as long as a copy of the data.
+    """Saves the files of a sandbox that is READY, PAUSED or STOPPED, as they are at one moment. That costs
+    what has changed since its last snapshot. A running sandbox continues; if it keeps writing, its
+    writes wait while the last changes are read.
 
     To create a sandbox from the snapshot, send `spec` of the response, changed as needed, with
     CreateSandbox.
@@ -86,9 +86,9 @@ class SnapshotServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_pb2.CreateSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.Snapshot, _abc.Awaitable[_snapshot_pb2.Snapshot]]:
-        """Saves the disk of a sandbox that is READY, PAUSED or STOPPED. A running sandbox continues; its
-        writes wait while the disk is copied. That takes milliseconds if the node's file system can share
-        blocks (XFS, Btrfs), and otherwise as long as a copy of the data.
+        """Saves the files of a sandbox that is READY, PAUSED or STOPPED, as they are at one moment. That costs
+        what has changed since its last snapshot. A running sandbox continues; if it keeps writing, its
+        writes wait while the last changes are read.
 
         To create a sandbox from the snapshot, send `spec` of the response, changed as needed, with
         CreateSandbox.

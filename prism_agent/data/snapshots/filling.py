@@ -1,0 +1,125 @@
+"""Makes a new disk with files of a snapshot, where a sandbox cannot get them from layers."""
+
+import contextlib
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from prism_agent.data.disks.disk import Disks, wait_until_released
+from prism_agent.data.images.merged import overlay_prefix
+from prism_agent.data.snapshots.tree import MOUNTS, UPPERS, WHITEOUT, File, Piece, Tree, is_root
+from prism_agent.linux.open_inside import open_deep
+from prism_agent.linux.user_namespace import has_root, owner_in_sandboxes
+from prism_contract.archive.attributes import write_attributes
+
+_NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+_DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+
+
+@contextlib.contextmanager
+def new_disk(disks: Disks, path: Path, size_bytes: int) -> Iterator[int]:
+    """Create a disk, or without root a directory. Return a descriptor of its top directory."""
+    with contextlib.ExitStack() as stack:
+        if has_root():
+            disks.create(path, size_bytes)
+            stack.callback(wait_until_released, path)
+            stack.callback(os.close, mount := disks.mount(path))
+            path = Path(f"/proc/self/fd/{mount}")
+        else:
+            for upper in UPPERS:
+                (path / os.fsdecode(upper)).mkdir(parents=True)
+        stack.callback(os.close, top := os.open(path, _DIRECTORY))
+        yield top
+
+
+def fill(disk: int, tree: Tree, read: Callable[[Piece], bytes], *, is_whole: bool) -> None:
+    """Write files to a new disk that nothing else uses. Blocking.
+
+    Each file is new, and is in a directory that was created here. So no link leads outside.
+
+    Args:
+        disk: The result of `new_disk`.
+        tree: The files.
+        read: Returns the data of a piece. An error in it ends the call.
+        is_whole: Write all files, and not only those that no layer can show.
+
+    Raises:
+        OSError: They cannot be written.
+    """
+    linked: dict[int, tuple[bytes, bytes]] = {}
+    paths = [it for it in tree if is_whole or is_root(it) or it.startswith(MOUNTS)]
+    for path in paths:
+        above, _, name = path.rpartition(b"/")
+        if path not in UPPERS:
+            with _opened(disk, above or b".") as parent:
+                os.mkdir(name, 0o700, dir_fd=parent)
+        if not is_whole and path in UPPERS:
+            continue
+        with _opened(disk, path) as directory:
+            if not is_root(path) and tree[path].origin != tree[above].origin_of(name):
+                _set_origin(directory, tree[path].origin)
+            for name, file in tree[path].files.items():
+                if (first := linked.get(file.link)) is not None:
+                    with _opened(disk, first[0]) as other:
+                        os.link(
+                            first[1], name, src_dir_fd=other, dst_dir_fd=directory,
+                            follow_symlinks=False,
+                        )  # fmt: skip
+                    continue
+                _create(directory, name, file, read)
+                if file.link:
+                    linked[file.link] = path, name
+    # Last, because new files change the times of directories, and inherit their ACLs.
+    for path in paths:
+        with _opened(disk, path) as directory:
+            _set_properties(directory, b".", tree[path].properties)
+
+
+def _set_origin(directory: int, origin: bytes | None) -> None:
+    if origin is None:
+        os.setxattr(directory, overlay_prefix() + "opaque", b"y")
+    elif has_root():
+        os.setxattr(directory, overlay_prefix() + "redirect", b"/" + origin)
+    else:
+        text = "a directory of its image was renamed, which only an agent with root can show"
+        raise OSError(errno.ENOTSUP, text)
+
+
+def _create(directory: int, name: bytes, file: File, read: Callable[[Piece], bytes]) -> None:
+    if stat.S_ISLNK(file.mode):
+        os.symlink(file.target, name, dir_fd=directory)
+    elif stat.S_ISREG(file.mode):
+        with open(os.open(name, _NEW, 0o600, dir_fd=directory), "wb") as new:
+            for piece in file.pieces:
+                new.seek(piece.offset)
+                new.write(read(piece))
+            new.truncate(file.size)
+    else:
+        os.mknod(name, stat.S_IFMT(file.mode), dir_fd=directory)
+    if file != WHITEOUT:
+        _set_properties(directory, name, file)
+
+
+def _set_properties(directory: int, name: bytes, file: File) -> None:
+    shift = owner_in_sandboxes(0)
+    os.chown(name, file.uid + shift, file.gid + shift, dir_fd=directory, follow_symlinks=False)
+    if not stat.S_ISLNK(file.mode):
+        os.chmod(name, stat.S_IMODE(file.mode), dir_fd=directory)
+        path = os.fsdecode(b"/proc/self/fd/%d/%s" % (directory, name))
+        try:
+            write_attributes(path, dict(file.attributes), shift.__add__, keep_rights=True)
+        except ValueError as error:
+            raise OSError(errno.EINVAL, f"a file has an invalid attribute: {error}") from None
+    os.utime(name, ns=(file.modified_ns,) * 2, dir_fd=directory, follow_symlinks=False)
+
+
+@contextlib.contextmanager
+def _opened(disk: int, path: bytes) -> Iterator[int]:
+    directory = open_deep(disk, path, _DIRECTORY)
+    try:
+        yield directory
+    finally:
+        os.close(directory)

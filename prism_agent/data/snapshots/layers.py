@@ -1,0 +1,323 @@
+"""The layers of the snapshots on this node: saves, loads and removes them (docs/adr/0181)."""
+
+import asyncio
+import contextlib
+import errno
+import functools
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final, TypeVar
+
+from prism_agent.data.chunks.blob import open_chunk
+from prism_agent.data.chunks.fetcher import Fetcher, Source
+from prism_agent.data.chunks.store import ChunkStore
+from prism_agent.data.disks.disk import Disks
+from prism_agent.data.disks.disk_copy import check_reserve
+from prism_agent.data.images.layers import LayerFiles, StoredLayer
+from prism_agent.data.images.loading import fetch_all, fetch_first_reads
+from prism_agent.data.images.pull import OnProgress
+from prism_agent.data.snapshots.filling import fill, new_disk
+from prism_agent.data.snapshots.saving import Level, Saved, Saver, read_level
+from prism_agent.data.snapshots.snapshot import SourceDisk
+from prism_agent.data.snapshots.tree import Piece, Tree
+from prism_agent.storage.directory import sync_path
+from prism_daemon_base.cancellation import join_thread
+from prism_daemon_base.fairness import SharedSlots
+
+#: Threads that wait for sources, and that read disks. One project gets half of the turns.
+_LOADERS_MAX, _SAVES_MAX = 32, 8
+#: Layers whose files stay in memory for the next forks and diffs.
+_LEVELS_MAX: Final = 32
+#: Files that all savers together remember. Those that were used least recently are given up.
+_REMEMBERED_MAX: Final = 1_000_000
+#: After this time without a save, the layers that only a saver has are removed.
+_IDLE_S: Final = 600.0
+_Result = TypeVar("_Result")
+
+
+class SnapshotLayers:
+    """The layers of snapshots. Methods run on the event loop, unless they say "blocking".
+
+    A layer stays while a snapshot or a sandbox has it, or the next snapshot of a sandbox may.
+
+    Args:
+        directory: The directory; created if necessary.
+        templates: As for `Disks`.
+        notes: As for `noting_freeze`.
+    """
+
+    def __init__(self, directory: Path, templates: Path, notes: Path) -> None:
+        directory.mkdir(mode=0o700, exist_ok=True)
+        self.chunks = ChunkStore(directory / "chunks")
+        #: Returns the sources of a blob. For any thread.
+        self.find_sources: Callable[[str], Iterable[Source]] = lambda _: ()
+        self.fetcher = Fetcher(self.chunks, self._sources)
+        #: For each block of `offered`: the blobs, and their sources.
+        self._offers: list[tuple[Sequence[str], Sequence[Source]]] = []
+        self.files = LayerFiles(directory / "unpacked", self.chunks, self.fetcher)
+        self._disks, self._notes = Disks(templates), notes
+        self._loaders = ThreadPoolExecutor(_LOADERS_MAX, "layer-loader")
+        self._readers = ThreadPoolExecutor(_SAVES_MAX, "layer-saver")
+        self._load_turns = SharedSlots(_LOADERS_MAX // 2)
+        self._save_turns = SharedSlots(_SAVES_MAX)
+        #: Guards `_held` and `_present`, so that a thread can hold a blob before it adds it.
+        self._lock = threading.Lock()
+        self._held = Counter[str]()
+        #: The blobs that may be in the store, and those of them that have all their chunks.
+        self._present: set[str] = set()
+        self._whole: set[str] = set()
+        #: By `SourceDisk.key`, with the monotonic time of its last use; the latest last.
+        self._savers: dict[str, tuple[Saver, float]] = {}
+        self._level = functools.lru_cache(_LEVELS_MAX)(self._read_level)
+
+    def open(self) -> None:
+        """Remove what an earlier agent process has left, and serve the chunk servers. Blocking."""
+        self.chunks.recover()
+        self._present = self.chunks.ids()
+        self.fetcher.need_room = self._need_room
+        self.fetcher.__enter__()
+
+    async def close(self, *, is_needed: bool) -> None:
+        """Stop all transfers. `is_needed`: whether sandboxes go on using layers."""
+        self._loaders.shutdown(wait=False, cancel_futures=True)
+        await asyncio.to_thread(self.fetcher.__exit__)
+        await self.files.close(is_needed=is_needed)
+
+    async def run(self, work: Callable[..., _Result], *arguments: object) -> _Result:
+        """Run a function that may wait for sources. It goes on if this is cancelled."""
+        return await asyncio.get_running_loop().run_in_executor(self._loaders, work, *arguments)
+
+    def _need_room(self) -> None:
+        check_reserve(self.chunks.directory, self.chunks.used_bytes)
+
+    # ── what is needed ──
+
+    @contextlib.contextmanager
+    def holding(self, blobs: Iterable[str] = ()) -> Iterator[Callable[[str], None]]:
+        """Keep some blobs during the block. Return a function with which any thread adds more."""
+        held: list[str] = []
+
+        def hold(blob_id: str) -> None:
+            with self._lock:
+                held.append(blob_id)
+                self._held[blob_id] += 1
+                self._present.add(blob_id)
+
+        try:
+            for each in blobs:
+                hold(each)
+            yield hold
+        finally:
+            with self._lock:
+                self._held -= Counter(held)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there are no layers."""
+        return not self._present
+
+    def give_up(self, blobs: Sequence[str]) -> None:
+        """Do not keep the layers of a removed snapshot for the next one of the same sandbox."""
+        for key in [key for key, (saver, _) in self._savers.items() if saver.blobs == [*blobs]]:
+            del self._savers[key]
+
+    async def collect(self, needed: Collection[str], disks: Collection[str]) -> None:
+        """Remove the blobs that nothing needs.
+
+        Args:
+            needed: The blobs of all snapshots and sandboxes.
+            disks: The `SourceDisk.key` of each sandbox.
+        """
+        kept, size, now_s = set(needed), 0, time.monotonic()
+        for key, (saver, used_s) in reversed([*self._savers.items()]):
+            is_idle = now_s - used_s > _IDLE_S and not all(it in needed for it in saver.blobs)
+            if key not in disks or is_idle or size > _REMEMBERED_MAX:
+                del self._savers[key]
+            else:
+                kept.update(saver.blobs)
+                size += saver.size
+        directories = {}
+        with self._lock:
+            for blob_id in self._present - kept - self._held.keys():
+                with contextlib.suppress(FileNotFoundError):
+                    directories[blob_id] = self.chunks.discard(blob_id)
+                self._present.remove(blob_id)
+                self._whole.discard(blob_id)
+
+        def remove() -> None:
+            for blob_id, directory in directories.items():
+                self.files.release(blob_id)
+                self.fetcher.forget(blob_id)
+                self.chunks.remove(directory)
+
+        if directories:
+            await asyncio.to_thread(remove)
+
+    # ── load ──
+
+    @contextlib.contextmanager
+    def offered(self, blobs: Sequence[str], sources: Sequence[Source]) -> Iterator[None]:
+        """Ask some sources first for some blobs, during the block."""
+        self._offers.append(offer := (blobs, sources))
+        try:
+            yield
+        finally:
+            self._offers.remove(offer)
+
+    def _sources(self, blob_id: str) -> Iterator[Source]:
+        for blobs, sources in tuple(self._offers):
+            yield from sources if blob_id in blobs else ()
+        yield from self.find_sources(blob_id)
+
+    async def prepare(self, blobs: Sequence[str]) -> None:
+        """Get what a start needs of some held layers. What it then reads first is on its way.
+
+        Raises:
+            DataUnavailableError: The sources do not send it.
+            OSError: It cannot be stored.
+        """
+
+        def prepare(blob_id: str) -> None:
+            try:
+                blob = self.fetcher.open_for_mount(blob_id)
+            finally:
+                with self._lock:  # also if the call was cancelled, and holds it no longer
+                    self._present.add(blob_id)
+            with contextlib.suppress(RuntimeError):  # the agent stops
+                self._loaders.submit(fetch_first_reads, self.fetcher, blob)
+
+        for blob_id in blobs:
+            self.fetcher.try_again(blob_id)
+        calls = (self.run(prepare, each) for each in blobs)
+        for result in await asyncio.gather(*calls, return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+
+    def has_all(self, blobs: Iterable[str]) -> bool:
+        """Return whether all chunks of some layers are known to be here."""
+        return self._whole.issuperset(blobs)
+
+    async def complete(
+        self,
+        blobs: Sequence[str],
+        owner: str,
+        report: OnProgress = lambda _: None,
+        *,
+        can_wait: bool = False,
+    ) -> None:
+        """Get all chunks of some layers. The other arguments and the errors: see `fetch_all`."""
+
+        async def fetch(work: Callable[[], None], _size_bytes: int) -> None:
+            async with self._load_turns.turn(owner):
+                await self.run(work)
+
+        if missing := [each for each in blobs if each not in self._whole]:
+            with self.holding(missing):
+                await self.prepare(missing)
+                await fetch_all(self.fetcher, missing, self.run, fetch, report, can_wait=can_wait)
+                await self.run(self.files.note_complete, missing)
+                self._whole.update(missing)
+
+    async def sync(self) -> None:
+        """Make all layers survive a crash of the machine."""
+        await asyncio.to_thread(sync_path, self.chunks.directory)
+
+    def stack(self, blobs: Sequence[str]) -> tuple[StoredLayer, ...]:
+        """Return some layers as an overlay needs them, the topmost first."""
+        return tuple(StoredLayer(each, self.files) for each in reversed(blobs))
+
+    def failed_read(self, blobs: Sequence[str], mounted_s: float, since_s: float | None) -> str:
+        """Do what `ImageStore.failed_read` does, for the layers of a sandbox."""
+        if since_s is None:
+            missing = [each for each in blobs if each not in self._whole]
+            return self.files.failed_read(missing, mounted_s, mounted_s) if blobs else ""
+        return self.files.failed_read(blobs, mounted_s, since_s) if blobs else ""
+
+    # ── read; all layers must be held and complete ──
+
+    def tree(self, blobs: Sequence[str]) -> Tree:
+        """Return the files of some layers, the lowest first. Blocking. Raises an OSError."""
+        return self._level(tuple(blobs)).tree if blobs else {}
+
+    def _read_level(self, blobs: tuple[str, ...]) -> Level:
+        return read_level(self.chunks, blobs[-1], self.tree(blobs[:-1]))
+
+    def read(self, blobs: Sequence[str], piece: Piece) -> bytes:
+        """Return a piece of a file in some layers. Blocking. Raises an OSError."""
+        for blob_id in reversed(blobs):
+            path = f"{self.chunks.directory}/blobs/{blob_id}/{piece.chunk.hex()}"
+            if (descriptor := open_chunk(path, piece.chunk_bytes)) is not None:
+                with open(descriptor, "rb", buffering=0) as chunk:
+                    chunk.seek(piece.start)
+                    return chunk.read(piece.size)
+        raise OSError(errno.EIO, "a chunk of the snapshot is missing")
+
+    def make_disk(
+        self, blobs: Sequence[str], path: Path, size_bytes: int, on_part: Callable[[], None]
+    ) -> None:
+        """Create a disk with the files that this node cannot show as layers. Blocking.
+
+        Raises:
+            OSError: It cannot be written. An error of `on_part` ends the call too.
+        """
+        done_bytes = 0
+
+        def read(piece: Piece) -> bytes:
+            nonlocal done_bytes
+            on_part()
+            check_reserve(path.parent, done_bytes := done_bytes + piece.size)
+            return self.read(blobs, piece)
+
+        with new_disk(self._disks, path, size_bytes) as disk:
+            fill(disk, self.tree(blobs), read, is_whole=bool(self.files.problem))
+
+    # ── save ──
+
+    def has_saved(self, source: SourceDisk) -> bool:
+        """Return whether a save of a disk would read only what has changed since the last one."""
+        return source.key in self._savers
+
+    async def save(
+        self,
+        source: SourceDisk,
+        owner: str,
+        hold: Callable[[str], None],
+        check: Callable[[int], None] = lambda _: None,
+    ) -> Saved:
+        """Store the files of a sandbox, whose own layers must be complete. Nothing is synced.
+
+        Args:
+            source: Its disk.
+            owner: The project, which takes turns with others.
+            hold: From `holding`. It gets all layers of the result.
+            check: As for `Saver.save`, whose errors this raises.
+        """
+        saver = self._savers.get(source.key, (None,))[0]
+
+        def check_room(size_bytes: int) -> None:
+            check(size_bytes)
+            check_reserve(self.chunks.directory, size_bytes)
+
+        def save() -> Saved:
+            nonlocal saver
+            if saver is None:
+                base = (source.layers[: end + 1] for end in range(len(source.layers)))
+                saver = Saver(self.chunks, source.key, [*map(self._level, base)])
+            return saver.save(source, self._notes, hold, check_room)
+
+        for blob_id in (*source.layers, *(saver.blobs if saver else ())):
+            hold(blob_id)
+        async with self._save_turns.turn(owner):
+            saving = asyncio.get_running_loop().run_in_executor(self._readers, save)
+            try:
+                saved = await join_thread(saving, source.stop.set)
+            finally:
+                self._savers.pop(source.key, None)
+                if saver is not None and saver.size:
+                    self._savers[source.key] = saver, time.monotonic()
+        self._whole.update(blob_id for blob_id, _ in saved.layers)
+        return saved

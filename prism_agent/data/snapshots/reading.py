@@ -1,0 +1,363 @@
+"""Reads what has changed on the disk of a sandbox since it was read last (docs/adr/0181).
+
+A file is unchanged if `stat` says the same as before. That includes the time of its last change,
+which no program can set. Two kinds of writes would not change this time:
+
+- A second write within one tick of the kernel's clock. So a round waits for the next tick, and
+  trusts no file with a later time.
+- A write to a mapped page that is dirty already. So a round first writes all dirty pages to the
+  disk. The kernel then protects them again, and notes the time of the next write.
+
+If no file has a time after the beginning of a round, the round has seen the disk of that moment.
+"""
+
+import contextlib
+import errno
+import hashlib
+import os
+import stat
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+
+from prism_agent.data.chunks.blob import CHUNK_BYTES
+from prism_agent.data.disks.disk_copy import data_ranges
+from prism_agent.data.images.merged import overlay_attribute
+from prism_agent.data.snapshots.scan import Listing, Status, scan
+from prism_agent.data.snapshots.tree import (
+    MOUNTS,
+    UPPERS,
+    WHITEOUT,
+    Attributes,
+    Directory,
+    File,
+    Piece,
+    Tree,
+    below,
+    is_root,
+)
+from prism_agent.linux.libc import check, libc
+from prism_agent.linux.open_inside import open_deep
+from prism_agent.linux.user_namespace import owner_in_sandboxes
+from prism_contract.archive.attributes import read_attributes
+
+#: An attribute of the files with hard links in a layer, with their `File.link`. overlayfs copies it
+#: with the file, and no sandbox sees it.
+LINK_ATTRIBUTE: Final = b"trusted.prism.link"
+#: Smaller pieces share a chunk with their neighbours.
+_OWN_CHUNK_BYTES: Final = 64 * 1024
+#: The clock with which the kernel stamps files.
+_CLOCK_REALTIME_COARSE: Final = 5
+#: A file with a time further ahead was written before the clock was set back.
+_AHEAD_NS: Final = 10**9
+#: Where overlayfs keeps its copy of each file of a layer that has hard links, and was changed.
+_INDEXES: Final = frozenset(each.replace(b"upper", b"work/index") for each in UPPERS)
+_SAVED: Final = tuple(each + b"/" for each in (*UPPERS, MOUNTS))
+_OLD: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+#: Errors that mean that a program has removed or replaced a file.
+_GONE: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO, errno.EXDEV})
+#: Times of files, which must fit into 64 bits.
+_TIME_NS_MIN, _TIME_NS_MAX = -(2**63), 2**64 - 1
+
+
+class _ChangedError(Exception):
+    """A file has changed since the round began."""
+
+
+@dataclass(slots=True)
+class _Read:
+    """A directory on the disk, as a round has read it.
+
+    Attributes:
+        files: Those that were read while they did not change.
+        is_whole: Whether that is true for all of them, and for the directory.
+        redirect: As overlayfs notes the old path of a renamed directory; None: it is opaque.
+        replaces: Only in an index: by the name of a file, the `File.link` of its original.
+        merged: The last result of `_merge` for it, with the origin and the directory below it.
+    """
+
+    listing: Listing
+    files: dict[bytes, File] = field(default_factory=dict)
+    directories: set[bytes] = field(default_factory=set)
+    is_whole: bool = False
+    properties: File = WHITEOUT
+    redirect: bytes | None = b""
+    replaces: dict[bytes, int] = field(default_factory=dict)
+    merged: tuple[bytes | None, Directory | None, Directory] | None = None
+
+
+#: What is known of a disk: its directories by their inodes, each after its parent.
+Known = dict[int, _Read]
+
+
+class Round:
+    """Reads the changes on a disk once. Methods block.
+
+    Args:
+        disk: Descriptor of the top directory of the disk. All below it is hostile.
+        salt: Makes the numbers of hard links different from those of other disks.
+        store: Stores a chunk, and returns its digest.
+        on_part: Called again and again. An error in it ends the round.
+    """
+
+    def __init__(
+        self, disk: int, salt: str, store: Callable[[bytes], bytes], on_part: Callable[[], None]
+    ) -> None:
+        self._disk, self._salt, self._store, self._on_part = disk, salt, store, on_part
+        self._shift = owner_in_sandboxes(0)
+        self._began_ns = 0
+        #: The chunk that small pieces go into, and for each the list that waits for its `Piece`.
+        self._pack = bytearray()
+        self._packed: list[tuple[list[Piece], int, int, int]] = []
+        #: The files that were read, with their pieces, and each name that they have.
+        self._files: dict[Status, tuple[File, list[Piece], list[tuple[_Read, bytes]]]] = {}
+        #: Whether it has seen the disk of one moment.
+        self.is_exact = False
+
+    def read(self, known: Known) -> Known:
+        """Return what is known after reading the files that are not in `known`, or have changed.
+
+        Raises:
+            OSError: The disk cannot be read, or a chunk cannot be stored.
+        """
+        self._began_ns = _next_tick()
+        check(libc.syncfs(self._disk), "sync the sandbox's disk")
+        listings, self.is_exact = scan(self._disk)
+        found: Known = {}
+        for listing in listings:
+            if not ((listing.path + b"/").startswith(_SAVED) or listing.path in _INDEXES):
+                continue
+            read = known.get(listing.inode)
+            if read is not None and read.is_whole and read.listing.data == listing.data:
+                read.listing = listing  # a directory above it may have a new name
+            else:
+                read = self._read_directory(listing, read)
+            self.is_exact &= read.is_whole and listing.inode not in found
+            found[listing.inode] = read
+        self._close_pack()
+        for file, pieces, names in self._files.values():
+            ordered = tuple(sorted(pieces, key=lambda each: each.offset))
+            complete = msgspec.structs.replace(file, pieces=ordered)
+            for read, name in names:
+                read.files[name] = complete
+        return found
+
+    def _read_directory(self, listing: Listing, earlier: _Read | None) -> _Read:
+        read, unread = _Read(listing), list[tuple[bytes, Status]]()
+        before = {} if earlier is None else dict(earlier.listing.entries())
+        for name, fields in listing.entries():
+            if earlier is not None and before.get(name) == fields and name in earlier.files:
+                read.files[name] = earlier.files[name]
+                if name in earlier.replaces:
+                    read.replaces[name] = earlier.replaces[name]
+            elif (status := Status._make(fields)).mode == stat.S_IFDIR:
+                read.directories.add(name)
+            elif stat.S_ISCHR(status.mode) and not status.is_device:
+                read.files[name] = WHITEOUT
+            elif not status.is_device:  # no sandbox can create or open one
+                unread.append((name, status))
+        self._on_part()
+        with _unless_changed():
+            directory = open_deep(self._disk, listing.path, os.O_RDONLY | os.O_DIRECTORY)
+            try:
+                failed = [it for it in unread if not self._try_file(read, directory, *it)]
+                read.properties = self._properties(listing.status, self._attributes(directory))
+                is_opaque = overlay_attribute(directory, "opaque") == b"y"
+                read.redirect = None if is_opaque else overlay_attribute(directory, "redirect")
+                self._check(listing.status, os.fstat(directory))
+                read.is_whole = not failed
+            finally:
+                os.close(directory)
+        return read
+
+    def _try_file(self, read: _Read, directory: int, name: bytes, status: Status) -> bool:
+        with _unless_changed():
+            is_indexed = read.listing.path in _INDEXES
+            if is_indexed and not self._note_original(read, directory, name):
+                return True
+            if status not in self._files:
+                file, pieces = self._read_file(directory, name, status)
+                if status.links > 1 or is_indexed:
+                    digest = hashlib.sha256(f"{self._salt} {status.inode}".encode()).digest()
+                    file = msgspec.structs.replace(file, link=int.from_bytes(digest[:7]) + 1)
+                self._files[status] = file, pieces, []
+            self._files[status][2].append((read, name))
+            return True
+        return False
+
+    def _note_original(self, index: _Read, directory: int, name: bytes) -> bool:
+        """Note of which file an entry in an index is the copy. Return False if of the image's."""
+        path = b"/proc/self/fd/%d/%s" % (directory, name)
+        try:
+            value = os.getxattr(path, LINK_ATTRIBUTE, follow_symlinks=False)
+        except OSError as error:
+            if error.errno == errno.ENODATA:
+                return False
+            raise
+        index.replaces[name] = int.from_bytes(value)
+        return True
+
+    def _read_file(self, directory: int, name: bytes, status: Status) -> tuple[File, list[Piece]]:
+        pieces = list[Piece]()
+        if not stat.S_ISREG(status.mode):
+            try:
+                target = os.readlink(name, dir_fd=directory) if stat.S_ISLNK(status.mode) else b""
+            finally:
+                self._check(status, os.stat(name, dir_fd=directory, follow_symlinks=False))
+            return msgspec.structs.replace(self._properties(status), target=target), pieces
+        source = os.open(name, _OLD, dir_fd=directory)
+        try:
+            if (found := os.fstat(source)).st_ino != status.inode or not stat.S_ISREG(
+                found.st_mode
+            ):
+                raise _ChangedError
+            # A file that changes now is read too: a later round then only stores what differs.
+            # The search for data also waits for a write that has begun before this round.
+            for start, end in data_ranges(source, 0, status.size):
+                self._read_range(source, start, end, pieces)
+            file = self._properties(status, self._attributes(source))
+            self._check(status, os.fstat(source))
+        finally:
+            os.close(source)
+        return msgspec.structs.replace(file, size=status.size), pieces
+
+    def _read_range(self, source: int, offset: int, end: int, pieces: list[Piece]) -> None:
+        """Store a part of a file. Chunks end at fixed places, so a write changes only its own."""
+        while offset < end:
+            size = min(end - offset, CHUNK_BYTES - offset % CHUNK_BYTES)
+            if len(data := os.pread(source, size, offset)) != size:
+                raise _ChangedError
+            if size >= _OWN_CHUNK_BYTES:
+                self._on_part()
+                pieces.append(Piece(offset, size, self._store(data), size))
+            else:
+                if len(self._pack) + size > CHUNK_BYTES:
+                    self._close_pack()
+                self._packed.append((pieces, offset, size, len(self._pack)))
+                self._pack += data
+            offset += size
+
+    def _close_pack(self) -> None:
+        if self._pack:
+            self._on_part()
+            chunk = self._store(bytes(self._pack))
+            for pieces, offset, size, start in self._packed:
+                pieces.append(Piece(offset, size, chunk, len(self._pack), start))
+            self._pack, self._packed = bytearray(), []
+
+    def _check(self, scanned: Status, found: os.stat_result) -> None:
+        is_young = self._began_ns <= scanned.changed_ns <= time.time_ns() + _AHEAD_NS
+        if is_young or not scanned.describes(found):
+            raise _ChangedError
+
+    def _attributes(self, descriptor: int) -> Attributes:
+        found = read_attributes(descriptor, lambda number: number - self._shift)
+        return tuple(sorted(found.items()))
+
+    def _properties(self, status: Status, attributes: Attributes = ()) -> File:
+        time_ns = min(
+            max(status.modified_s * 10**9 + status.modified_ns, _TIME_NS_MIN), _TIME_NS_MAX
+        )
+        # Without root, a few directories belong to the agent, which has no id in sandboxes.
+        uid, gid = max(0, status.uid - self._shift), max(0, status.gid - self._shift)
+        return File(status.mode, uid, gid, time_ns, attributes)
+
+
+def _next_tick() -> int:
+    """Return a time that is later than that of all changes so far, and not later than any other."""
+    now_ns = time.time_ns()
+    while (tick_ns := time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)) <= now_ns:
+        time.sleep(0.001)
+        now_ns = min(now_ns, time.time_ns())  # somebody may set the clock back
+    return tick_ns
+
+
+@contextlib.contextmanager
+def _unless_changed() -> Iterator[None]:
+    """End a block early if a program changes or removes what it reads."""
+    try:
+        yield
+    except _ChangedError:
+        pass
+    except OSError as error:
+        if error.errno not in _GONE:
+            raise
+
+
+def build_tree(known: Known, base: Tree) -> Tree:
+    """Return the files that overlayfs shows if a disk lies on the layers of a snapshot.
+
+    Args:
+        known: The result of a round that was exact.
+        base: The tree of these layers; empty if there are none.
+
+    Raises:
+        OSError: An attribute of overlayfs is invalid.
+    """
+    tree, replaced = dict[bytes, Directory](), dict[int, File]()
+    #: By its path: the path in `base` at which overlayfs looks for the lower part of a directory.
+    lower_paths: dict[bytes, bytes | None] = {}
+    for read in known.values():
+        path = read.listing.path
+        if path in _INDEXES:
+            replaced.update((link, read.files[name]) for name, link in read.replaces.items())
+            continue
+        lower_path = lower_paths[path] = _lower_path(path, read.redirect, lower_paths)
+        lower = base.get(lower_path or b"")
+        origin = lower.origin if lower else _origin_in_image(base, lower_path)
+        if read.merged is None or read.merged[0] != origin or read.merged[1] is not lower:
+            read.merged = origin, lower, _merge(read, origin, lower)
+        tree[path] = merged = read.merged[2]
+        if lower_path and lower:
+            for name in merged.directories - read.directories:
+                for each in below(base, lower_path + b"/" + name):
+                    tree[path + each[len(lower_path) :]] = base[each]
+    for path, directory in tree.items() if replaced else ():
+        if not directory.links.isdisjoint(replaced):
+            files = {name: replaced.get(file.link, file) for name, file in directory.files.items()}
+            tree[path] = msgspec.structs.replace(directory, files=files)
+    return tree
+
+
+def _lower_path(
+    path: bytes, redirect: bytes | None, lower_paths: dict[bytes, bytes | None]
+) -> bytes | None:
+    if path.startswith(MOUNTS):
+        return None
+    if is_root(path):
+        return path
+    if redirect is None:
+        return None
+    parent, _, name = path.rpartition(b"/")
+    above, old = lower_paths[parent], redirect or name
+    if old.startswith(b"/"):
+        above, old = path[: len(UPPERS[0])], old[1:]
+    if 0 in old or not {b"", b".", b".."}.isdisjoint(old.split(b"/")):
+        raise OSError(errno.EINVAL, "a directory was renamed from an invalid path")
+    return None if above is None else above + b"/" + old
+
+
+def _origin_in_image(base: Tree, path: bytes | None) -> bytes | None:
+    """Return which directory of the image shows at a path that a tree does not have."""
+    if path is None:
+        return None
+    names = list[bytes]()
+    while path not in base and not is_root(path):
+        path, _, name = path.rpartition(b"/")
+        names.insert(0, name)
+    if (nearest := base.get(path)) is None:
+        return b"/".join(names)
+    return None if names[0] in nearest.files else nearest.origin_of(b"/".join(names))
+
+
+def _merge(read: _Read, origin: bytes | None, lower: Directory | None) -> Directory:
+    files, directories = read.files, frozenset(read.directories)
+    if lower is not None:
+        kept = {name: it for name, it in lower.files.items() if name not in directories}
+        files, directories = kept | files, directories | (lower.directories - files.keys())
+    if origin is None and any(file is WHITEOUT for file in read.files.values()):
+        files = {name: file for name, file in files.items() if file is not WHITEOUT}
+    return Directory(read.properties, origin, files, directories)

@@ -1,0 +1,286 @@
+"""Saves the files of a sandbox as layers, at the cost of what has changed (docs/adr/0181)."""
+
+import contextlib
+import errno
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from prism_agent.data.chunks.blob import INDEX, name_of
+from prism_agent.data.chunks.store import ChunkStore
+from prism_agent.data.disks.disk import Disks, mount_again, wait_until_released
+from prism_agent.data.disks.freeze import noting_freeze
+from prism_agent.data.snapshots import layer
+from prism_agent.data.snapshots.reading import Known, Round, build_tree
+from prism_agent.data.snapshots.snapshot import SourceDisk
+from prism_agent.data.snapshots.tree import (
+    FILES_MAX,
+    MOUNTS,
+    UPPERS,
+    Change,
+    Tree,
+    apply,
+    changes_between,
+)
+from prism_contract.errors import SandboxGoneError, WrongStateError
+from prism_contract.limits import MIB, SNAPSHOT_LAYERS_MAX
+
+#: Rounds while the programs of the sandbox can write. The next one makes their writes wait.
+_ROUNDS: Final = 3
+#: Another such round follows only if the last one has taken this long, and so was worth it.
+_LONG_ROUND_S: Final = 0.1
+#: Without root, nothing can make writes wait. So the rounds go on, until one finds a quiet moment.
+_QUIET_WAIT_S, _QUIET_ROUNDS = 5.0, 5
+#: A new layer takes in the one below it, unless that has this many times more files and chunks, and
+#: more than a minimum. So a snapshot has few layers, and no file is listed again often.
+_GROWTH, _WEIGHT_MIN = 4, 64
+#: All layers become one if they have more data than twice that of the files, and this much more.
+_GARBAGE_BYTES: Final = 16 * MIB
+
+
+class Level(NamedTuple):
+    """A layer, together with the layers below it.
+
+    Attributes:
+        blob: The id of its blob.
+        tree: The files of all of them.
+        chunks: The sizes of its own chunks, by their names.
+        weight: The number of its own files and pieces. That is what it costs to list them again.
+        data_bytes: Size of its own files.
+    """
+
+    blob: str
+    tree: Tree
+    chunks: dict[str, int]
+    weight: int
+    data_bytes: int
+
+
+class Saved(NamedTuple):
+    """The files of a sandbox at one moment.
+
+    Attributes:
+        layers: The id of each blob and the size of its chunks, the lowest first.
+        data_bytes: Size of all their chunks. Equal ones count once.
+        added_bytes: Size of those that the layers `added_to` do not have.
+        needs_disk: Whether a sandbox must get some of the files on its disk before it starts.
+    """
+
+    layers: tuple[tuple[str, int], ...]
+    data_bytes: int
+    added_bytes: int
+    added_to: tuple[str, ...]
+    needs_disk: bool
+
+
+def read_level(chunks: ChunkStore, blob_id: str, lower: Tree) -> Level:
+    """Return a layer whose chunks are on this node. Blocking.
+
+    Raises:
+        OSError: It is damaged.
+    """
+    blob = chunks.open(blob_id)
+    try:
+        changes = layer.read_manifest(blob)
+        tree = apply(lower, changes)
+    except ValueError as error:
+        raise OSError(errno.EIO, f"a layer is damaged: {error}") from None
+    if sum(1 + len(each.files) for each in tree.values()) > 2 * FILES_MAX:
+        raise OSError(errno.E2BIG, "it has too many files")
+    sizes = {blob.index.name(number): blob.index.size(number) for number in range(blob.index.count)}
+    return Level(blob_id, tree, sizes, _weight(changes), _data_bytes(changes))
+
+
+class Saver:
+    """Saves one disk again and again, and remembers what it has read. For one thread at a time.
+
+    Args:
+        chunks: Stores the layers.
+        key: The `SourceDisk.key`.
+        base: The layers on which the disk lies, the lowest first.
+    """
+
+    def __init__(self, chunks: ChunkStore, key: str, base: Sequence[Level]) -> None:
+        self._chunks, self._key = chunks, key
+        self._base: Tree = base[-1].tree if base else {}
+        #: The layers of the last save. They have the chunks of all files in `_known`.
+        self._levels = [*base]
+        self._known: Known = {}
+        #: The number of files that it remembers.
+        self.size = 0
+
+    @property
+    def blobs(self) -> list[str]:
+        """The ids of the blobs that must stay as long as it is used."""
+        return [each.blob for each in self._levels]
+
+    def save(
+        self,
+        source: SourceDisk,
+        notes: Path,
+        hold: Callable[[str], None],
+        check: Callable[[int], None],
+    ) -> Saved:
+        """Store the files that the disk has now. Blocking. Nothing is synced.
+
+        Args:
+            source: The disk.
+            notes: As for `noting_freeze`.
+            hold: Keeps a new blob.
+            check: Called with the size of the new chunks, before each one. An error ends the call.
+
+        Raises:
+            OSError: The disk cannot be read, or the layer cannot be stored.
+            SandboxGoneError: `source.stop` was set.
+            WrongStateError: The files keep changing, and nothing can make that wait.
+        """
+        draft = _Draft(self._chunks, self._levels, check)
+        try:
+            known = self._read(source, notes, draft)
+            tree = build_tree(known, self._base)
+            levels, changes = _plan(self._levels, tree)
+            if changes:
+                levels.append(draft.finish(changes, tree, hold))
+        finally:
+            self._chunks.remove(draft.directory)
+        earlier, self._levels, self._known = self._levels, levels, known
+        self.size = sum(1 + len(each.files) for each in tree.values())
+        return _describe(levels, earlier)
+
+    def _read(self, source: SourceDisk, notes: Path, draft: "_Draft") -> Known:
+        """Read the disk until a round has seen it at one moment."""
+        known, can_freeze = self._known, source.path.is_file()
+
+        def check_stop() -> None:
+            if source.stop.is_set():
+                raise SandboxGoneError("the sandbox was stopped during the snapshot")
+
+        def is_exact() -> bool:
+            nonlocal known
+            check_stop()
+            known = (this := Round(disk, self._key, draft.store, check_stop)).read(known)
+            return this.is_exact
+
+        with _opened(source) as disk:
+            for _ in range(_ROUNDS):
+                began_s = time.monotonic()
+                if is_exact():
+                    return known
+                if time.monotonic() - began_s < _LONG_ROUND_S:
+                    break
+            if source.guest is not None and can_freeze:
+                with noting_freeze(notes, source.path), source.guest.freeze_disk():
+                    if is_exact():
+                        return known
+            rounds, end_s = 0, time.monotonic() + _QUIET_WAIT_S
+            while (rounds := rounds + 1) <= _QUIET_ROUNDS or time.monotonic() < end_s:
+                if is_exact():
+                    return known
+        raise WrongStateError(
+            "the files of the sandbox keep changing, and an agent without root cannot make its "
+            "writes wait: pause or stop the sandbox first",
+            reason="SANDBOX_RUNNING",
+        )
+
+
+class _Draft:
+    """The directory of a new layer, which first collects all chunks that the rounds read."""
+
+    def __init__(
+        self, chunks: ChunkStore, earlier: Sequence[Level], check: Callable[[int], None]
+    ) -> None:
+        self._chunks, self._earlier, self._check = chunks, earlier, check
+        self.directory = chunks.new_directory()
+        self._names = set[str]()
+        self._size_bytes = 0
+
+    def store(self, data: bytes) -> bytes:
+        name = name_of(data)
+        if name not in self._names and not any(name in each.chunks for each in self._earlier):
+            self._size_bytes += len(data)
+            self._check(self._size_bytes)
+            self._chunks.put(self.directory, name, data)
+            self._names.add(name)
+        return bytes.fromhex(name)
+
+    def finish(self, changes: list[Change], tree: Tree, hold: Callable[[str], None]) -> Level:
+        try:
+            encoded = layer.encode(changes, tree)
+        except ValueError as error:
+            raise OSError(errno.EFBIG, str(error)) from None
+        sizes = {digest.hex(): size for digest, size in encoded.data.items()}
+        sizes.update((self.store(data).hex(), len(data)) for data in encoded.new)
+        for name in self._names - sizes.keys():  # its file has changed again
+            self._chunks.remove_chunk(self.directory, name)
+        for name in sizes.keys() - self._names:
+            having = next(each for each in self._earlier if name in each.chunks)
+            self._chunks.share_chunk(having.blob, self.directory, name, sizes[name])
+        self._chunks.put_index(self.directory, encoded.listed)
+        hold(blob_id := name_of(encoded.listed))
+        self._chunks.keep(self.directory, blob_id)
+        sizes[f"{INDEX} {blob_id}"] = len(encoded.listed)
+        return Level(blob_id, tree, sizes, _weight(changes), _data_bytes(changes))
+
+
+def _plan(levels: Sequence[Level], tree: Tree) -> tuple[list[Level], list[Change]]:
+    """Return the layers that a new snapshot keeps, and the changes of its own layer, if any."""
+    kept, data_bytes = [*levels], sum(each.data_bytes for each in tree.values())
+    while kept:
+        changes = changes_between(kept[-1].tree, tree)
+        if changes == []:
+            return kept, []
+        if changes is None:
+            break
+        all_bytes = sum(each.data_bytes for each in kept) + _data_bytes(changes)
+        if all_bytes > 2 * data_bytes + _GARBAGE_BYTES:
+            break
+        is_large = kept[-1].weight > max(_WEIGHT_MIN, _GROWTH * _weight(changes))
+        if is_large and len(kept) < SNAPSHOT_LAYERS_MAX:
+            return kept, changes
+        kept.pop()
+    return [], changes_between({}, tree) or []
+
+
+def _weight(changes: Sequence[Change]) -> int:
+    files = (file for each in changes for file in each.directory.files.values())
+    return len(changes) + sum(len(file.pieces) or 1 for file in files)
+
+
+def _data_bytes(changes: Sequence[Change]) -> int:
+    return sum(each.directory.data_bytes for each in changes)
+
+
+def _describe(levels: Sequence[Level], earlier: Sequence[Level]) -> Saved:
+    chunks = {name: size for level in levels for name, size in level.chunks.items()}
+    top = levels[-1]
+    added = [] if any(top is each for each in earlier) else top.chunks
+    # A new disk has plain upper directories, and overlayfs shows their properties, not the layers'.
+    roots = [top.tree[each].properties for each in UPPERS if each in top.tree]
+    has_own_root = any(
+        (it.mode & 0o7777, it.uid, it.gid, it.attributes) != (0o755, 0, 0, ()) for it in roots
+    )
+    return Saved(
+        tuple((level.blob, sum(level.chunks.values())) for level in levels),
+        sum(chunks.values()),
+        sum(chunks[name] for name in added if not any(name in each.chunks for each in earlier)),
+        tuple(each.blob for each in earlier),
+        has_own_root or MOUNTS in top.tree,
+    )
+
+
+@contextlib.contextmanager
+def _opened(source: SourceDisk) -> Iterator[int]:
+    """Return a descriptor of the top directory of a disk."""
+    with contextlib.ExitStack() as stack:
+        path = source.path
+        if path.is_file():
+            if source.guest is None:
+                wait_until_released(path)
+            mount = Disks.mount(path) if source.guest is None else mount_again(path)
+            stack.callback(os.close, mount)
+            path = Path(f"/proc/self/fd/{mount}")
+        top = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        stack.callback(os.close, top)
+        yield top

@@ -1,0 +1,258 @@
+"""The files of a snapshot as plain data, and the layers that lead from one tree to the next.
+
+A *tree* has all that a sandbox has changed in its image, with the paths that the files have on a
+disk: `0/upper/etc/motd` for `/etc/motd`, `1/upper` and so on for the system directories of the
+image `host`, and `mounts` for the directories that the sandbox's own mounts show.
+
+Nothing in a tree is ever changed. So two trees share the directories in which they are equal.
+"""
+
+import stat
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
+from typing import Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from prism_contract.archive.attributes import is_copied
+
+#: Files and directories of a tree. Each takes about 500 bytes of the agent's memory.
+FILES_MAX: Final = 1_500_000
+#: Size of the paths of all its directories.
+PATHS_BYTES_MAX: Final = 128 * 1024 * 1024
+#: The directories that are the upper ones of overlays, and that with the sandbox's own mounts.
+UPPERS: Final = tuple(b"%d/upper" % number for number in range(8))
+MOUNTS: Final = b"mounts"
+_KINDS: Final = frozenset({stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK})
+_ID_MAX: Final = 2**32 - 2
+_DIGEST_BYTES, _NAME_BYTES_MAX = 32, 255
+
+Attributes: TypeAlias = tuple[tuple[bytes, bytes], ...]
+
+
+class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A part of a file that is no hole: `size` bytes at `offset`, from `start` on in a chunk."""
+
+    offset: int
+    size: int
+    chunk: bytes
+    chunk_bytes: int
+    start: int = 0
+
+
+class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Anything but a directory. The ids are those in the sandbox.
+
+    Attributes:
+        mode: Its type and permissions.
+        attributes: Its extended attributes, in the order of their names.
+        target: Of a symbolic link.
+        link: Equal for the hard links of one file; 0: it has none.
+    """
+
+    mode: int
+    uid: int = 0
+    gid: int = 0
+    modified_ns: int = 0
+    attributes: Attributes = ()
+    size: int = 0
+    pieces: tuple[Piece, ...] = ()
+    target: bytes = b""
+    link: int = 0
+
+
+#: Stands for a removed file or directory. It hides what the image has under its name, if anything.
+WHITEOUT: Final = File(stat.S_IFCHR)
+
+
+class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
+    """A directory.
+
+    Attributes:
+        properties: Its mode, owner, time and attributes.
+        origin: The directory of the image whose files it shows too, relative to the root of its
+            overlay. That is another path than its own if it was renamed. None: it shows none.
+        files: By their names.
+        directories: The names of the directories in it that are in the tree.
+    """
+
+    properties: File
+    origin: bytes | None
+    files: dict[bytes, File]
+    directories: frozenset[bytes] = frozenset()
+
+    @cached_property
+    def links(self) -> frozenset[int]:
+        """The `link` of each of its files that has hard links."""
+        return frozenset(file.link for file in self.files.values() if file.link)
+
+    @cached_property
+    def data_bytes(self) -> int:
+        """Size of the data of its files."""
+        return sum(piece.size for file in self.files.values() for piece in file.pieces)
+
+    def origin_of(self, name: bytes) -> bytes | None:
+        """Return the origin of a directory in it that was neither renamed nor replaced."""
+        return None if self.origin is None else join(self.origin, name)
+
+
+#: The directories by their paths. Each one comes after its parent.
+Tree: TypeAlias = Mapping[bytes, Directory]
+
+
+class Change(NamedTuple):
+    """A directory in a layer.
+
+    Attributes:
+        directory: With only the files that have changed, and without `directories`.
+        is_new: Whether it hides what the earlier layers have at its path.
+    """
+
+    path: bytes
+    directory: Directory
+    is_new: bool
+
+
+def join(path: bytes, name: bytes) -> bytes:
+    """Return the path of a name in a directory. The empty path is the root."""
+    return path + b"/" + name if path else name
+
+
+def is_root(path: bytes) -> bool:
+    """Return whether a path is one of those that have no parent in a tree."""
+    return path == MOUNTS or path in UPPERS
+
+
+def below(tree: Tree, top: bytes) -> Iterator[bytes]:
+    """Yield the path of a directory, and of all directories in it, each after its parent."""
+    waiting = [top]
+    while waiting:
+        yield (path := waiting.pop())
+        waiting += (path + b"/" + name for name in tree[path].directories)
+
+
+def changes_between(old: Tree, new: Tree) -> list[Change] | None:
+    """Return the layer that turns one tree into a later one of the same sandbox.
+
+    It is empty if they are equal. It is None if a directory of the image has got another path:
+    overlayfs would look for its files in the earlier layers, so only the lowest layer can say that.
+    """
+    changed: dict[bytes, dict[bytes, File]] = {}
+    fresh, links = set[bytes](), set[int]()
+    for path, directory in new.items():
+        above, _, name = path.rpartition(b"/")
+        earlier = old.get(path)
+        if earlier is None or above in fresh or earlier.origin != directory.origin:
+            if old and not is_root(path) and directory.origin is not None:
+                is_hidden = earlier is not None or (above in old and name in old[above].files)
+                if is_hidden or directory.origin != new[above].origin_of(name):
+                    return None
+            fresh.add(path)
+            changed[path] = directory.files
+            links |= directory.links | (earlier.links if earlier else set())
+        elif earlier is not directory and earlier != directory:
+            changed[path] = files = _changed_files(earlier, directory)
+            links.update(file.link for file in files.values())
+            names = (*files, *(directory.directories - earlier.directories))
+            links.update(earlier.files.get(each, WHITEOUT).link for each in names)
+    for path in old.keys() - new.keys():
+        links |= old[path].links
+    # Hard links work only within a layer, so all names of a file go together.
+    for path, directory in new.items() if links - {0} else ():
+        if not links.isdisjoint(directory.links):
+            named = {
+                name: it for name, it in directory.files.items() if it.link and it.link in links
+            }
+            changed[path] = changed.get(path, {}) | named
+    return _with_parents(new, changed, fresh)
+
+
+def _changed_files(old: Directory, new: Directory) -> dict[bytes, File]:
+    before = old.files
+    files = {
+        name: file
+        for name, file in new.files.items()
+        if (earlier := before.get(name)) is not file and earlier != file
+    }
+    removed = (before.keys() | old.directories) - new.files.keys() - new.directories
+    return files | dict.fromkeys(sorted(removed), WHITEOUT)
+
+
+def _with_parents(
+    tree: Tree, changed: dict[bytes, dict[bytes, File]], fresh: set[bytes]
+) -> list[Change]:
+    for path in tuple(changed):
+        while not is_root(path) and (path := path.rpartition(b"/")[0]) not in changed:
+            changed[path] = {}
+    return [
+        Change(path, Directory(tree[path].properties, tree[path].origin, files), path in fresh)
+        for path, files in sorted(changed.items(), key=lambda each: each[0].split(b"/"))
+    ]
+
+
+def apply(old: Tree, changes: Iterable[Change]) -> Tree:
+    """Return the tree that a layer makes of another one. The layer may come from a hostile node.
+
+    Raises:
+        ValueError: No sandbox can have these files.
+    """
+    tree, children = dict(old), dict[bytes, set[bytes]]()
+
+    def remove(top: bytes) -> None:
+        for each in [*below(tree, top)] if top in tree else ():
+            del tree[each]
+
+    for path, change, is_new in changes:
+        above, _, name = path.rpartition(b"/")
+        if path in children or not (is_root(path) or above in children):
+            raise ValueError("a directory is listed twice, or before its parent")
+        _check_directory(path, change)
+        if is_new:
+            remove(path)
+        earlier = tree.get(path, Directory(WHITEOUT, None, {}))
+        for replaced in earlier.directories & change.files.keys():
+            remove(path + b"/" + replaced)
+        files = earlier.files | change.files
+        if change.origin is None:
+            files = {key: file for key, file in files.items() if file != WHITEOUT}
+        children[path] = {*(earlier.directories - change.files.keys())}
+        tree[path] = Directory(change.properties, change.origin, files)
+        if not is_root(path):
+            tree[above].files.pop(name, None)
+            children[above].add(name)
+    for path, names in children.items():
+        tree[path] = msgspec.structs.replace(tree[path], directories=frozenset(names))
+    return tree
+
+
+def _check_directory(path: bytes, directory: Directory) -> None:
+    origin = directory.origin.split(b"/") if directory.origin else ()
+    for name in (path.rpartition(b"/")[2], *origin, *directory.files):
+        if name in (b"", b".", b"..") or b"/" in name or 0 in name or len(name) > _NAME_BYTES_MAX:
+            raise ValueError("a file has an invalid name")
+    if not stat.S_ISDIR(directory.properties.mode):
+        raise ValueError("a directory has another type")
+    _check_file(directory.properties)
+    for file in directory.files.values():
+        if stat.S_IFMT(file.mode & 0xFFFF) not in _KINDS and file != WHITEOUT:
+            raise ValueError("a file has an unknown type")
+        _check_file(file)
+
+
+def _check_file(file: File) -> None:
+    is_valid = (
+        0 <= file.mode <= 0xFFFF
+        and 0 <= file.uid <= _ID_MAX
+        and 0 <= file.gid <= _ID_MAX
+        and 0 <= file.size < 1 << 63
+        and file.link >= 0
+        and 0 not in file.target
+        and all(is_copied(name) for name, _ in file.attributes)
+    )
+    end = 0
+    for piece in file.pieces:
+        is_valid &= piece.offset >= end and len(piece.chunk) == _DIGEST_BYTES
+        is_valid &= 0 <= piece.start < piece.start + piece.size <= piece.chunk_bytes
+        end = piece.offset + piece.size
+    if not is_valid or end > file.size:
+        raise ValueError("a file has invalid properties")

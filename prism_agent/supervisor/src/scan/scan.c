@@ -1,0 +1,152 @@
+#define _GNU_SOURCE
+#include "scan.h"
+
+#include <dirent.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <stdbool.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/resource.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+/* Each level keeps a descriptor. No path that a program can open has more parts. */
+#define DEPTH_MAX 2048
+/* Like FILES_MAX in data/snapshots/tree.py. */
+#define FILES_MAX 1500000
+
+struct buffer {
+    char *data;
+    size_t size, capacity;
+};
+
+static bool has_changed;
+static unsigned long file_count;
+
+static _Noreturn void fail(const char *reason)
+{
+    fprintf(stderr, "%s\n", reason);
+    exit(1);
+}
+
+/* Fail, unless the error only means that a program has changed the directory. */
+static void note_change(void)
+{
+    if (errno != ENOENT && errno != ENOTDIR && errno != ELOOP && errno != ESTALE)
+        fail(strerror(errno));
+    has_changed = true;
+}
+
+static void append(struct buffer *buffer, const void *data, size_t size)
+{
+    if (buffer->size + size > buffer->capacity) {
+        buffer->capacity = 2 * (buffer->size + size);
+        if (!(buffer->data = realloc(buffer->data, buffer->capacity)))
+            fail(strerror(ENOMEM));
+    }
+    memcpy(buffer->data + buffer->size, data, size);
+    buffer->size += size;
+}
+
+static void print(const void *data, size_t size)
+{
+    if (size > 0 && fwrite(data, size, 1, stdout) != 1)
+        fail(strerror(errno));
+}
+
+static struct scanned_file describe(const struct stat *status)
+{
+    /* All whiteouts are links to one inode, whose times say nothing. */
+    if (S_ISCHR(status->st_mode) && status->st_rdev == 0)
+        return (struct scanned_file){.mode = S_IFCHR};
+    return (struct scanned_file){
+        .inode = status->st_ino, .size = status->st_size,
+        .changed_ns = (int64_t)((uint64_t)status->st_ctim.tv_sec * 1000000000 + (uint64_t)status->st_ctim.tv_nsec),
+        .modified_s = status->st_mtim.tv_sec, .modified_ns = (uint32_t)status->st_mtim.tv_nsec,
+        .mode = status->st_mode, .uid = status->st_uid, .gid = status->st_gid,
+        .links = (uint32_t)status->st_nlink, .device = status->st_rdev != 0};
+}
+
+static void list(int directory, struct buffer *files, struct buffer *names)
+{
+    static _Alignas(struct dirent64) char entries[64 * 1024];
+    struct stat status;
+    ssize_t size;
+    while ((size = getdents64(directory, entries, sizeof entries)) > 0)
+        for (char *at = entries; at < entries + size; at += ((struct dirent64 *)at)->d_reclen) {
+            const struct dirent64 *entry = (struct dirent64 *)at;
+            struct scanned_file file = {.mode = S_IFDIR};
+            if (strcmp(entry->d_name, ".") == 0 || strcmp(entry->d_name, "..") == 0)
+                continue;
+            if (++file_count > FILES_MAX)
+                fail("it has more than 1,500,000 new and changed files");
+            if (entry->d_type != DT_DIR) {
+                if (fstatat(directory, entry->d_name, &status, AT_SYMLINK_NOFOLLOW) != 0) {
+                    note_change();
+                    continue;
+                }
+                if (!S_ISDIR(status.st_mode))
+                    file = describe(&status);
+            }
+            append(files, &file, sizeof file);
+            append(names, entry->d_name, strlen(entry->d_name) + 1);
+        }
+    if (size < 0)
+        note_change();
+}
+
+static void scan_directory(int directory, const char *name, uint32_t depth)
+{
+    struct buffer files = {0}, names = {0};
+    struct stat status;
+    if (depth > DEPTH_MAX)
+        fail("it has directories that are nested more than 2,000 levels deep");
+    list(directory, &files, &names);
+    if (fstat(directory, &status) != 0)
+        fail(strerror(errno));
+    struct scanned_directory header = {
+        depth, (uint32_t)strlen(name), (uint32_t)(files.size / sizeof(struct scanned_file)),
+        (uint32_t)names.size, describe(&status)};
+    print(&header, sizeof header);
+    print(name, header.name_bytes);
+    print(files.data, files.size);
+    print(names.data, names.size);
+    const char *child = names.data;
+    for (uint32_t i = 0; i < header.count; i++, child += strlen(child) + 1) {
+        if (((struct scanned_file *)files.data)[i].mode != S_IFDIR)
+            continue;
+        /* Overlays keep unfinished files in N/work/work, and fsck what it has found. */
+        if ((depth == 2 && strcmp(name, "work") == 0 && strcmp(child, "work") == 0) ||
+            (depth == 0 && strcmp(child, "lost+found") == 0))
+            continue;
+        int opened = openat(directory, child, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
+        if (opened < 0) {
+            note_change();
+            continue;
+        }
+        scan_directory(opened, child, depth + 1);
+        close(opened);
+    }
+    free(files.data);
+    free(names.data);
+}
+
+int scan(void)
+{
+    static char output[256 * 1024];
+    struct rlimit limit;
+    if (getrlimit(RLIMIT_NOFILE, &limit) == 0) {
+        limit.rlim_cur = limit.rlim_max;
+        setrlimit(RLIMIT_NOFILE, &limit);
+    }
+    setvbuf(stdout, output, _IOFBF, sizeof output);
+    int top = openat(STDIN_FILENO, ".", O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+    if (top < 0)
+        fail(strerror(errno));
+    scan_directory(top, "", 0);
+    if (fflush(stdout) != 0)
+        fail(strerror(errno));
+    return has_changed ? SCAN_CHANGED : 0;
+}

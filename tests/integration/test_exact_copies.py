@@ -1,0 +1,142 @@
+"""A sandbox from a snapshot has the files of its original, and behaves like it.
+
+PRISM_COPY_ROUNDS sets the number of copies in each test, and PRISM_COPY_SEED the random changes.
+"""
+
+import os
+import random
+import time
+from pathlib import Path
+
+import pytest
+
+from prism_client import AsyncSandbox
+from tests import random_files
+from tests.integration.test_catalogue import Cluster, pytestmark, start  # noqa: F401
+
+ROUNDS = int(os.environ.get("PRISM_COPY_ROUNDS", "8"))
+SEED = int(os.environ.get("PRISM_COPY_SEED", "1"))
+PROGRAM = Path(random_files.__file__).read_text(encoding="utf-8")
+
+
+async def python(sandbox: AsyncSandbox, program: str, *arguments: object) -> list[str]:
+    done = await sandbox.exec(["python3", "-c", program, *map(str, arguments)], user="root")
+    assert done.exit_code == 0, done.stderr
+    return done.stdout.splitlines()
+
+
+async def copy_of(cluster: Cluster, sandbox: AsyncSandbox, name: str, node: str) -> AsyncSandbox:
+    await sandbox.snapshot(name)
+    copy = await cluster.prism.create(snapshot=name, node_selector={"n": node})
+    await cluster.prism.snapshots.delete(name)
+    return copy
+
+
+@pytest.mark.timeout(120 + 30 * ROUNDS)
+async def test_copies_of_copies_on_other_nodes_stay_equal_under_random_changes(
+    tmp_path: Path,
+) -> None:
+    choice = random.Random(SEED)
+    async with start(tmp_path, "one", "two") as cluster:
+        began_ns = time.time_ns()
+        # This one never becomes a copy, so its kernel says what is right.
+        model, sandbox = [await cluster.prism.create(node_selector={"n": "one"}) for _ in "12"]
+        # Many files, so that later steps get layers of their own.
+        for each in (model, sandbox):
+            await each.exec("mkdir /srv/many; cd /srv/many; seq 9000 | xargs touch", user="root")
+        for number in range(ROUNDS):
+            for step in range(choice.randint(1, 4)):
+                change = "change", choice.randrange(10**9), choice.choice((1, 5, 20, 80))
+                assert await python(sandbox, PROGRAM, *change) == await python(
+                    model, PROGRAM, *change
+                )
+                await sandbox.snapshot(f"step-{number}-{step}")
+            files = await python(sandbox, PROGRAM, "describe", began_ns)
+            copy = await copy_of(cluster, sandbox, f"copy-{number}", choice.choice(("one", "two")))
+            await sandbox.delete()
+            sandbox = copy
+            assert await python(copy, PROGRAM, "describe", began_ns) == files
+            assert await python(copy, PROGRAM, "describe") == await python(
+                model, PROGRAM, "describe"
+            )
+
+
+#: Two files have the same number, except while the first one is ahead. No write is a system call.
+_MAPPED = """
+import mmap, os
+pages = [mmap.mmap(os.open(name, os.O_RDWR), 4096) for name in ("first", "second")]
+for number in range(1, 10**12):
+    for page in pages:
+        memoryview(page).cast("Q")[0] = number
+"""
+_READ_MAPPED = """
+print(*(int.from_bytes(open(it, "rb").read(8), "little") for it in ("first", "second")), sep="\\n")
+"""
+#: Each transaction moves money between two accounts.
+_SQLITE = """
+import random, sqlite3, sys
+db = sqlite3.connect(sys.argv[1])
+db.execute("pragma journal_mode=" + sys.argv[1])
+db.execute("create table accounts(id integer primary key, money, filler)")
+db.executemany("insert into accounts values(?, 0, randomblob(3000))", [[n] for n in range(500)])
+db.commit()
+open(sys.argv[1] + ".ready", "w").close()
+while True:
+    for change in ((7, random.randrange(500)), (-7, random.randrange(500))):
+        db.execute("update accounts set money = money + ? where id = ?", change)
+    db.commit()
+"""
+_CHECK_SQLITE = """
+import sqlite3
+for db in map(sqlite3.connect, ("wal", "delete")):
+    check = db.execute("pragma integrity_check").fetchall()
+    print(*check, *db.execute("select sum(money), count(*) from accounts"))
+"""
+
+
+@pytest.mark.timeout(120 + 30 * ROUNDS)
+async def test_a_snapshot_is_of_one_moment_while_databases_and_a_mapping_are_written(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one") as cluster, cluster.prism.create() as sandbox:
+        await sandbox.exec("truncate -s 4096 first second", check=True)
+        for name, program in (("mapped.py", _MAPPED), ("sqlite.py", _SQLITE)):
+            await sandbox.files.write(name, program)
+        await sandbox.exec(
+            "for it in mapped.py 'sqlite.py wal' 'sqlite.py delete'; do"
+            "  nice python3 $it >/dev/null 2>&1 & done;"
+            "until [ -e wal.ready -a -e delete.ready ] && ! cmp -s -n 8 second /dev/zero; do"
+            "  sleep 0.1; done",
+            check=True,
+        )
+        latest = 0
+        for number in range(ROUNDS):
+            copy = await copy_of(cluster, sandbox, f"copy-{number}", "one")
+            first, second = map(int, await python(copy, _READ_MAPPED))
+            assert second in (first, first - 1)
+            assert first > latest
+            latest = first
+            assert await python(copy, _CHECK_SQLITE) == ["('ok',) (0, 500)"] * 2
+            await copy.delete()
+
+
+_WRITE_TWICE = """
+import mmap, os
+page = mmap.mmap(os.open("mapped", os.O_RDWR), 4096)
+while True:
+    page[:3] = open("orders", "rb").read()
+    open("answers", "wb").close()
+"""
+
+
+async def test_a_second_write_to_a_mapped_page_is_in_the_next_snapshot(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster, cluster.prism.create() as sandbox:
+        await sandbox.files.write("write.py", _WRITE_TWICE)
+        await sandbox.exec("truncate -s 4096 mapped; mkfifo orders answers", check=True)
+        await sandbox.exec("python3 write.py >/dev/null 2>&1 &", check=True)
+        for word in ("one", "two", "six"):
+            await sandbox.exec(f"printf {word} > orders; cat answers", check=True)
+            await sandbox.snapshot(word)
+        for word in ("one", "two", "six"):
+            async with cluster.prism.create(snapshot=word) as copy:
+                assert (await copy.exec("head -c 3 mapped")).stdout == word
