@@ -83,6 +83,10 @@ def operations(choice: random.Random) -> dict[str, Callable[[], object]]:
         shutil.rmtree(inner)
         os.mkdir(inner)
 
+    def set_acl() -> None:
+        os.chmod(file, 0o600)  # overlayfs sets no ACL on a file that is only in EROFS
+        os.setxattr(file, "system.posix_acl_access", ACL)
+
     def bind() -> None:
         with socket.socket(socket.AF_UNIX) as server:
             server.bind(new)
@@ -106,7 +110,7 @@ def operations(choice: random.Random) -> dict[str, Callable[[], object]]:
         "chown": lambda: os.lchown(some, number % 60_000, number % 7),
         "utime": lambda: os.utime(some, ns=(0, number * 1_000_003), follow_symlinks=False),
         "attribute": lambda: os.setxattr(plain, f"user.{number % 2}", data[:50]),
-        "acl": lambda: os.setxattr(file, "system.posix_acl_access", ACL),
+        "acl": set_acl,
     }
 
 

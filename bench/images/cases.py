@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import statistics
 import time
 from collections.abc import Awaitable, Callable
@@ -24,22 +23,23 @@ SANDBOXES_PER_IMAGE: Final = 3
 #: Sandboxes of the suite that run at the same time.
 _AT_ONCE: Final = 8
 _STARTS: Final = 30
-#: The snapshot has this many files of 10 MiB.
-_SNAPSHOT_FILES: Final = 125
 _READ_ALL: Final = ("sh", "-c", "tar -c /usr | wc -c")
 
 
-async def _time_s(work: Awaitable[object]) -> float:
+async def time_s(work: Awaitable[object]) -> float:
+    """Return how long some work takes."""
     began_s = time.monotonic()
     await work
     return time.monotonic() - began_s
 
 
-async def _median_ms(work: Callable[[], Awaitable[object]], count: int) -> float:
-    return 1000 * statistics.median([await _time_s(work()) for _ in range(count)])
+async def median_ms(work: Callable[[], Awaitable[object]], count: int) -> float:
+    """Return the median time of some work, which is repeated."""
+    return 1000 * statistics.median([await time_s(work()) for _ in range(count)])
 
 
-async def _first_command(prism: AsyncPrism, node: Node, reference: str) -> AsyncSandbox:
+async def first_command(prism: AsyncPrism, node: Node, reference: str) -> AsyncSandbox:
+    """Return a new sandbox on a node, after its first command."""
     sandbox = await prism.create(reference, node_selector=node.selector, start_timeout=TIMEOUT_S)
     await sandbox.exec(COMMAND, check=True)
     return sandbox
@@ -54,11 +54,11 @@ async def start(lab: Lab, _: Size) -> Figures:
     reference = lab.publish(image)
     async with lab.cluster(2) as (prism, (first, second)):
         async with first.watching_memory(figures):
-            figures["new_s"] = await _time_s(_first_command(prism, first, reference))
+            figures["new_s"] = await time_s(first_command(prism, first, reference))
         # An image that the cluster has known for some time is on the disk.
         await asyncio.to_thread(os.sync)
         before_bytes = second.machine.traffic()[0]
-        figures["indexed_s"] = await _time_s(_first_command(prism, second, reference))
+        figures["indexed_s"] = await time_s(first_command(prism, second, reference))
         received_bytes = second.machine.traffic()[0] - before_bytes
     figures["indexed_received_mb"] = received_bytes / 1e6
     figures["indexed_percent_of_image"] = 100 * received_bytes / sum(image.layers.values())
@@ -67,7 +67,7 @@ async def start(lab: Lab, _: Size) -> Figures:
 
 async def start_podman(lab: Lab, _: Size) -> Figures:
     """Run the same command with Podman."""
-    return {"podman_s": await _time_s(Podman(lab).run(lab.publish(content.ordinary()), COMMAND))}
+    return {"podman_s": await time_s(Podman(lab).run(lab.publish(content.ordinary()), COMMAND))}
 
 
 async def start_download(lab: Lab, _: Size) -> Figures:
@@ -83,7 +83,7 @@ async def many_nodes(lab: Lab, size: Size) -> Figures:
     async with lab.cluster(size.limit(NODES)) as (prism, nodes):
         before_bytes = lab.registry_machine.traffic()[1]
         took_s = await asyncio.gather(
-            *(_time_s(_first_command(prism, node, reference)) for node in nodes)
+            *(time_s(first_command(prism, node, reference)) for node in nodes)
         )
         sent_bytes = lab.registry_machine.traffic()[1] - before_bytes
     return {
@@ -109,7 +109,7 @@ async def _run_suite(lab: Lab, size: Size, use: Callable[[str], Awaitable[object
         for reference in left:
             await use(reference)
 
-    return await _time_s(asyncio.gather(*(work() for _ in range(_AT_ONCE))))
+    return await time_s(asyncio.gather(*(work() for _ in range(_AT_ONCE))))
 
 
 async def suite(lab: Lab, size: Size) -> Figures:
@@ -121,7 +121,7 @@ async def suite(lab: Lab, size: Size) -> Figures:
     async with lab.cluster(1, f"--image-disk={room_bytes}") as (prism, (node,)):
 
         async def use(reference: str) -> None:
-            await (await _first_command(prism, node, reference)).delete()
+            await (await first_command(prism, node, reference)).delete()
 
         before_bytes = node.machine.traffic()[0]
         return {
@@ -150,17 +150,17 @@ async def present(lab: Lab, size: Size) -> Figures:
     """Start sandboxes and read files on a node that has all of an image."""
     reference, count = lab.publish(content.ordinary()), size.limit(_STARTS)
     async with lab.cluster(1) as (prism, (node,)):
-        sandbox = await _first_command(prism, node, reference)
+        sandbox = await first_command(prism, node, reference)
         await asyncio.to_thread(os.sync)
 
         async def start_one() -> None:
             await (await prism.create(reference)).exec("true", check=True)
 
         return {
-            "start_ms": await _median_ms(start_one, count),
-            "command_ms": await _median_ms(partial(sandbox.exec, COMMAND, check=True), count),
-            "first_read_s": await _time_s(sandbox.exec(_READ_ALL, check=True)),
-            "read_again_ms": await _median_ms(partial(sandbox.exec, _READ_ALL, check=True), 3),
+            "start_ms": await median_ms(start_one, count),
+            "command_ms": await median_ms(partial(sandbox.exec, COMMAND, check=True), count),
+            "first_read_s": await time_s(sandbox.exec(_READ_ALL, check=True)),
+            "read_again_ms": await median_ms(partial(sandbox.exec, _READ_ALL, check=True), 3),
             "plain_read_s": await lab.run_unpacked(content.ordinary(), _READ_ALL),
         }
 
@@ -173,50 +173,9 @@ async def present_podman(lab: Lab, size: Size) -> Figures:
     run, count = partial(podman, "exec", name), size.limit(_STARTS // 3)
     try:
         return {
-            "podman_start_ms": await _median_ms(partial(podman.run, reference, ["true"]), count),
-            "podman_first_read_s": await _time_s(run(*_READ_ALL)),
-            "podman_read_again_ms": await _median_ms(partial(run, *_READ_ALL), 3),
+            "podman_start_ms": await median_ms(partial(podman.run, reference, ["true"]), count),
+            "podman_first_read_s": await time_s(run(*_READ_ALL)),
+            "podman_read_again_ms": await median_ms(partial(run, *_READ_ALL), 3),
         }
     finally:
         await podman("kill", name)
-
-
-# ── a snapshot ──
-
-
-async def snapshot(lab: Lab, size: Size) -> Figures:
-    """Save a large sandbox again after it has written one byte, and start from that snapshot."""
-    reference, files = lab.publish(content.ordinary()), size.limit(_SNAPSHOT_FILES)
-    fill = f"for n in $(seq {files}); do head -c 10M /dev/urandom >/srv/$n; done; sync"
-    check = "head -c 1M /srv/1 /srv/step | cksum"
-    # Without replicas, the second node has nothing of the snapshot until it needs it.
-    async with lab.cluster(2, control_flags=("--copies=1",)) as (prism, (first, second)):
-        sandbox = await _first_command(prism, first, reference)
-        await (await _first_command(prism, second, reference)).delete()
-        await sandbox.exec(fill, check=True)
-        figures = {"first_snapshot_s": await _time_s(sandbox.snapshot("before"))}
-        expected = (await sandbox.exec(f"echo >/srv/step; {check}", check=True)).stdout
-
-        async def used_mib() -> float:
-            await asyncio.to_thread(os.sync)
-            return shutil.disk_usage(lab.directory).used / 2**20
-
-        async def start_new() -> None:
-            new = await prism.create(reference, node_selector=first.selector)
-            await new.exec("head -c 1M /usr/bin/git | cksum", check=True)
-
-        async def start_copy(node: Node) -> None:
-            copy = await prism.create(
-                snapshot="after", node_selector=node.selector, start_timeout=TIMEOUT_S
-            )
-            assert (await copy.exec(check, check=True)).stdout == expected, "a file has changed"
-
-        before_mib = await used_mib()
-        figures["snapshot_ms"] = 1000 * await _time_s(sandbox.snapshot("after"))
-        figures["space_mib"] = await used_mib() - before_mib
-        figures["new_ms"] = await _median_ms(start_new, 3)
-        figures["same_node_ms"] = 1000 * await _time_s(start_copy(first))
-        before_bytes = second.machine.traffic()[0]
-        figures["other_node_s"] = await _time_s(start_copy(second))
-        figures["received_mb"] = (second.machine.traffic()[0] - before_bytes) / 1e6
-    return figures

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bench.images import cases, content
+from bench.images import cases, content, snapshots
 from bench.images.cases import Figures
 from bench.images.lab import Lab, open_lab
 from prism_cli.bench.figures import Bar, Round
@@ -57,6 +57,22 @@ _start: Final = partial(
     ratios={"new_by_download": ("new_s", "download_s"), "podman_by_new": ("podman_s", "new_s")},
 )  # fmt: skip
 _START: Final = "first command in a new image of 1 GB, then on a second node"
+_step: Final = partial(
+    _Case, mbit_per_s=1000, prism=snapshots.large_files,
+    ratios={
+        "first_by_tar": ("first_snapshot_s", "tar_s"),
+        "same_node_by_new": ("same_node_ms", "new_ms"),
+        "late_by_early_snapshot": ("late_snapshot_ms", "early_snapshot_ms"),
+        "late_by_early_start": ("late_start_ms", "early_start_ms"),
+    },
+    bars=(
+        Bar("snapshot_ms", "at most", 150), Bar("space_mib", "at most", 1),
+        Bar("same_node_by_new", "at most", 2), Bar("other_node_s", "at most", 1),
+        Bar("first_by_tar", "at most", 1.5), Bar("writes_wait_ms", "at most", 300),
+        Bar("late_by_early_snapshot", "at most", 1.5), Bar("late_by_early_start", "at most", 1.5),
+    ),
+)  # fmt: skip
+_STEP: Final = "snapshots of 1.3 GB after steps of one byte, and first commands from them; 1 Gbit/s"
 _CASES: Final = {
     "image-start": _start(
         f"{_START}; links without a limit", 0, bars=(Bar("new_by_download", "at most", 2),)
@@ -76,14 +92,9 @@ _CASES: Final = {
         cases.present_podman, ratios={"first_read_by_plain": ("first_read_s", "plain_read_s")},
         bars=(Bar("first_read_by_plain", "at most", 1.3),),
     ),
-    "snapshot-step": _Case(
-        "a snapshot of 1.3 GB after a step of one byte, and the first command from it; 1 Gbit/s",
-        1000, cases.snapshot, ratios={"same_node_by_new": ("same_node_ms", "new_ms")},
-        bars=(
-            Bar("snapshot_ms", "at most", 150), Bar("space_mib", "at most", 1),
-            Bar("same_node_by_new", "at most", 2), Bar("other_node_s", "at most", 1),
-        ),
-    ),
+    "snapshot-step": _step(f"{_STEP}; 125 files, on ext4"),
+    "snapshot-step-xfs": _step(f"{_STEP}; 125 files, on XFS", prism=snapshots.on_xfs),
+    "snapshot-step-files": _step(f"{_STEP}; 36,000 files, on ext4", prism=snapshots.small_files),
 }  # fmt: skip
 
 #: Names that stand for several workloads.

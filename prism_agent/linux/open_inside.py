@@ -5,6 +5,7 @@ import errno
 import os
 
 from prism_agent.linux.kernel import current
+from prism_contract.archive.system import system
 
 _RESOLVE_NO_XDEV, _RESOLVE_NO_MAGICLINKS, _RESOLVE_NO_SYMLINKS = 0x01, 0x02, 0x04
 _RESOLVE_BENEATH, _RESOLVE_IN_ROOT = 0x08, 0x10
@@ -31,7 +32,7 @@ def open_deep(directory: int, path: bytes, flags: int) -> int:
         while len(path) > _PATH_BYTES_MAX:
             end = path.rindex(b"/", 0, _PATH_BYTES_MAX)
             directory, path = open_below(directory, path[:end], os.O_PATH), path[end + 1 :]
-            opened.callback(os.close, directory)
+            opened.callback(system.close, directory)
         return open_below(directory, path, flags)
 
 

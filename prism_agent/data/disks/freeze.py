@@ -140,7 +140,7 @@ def noting_freeze(directory: Path, disk: Path) -> Iterator[None]:
     try:
         yield
     finally:
-        note.unlink()
+        note.unlink(missing_ok=True)
 
 
 def thaw_disks(directory: Path) -> None:

@@ -10,6 +10,8 @@ from typing import Any
 from prism_agent.data.chunks.blob import name_of
 from prism_agent.data.images.manifests import digest_of
 from prism_agent.data.images.records import Layer
+from prism_agent.data.snapshots.saving import Saved
+from tests.sim.data.processes import block
 
 
 @dataclass(order=True)
@@ -177,3 +179,23 @@ class Mounts:
 
     async def close(self, **_: object) -> None:
         pass
+
+
+class Saver:
+    """Replaces `Saver`. All that a sandbox has written is one layer, on top of those it had."""
+
+    size = 1
+
+    def __init__(self, chunks: Chunks, key: str, base: list[Any]) -> None:
+        self._chunks = chunks
+        self._base = self.blobs = [each.blob for each in base]
+
+    def save(self, source: Any, _: object, hold: Callable[[str], None], check: Any) -> Saved:
+        draft, earlier = Draft(), tuple(self.blobs)
+        data = draft.data = b" " + source.path.read_bytes()
+        check(len(data))
+        block()
+        hold(name_of(data))
+        self._chunks.keep(draft, name_of(data))
+        self.blobs = [*dict.fromkeys((*self._base, name_of(data)))]
+        return Saved(tuple((each, 1) for each in self.blobs), len(data), len(data), earlier, False)

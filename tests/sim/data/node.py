@@ -22,6 +22,7 @@ from prism_agent.data.images.store import ImageStore
 from prism_agent.data.replicas.cluster_images import ClusterImages
 from prism_agent.data.replicas.originals import originals_to_report
 from prism_agent.data.snapshots.fetch import SnapshotFetcher
+from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
@@ -45,13 +46,18 @@ from tests.sim.data.processes import Process, delay, running_loop
 
 @dataclass
 class Sandbox:
-    """What survives the agent. `image` is a digest, and `layers` has the ids of blobs."""
+    """What survives the agent. `image` is a digest; `layers` and `saved` have ids of blobs.
+
+    The snapshots of a virtual machine are copies of its disk, and those of others are layers.
+    """
 
     row: SandboxRow
     report: Report | None = None
     image: str = ""
     layers: tuple[Any, ...] = ()
+    saved: tuple[str, ...] = ()
     disk: bytes = b""
+    is_machine: bool = False
 
     @property
     def state(self) -> ObservedState:
@@ -71,7 +77,7 @@ class Node:
 
 class _Committer(Committer):
     def _read(self, disk: SourceDisk, *_: object) -> Iterator[bytes]:
-        yield disk.path.read_bytes()
+        yield b" ".join((*map(self.read_layer, disk.layers), disk.path.read_bytes()))
 
 
 class _ImageService(ImageService):
@@ -98,34 +104,50 @@ class Agent(Process):
         self._disks: dict[str, asyncio.Lock] = {}
         root: Any = MemoryPath("", node.files)
         self.store = ImageStore(root / "images", ImageSettings(), self._images_in_use)
-        self.snapshots = SnapshotStore(root / "snapshots", self.has_images.set)
+        layers = SnapshotLayers(root / "layers", root, root)
+        self.snapshots = SnapshotStore(root / "snapshots", layers, root, self.has_images.set)
         self.store.on_change = self.has_images.set
         own = NodeImages(Image("host", "", ()), self.store)
         others = ClusterImages(own, self.store, node.id, lambda: self.leader, node.bucket)
-        fetcher = SnapshotFetcher(self.snapshots, self.store.fetcher, others.locate)
+        self._fetcher = fetcher = SnapshotFetcher(
+            self.snapshots, others.locate, others.through_leader
+        )
         self._images = ImagesAndSnapshots(others, self.snapshots, fetcher.fetch, self.store)
         running_loop().servers[node.name] = self
         self.start(self._run())
 
     async def _run(self) -> None:
         node, snapshots, me = self.node, self.snapshots, (self.node.id, self.name)
+        snapshots.layers.open()
         snapshots.recover()
+        snapshots.users = lambda: {
+            key: it.saved
+            for key, it in node.sandboxes.items()
+            if it.saved or it.state is ObservedState.READY
+        }
         async with self.store as store:
             transfers = ImageTransferService(store, snapshots, node.bucket, node.name)
             committer = _Committer(store, self, None)
+            committer.read_layer = self._read_layer
             self.services = {
-                "ImageService": _ImageService(store, me, committer, self._images.pull),
+                "ImageService": _ImageService(store, me, committer, self._images),
                 "SnapshotService": SnapshotService(snapshots, self, self._images, me),
                 "ObjectStoreService": ObjectStoreService(node.bucket, store, snapshots),
                 "ImageTransferService": transfers,
                 "ChunkService": transfers,
             }
             self.serves.set()
+            self.start(snapshots.keep_collecting())
+            self.start(self._fetcher.load_the_rest())
             await store.delete_unused()
 
     def _images_in_use(self) -> set[str]:
         used = {each.image for each in self.node.sandboxes.values()} - {""}
         return used | self.snapshots.images_in_use()
+
+    def _read_layer(self, blob_id: str) -> bytes:
+        layers = self.snapshots.layers
+        return b"".join(layers.fetcher.read_content(layers.chunks.open(blob_id)))
 
     # ── the session ──
 
@@ -172,6 +194,10 @@ class Agent(Process):
                 await self._images.pull(reference, lambda _: None)
                 await delay()
             sandbox.image, sandbox.layers = image.digest, image.layers
+            sandbox.saved = tuple(each.blob for each in reversed(image.saved))
+            sandbox.is_machine = bool(image.disk) or not (
+                image.saved or running_loop().random.randrange(4)
+            )
             await delay()
             sandbox.disk = image.disk.read_bytes() if image.disk else b""
         except (PrismError, OSError) as error:
@@ -182,7 +208,7 @@ class Agent(Process):
 
     async def _delete(self, sandbox: Sandbox) -> None:
         async with self._disks.setdefault(sandbox.row.id, asyncio.Lock()):
-            sandbox.image = ""
+            sandbox.image, sandbox.saved = "", ()
             self._report(sandbox, ObservedState.DELETED)
 
     def running(self, sandbox_id: str) -> Sandbox:
@@ -200,10 +226,14 @@ class Agent(Process):
             sandbox = self.running(sandbox_id)
             sent = assignment_proto(sandbox.row, with_spec=True)
             wanted = SimpleNamespace(
-                name=sent.name, pin=sent.pin, spec=sent.spec.SerializeToString()
+                project="", name=sent.name, pin=sent.pin, spec=sent.spec.SerializeToString()
             )
             record = SimpleNamespace(sandbox_id=sandbox_id, image=sandbox.image, wanted=wanted)
-            yield record, SourceDisk(MemoryPath("", {"": sandbox.disk}), None, threading.Event())
+            disk, stop = MemoryPath("", {"": sandbox.disk}), threading.Event()
+            yield (
+                record,
+                SourceDisk(disk, None, stop, sandbox.is_machine, sandbox.saved, sandbox_id),
+            )
 
     def files(self, sandbox_id: str, *, with_data: bool) -> frozenset[str]:
         """Return the files of a sandbox. With their data, this blocks until that has come."""
@@ -211,6 +241,8 @@ class Agent(Process):
         try:
             blobs = map(self.store.chunks.open, sandbox.layers)
             parts = [b"".join(read(each)) if with_data else each.index.data for each in blobs]
+            for each in map(self.snapshots.layers.chunks.open, sandbox.saved):
+                parts.append(self._read_layer(each.id) if with_data else each.index.data)
         except OSError as error:
             raise WrongStateError(f"a mounted layer was deleted: {error}") from None
         return frozenset(b" ".join((*parts, sandbox.disk)).decode().split())

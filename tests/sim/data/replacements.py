@@ -75,13 +75,17 @@ def _replacements(
             "boot_id": lambda: "boot",
             "write_atomically": disk.MemoryPath.write_bytes,
             "remove_tree": disk.MemoryPath.remove_tree,
-            **dict.fromkeys(("sync_path", "sync_directory", "check_space"), _do_nothing),
+            **dict.fromkeys(
+                ("sync_path", "sync_directory", "check_space", "check_reserve"), _do_nothing
+            ),
             # Layers.
             "ChunkStore": disk.Chunks,
             "Draft": disk.Draft,
             "IndexBuilder": disk.Draft,
             "index_layer": disk.index_layer,
             "LayerFiles": disk.Mounts,
+            "Saver": disk.Saver,
+            "read_level": lambda _chunks, blob_id, _lower: Fake(blob=blob_id, tree={}),
             "check_kernel_directories": _do_nothing,
             "configure": lambda config, *_: json.loads(config),
             # The disks of sandboxes.

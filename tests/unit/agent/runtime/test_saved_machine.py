@@ -19,12 +19,13 @@ from prism_agent.data.disks.saved_machine import (
     use_up,
 )
 from prism_agent.data.disks.snapshot_disk import copy_quickly
+from prism_agent.data.images.image import Image
 from prism_agent.data.snapshots.snapshot import Snapshot, SourceDisk
-from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.runtime.vm.saved_execs import hold_execs, read_execs, write_execs
 from prism_agent.supervisor import wire
 from prism_agent.supervisor.protocol import RING_BYTES_MIN, RING_HEADER_BYTES
 from prism_contract.limits import MIB
+from tests.unit.agent.data.snapshots.conftest import open_store
 
 SAVED = SavedMachine(machine="kind", disk_bytes=MIB + 8192, memory_bytes=MIB, state_bytes=5)
 FILES = (GUEST_HEADER + b"files").ljust(SAVED.disk_bytes, b"\0")
@@ -55,7 +56,7 @@ async def test_a_copy_of_a_snapshot_shares_its_machine_and_uses_up_only_its_link
     disk: Path, tmp_path: Path
 ) -> None:
     own, limits = tmp_path / "sandbox/disk", sandbox_pb2.Limits(disk_bytes=SAVED.disk_bytes)
-    await copy_quickly(disk, own, sandbox_pb2.SandboxSpec(limits=limits))
+    await copy_quickly(Image("", "", (), disk=disk), own, sandbox_pb2.SandboxSpec(limits=limits))
     assert own.read_bytes() == FILES
     assert link_of(own).samefile(disk)
     use_up(own, own.with_name("memory"))
@@ -65,20 +66,23 @@ async def test_a_copy_of_a_snapshot_shares_its_machine_and_uses_up_only_its_link
 async def test_a_removed_snapshot_counts_once_as_long_as_a_copy_keeps_it(
     disk: Path, tmp_path: Path
 ) -> None:
-    store = SnapshotStore(tmp_path / "snapshots")
-    store.recover()
+    store = open_store(tmp_path / "snapshots")
     record = Snapshot(
         id="snap-1", name="p.1/a", image="", disk_bytes=0, data_bytes=0, sandbox_id="",
         sandbox_name="", create_time_s=0, spec=b"",
     )  # fmt: skip
-    snapshot = await store.save(record, SourceDisk(disk, None, threading.Event()))
+    snapshot = await store.save(record, SourceDisk(disk, None, threading.Event(), is_of_guest=True))
     users = [("p.1", tmp_path / name / "disk") for name in ("starting", "running")]
     for _, own in users:
-        await copy_quickly(store.disk(snapshot), own, sandbox_pb2.SandboxSpec())
+        await copy_quickly(
+            Image("", "", (), disk=store.disk(snapshot)), own, sandbox_pb2.SandboxSpec()
+        )
     use_up(users[1][1], kept := tmp_path / "running/memory")
     assert store.measure_removed(users) == {}
     store.remove(snapshot)
-    await store.save(replace(record, id="snap-2"), SourceDisk(disk, None, threading.Event()))
+    await store.save(
+        replace(record, id="snap-2"), SourceDisk(disk, None, threading.Event(), is_of_guest=True)
+    )
     for some in (users, users[:1], users[1:]):
         assert store.measure_removed(some) == {"p.1": kept.stat().st_blocks * 512}
     kept.unlink()

@@ -168,7 +168,7 @@ def test_a_failed_sandbox_keeps_its_image_only_if_it_has_got_it(state, has_start
 def test_a_ready_sandbox_keeps_only_the_image_of_its_snapshot_unless_it_may_begin_anew(
     state, again
 ):
-    row = state.save("snapshot://ready", base="sha256:1")
+    row = state.save("snapshot://ready", "n1", base="sha256:1")
     state.create_in_state(SandboxState.STARTING, image=row.name, **again)
     state.remove(row)
     assert state.live() == [row.parent, row.reference]
@@ -176,6 +176,16 @@ def test_a_ready_sandbox_keeps_only_the_image_of_its_snapshot_unless_it_may_begi
     assert state.live() == ([row.parent, row.reference] if again else [row.parent])
     state.report(ObservedState.DELETED)
     assert state.live() == []
+
+
+def test_a_sandbox_keeps_its_snapshot_until_its_node_has_loaded_all_of_it(state):
+    row = state.save("snapshot://ready", base="sha256:1")
+    state.hold("n1", row.reference, is_partial=True)
+    state.create_in_state(SandboxState.READY, image=row.name)
+    state.remove(row)
+    assert state.live() == [row.parent, row.reference]
+    state.hold("n1", row.reference)
+    assert state.live() == [row.parent]
 
 
 def test_a_late_pin_is_only_for_a_sandbox_that_has_no_image_yet(state):

@@ -2,7 +2,7 @@
 
 import asyncio
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 from prism.image.v1 import image_pb2 as pb
 
@@ -28,6 +28,6 @@ async def test_pull_can_end_while_its_progress_is_being_sent() -> None:
             await asyncio.sleep(0)
         written.append(response.done_bytes)
 
-    service = ImageService(Mock(pull=pull), ("n1", "name"), Mock())
+    service = ImageService(Mock(pull=pull, complete=AsyncMock()), ("n1", "name"), Mock())
     await service.PullImage(pb.PullImageRequest(image="snapshot://a"), Mock(write=write))
     assert written == [1, 2]

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import Snapshot, SourceDisk
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_contract.limits import MIB
@@ -21,18 +22,19 @@ def snapshot(name: str = "ready", number: int = 1, **fields: Any) -> Snapshot:
 
 def open_store(directory: Path) -> SnapshotStore:
     """Return the store that a new agent process has."""
-    store = SnapshotStore(directory)
+    layers = SnapshotLayers(directory.with_name("layers"), directory.parent, directory.parent)
+    store = SnapshotStore(directory, layers, directory.with_name("frozen"))
     store.recover()
     return store
 
 
 @pytest.fixture
 def disk(tmp_path: Path) -> SourceDisk:
-    """The disk of a stopped sandbox, with holes."""
+    """The disk of a stopped virtual machine, with holes."""
     with (tmp_path / "disk").open("wb") as file:
         file.write(b"begin")
         file.seek(16 * MIB - 100_000)
         file.write(random.Random(1).randbytes(300_000))
         file.seek(18 * MIB)
         file.write(b"end")
-    return SourceDisk(tmp_path / "disk", guest=None, stop=threading.Event())
+    return SourceDisk(tmp_path / "disk", guest=None, stop=threading.Event(), is_of_guest=True)

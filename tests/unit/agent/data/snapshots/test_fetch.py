@@ -9,8 +9,6 @@ from msgspec.structs import replace
 from prism.image.v1 import image_pb2
 
 from prism_agent.data.chunks.disks import index_disk
-from prism_agent.data.chunks.fetcher import Fetcher
-from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.snapshots.fetch import SnapshotFetcher
 from prism_agent.data.snapshots.messages import to_proto
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
@@ -30,8 +28,8 @@ async def test_a_snapshot_that_claims_to_be_empty_does_not_fill_the_node(
     )
     fetcher = SnapshotFetcher(
         open_store(tmp_path / "snapshots"),
-        Fetcher(ChunkStore(tmp_path / "chunks"), lambda _: ()),
         AsyncMock(return_value=(found, [sender])),
+        Mock(),
     )
     monkeypatch.setattr(os, "statvfs", lambda _: Mock(f_frsize=MIB, f_blocks=10_000, f_bavail=100))
     with pytest.raises(SnapshotDiskFullError):

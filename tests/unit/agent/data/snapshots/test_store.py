@@ -62,7 +62,7 @@ async def test_machines_that_stall_snapshots_without_memory_delay_no_other_copy(
     """Each guest is asked to write its disk. These answer only when all have been asked."""
     together = threading.Barrier(5, timeout=60)
     guest = Mock(share_disk=lambda _: False, freeze_disk=lambda: nullcontext(together.wait()))
-    source = SourceDisk(disk.path, guest, disk.stop)
+    source = SourceDisk(disk.path, guest, disk.stop, is_of_guest=True)
     async with asyncio.TaskGroup() as tasks:
         for each in range(together.parties):
             tasks.create_task(store.save(snapshot(f"s{each}", each), source, with_memory=False))
