@@ -314,6 +314,18 @@ async def snapshot_forged(cluster: ChaosCluster) -> float:
     return await _run_tests(cluster, "../../test_catalogue.py", "-k", "replace_the_disk")
 
 
+@scenario("snapshot-interrupted", "the whole tests", 180)
+async def snapshot_interrupted(cluster: ChaosCluster) -> float:
+    """Kill the agent, the node or the leader during a snapshot or a merge, or fill the disk."""
+    return await _run_tests(cluster, "../../test_layers.py", "-k", "during or full_disk")
+
+
+@scenario("snapshot-source-lost", "the whole test", 90)
+async def snapshot_source_lost(cluster: ChaosCluster) -> float:
+    """Kill one of the two nodes from which a sandbox loads its snapshot."""
+    return await _run_tests(cluster, "../../test_layers.py", "-k", "any_one_source")
+
+
 async def _run_tests(cluster: ChaosCluster, file: str, *options: str) -> float:
     begin = time.monotonic()
     process = await asyncio.create_subprocess_exec(
@@ -347,6 +359,8 @@ SCENARIOS: Final = (
     all_copies_lost,
     object_store_fails,
     snapshot_forged,
+    snapshot_interrupted,
+    snapshot_source_lost,
     move,
     node_disk_slow,
     runtime_missing,

@@ -10,7 +10,8 @@ from typing import Any
 from prism_agent import moves
 from prism_agent.data.chunks.disks import receive_disk
 from prism_agent.data.disks.saved_machine import copy_without_memory
-from prism_agent.data.snapshots import store
+from prism_agent.data.snapshots import layer, saving, store
+from prism_agent.data.snapshots.reading import Known, Round
 from tests.integration.agent.process import AgentProcess
 from tests.integration.harness import wait_for
 
@@ -24,9 +25,14 @@ def _files(data_dir: Path) -> tuple[Path, Path]:
 
 
 @contextlib.contextmanager
-def holding(agent: AgentProcess) -> Iterator[None]:
-    """Let copies wait during the block: a snapshot at its start, a volume after its first part."""
+def holding(agent: AgentProcess, place: str = "") -> Iterator[None]:
+    """Let copies wait during the block: a snapshot at its start, a volume after its first part.
+
+    With the place "frozen", only a snapshot waits, while the writes of its sandbox do. With
+    "layer", it waits before it writes its layer, which may merge earlier ones.
+    """
     hold, held = _files(agent.data_dir)
+    hold.with_suffix(".place").write_text(place)
     hold.touch()
     try:
         yield
@@ -41,11 +47,12 @@ def wait_until_held(agent: AgentProcess) -> None:
 
 def install() -> None:
     (flag,) = (each for each in sys.argv if each.startswith("--data-dir="))
-    hold, held = _files(Path(flag.partition("=")[2]))
+    hold, held = _files(data_dir := Path(flag.partition("=")[2]))
 
-    def wait(stop: threading.Event) -> None:
-        if hold.exists():
-            held.touch()
+    def wait(stop: threading.Event, *places: str) -> None:
+        if not hold.exists() or hold.with_suffix(".place").read_text() not in (places or ("",)):
+            return
+        held.touch()
         while hold.exists() and not stop.wait(0.01):
             pass
 
@@ -57,4 +64,14 @@ def install() -> None:
         wait(threading.Event())
         copy_without_memory(*arguments)
 
+    class HeldRound(Round):
+        def read(self, known: Known) -> Known:
+            wait(threading.Event(), "", *["frozen"] * any(data_dir.glob("frozen/*")))
+            return super().read(known)
+
+    def encode(*arguments: Any) -> layer.Encoded:
+        wait(threading.Event(), "layer")
+        return encode_now(*arguments)
+
+    encode_now, vars(layer)["encode"], vars(saving)["Round"] = layer.encode, encode, HeldRound
     vars(moves)["receive_disk"], vars(store)["copy_without_memory"] = receive, copy

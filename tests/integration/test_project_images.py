@@ -234,6 +234,9 @@ async def test_quotas_of_images_and_snapshots(
     # There is room for more, but not for this much.
     sizes = {"image_bytes": usage.image_bytes + 1000, "snapshot_bytes": usage.snapshot_bytes + 1000}
     boss.call("UpdateProject", name="green", quota={"images": 0, "snapshots": 0, **sizes})
-    for call in (commit, save):
+    save()  # nothing has changed, so it counts nothing
+    assert green.call("GetProject").usage.snapshot_bytes == usage.snapshot_bytes
+    green.create("other-web", own)
+    for call in (commit, partial(green.call, "CreateSnapshot", sandbox="other-web")):
         assert re.match("QUOTA_EXCEEDED: .*the quota of the project for", refusal(call))
     assert green.references() == [own]

@@ -1,1 +1,1 @@
-"""Snapshots: saved disks of sandboxes, from which new sandboxes start."""
+"""Snapshots: saved files of sandboxes, from which new sandboxes start."""

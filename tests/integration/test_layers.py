@@ -1,0 +1,244 @@
+"""Snapshots cost what has changed, load on demand, and survive faults (docs/adr/0181)."""
+
+import asyncio
+import contextlib
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from prism_client import AsyncSandbox, PrismError
+from prism_contract.limits import KIB, MIB
+from tests.integration.agent.process import AgentProcess
+from tests.integration.harness import wait_for
+from tests.integration.held_copies import PRELUDE, holding, wait_until_held
+from tests.integration.test_catalogue import Cluster, pytestmark, received_bytes, start
+
+__all__ = ["pytestmark"]
+
+FILL = "head -c 24M /dev/urandom > large; mkdir small; cd small; seq 300 | split -l 1"
+CHECK = "cat large small/* | md5sum"
+#: For agents that get only what a sandbox reads.
+_ONLY_ON_DEMAND = "from prism_agent.data.snapshots import fetch; fetch._REST_AFTER_S = 3600"
+
+
+def stored_bytes(agent: AgentProcess) -> int:
+    """Return the size of the files that an agent has for snapshots. Hard links count once."""
+    sizes = {}
+    for name in ("layers", "snapshots"):
+        with contextlib.suppress(FileNotFoundError):  # the agent removes some now
+            files = (each.stat() for each in (agent.data_dir / name).rglob("*") if each.is_file())
+            sizes |= {each.st_ino: each.st_size for each in files}
+    return sum(sizes.values())
+
+
+def read_bytes(agent: AgentProcess) -> int:
+    return int(Path(f"/proc/{agent.pid}/io").read_text(encoding="ascii").split()[1])
+
+
+async def run(sandbox: AsyncSandbox, command: str) -> str:
+    return (await sandbox.exec(command, check=True, user="root")).stdout
+
+
+async def filled(cluster: Cluster, node: str = "one") -> tuple[AsyncSandbox, str]:
+    """Return a sandbox with files, and the output of CHECK."""
+    sandbox = await cluster.prism.create(node_selector={"n": node})
+    await run(sandbox, FILL)
+    return sandbox, await run(sandbox, CHECK)
+
+
+async def output_in(cluster: Cluster, snapshot: str, command: str, node: str = "one") -> str:
+    async with cluster.prism.create(snapshot=snapshot, node_selector={"n": node}) as copy:
+        return await run(copy, command)
+
+
+async def test_a_snapshot_reads_stores_and_counts_only_what_has_changed(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        agent, (sandbox, _) = cluster.agents["one"], await filled(cluster)
+        cluster.control.call("UpdateProject", name="default", quota={"snapshot_bytes": 30 * MIB})
+
+        async def cost(source: AsyncSandbox, step: str, name: str) -> tuple[int, int]:
+            await run(source, step)
+            before = read_bytes(agent), stored_bytes(agent)
+            await source.snapshot(name)
+            return read_bytes(agent) - before[0], stored_bytes(agent) - before[1]
+
+        assert min(await cost(sandbox, "true", "first")) > 24 * MIB
+        assert (await cost(sandbox, "true", "same"))[1] < 2 * KIB  # its record
+        assert max(await cost(sandbox, "echo > step", "step")) < MIB / 4
+        assert max(await cost(sandbox, "mkdir x; mv small x", "moved")) < MIB / 2
+        change = "echo | dd of=large bs=1 seek=9999999 conv=notrunc"
+        assert (await cost(sandbox, change, "patched"))[1] < MIB / 2
+        copy = await cluster.prism.create(snapshot="patched")
+        assert max(await cost(copy, "echo > more", "of-copy")) < MIB / 2
+        usage = cluster.control.call("GetProject", name="default").usage
+        assert 24 * MIB < usage.snapshot_bytes < 25 * MIB
+        # The others still have the data of a removed snapshot, and so does the quota.
+        for name in ("first", "same"):
+            await cluster.prism.snapshots.delete(name)
+        assert cluster.control.call("GetProject", name="default").usage.snapshot_bytes > 24 * MIB
+        with pytest.raises(PrismError, match="the quota of the project for snapshots"):
+            await cost(copy, "head -c 7M /dev/urandom > more", "too-large")
+
+        for name in ("step", "moved", "patched", "of-copy"):
+            await cluster.prism.snapshots.delete(name)
+        await copy.delete()
+        wait_for("all space is free", lambda: not stored_bytes(agent))
+
+
+async def test_many_steps_leave_few_layers_and_no_removed_data(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        sandbox, _ = await filled(cluster)
+        await sandbox.snapshot("step-0")
+        for number in range(1, 41):
+            await run(sandbox, f"touch $(seq -f new-{number}-%g 10)")
+            await sandbox.snapshot(f"step-{number}")
+            await cluster.prism.snapshots.delete(f"step-{number - 1}")
+            assert len(cluster.control.call("GetSnapshot", name=f"step-{number}").layers) <= 3
+        assert await output_in(cluster, "step-40", "ls new-* | wc -l") == "400\n"
+        await run(sandbox, "rm large")
+        await sandbox.snapshot("small")
+        await cluster.prism.snapshots.delete("step-40")
+        wait_for("the space is free", lambda: stored_bytes(cluster.agents["one"]) < MIB)
+
+
+async def test_a_copy_has_the_mounts_the_holes_and_the_root_directory_of_its_original(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        spec = {"node_selector": {"n": "one"}, "mounts": [{"path": "/own"}]}
+        sandbox = await cluster.prism.connect(cluster.control.call("CreateSandbox", spec=spec).name)
+        await run(sandbox, "echo a > /own/a; ln /own/a /own/b; chmod 751 /; truncate -s 50G sparse")
+        await run(sandbox, "echo end >> sparse; mkdir -p $(printf 'directory/%.0s' $(seq 450))")
+        await sandbox.snapshot("ready")
+        assert cluster.control.call("GetSnapshot", name="ready").data_bytes < 4 * MIB
+        check = "echo b >> /own/b; cat /own/a; stat -c %a /; tail -c 4 sparse; find . | wc -l"
+        assert await output_in(cluster, "ready", check, "two") == await run(sandbox, check)
+
+
+@pytest.mark.parametrize("lost", ["one", "two"])
+async def test_a_copy_starts_before_its_data_and_survives_the_loss_of_any_one_source(
+    tmp_path: Path, lost: str
+) -> None:
+    async with start(tmp_path, "one", "two", "three", prelude=_ONLY_ON_DEMAND) as cluster:
+        cluster.run("node cordon three")
+        sandbox, sums = await filled(cluster)
+        await sandbox.snapshot("ready")
+        wait_for("two replicas", lambda: cluster.having("snapshot://ready") == ["one", "two"])
+        cluster.run("node uncordon three")
+        copy = await cluster.prism.create(snapshot="ready", node_selector={"n": "three"})
+        assert await run(copy, "cat small/xaa") == "1\n"
+        assert received_bytes(cluster.agents["three"], "neighbour") < 2 * MIB
+        assert cluster.having("snapshot://ready") == ["one", "two"]
+        await cluster.prism.snapshots.delete("ready")
+        await cluster.agents[lost].kill()
+        assert await run(copy, "head -c 8M large | wc -c") == f"{8 * MIB}\n"
+        # The next agent process does not know the sources yet.
+        await cluster.agents["three"].kill()
+        await cluster.agents["three"].start()
+        assert await run(copy, CHECK) == sums
+
+
+async def test_a_stopped_copy_moves_with_the_layers_of_its_removed_snapshot(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+        cluster.run("node cordon two")
+        async with cluster.prism.create() as sandbox:
+            await run(sandbox, f"{FILL}; ln xaa linked")
+            (copy,) = await sandbox.fork(1)
+        await run(copy, "echo more >> small/linked")
+        sums = await run(copy, CHECK)
+        await copy.stop()
+        cluster.run("node uncordon two")
+        cluster.run("node drain one --wait")
+        wait_for("the old node is empty", lambda: not stored_bytes(cluster.agents["one"]))
+        await copy.snapshot("moved")
+        await copy.start()
+        assert await run(copy, CHECK) == await output_in(cluster, "moved", CHECK, "two") == sums
+
+
+# ── faults ──
+
+
+async def try_snapshot(sandbox: AsyncSandbox, name: str) -> None:
+    with contextlib.suppress(PrismError):
+        await sandbox.snapshot(name)
+
+
+async def check_recovery(cluster: Cluster, sandbox: AsyncSandbox, sums: str) -> None:
+    """Check that an interrupted snapshot has done no harm, and has left nothing."""
+    assert await run(sandbox, f"touch writable; {CHECK}") == sums
+    await sandbox.snapshot("again")
+    for each in await cluster.prism.snapshots.list():
+        assert await output_in(cluster, each.name, CHECK) == sums
+        await cluster.prism.snapshots.delete(each.name)
+    await sandbox.delete()
+    wait_for("all space is free", lambda: not stored_bytes(cluster.agents["one"]))
+
+
+@pytest.mark.parametrize("place", ["frozen", "layer"])
+async def test_the_agent_is_killed_during_a_snapshot_or_a_merge(tmp_path: Path, place: str) -> None:
+    async with start(tmp_path, "one", prelude=PRELUDE) as cluster:
+        agent, (sandbox, sums) = cluster.agents["one"], await filled(cluster)
+        await sandbox.snapshot("first")
+        await run(sandbox, "touch small/*; while :; do echo > busy; done >/dev/null 2>&1 &")
+        async with asyncio.TaskGroup() as tasks:
+            with holding(agent, place):
+                tasks.create_task(try_snapshot(sandbox, "interrupted"))
+                await asyncio.to_thread(wait_until_held, agent)
+                await agent.kill()
+            await agent.start()
+        await check_recovery(cluster, sandbox, sums)
+
+
+async def test_a_node_is_lost_during_a_merge(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two", prelude=PRELUDE) as cluster:
+        agent, (sandbox, sums) = cluster.agents["two"], await filled(cluster, "two")
+        await sandbox.snapshot("first")
+        wait_for("two replicas", lambda: len(cluster.having("snapshot://first")) == 2)
+        await run(sandbox, "touch small/*")
+        async with asyncio.TaskGroup() as tasks:
+            with holding(agent, "layer"):
+                saving = tasks.create_task(try_snapshot(sandbox, "interrupted"))
+                await asyncio.to_thread(wait_until_held, agent)
+                await agent.kill()
+                saving.cancel()
+        assert [each.name for each in await cluster.prism.snapshots.list()] == ["first"]
+        assert await output_in(cluster, "first", CHECK) == sums
+
+
+async def test_the_leader_is_killed_during_a_snapshot(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", size=3, prelude=PRELUDE) as cluster:
+        agent, (sandbox, sums) = cluster.agents["one"], await filled(cluster)
+        async with asyncio.TaskGroup() as tasks:
+            with holding(agent, "layer"):
+                tasks.create_task(sandbox.snapshot("repeated"))
+                await asyncio.to_thread(wait_until_held, agent)
+                cluster.leader.kill()
+        await check_recovery(cluster, sandbox, sums)
+
+
+@contextlib.contextmanager
+def small_file_system(path: Path) -> Iterator[None]:
+    path.mkdir(parents=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=30m", "tmpfs", path], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", path], check=True)
+
+
+async def test_a_full_disk_fails_the_snapshot_and_leaves_nothing(tmp_path: Path) -> None:
+    with small_file_system(layers := tmp_path / "one/layers"):
+        async with start(tmp_path, "one") as cluster:
+            sandbox, sums = await filled(cluster)
+            await sandbox.snapshot("first")
+            used_bytes = shutil.disk_usage(layers).used
+            await run(sandbox, "head -c 10M /dev/urandom > more")
+            with pytest.raises(PrismError) as caught:
+                await sandbox.snapshot("too-large")
+            assert caught.value.reason == "SNAPSHOT_DISK_FULL"
+            assert shutil.disk_usage(layers).used == used_bytes
+            await run(sandbox, "rm more")
+            await check_recovery(cluster, sandbox, sums)

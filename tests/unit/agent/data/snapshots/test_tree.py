@@ -1,0 +1,92 @@
+"""Layers as plain data. `tests/integration/test_exact_copies.py` compares them with the kernel."""
+
+import os
+import stat
+from pathlib import Path
+
+import pytest
+
+from prism_agent.data.snapshots.filling import fill
+from prism_agent.data.snapshots.tree import (
+    WHITEOUT,
+    Change,
+    Directory,
+    File,
+    Piece,
+    Tree,
+    apply,
+    changes_between,
+)
+
+ROOT, PLAIN = b"0/upper", File(stat.S_IFDIR | 0o755)
+EMPTY, LINKED = File(stat.S_IFREG), File(stat.S_IFREG, link=7)
+
+
+def new(path: bytes, files: dict[bytes, File], origin: bytes | None = None) -> Change:
+    return Change(ROOT + path, Directory(PLAIN, origin, files), is_new=True)
+
+
+def tree(*changes: Change) -> Tree:
+    return apply({}, [new(b"", {}, b""), *changes])
+
+
+def listed(old: Tree, later: Tree) -> dict[bytes, dict[bytes, File]]:
+    changes = changes_between(old, later)
+    assert changes is not None
+    assert apply(old, changes).keys() == later.keys()
+    return {each.path.removeprefix(ROOT): each.directory.files for each in changes}
+
+
+def test_a_layer_has_only_the_changes_and_the_directories_above_them() -> None:
+    same, old = new(b"/same", {b"f": EMPTY}), new(b"/a", {b"kept": EMPTY, b"gone": EMPTY})
+    later = tree(same, new(b"/a", {b"kept": EMPTY, b"added": EMPTY}))
+    assert listed(tree(same, old), later) == {b"": {}, b"/a": {b"added": EMPTY, b"gone": WHITEOUT}}
+    assert listed(later, later) == {}
+
+
+def test_all_names_of_a_file_are_listed_when_one_is_removed() -> None:
+    kept = new(b"/a", {b"one": LINKED, b"other": EMPTY})
+    old = tree(kept, new(b"/b", {b"two": LINKED}))
+    assert listed(old, tree(kept)) == {b"": {b"b": WHITEOUT}, b"/a": {b"one": LINKED}}
+
+
+def test_only_the_lowest_layer_renames_a_directory_of_the_image() -> None:
+    renamed = tree(new(b"/b", {}, origin=b"a"))
+    assert changes_between(tree(new(b"/a", {}, origin=b"a")), renamed) is None
+    assert changes_between({}, renamed)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        new(b"/..", {}),
+        new(b"/a/b", {}),
+        new(b"/a", {}, origin=b"../.."),
+        new(b"/a", {b"../x": EMPTY}),
+        new(b"/a", {b"device": File(stat.S_IFBLK | 0o666)}),
+        new(b"/a", {b"f": File(stat.S_IFREG, attributes=((b"trusted.overlay.redirect", b"/"),))}),
+        new(b"/a", {b"f": File(stat.S_IFREG, size=1, pieces=(Piece(0, 1, b"../../secret", 1),))}),
+        Change(b"spare", Directory(PLAIN, None, {}), is_new=True),
+    ],
+)
+def test_a_layer_of_a_hostile_node_is_refused(change: Change) -> None:
+    with pytest.raises(ValueError, match=r"a (file|directory) "):
+        tree(change)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="sets owners")
+def test_a_link_in_a_layer_leads_nowhere_when_its_files_are_written(tmp_path: Path) -> None:
+    (outside := tmp_path / "outside").mkdir(mode=0o700)
+    link = File(stat.S_IFLNK | 0o777, uid=5, target=os.fsencode(outside))
+    files = apply({}, [new(b"", {b"a": link, b"b": link}, b""), new(b"/a", {b"planted": EMPTY})])
+    (tmp_path / "disk/0/upper").mkdir(parents=True)
+    disk = os.open(tmp_path / "disk", os.O_RDONLY)
+    try:
+        fill(disk, files, lambda _: b"", is_whole=True)
+    finally:
+        os.close(disk)
+    assert (os.listdir(outside), outside.stat().st_uid, outside.stat().st_mode & 0o777) == (
+        [],
+        0,
+        0o700,
+    )
