@@ -42,7 +42,7 @@ FEATURES: Final = {
     Capability.PRIVILEGED: "privileged programs, such as Docker, systemd and `mount`",
     Capability.NETWORKS: "networks",
     Capability.PRIVATE_NETWORKS: "private networks",
-    Capability.DISK: "a disk limit, and snapshots of running sandboxes",
+    Capability.DISK: "a disk limit, and snapshots while programs keep writing",
     Capability.NODE_CACHE: "files that outlast a kill of the sandbox without `fsync`",
     Capability.COMMIT: "images made of sandboxes",
     Capability.VOLUMES: "volumes",

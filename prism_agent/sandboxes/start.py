@@ -116,10 +116,6 @@ class StartHandler:
         image = self._choose_image(handle, is_copy)
         if image is None:
             return False
-        if (image.saved or image.make_disk) and Capability.OWN_KERNEL in runtime.capabilities:
-            raise StartError(
-                "the snapshot is not of a virtual machine: create the sandbox with another runtime"
-            )
         # Calls that read its files while it was stopped.
         await handle.connections.close("the sandbox was started during the call; repeat it")
         writing = self._writers.admit(handle) if handle.spec.volumes else nullcontext()

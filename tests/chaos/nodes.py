@@ -310,8 +310,8 @@ async def object_store_fails(cluster: ChaosCluster) -> float:
 
 @scenario("snapshot-forged", "the whole test", 90)
 async def snapshot_forged(cluster: ChaosCluster) -> float:
-    """Change the disk of a snapshot on the only node that can send it."""
-    return await _run_tests(cluster, "../../test_catalogue.py", "-k", "replace_the_disk")
+    """Change the data of a snapshot on the only node that can send it."""
+    return await _run_tests(cluster, "../../test_catalogue.py", "-k", "replace_the_files")
 
 
 @scenario("snapshot-interrupted", "the whole tests", 180)

@@ -5,7 +5,6 @@ import json
 import os
 import re
 import shutil
-import threading
 import urllib.request
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -17,7 +16,6 @@ import pytest
 from prism.image.v1 import image_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_agent.data.chunks.disks import index_disk
 from prism_client import AsyncPrism, PrismError
 from tests.image_builder import busybox_image, file, layer
 from tests.integration import harness
@@ -439,32 +437,29 @@ async def test_a_second_snapshot_sends_only_what_has_changed(tmp_path: Path) -> 
             assert (await copy.exec(show)).stdout == (await sandbox.exec(show)).stdout
 
 
-async def test_no_other_node_can_replace_the_disk_of_a_snapshot(tmp_path: Path) -> None:
+async def test_no_other_node_can_replace_the_files_of_a_snapshot(tmp_path: Path) -> None:
     async with start(
         tmp_path, "one", "two", "three", flags=("--copies=1",), prelude=QUICK_RETRIES
     ) as cluster:
         sandbox = await cluster.prism.create(node_selector={"n": "one"})
         await sandbox.exec("echo right-content > /opt/file", check=True)
         await sandbox.snapshot("ready")
-        await cluster.prism.create(snapshot="ready", node_selector={"n": "two"})
+        cluster.run("snapshot pull ready --node two")
         await cluster.agents["one"].kill()
-        await cluster.agents["two"].kill()
-        (disk,) = cluster.agents["two"].data_dir.glob("snapshots/*/disk")
-        blob = index_disk(disk, threading.Event())
-        with disk.open("r+b") as file:
-            for number, offset in enumerate(blob.offsets):
-                if b"right-content" in (data := blob.read(number)):
-                    os.pwrite(file.fileno(), data.replace(b"right-", b"wrong-"), offset)
-        two = partial(cluster.control.call, "GetNode", node="two")
-        for index in (blob.index, index_disk(disk, threading.Event()).index):
-            disk.with_name("index").write_bytes(index.data)
-            await cluster.agents["two"].start()
-            wait_for("it is back", lambda: two().address == cluster.agents["two"].address)
-            with pytest.raises(
-                PrismError, match=r"node two: (it sends wrong data|the data is not)"
-            ):
-                await cluster.prism.create(snapshot="ready", node_selector={"n": "three"})
-            await cluster.agents["two"].kill()
+        (blob,) = cluster.agents["two"].data_dir.glob("layers/chunks/blobs/*")
+
+        def change(text: bytes) -> None:
+            """Change the chunks that have a text, so that their node takes them for checked."""
+            for chunk in blob.iterdir():
+                before, data = chunk.stat(), chunk.read_bytes()
+                if text in data:
+                    chunk.write_bytes(data.replace(text, text.upper()))
+                    os.utime(chunk, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+        change(b"right-content")
+        async with cluster.prism.create(snapshot="ready", node_selector={"n": "three"}) as copy:
+            with pytest.raises(PrismError, match="node two: it sends wrong data"):
+                await copy.exec("cat /opt/file")
 
 
 async def test_no_other_node_can_replace_the_image_of_a_snapshot(
@@ -489,6 +484,7 @@ async def test_no_other_node_can_replace_the_image_of_a_snapshot(
         sandbox = await prism.create(images["true"], node_selector={"n": "one"})
         await sandbox.snapshot("ready")
         assert await restore("evil") == "true"
+        cluster.run("snapshot pull ready --node evil")
         cluster.run(f"image pull {images['false']} --node evil")
         digests = [cluster.control.call("GetImage", image=it).digest for it in images.values()]
         wait_for("it has all layers", lambda: len(cluster.having("snapshot://ready")) == 2)

@@ -282,8 +282,9 @@ async def test_programs_never_see_wrong_data_from_the_store(
         async with cluster.prism.create(APP) as lazy:
             with pytest.raises(PrismError, match=r"Input/output error \(DATA_UNAVAILABLE"):
                 await lazy.exec(SUM)
+            copy = await cluster.prism.create(snapshot="ready", node_selector={"n": "two"})
             with pytest.raises(PrismError, match=f"the object store: [^;]*{problem}"):
-                await cluster.prism.create(snapshot="ready", node_selector={"n": "two"})
+                await copy.exec(SUM)
             store.fault = ""
             again = partial(lazy.exec, f"{SUM} || true")
             await harness.until_result(again, lambda it: it.stdout == expected)

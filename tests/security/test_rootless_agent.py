@@ -30,7 +30,7 @@ from tests.integration.agent.internet import (
     rule,
 )
 from tests.integration.agent.network.test_private_networks import member, serve
-from tests.integration.agent.steps import failure, kill_and_restart, wait_until
+from tests.integration.agent.steps import kill_and_restart, wait_until
 from tests.integration.agent.unprivileged import (
     SUBORDINATE_ID,
     UID,
@@ -89,15 +89,20 @@ async def test_sandbox_has_its_image_survives_the_agent_and_can_be_copied(
         await agent.images.CommitSandbox(commit, timeout=60)
         await control_plane.create("sb-image", spec=pb.SandboxSpec(image="made:1"))
         save = snapshot_pb2.CreateSnapshotRequest(sandbox="sb-1", name="ready")
-        assert "stop it first" in (await failure(agent.snapshots.CreateSnapshot(save))).message
-        await control_plane.halt("sb-1")
         await control_plane.create(
             "sb-copy", spec=(await agent.snapshots.CreateSnapshot(save)).spec
         )
-        await control_plane.start_again("sb-1")
         for name in ("sb-1", "sb-image", "sb-copy"):
             shown = await agent.sh(name, "ls /data; stat -c '%u %g %a' /data/* /data")
             assert shown == "new\n1000 50 644\n0 0 4700", name
+        assert await agent.sh("sb-copy", "ln /data/new /data/link; rm -r /old") == ""
+        save = snapshot_pb2.CreateSnapshotRequest(sandbox="sb-copy", name="second")
+        await control_plane.create(
+            "sb-second", spec=(await agent.snapshots.CreateSnapshot(save)).spec
+        )
+        check = "echo 2 >> /data/link; cat /data/new; ls -d /old* 2>/dev/null"
+        assert await agent.sh("sb-second", check) == "1\n2\n"
+        await agent.snapshots.DeleteSnapshot(snapshot_pb2.DeleteSnapshotRequest(name="second"))
         await agent.snapshots.DeleteSnapshot(snapshot_pb2.DeleteSnapshotRequest(name="ready"))
         assert os.listdir(agent.data_dir / "snapshots") == []
 

@@ -1,7 +1,7 @@
 """Copies the disks of running sandboxes, or freezes them for a copy.
 
-A freeze takes 40 to 100 ms, because the kernel waits for all processors three times. So it is the last
-choice of its callers.
+A freeze takes 40 to 100 ms, because the kernel waits for all processors three times. So it is the
+last choice of its callers.
 """
 
 import contextlib

@@ -286,7 +286,7 @@ class VmRuntime(CgroupRuntime):
         bounds = sizes.cgroup_limits(hardware, limits.cpu_millicores)
         self._cgroups.create(traces.cgroup, bounds)
         directory.mkdir(mode=0o700, exist_ok=True)
-        disk_bytes = saved.disk_bytes if saved else self._prepare_disk(disks.own, limits.disk_bytes)
+        disk_bytes = saved.disk_bytes if saved else self._prepare_disk(disks, limits.disk_bytes)
         hardware.disk_bytes = disk_bytes
         if not traces.has_guest_disk:
             traces.has_guest_disk = 1
@@ -326,9 +326,10 @@ class VmRuntime(CgroupRuntime):
             log = self.read_start_log(record)
             raise StartError(f"the saved machine does not go on: {error}: {log}") from None
 
-    def _prepare_disk(self, path: Path, size_bytes: int) -> int:
+    def _prepare_disk(self, disks: SandboxDisks, size_bytes: int) -> int:
         """Create a disk or make its file larger, and return its size. The guest does the rest."""
-        if not path.exists():
+        path = disks.own
+        if not (path.exists() or disks.image.saved):
             self._disks.create(path, size_bytes)
         if not path.is_file() or not is_guest_disk(path):
             raise StartError(

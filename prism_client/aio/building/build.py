@@ -333,7 +333,7 @@ class _Build:
             batch = fork_sandbox(connection, below.sandbox.id, request, 1, only_disk=True)
             (fork,) = await start_all(connection, batch, start_timeout_s(all_options))
         except PrismError as error:
-            # Agents without root make no snapshots of running sandboxes, and a fork cannot wait.
+            # Agents without root cannot save files that keep changing, and a fork cannot wait.
             must_wait = may_wait and error.reason == "QUOTA_EXCEEDED"
             if error.reason not in ("NOT_SERVED", "SANDBOX_RUNNING") and not must_wait:
                 raise
