@@ -458,8 +458,11 @@ async def test_no_other_node_can_replace_the_files_of_a_snapshot(tmp_path: Path)
 
         change(b"right-content")
         async with cluster.prism.create(snapshot="ready", node_selector={"n": "three"}) as copy:
-            with pytest.raises(PrismError, match="node two: it sends wrong data"):
+            with pytest.raises(PrismError, match=r"Input/output error \(DATA_UNAVAILABLE"):
                 await copy.exec("cat /opt/file")
+            await harness.until_result(
+                copy.info, lambda it: "node two: it sends wrong" in it.message
+            )
 
 
 async def test_no_other_node_can_replace_the_image_of_a_snapshot(

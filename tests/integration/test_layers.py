@@ -226,7 +226,7 @@ def small_file_system(path: Path) -> Iterator[None]:
     try:
         yield
     finally:
-        subprocess.run(["umount", "--lazy", path], check=True)
+        subprocess.run(["umount", "--lazy", path], check=False)  # a purge does it too
 
 
 async def test_a_full_disk_fails_the_snapshot_and_leaves_nothing(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from pathlib import Path
@@ -283,8 +284,10 @@ async def test_programs_never_see_wrong_data_from_the_store(
             with pytest.raises(PrismError, match=r"Input/output error \(DATA_UNAVAILABLE"):
                 await lazy.exec(SUM)
             copy = await cluster.prism.create(snapshot="ready", node_selector={"n": "two"})
-            with pytest.raises(PrismError, match=f"the object store: [^;]*{problem}"):
+            with pytest.raises(PrismError, match=r"Input/output error \(DATA_UNAVAILABLE"):
                 await copy.exec(SUM)
+            cause = f"the object store: [^;]*{problem}"
+            await harness.until_result(copy.info, lambda it: re.search(cause, it.message))
             store.fault = ""
             again = partial(lazy.exec, f"{SUM} || true")
             await harness.until_result(again, lambda it: it.stdout == expected)

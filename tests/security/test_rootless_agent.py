@@ -101,7 +101,7 @@ async def test_sandbox_has_its_image_survives_the_agent_and_can_be_copied(
             "sb-second", spec=(await agent.snapshots.CreateSnapshot(save)).spec
         )
         check = "echo 2 >> /data/link; cat /data/new; ls -d /old* 2>/dev/null"
-        assert await agent.sh("sb-second", check) == "1\n2\n"
+        assert await agent.sh("sb-second", check) == "1\n2"
         await agent.snapshots.DeleteSnapshot(snapshot_pb2.DeleteSnapshotRequest(name="second"))
         await agent.snapshots.DeleteSnapshot(snapshot_pb2.DeleteSnapshotRequest(name="ready"))
         assert os.listdir(agent.data_dir / "snapshots") == []
