@@ -18,6 +18,7 @@ _SHORT: Final = {
     "cp": Entry("Copy files to and from sandboxes", "sandbox.cp"),
     "start": Entry("Start stopped sandboxes again", "sandbox.lifecycle"),
     "stop": Entry("Stop sandboxes, and keep their files", "sandbox.lifecycle"),
+    "restore": Entry("Go back to the files of a snapshot", "snapshot.saving"),
     "rm": Entry("Remove sandboxes and their files", "sandbox.lifecycle"),
     "kill": Entry("End one exec of a sandbox", "sandbox.exec"),
 }

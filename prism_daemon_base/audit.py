@@ -34,7 +34,7 @@ _TARGETS: Final = frozenset(
     {
         "sandbox", "name", "node", "image", "volume", "exec_id", "signal", "port", "path",
         "source_path", "target_path", "target", "registry", "username", "control_node",
-        "raft_address", "token", "role", "project", "node_id",
+        "raft_address", "token", "role", "project", "node_id", "snapshot",
     }
 )  # fmt: skip
 #: The fields with messages that have such fields.

@@ -7,7 +7,7 @@ from google.protobuf import duration_pb2, timestamp_pb2
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.reconciler.model import Desired, WantedSandbox
+from prism_agent.reconciler.model import Desired, WantedRestore, WantedSandbox
 from prism_agent.storage.journal import is_safe_id
 from prism_contract import limits
 from prism_contract.names import shorten
@@ -63,4 +63,13 @@ def to_wanted(message: agent_pb2.Assignment) -> WantedSandbox:
         message.project,
         message.resumes,
         message.pin,
+        _to_restore(message) if spec is not None and message.HasField("restore") else None,
     )
+
+
+def _to_restore(message: agent_pb2.Assignment) -> WantedRestore:
+    """Return the pin and the spec that the leader will send after the restore."""
+    spec = sandbox_pb2.SandboxSpec()
+    spec.CopyFrom(message.spec)
+    spec.image, spec.without_memory = message.restore.image, True
+    return WantedRestore(message.restore.pin, spec.SerializeToString(deterministic=True))

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from prism_agent.reconciler.model import WantedRestore
+
 
 @dataclass(frozen=True, slots=True)
 class _SandboxAction:
@@ -30,6 +32,19 @@ class PullImage(_SandboxAction):
 @dataclass(frozen=True, slots=True)
 class CancelPull(_SandboxAction):
     """The sandbox does not need its image any more."""
+
+
+@dataclass(frozen=True, slots=True)
+class PrepareRestore(_SandboxAction):
+    """Get the snapshot of a restore, and check it. Other actions can run meanwhile."""
+
+    start_count: int
+    restore: WantedRestore
+
+
+@dataclass(frozen=True, slots=True)
+class Discard(_SandboxAction):
+    """Kill the processes and remove the files, for a restore."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +104,8 @@ Action = (
     Start
     | PullImage
     | CancelPull
+    | PrepareRestore
+    | Discard
     | Stop
     | Pause
     | Resume

@@ -13,8 +13,10 @@ from prism_agent.reconciler.actions import (
     Action,
     CancelPull,
     Delete,
+    Discard,
     Forget,
     Pause,
+    PrepareRestore,
     PullImage,
     Report,
     Resize,
@@ -70,6 +72,11 @@ class Reconciler(Transitions):
                 return [Delete(sandbox.sandbox_id, sandbox.wanted.grace_s)]
             case Phase.STOPPING:
                 return [self._stop(sandbox)]
+            case Phase.RESTORING:
+                if self.fenced and sandbox.wanted.reschedules:
+                    sandbox.reason, sandbox.message = LEASE_EXPIRED, _LEASE_EXPIRED_MESSAGE
+                    sandbox.wanted = sandbox.wanted.stopped()
+                return [Discard(sandbox.sandbox_id)]
             case Phase.QUEUED | Phase.PULLING | Phase.STARTING if (
                 self.fenced and sandbox.wanted.reschedules
             ):
@@ -179,6 +186,8 @@ class Reconciler(Transitions):
             return []
         if not new.spec:
             new = new.with_spec_of(old)
+        if new.start_count == sandbox.restored_start:
+            new = new.restored()  # the leader has not got the report yet
         sandbox.wanted = new
         actions: list[Action] = []
         if new.expire_time_s != old.expire_time_s or new.pin != old.pin:
@@ -250,6 +259,13 @@ class Reconciler(Transitions):
                 return []
 
     def _converge_running(self, sandbox: Sandbox) -> list[Action]:
+        if (restore := sandbox.wanted.restore) is not None:
+            # Until the leader knows the outcome, the sandbox neither starts nor resumes.
+            start_count = sandbox.wanted.start_count
+            if not sandbox.awaits_restore or sandbox.preparing_start == start_count:
+                return []
+            sandbox.preparing_start, sandbox.restore_failure = start_count, ""
+            return [PrepareRestore(sandbox.sandbox_id, start_count, restore)]
         if sandbox.wanted.start_count <= sandbox.start_count:
             paused = sandbox.phase is Phase.PAUSED and sandbox.wanted.desired is Desired.RUNNING
             return [self._resume(sandbox)] if paused else []
@@ -346,7 +362,40 @@ class Reconciler(Transitions):
         sandbox = self.sandboxes.get(sandbox_id)
         if sandbox is None or sandbox.phase is not Phase.PULLING:
             return []
-        return self._fail(sandbox, reason, message)
+        actions = self._fail(sandbox, reason, message)
+        if sandbox.restored_start:  # its owner can start or restore it again
+            sandbox.phase = Phase.STOPPED
+        return actions
+
+    def restore_prepared(self, sandbox_id: str, start_count: int, failure: str) -> list[Action]:
+        """Decide a restore after its `PrepareRestore`; `failure` says why that failed, or is empty.
+
+        Call it while no other action is in progress. Either way the start counts as done.
+        """
+        sandbox = self.sandboxes.get(sandbox_id)
+        if sandbox is None or not sandbox.awaits_restore:
+            return []
+        if start_count != sandbox.wanted.start_count:
+            return []
+        if sandbox.phase not in (Phase.READY, Phase.PAUSED, Phase.STOPPED):
+            failure = failure or f"it is {sandbox.phase.value}"
+        sandbox.start_count, sandbox.restore_failure = start_count, failure
+        if failure:
+            return [Report(sandbox_id)]
+        sandbox.wanted, sandbox.restored_start = sandbox.wanted.restored(), start_count
+        sandbox.phase, sandbox.has_memory = Phase.RESTORING, False
+        sandbox.reason = sandbox.message = ""
+        return [Discard(sandbox_id)]
+
+    def discarded(self, sandbox_id: str) -> list[Action]:
+        """Handle the end of a `Discard`: the sandbox has neither processes nor files."""
+        sandbox = self.sandboxes[sandbox_id]
+        sandbox.phase = Phase.FAILED if sandbox.reason else Phase.STOPPED
+        if sandbox.must_be_deleted:
+            return self._delete(sandbox)
+        if sandbox.wanted.desired in _RESTING:
+            return [Report(sandbox_id)]
+        return self._enqueue(sandbox)
 
     def paused(self, sandbox_id: str) -> list[Action]:
         """Handle a successful `Pause`."""
@@ -477,6 +526,10 @@ class Reconciler(Transitions):
         for sandbox in sorted(self.sandboxes.values(), key=lambda each: each.sandbox_id):
             if not sandbox.wanted.reschedules:
                 continue
+            if sandbox.awaits_restore:
+                actions += self.restore_prepared(
+                    sandbox.sandbox_id, sandbox.wanted.start_count, _LEASE_EXPIRED_MESSAGE
+                )
             if sandbox.phase is Phase.QUEUED:
                 self._queue.remove(sandbox.sandbox_id)
                 actions += self._fail(sandbox, LEASE_EXPIRED, _LEASE_EXPIRED_MESSAGE)

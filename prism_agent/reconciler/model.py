@@ -30,6 +30,8 @@ class Phase(StrEnum):
     RESUMING = "resuming"
     #: Its programs are being saved. Afterwards it is STOPPED, with `has_memory`.
     SAVING = "saving"
+    #: Its programs and files are being removed. Then it starts from the snapshot in its pin.
+    RESTORING = "restoring"
     STOPPING = "stopping"
     STOPPED = "stopped"
     FAILED = "failed"
@@ -39,18 +41,33 @@ class Phase(StrEnum):
 
 #: An action is in progress. Its handler will call the reconciler with the outcome.
 BUSY = frozenset(
-    {Phase.STARTING, Phase.PAUSING, Phase.RESUMING, Phase.SAVING, Phase.STOPPING, Phase.DELETING}
+    {
+        Phase.STARTING,
+        Phase.PAUSING,
+        Phase.RESUMING,
+        Phase.SAVING,
+        Phase.RESTORING,
+        Phase.STOPPING,
+        Phase.DELETING,
+    }
 )
 #: The sandbox has started and is not ending: it has processes, running or frozen.
 UP = frozenset({Phase.READY, Phase.PAUSING, Phase.PAUSED, Phase.RESUMING, Phase.SAVING})
 #: The sandbox may have processes.
-LIVE = UP | {Phase.STARTING, Phase.STOPPING}
+LIVE = UP | {Phase.STARTING, Phase.RESTORING, Phase.STOPPING}
 #: Reason of a running sandbox whose new limits are not set yet.
 LIMITS_NOT_HELD = "LIMITS_NOT_HELD"
 #: Reason of a sandbox whose image is being fetched. The message is the progress.
 PULLING_IMAGE = "PULLING_IMAGE"
 #: Reason of a sandbox that was stopped because the leader may have started it on another node.
 LEASE_EXPIRED = "LEASE_EXPIRED"
+
+
+class WantedRestore(msgspec.Struct, frozen=True):
+    """The `pin` and the `spec` that a sandbox has after a restore."""
+
+    pin: str
+    spec: bytes
 
 
 class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -60,6 +77,7 @@ class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
     clock time; 0 means never. `reschedules`: if this node is lost, the leader starts the sandbox on
     another one. `project` only decides in which order sandboxes start. `resumes`: the start goes on
     with saved programs; otherwise they are dropped. `pin`: the object from which it starts, if any.
+    `restore`: the start of `start_count` is a restore, which has not taken effect.
     """
 
     sandbox_id: str
@@ -74,6 +92,13 @@ class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
     project: str = ""
     resumes: bool = False
     pin: str = ""
+    restore: WantedRestore | None = None
+
+    def restored(self) -> "WantedSandbox":
+        """Return a copy in which the restore has taken effect."""
+        if self.restore is None:
+            return self
+        return replace(self, pin=self.restore.pin, spec=self.restore.spec, restore=None)
 
     def deleted(self, grace_s: float) -> "WantedSandbox":
         """Return a copy whose desired state is DELETED."""
@@ -112,6 +137,10 @@ class RecordedState(msgspec.Struct):
     memory_format: str = ""
     #: Its disk has saved programs.
     has_memory: bool = False
+    #: The `start_count` of the last restore that has taken effect; 0: none has.
+    restored_start: int = 0
+    #: Why the restore of `wanted` has not; empty: it has not failed.
+    restore_failure: str = ""
 
     @property
     def sandbox_id(self) -> str:
@@ -144,6 +173,13 @@ class Sandbox(RecordedState):
     successor: WantedSandbox | None = None
     #: The limits have changed during the start, so they must be set after it.
     resize_due: bool = False
+    #: The `start_count` of the last `PrepareRestore` of this process.
+    preparing_start: int = 0
+
+    @property
+    def awaits_restore(self) -> bool:
+        """Whether the leader wants a restore that has neither taken effect nor failed."""
+        return self.wanted.restore is not None and self.wanted.start_count > self.start_count
 
     @property
     def is_restart(self) -> bool:

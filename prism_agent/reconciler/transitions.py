@@ -28,7 +28,9 @@ from prism_agent.reconciler.model import (
 #: Reasons that a sandbox can have while it runs. They do not explain why it ends.
 _RUNNING_REASONS = frozenset({LIMITS_NOT_HELD, "PAUSE_FAILED", "RESUME_FAILED"})
 #: Phases whose action is not interrupted. A stop or delete begins when the outcome is known.
-UNINTERRUPTIBLE = frozenset({Phase.STARTING, Phase.PAUSING, Phase.RESUMING, Phase.SAVING})
+UNINTERRUPTIBLE = frozenset(
+    {Phase.STARTING, Phase.PAUSING, Phase.RESUMING, Phase.SAVING, Phase.RESTORING}
+)
 
 
 class StartQueue:

@@ -140,6 +140,12 @@ class Runtime(Protocol):
     async def prepare_delete(self, record: Record) -> None:
         """Note that a running sandbox will be deleted: its new files need not reach the disk."""
 
+    async def discard(self, record: Record) -> None:
+        """Kill a sandbox, and give up its disk without writing it. Raises OSError.
+
+        The caller then calls `kill`, and removes the disk.
+        """
+
     async def delete(self, record: Record) -> None:
         """Kill a sandbox, and remove all that it has on the node, but not its record."""
 

@@ -265,6 +265,21 @@ class CgroupRuntime(Runtime):
             if child.has_ended():
                 self._children.pop(tag, None)
 
+    async def discard(self, record: Record) -> None:
+        """Kill a sandbox, and unmount its disk without writing it."""
+        await self.prepare_delete(record)
+        await asyncio.to_thread(self._discard, record)
+
+    def _discard(self, record: Record) -> None:
+        # The end of the last process unmounts the overlays, which would write all new data. So the
+        # disk is shut down first, while the programs are frozen and cannot notice that.
+        if self._cgroups is not None and record.sandbox_id in self._held_disks:
+            with contextlib.suppress(OSError):  # then it only takes longer
+                self._cgroups.freeze(Traces(record).cgroup or record.sandbox_id)
+                discard(self._held_disks.pop(record.sandbox_id))
+        self._kill(record, remove=False)
+        self._release_disk(record)
+
     async def delete(self, record: Record) -> None:
         """Kill a sandbox, and remove its mounts, cgroup and files, but not its record."""
         await asyncio.to_thread(self._delete, record)

@@ -180,6 +180,9 @@ class FakeRuntime:
     async def prepare_delete(self, record: Record) -> None:
         """Do nothing."""
 
+    async def discard(self, record: Record) -> None:
+        """Do nothing."""
+
     async def delete(self, record: Record) -> None:
         """Do nothing."""
 

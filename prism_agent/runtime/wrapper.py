@@ -69,6 +69,10 @@ class RuntimeWrapper(Runtime):
         """Note that a running sandbox will be deleted."""
         await self._inner.prepare_delete(record)
 
+    async def discard(self, record: Record) -> None:
+        """Kill a sandbox, and give up its disk without writing it."""
+        await self._inner.discard(record)
+
     async def delete(self, record: Record) -> None:
         """Kill a sandbox, and remove all that it has on the node."""
         await self._inner.delete(record)

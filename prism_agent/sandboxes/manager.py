@@ -37,8 +37,10 @@ from prism_agent.reconciler.actions import (
     Action,
     CancelPull,
     Delete,
+    Discard,
     Forget,
     Pause,
+    PrepareRestore,
     PullImage,
     Report,
     Resize,
@@ -66,6 +68,7 @@ from prism_agent.sandboxes.pull import PullHandler
 from prism_agent.sandboxes.reporter import Reporter
 from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.sandboxes.resize import ResizeHandler
+from prism_agent.sandboxes.restore import RestoreHandler
 from prism_agent.sandboxes.save import SaveHandler
 from prism_agent.sandboxes.start import StartHandler
 from prism_agent.sandboxes.state import AgentState
@@ -157,6 +160,7 @@ class SandboxManager:
             state, self._monitor, supplies, self.failed_reads, metrics
         )
         self._pull_handler = PullHandler(state, supplies.images)
+        self._restore_handler = RestoreHandler(state, supplies.images)
         self._pause_handler = PauseHandler(state, self._leases)
         self._save_handler = SaveHandler(state, self._monitor)
         self._resize_handler = ResizeHandler(state)
@@ -643,7 +647,12 @@ class SandboxManager:
                 case CancelPull():
                     self._pull_handler.cancel(action.sandbox_id)
                 case Stop() | Delete():
+                    self._restore_handler.cancel(action.sandbox_id)
                     self._stop_handler.stop(action)
+                case PrepareRestore():
+                    self._restore_handler.prepare(action)
+                case Discard():
+                    self._restore_handler.discard(action.sandbox_id)
                 case Forget():
                     self._state.forget(action.sandbox_id)
                 case Pause():

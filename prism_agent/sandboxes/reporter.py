@@ -15,6 +15,7 @@ _OBSERVED_STATES = {
     Phase.QUEUED: agent_pb2.OBSERVED_STATE_STARTING,
     Phase.PULLING: agent_pb2.OBSERVED_STATE_STARTING,
     Phase.STARTING: agent_pb2.OBSERVED_STATE_STARTING,
+    Phase.RESTORING: agent_pb2.OBSERVED_STATE_STARTING,
     Phase.READY: agent_pb2.OBSERVED_STATE_READY,
     # While it is being paused or resumed, a sandbox is reported in its previous state: the new one
     # holds only when the kernel has frozen or thawed all its processes.
@@ -54,6 +55,10 @@ def build_report(
         report.memory_format = sandbox.memory_format
     if sandbox.has_memory and report.state == agent_pb2.OBSERVED_STATE_STOPPED:
         report.state = agent_pb2.OBSERVED_STATE_SAVED
+    if sandbox.restored_start:
+        report.restored_start = sandbox.restored_start
+    if sandbox.wanted.restore is not None:
+        report.restore_failure = sandbox.restore_failure
     if sandbox.reason:
         report.reason, report.message = sandbox.reason, sandbox.message
     time, seconds = report.time, int(phase_time_s)
@@ -95,7 +100,7 @@ class Reporter:
         phase_time_s = handle.record.phase_time_s if handle else time.time()
         phase = sandbox.phase if self._can_report_phase(sandbox) else Phase.STARTING
         report = build_report(sandbox, phase_time_s, phase)
-        if handle and handle.record.image.startswith("sha256:"):
+        if handle and handle.record.image.startswith("sha256:") and phase is not Phase.RESTORING:
             report.image_digest = handle.record.image
         if handle and handle.failed_read and phase is Phase.READY and not report.reason:
             report.reason, report.message = DATA_UNAVAILABLE, handle.failed_read

@@ -23,7 +23,7 @@ from prism_agent.sandboxes.monitor import kill
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.supplies import Supplies
 from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
-from prism_contract.image_names import split_owner
+from prism_contract.image_names import SNAPSHOT, split_owner
 
 
 @dataclass(slots=True)
@@ -142,5 +142,8 @@ class StoppedFiles:
         spec = sandbox_pb2.SandboxSpec(image=handle.spec.image, limits=handle.spec.limits)
         own = self._state.journal.directory(record.sandbox_id) / DISK
         image = self._supplies.with_layers(image, record)
+        if handle.spec.image.startswith(SNAPSHOT) and not own.exists():
+            # An empty disk would take the place of the snapshot's files.
+            raise StartError("it was stopped before it got the files of its snapshot: start it")
         disks = SandboxDisks(image, own, handle.spec.volumes, mounts=handle.spec.mounts)
         return RunningSandbox(await runtime.start(record, spec, disks, NO_EDITS), image.config)

@@ -14,23 +14,45 @@ from prism_cli.settings import Settings
 from prism_cli.snapshot.views import COLUMNS, facts
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_facts, write_list
+from prism_cli.terminal.quantities import parse_selector
 from prism_client.aio.images import delete_snapshot, get_snapshot, list_snapshots
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.image_names import SNAPSHOT
 
 
-@command("ls", examples=["prismctl snapshot ls", "prismctl snapshot ls -o json"])
-def ls(settings: Settings) -> None:
+@command(
+    "ls",
+    examples=[
+        "prismctl snapshot ls",
+        "prismctl snapshot ls --label step=3",
+        "prismctl snapshot ls -o json",
+    ],
+)
+def ls(
+    settings: Settings,
+    selector: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--label",
+            "-l",
+            metavar="KEY=VALUE[,…]",
+            help="Only snapshots with all of these labels; repeatable.",
+        ),
+    ] = None,
+) -> None:
     """List the snapshots with their sizes, copies and nodes, also those of nodes that are away."""
+    labels = parse_selector(selector)
     with Client(settings.client_config()) as client:
-        snapshots, failures = run(list_snapshots(client.connection))
+        snapshots, failures = run(list_snapshots(client.connection, labels=labels))
     write_list(
         settings.format,
         snapshots,
         COLUMNS,
         lambda snapshot: snapshot.name,
-        empty="there are no snapshots; to save one: prismctl sandbox snapshot SANDBOX --name ready",
+        empty="no snapshot has these labels"
+        if labels
+        else "there are no snapshots; to save one: prismctl sandbox snapshot SANDBOX --name ready",
         by_name=True,
     )
     fail_if_any(settings, [as_error(failure) for failure in failures])

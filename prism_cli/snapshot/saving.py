@@ -1,19 +1,22 @@
-"""`prismctl sandbox snapshot` and `prismctl sandbox fork`."""
+"""`prismctl sandbox snapshot`, `restore` and `fork`."""
 
 from typing import Annotated, Any
 
 import typer
 
 from prism_cli.command import command, takes_options
+from prism_cli.completion import complete_snapshot
+from prism_cli.option_kinds import time_option
 from prism_cli.sandbox import options
 from prism_cli.sandbox.create import flags
 from prism_cli.sandbox.create.request import make_request
 from prism_cli.sandbox.create.start import run_creates
 from prism_cli.settings import Settings
+from prism_cli.terminal import quantities
 from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import spinner, write_change
 from prism_client.aio.batches import fork_sandbox
-from prism_client.aio.images import create_snapshot
+from prism_client.aio.images import create_snapshot, restore_sandbox
 from prism_client.aio.options import new_request_id
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
@@ -29,6 +32,7 @@ _WithoutMemory = Annotated[
         "prismctl sandbox snapshot web --name ready",
         "prismctl create --snapshot ready --name copy",
         "SNAPSHOT=$(prismctl sandbox snapshot web)",
+        "prismctl sandbox snapshot web --ttl 1h --label step=3",
     ],
 )
 def snapshot(
@@ -40,6 +44,14 @@ def snapshot(
             "--name", metavar="SNAPSHOT", help="Name of the snapshot.  [default: a generated name]"
         ),
     ] = "",
+    ttl: Annotated[
+        float | None,
+        time_option("--ttl", "Remove the snapshot after this time, at most 24h.  [default: never]"),
+    ] = None,
+    label: Annotated[
+        list[str] | None,
+        typer.Option("--label", "-l", metavar="KEY=VALUE", help="Set a label; repeatable."),
+    ] = None,
     without_memory: _WithoutMemory = False,
 ) -> None:
     """Save a running or stopped sandbox, and print the snapshot's name.
@@ -48,10 +60,17 @@ def snapshot(
     programs are saved too, and go on there. Otherwise the snapshot has what a power failure would
     leave, with all files that were written before.
     """
+    labels = quantities.parse_pairs(label, "--label", "step=3")
     with Client(settings.client_config()) as client, spinner("saving the disk"):
         saved = run(
             create_snapshot(
-                client.connection, name, new_request_id(), snapshot_name, memory=not without_memory
+                client.connection,
+                name,
+                new_request_id(),
+                snapshot_name,
+                memory=not without_memory,
+                ttl=ttl,
+                labels=labels,
             )
         )
     if saved.why_no_memory and not without_memory:
@@ -59,6 +78,30 @@ def snapshot(
             f"warning: the running programs are not in the snapshot: {saved.why_no_memory}"
         )
     write_change(settings.format, saved, saved.name)
+
+
+@command(
+    "restore",
+    examples=["prismctl sandbox snapshot web --name ready", "prismctl restore web ready"],
+)
+def restore(
+    settings: Settings,
+    name: options.Name,
+    snapshot_name: Annotated[
+        str,
+        typer.Argument(
+            metavar="SNAPSHOT", help="Name of the snapshot.", autocompletion=complete_snapshot
+        ),
+    ],
+) -> None:
+    """Replace all files of a sandbox by those of a snapshot, and start it again.
+
+    The sandbox may be running, paused or stopped. It keeps its name, node, settings and volumes.
+    Its programs are killed when its node has the snapshot; if that fails, nothing changes.
+    """
+    with Client(settings.client_config()) as client, spinner(f"restoring {name}"):
+        restored = run(restore_sandbox(client.connection, name, snapshot_name))
+    write_change(settings.format, restored, restored.name)
 
 
 @command(

@@ -46,7 +46,8 @@ def facts(snapshot: pb.Snapshot) -> list[tuple[str, str]]:
     env, labels = snapshot.spec.env, snapshot.spec.labels
     for title, texts in (
         ("Environment", [f"{key}={env[key]}" for key in sorted(env)]),
-        ("Labels", [f"{key}={labels[key]}" for key in sorted(labels)]),
+        ("Labels", [f"{key}={value}" for key, value in sorted(snapshot.labels.items())]),
+        ("Sandbox labels", [f"{key}={labels[key]}" for key in sorted(labels)]),
         ("Created in", [f"region {snapshot.origin}"] if snapshot.origin else []),
         ("Copies", [describe_copies(snapshot)] if snapshot.HasField("redundancy") else []),
         ("Nodes", list(map(node_of, snapshot.copies))),

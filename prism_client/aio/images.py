@@ -1,7 +1,7 @@
 """The images and the snapshots on the nodes of a cluster."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import IO, Final
 
 from prism.image.v1 import image_pb2 as pb
@@ -9,7 +9,14 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection, Reconnection
-from prism_client.aio.options import SandboxOptions, check_text, make_request
+from prism_client.aio.options import (
+    SandboxOptions,
+    check_text,
+    check_texts,
+    make_request,
+    new_request_id,
+    positive_duration,
+)
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import Deadline
@@ -178,7 +185,14 @@ async def push_image(
 
 
 async def create_snapshot(
-    connection: Connection, sandbox: str, request_id: str, name: str = "", *, memory: bool = True
+    connection: Connection,
+    sandbox: str,
+    request_id: str,
+    name: str = "",
+    *,
+    memory: bool = True,
+    ttl: float | str | None = None,
+    labels: Mapping[str, str] | None = None,
 ) -> snapshot_pb2.Snapshot:
     """Save the disk of a sandbox.
 
@@ -188,12 +202,16 @@ async def create_snapshot(
         request_id: Idempotency key.
         name: Name of the snapshot; empty: the cluster chooses one.
         memory: Save its programs too, if that is possible.
+        ttl: Time after which it is removed; None: it stays.
+        labels: Labels of the snapshot.
     """
     request = snapshot_pb2.CreateSnapshotRequest(
         sandbox=sandbox,
         name=check_text("name", name),
         request_id=request_id,
         without_memory=not memory,
+        ttl=positive_duration("ttl", ttl),
+        labels=check_texts("labels", labels),
     )
     timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S)
     found: snapshot_pb2.Snapshot = await connection.call(
@@ -202,11 +220,28 @@ async def create_snapshot(
     return found
 
 
+async def restore_sandbox(
+    connection: Connection, sandbox: str, snapshot: str
+) -> sandbox_pb2.Sandbox:
+    """Give a sandbox the files of a snapshot, and return it when it runs again."""
+    request = sandbox_pb2.RestoreSandboxRequest(
+        sandbox=sandbox, snapshot=check_text("snapshot", snapshot), request_id=new_request_id()
+    )
+    timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S)
+    restored: sandbox_pb2.Sandbox = await connection.call(
+        lambda stubs: stubs.sandboxes.RestoreSandbox, request, timeout_s
+    )
+    return restored
+
+
 async def list_snapshots(
-    connection: Connection, timeout_s: float | None = None
+    connection: Connection,
+    timeout_s: float | None = None,
+    *,
+    labels: Mapping[str, str] | None = None,
 ) -> tuple[list[snapshot_pb2.Snapshot], list[pb.NodeFailure]]:
-    """Return all snapshots, and the nodes that did not answer."""
-    request = snapshot_pb2.ListSnapshotsRequest()
+    """Return the snapshots that have all of some labels, and the nodes that did not answer."""
+    request = snapshot_pb2.ListSnapshotsRequest(label_selector=check_texts("labels", labels))
     found = connection.pages(lambda stubs: stubs.snapshots.ListSnapshots, request, timeout_s)
     pages = [page async for page in found]
     return [snapshot for page in pages for snapshot in page.snapshots], list(pages[-1].failures)

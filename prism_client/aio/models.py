@@ -1,6 +1,7 @@
 """What the SDK returns: results of commands, and descriptions of sandboxes, files and processes."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -467,6 +468,8 @@ class SnapshotInfo:
         copies: How many of them answer.
         copies_wanted: How many nodes should have it. It is in danger if `copies` is lower.
         has_memory: Whether it has running programs, which go on in each new sandbox.
+        labels: The labels that it was saved with.
+        expire_time: When it will be removed; None: it stays.
     """
 
     name: str
@@ -478,6 +481,8 @@ class SnapshotInfo:
     copies: int = 0
     copies_wanted: int = 0
     has_memory: bool = False
+    labels: Mapping[str, str] = field(default_factory=dict, hash=False)
+    expire_time: datetime | None = None
 
     @classmethod
     def from_proto(cls, snapshot: "snapshot_pb2.Snapshot") -> "SnapshotInfo":
@@ -492,6 +497,10 @@ class SnapshotInfo:
             copies=snapshot.redundancy.reachable,
             copies_wanted=snapshot.redundancy.wanted,
             has_memory=bool(snapshot.memory_format),
+            labels=dict(snapshot.labels),
+            expire_time=to_datetime(snapshot.expire_time)
+            if snapshot.HasField("expire_time")
+            else None,
         )
 
 

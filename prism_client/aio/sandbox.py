@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Final, Literal
+from typing import Final, Literal, cast
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from typing_extensions import Unpack
@@ -15,6 +15,7 @@ from prism_client.aio.forwarding import create_url, forward_port
 from prism_client.aio.images import (
     commit_sandbox,
     create_snapshot,
+    restore_sandbox,
 )
 from prism_client.aio.lifecycle import create_sandbox, delete_sandbox, find_sandbox
 from prism_client.aio.models import (
@@ -25,6 +26,7 @@ from prism_client.aio.models import (
     ExecTimeoutError,
     Result,
     SandboxInfo,
+    SnapshotInfo,
     describe_failure,
 )
 from prism_client.aio.opening import opening
@@ -468,13 +470,24 @@ class AsyncSandbox:
         """
         return (await commit_sandbox(self._connection, self.id, image, changes)).digest
 
-    async def snapshot(self, name: str = "", *, with_memory: bool = True) -> str:
+    async def snapshot(
+        self,
+        name: str = "",
+        *,
+        ttl: float | str | None = None,
+        labels: Mapping[str, str] | None = None,
+        with_memory: bool = True,
+    ) -> str:
         """Save the sandbox, and return the name of the snapshot.
 
-        `create(snapshot=name)` starts new sandboxes from it. Programs continue to run.
+        `create(snapshot=name)` starts new sandboxes from it, and `restore(name)` goes back to it.
+        Programs continue to run.
 
         Args:
             name: Name of the snapshot. By default the cluster chooses one.
+            ttl: Time after which the snapshot is removed, in seconds or such as "1h": at most a
+                day. It then gets no second copy. By default it stays.
+            labels: Labels of the snapshot, by which `snapshots.list` can find it.
             with_memory: Save the programs too, so that they go on in each new sandbox. If that is
                 not possible (`SandboxInfo.can_save_memory`), only the files are saved.
 
@@ -482,9 +495,33 @@ class AsyncSandbox:
             AlreadyExistsError: There is a snapshot with this name.
         """
         saved = await create_snapshot(
-            self._connection, self.id, new_request_id(), name, memory=with_memory
+            self._connection,
+            self.id,
+            new_request_id(),
+            name,
+            memory=with_memory,
+            ttl=ttl,
+            labels=labels,
         )
         return saved.name
+
+    async def restore(self, snapshot: str | SnapshotInfo) -> None:
+        """Replace all files by those of a snapshot, and start the sandbox again.
+
+        The sandbox may be running, paused or stopped. It keeps its id, name, node, settings and
+        volumes. Its programs are killed, and its own command starts again.
+
+        Args:
+            snapshot: A snapshot of the project, or its name. It can be of another sandbox.
+
+        Raises:
+            NotFoundError: There is no such snapshot.
+            WrongStateError: With the reason RESTORE_FAILED, the snapshot cannot be reached or does
+                not fit. The sandbox has kept its files and its programs.
+            NoCapacityError: The sandbox is stopped, and its node cannot start it now.
+        """
+        name = getattr(snapshot, "name", snapshot)
+        self._sandbox = await restore_sandbox(self._connection, self.id, cast("str", name))
 
     async def fork(
         self, count: int = 1, *, with_memory: bool = True, **options: Unpack[SandboxOptions]

@@ -29,9 +29,13 @@ class AsyncSnapshots:
     def __repr__(self) -> str:
         return f"<{type(self).__name__}>"
 
-    async def list(self) -> list[SnapshotInfo]:
-        """Return all snapshots, also those of nodes that are away."""
-        found, _ = await list_snapshots(self._connection)
+    async def list(self, *, labels: Mapping[str, str] | None = None) -> list[SnapshotInfo]:
+        """Return the snapshots, also those of nodes that are away.
+
+        Args:
+            labels: Return only those with all of these labels.
+        """
+        found, _ = await list_snapshots(self._connection, labels=labels)
         return [SnapshotInfo.from_proto(each) for each in found]
 
     async def get(self, name: str) -> SnapshotInfo:

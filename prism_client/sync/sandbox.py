@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 from typing_extensions import Unpack
 
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
-from prism_client.aio.models import ConnectionLog, ExecInfo, Result, SandboxInfo
+from prism_client.aio.models import ConnectionLog, ExecInfo, Result, SandboxInfo, SnapshotInfo
 from prism_client.aio.options import (
     SandboxOptions,
 )
@@ -342,20 +342,48 @@ class Sandbox:
         """
         return run(self._async.commit(image, changes=changes))
 
-    def snapshot(self, name: str = "", *, with_memory: bool = True) -> str:
+    def snapshot(
+        self,
+        name: str = "",
+        *,
+        ttl: float | str | None = None,
+        labels: Mapping[str, str] | None = None,
+        with_memory: bool = True,
+    ) -> str:
         """Save the sandbox, and return the name of the snapshot.
 
-        `create(snapshot=name)` starts new sandboxes from it. Programs continue to run.
+        `create(snapshot=name)` starts new sandboxes from it, and `restore(name)` goes back to it.
+        Programs continue to run.
 
         Args:
             name: Name of the snapshot. By default the cluster chooses one.
+            ttl: Time after which the snapshot is removed, in seconds or such as "1h": at most a
+                day. It then gets no second copy. By default it stays.
+            labels: Labels of the snapshot, by which `snapshots.list` can find it.
             with_memory: Save the programs too, so that they go on in each new sandbox. If that is
                 not possible (`SandboxInfo.can_save_memory`), only the files are saved.
 
         Raises:
             AlreadyExistsError: There is a snapshot with this name.
         """
-        return run(self._async.snapshot(name, with_memory=with_memory))
+        return run(self._async.snapshot(name, ttl=ttl, labels=labels, with_memory=with_memory))
+
+    def restore(self, snapshot: str | SnapshotInfo) -> None:
+        """Replace all files by those of a snapshot, and start the sandbox again.
+
+        The sandbox may be running, paused or stopped. It keeps its id, name, node, settings and
+        volumes. Its programs are killed, and its own command starts again.
+
+        Args:
+            snapshot: A snapshot of the project, or its name. It can be of another sandbox.
+
+        Raises:
+            NotFoundError: There is no such snapshot.
+            WrongStateError: With the reason RESTORE_FAILED, the snapshot cannot be reached or does
+                not fit. The sandbox has kept its files and its programs.
+            NoCapacityError: The sandbox is stopped, and its node cannot start it now.
+        """
+        run(self._async.restore(snapshot))
 
     def fork(
         self, count: int = 1, *, with_memory: bool = True, **options: Unpack[SandboxOptions]

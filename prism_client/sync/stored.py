@@ -20,9 +20,13 @@ class Snapshots:
     def __repr__(self) -> str:
         return repr(self._async).replace("AsyncSnapshots", "Snapshots")
 
-    def list(self) -> list[SnapshotInfo]:
-        """Return all snapshots, also those of nodes that are away."""
-        return run(self._async.list())
+    def list(self, *, labels: Mapping[str, str] | None = None) -> list[SnapshotInfo]:
+        """Return the snapshots, also those of nodes that are away.
+
+        Args:
+            labels: Return only those with all of these labels.
+        """
+        return run(self._async.list(labels=labels))
 
     def get(self, name: str) -> SnapshotInfo:
         """Return a snapshot.

@@ -100,6 +100,21 @@ class SandboxWaiter:
             return row
         return await self.wait_ready(row.id, asyncio.get_running_loop().time() + left_s)
 
+    async def wait_restored(self, asked: SandboxRow, deadline_s: float) -> SandboxRow:
+        """Return a sandbox when the restore that it had in `asked` has taken effect or failed.
+
+        Raises:
+            SandboxGoneError: The sandbox was deleted, or is LOST.
+            DeadlineError: The deadline passed.
+        """
+
+        def has_ended(row: SandboxRow | None) -> bool:
+            if row is None or gone_error(row) is not None:
+                raise _not_ready(asked.id, row)
+            return row.restore != asked.restore
+
+        return cast("SandboxRow", await self._wait_until(asked.id, has_ended, deadline_s))
+
     async def wait_placed(self, sandbox_id: str, deadline_s: float) -> SandboxRow:
         """Return a sandbox when a node starts it. Raises the same errors as `wait_ready`."""
         return await self._wait_start(

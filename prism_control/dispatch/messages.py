@@ -85,6 +85,8 @@ def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ..
                     min(max(time_.seconds, 0), _TIME_S_MAX) * 1000 + time_.nanos // 1_000_000,
                     agent_text(proto.memory_format, MEMORY_FORMAT_LENGTH_MAX),
                     digest if (digest := proto.image_digest) and _DIGEST.fullmatch(digest) else "",
+                    proto.restored_start,
+                    agent_text(proto.restore_failure, _MESSAGE_LENGTH_MAX),
                 )
             )
     return tuple(reports)

@@ -241,6 +241,10 @@ def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.A
             proto.pin = image
         if row.saved is not None and image == row.saved.copy:
             sent.image = add_owner(split_owner(image)[0], SNAPSHOT + row.saved.name)
+        if row.restored_revision:  # a restore takes only the files of its snapshot
+            sent.without_memory = True
+        if row.restore is not None:
+            proto.restore.pin, proto.restore.image = row.restore.pin, row.restore.image
         if spec.private is not None:
             sent.network.private.name = spec.private.name
         for number, use in enumerate(spec.secrets):

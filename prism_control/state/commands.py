@@ -152,6 +152,21 @@ class StartSandbox(Struct, frozen=True, array_like=True, gc=False, tag=4):
     kept: KeptRoom | None = None
 
 
+class RestoreSandbox(Struct, frozen=True, array_like=True, gc=False, tag=140):
+    """Starts a sandbox again with the files of a snapshot. Result: Ok, or Refused.
+
+    Attributes:
+        pin: The reference of the snapshot.
+    """
+
+    request_id: str
+    fingerprint: bytes
+    sandbox: str
+    pin: str
+    project: str = ""
+    kept: KeptRoom | None = None
+
+
 class Placement(Struct, frozen=True, array_like=True, gc=False):
     """The scheduler's choice of a node for one sandbox.
 
@@ -216,6 +231,8 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         start_count: Number of the last start that the agent has carried out.
         at_ms: When the sandbox reached this state, by the agent's clock; for information only.
+        restored_start: The `start_count` of the last restore that the agent has carried out.
+        restore_failure: Why it has not carried out that of `start_count`.
     """
 
     sandbox_id: str
@@ -228,6 +245,8 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
     at_ms: int = 0
     memory_format: str = ""
     image_digest: str = ""
+    restored_start: int = 0
+    restore_failure: str = ""
 
 
 class ReportSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=6):
@@ -444,6 +463,7 @@ Command: TypeAlias = (
     | DeleteSandbox
     | StopSandbox
     | StartSandbox
+    | RestoreSandbox
     | AssignSandboxes
     | ReportSandboxes
     | RegisterNode
@@ -501,7 +521,9 @@ Command: TypeAlias = (
 )
 
 #: Commands that can take room on a node without a placement. The leader fills in their `kept`.
-TakesRoom: TypeAlias = StartSandbox | ResumeSandbox | UpdateSandbox | BeginMove | FinishMove
+TakesRoom: TypeAlias = (
+    StartSandbox | RestoreSandbox | ResumeSandbox | UpdateSandbox | BeginMove | FinishMove
+)
 
 #: Commands of the leader and the agents, not of users. They are small, and most important when
 #: something goes wrong.

@@ -83,6 +83,7 @@ _USER_HANDLERS: Final[dict[type, Callable[[Tables, Any], Ok | Refused]]] = {
     commands.PauseSandbox: sandbox_handlers.pause,
     commands.ResumeSandbox: sandbox_handlers.resume,
     PassOn: region_handlers.pass_on,
+    commands.RestoreSandbox: sandbox_handlers.restore,
 }
 #: Appended to the fingerprint of a request, so that it differs between types of commands.
 _KIND_BYTES: Final = {kind: bytes([number]) for number, kind in enumerate(_USER_HANDLERS)}

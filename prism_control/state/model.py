@@ -350,6 +350,27 @@ class SavedMemory(Struct, frozen=True, array_like=True, gc=False):
     name: str = ""
 
 
+class Restore(Struct, frozen=True, array_like=True, gc=False):
+    """The snapshot whose files a sandbox is to get with its latest start (docs/adr/0190).
+
+    Attributes:
+        revision: That of the sandbox when the restore was asked for. It identifies the restore.
+        pin: The reference of the snapshot.
+        image: Its name, as in `Spec.image`.
+    """
+
+    revision: int
+    pin: str
+    image: str
+
+
+class FailedRestore(Struct, frozen=True, array_like=True, gc=False):
+    """Why a node has not carried out the restore with a `Restore.revision`."""
+
+    revision: int
+    message: str
+
+
 class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
     """One sandbox.
 
@@ -379,6 +400,9 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         wakes: While it is being saved: whether it goes on afterwards without a request.
         pin: The object that it keeps: `spec.image_object`, later perhaps only its image.
         image_digest: The digest of its image, as its node has reported it.
+        restore: Set from the request for a restore until its node has reported that start.
+        restored_revision: The `Restore.revision` of the last restore that took effect; 0: none.
+        failed_restore: The last restore that did not.
     """
 
     id: str
@@ -414,6 +438,9 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
     wakes: bool = False
     pin: str = ""
     image_digest: str = ""
+    restore: Restore | None = None
+    restored_revision: int = 0
+    failed_restore: FailedRestore | None = None
 
 
 #: The first generation of a sandbox.
@@ -607,10 +634,11 @@ def may_begin_anew(spec: Spec) -> bool:
     return spec.on_node_loss is OnNodeLoss.RESCHEDULE or spec.on_preemption is OnPreemption.REQUEUE
 
 
-def pins_of(row: SandboxRow) -> tuple[str, str]:
+def pins_of(row: SandboxRow) -> tuple[str, str, str]:
     """Return the references of the objects that a sandbox keeps. Each can be empty."""
-    has_copy = row.saved is not None and row.state is not SandboxState.DELETED
-    return row.pin, row.saved.copy if row.saved and has_copy else ""
+    if row.state is SandboxState.DELETED:
+        return row.pin, "", ""
+    return row.pin, row.saved.copy if row.saved else "", row.restore.pin if row.restore else ""
 
 
 def is_moving(row: SandboxRow) -> bool:

@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
+from prism_control.state import restores
 from prism_control.state.commands import (
     Report,
     ReportSandboxes,
@@ -101,6 +102,8 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
     row = tables.sandboxes.get(report.sandbox_id)
     if row is None or row.node_id != node_id or row.generation != report.generation:
         return
+    if row.restore is not None and report.start_count >= row.start_count:
+        row = restores.settle(tables, row, row.restore, report)
     if report.start_count > row.start_count and row.saved is not None:
         if report.start_count > _START_COUNT_MAX:
             return
@@ -475,6 +478,8 @@ def reschedule(
     tables: Tables, row: SandboxRow, state: SandboxState, reason: str, message: str
 ) -> None:
     """Make a sandbox PENDING again, with the next generation."""
+    if row.restore is not None:  # it begins anew, so it has no files to keep
+        row = restores.adopt(tables, row, row.restore)
     tables.update_sandbox(
         row,
         state=state,

@@ -16,6 +16,7 @@ from prism_control.state.commands import (
     DeleteSandbox,
     ExpireSandboxes,
     PauseSandbox,
+    RestoreSandbox,
     ResumeSandbox,
     StartSandbox,
     StopSandbox,
@@ -30,6 +31,7 @@ from prism_control.state.model import (
     KeptRoom,
     NodeRow,
     ResourceAmounts,
+    Restore,
     SandboxRow,
     SandboxState,
     Spec,
@@ -210,6 +212,55 @@ def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refus
             saved=about_to_run(row),
         )
     )
+
+
+def restore(tables: Tables, command: RestoreSandbox) -> Ok | Refused:
+    """Request that a sandbox starts again with the files of a snapshot; see `restores`."""
+    row = tables.sandbox(command.sandbox, command.project)
+    if row is None or row.state is SandboxState.DELETED:
+        return _not_found(command.sandbox)
+    state = next_state(row.state, Cause.RESTORE)
+    if state is None or not is_placed(row):
+        return _wrong_state(row, "restored")
+    saved = tables.catalogue.rows.get(command.pin)
+    if saved is None or not saved.is_named or saved.owner != tables.image_owner(row.project):
+        return Refused(RefusalKind.NOT_FOUND, "the snapshot was removed meanwhile", "snapshot")
+    if not HOLDS_ALL_RESOURCES[row.state] and (refused := _check_now(tables, row, command.kept)):
+        return refused
+    return Ok(
+        tables.update_sandbox(
+            row,
+            state=state,
+            desired=DesiredState.RUNNING,
+            start_count=row.start_count + 1,
+            reason="",
+            message=f"it is being restored from the snapshot {saved.plain_name}",
+            end_ms=0,
+            saved=None,
+            restore=Restore(tables.revision + 1, saved.reference, saved.name),
+        )
+    )
+
+
+def _check_now(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Refused | None:
+    """Return why a sandbox without processes cannot start at once. A restore is never queued."""
+    spec = row.spec
+    refused = (
+        check_isolation(tables, row.project, spec)
+        or _check_counted(tables, row, is_saved=False)
+        or (check_start(tables, row) if spec.volumes else None)
+    )
+    if refused is not None:
+        return refused
+    is_drained = tables.nodes[row.node_id].drain_ms > 0
+    if not is_drained and can_start_again(tables, row, kept):
+        return None
+    why = "is drained" if is_drained else "has no room"
+    text = (
+        f"sandbox {row.name!r} cannot start now, because its node {row.node_name!r} {why}: "
+        "start it, which waits for a place, and restore it when it runs"
+    )
+    return Refused(RefusalKind.NO_CAPACITY, text)
 
 
 def _check_counted(tables: Tables, row: SandboxRow, *, is_saved: bool) -> Refused | None:

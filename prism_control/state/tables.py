@@ -276,7 +276,7 @@ class Tables:
     def update_sandbox(self, row: SandboxRow, **changes: object) -> SandboxRow:
         """Change fields of a row, and give it the next revision."""
         fresh = replace(row, revision=self.revision + 1, **changes)
-        if fresh.pin or row.saved is not None or fresh.saved is not None:
+        if fresh.pin or row.saved or fresh.saved or row.restore or fresh.restore:
             fresh = self._update_pins(row, fresh)
         self._emit(SandboxChanged(fresh, row))
         self.sandboxes[fresh.id] = fresh
@@ -588,7 +588,7 @@ class Tables:
             index.names[name] = key
             index.prefixes.add(name, key)
             self._count(index, row, 1)
-            for reference in pins_of(row) if row.pin or row.saved else ():
+            for reference in pins_of(row) if row.pin or row.saved or row.restore else ():
                 self.catalogue.pin(reference)
             for mount in row.spec.volumes:
                 self.volume_users.setdefault(mount.name, set()).add(key)

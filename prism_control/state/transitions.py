@@ -43,6 +43,8 @@ class Cause(enum.IntEnum):
     RESUME = enum.auto()
     #: A sandbox with a higher priority takes its place.
     PREEMPT = enum.auto()
+    #: A user has requested the files of a snapshot.
+    RESTORE = enum.auto()
 
 
 _S = SandboxState
@@ -86,6 +88,7 @@ TRANSITIONS: Final = MappingProxyType(
         (_S.STARTING, _C.REPORT_DELETED): _S.DELETED,
         #
         (_S.READY, _C.PREEMPT): _S.STOPPING,
+        (_S.READY, _C.RESTORE): _S.STARTING,
         (_S.READY, _C.STOP): _S.STOPPING,
         (_S.READY, _C.SAVE): _S.STOPPING,
         (_S.READY, _C.DELETE): _S.DELETING,
@@ -107,6 +110,7 @@ TRANSITIONS: Final = MappingProxyType(
         (_S.PAUSED, _C.REPORT_READY): _S.READY,
         (_S.PAUSED, _C.REPORT_PAUSED): _S.PAUSED,
         (_S.PAUSED, _C.PREEMPT): _S.STOPPING,
+        (_S.PAUSED, _C.RESTORE): _S.STARTING,
         (_S.PAUSED, _C.STOP): _S.STOPPING,
         (_S.PAUSED, _C.SAVE): _S.STOPPING,
         (_S.PAUSED, _C.DELETE): _S.DELETING,
@@ -129,6 +133,7 @@ TRANSITIONS: Final = MappingProxyType(
         #
         (_S.STOPPED, _C.STOP): _S.STOPPED,
         (_S.STOPPED, _C.START): _S.STARTING,
+        (_S.STOPPED, _C.RESTORE): _S.STARTING,
         (_S.STOPPED, _C.DELETE): _S.DELETING,
         (_S.STOPPED, _C.LOSE): _S.LOST,
         (_S.STOPPED, _C.REPORT_STOPPED): _S.STOPPED,
@@ -149,6 +154,7 @@ TRANSITIONS: Final = MappingProxyType(
         (_S.SAVED, _C.SAVE): _S.SAVED,
         (_S.SAVED, _C.START): _S.STARTING,
         (_S.SAVED, _C.STOP): _S.STOPPED,
+        (_S.SAVED, _C.RESTORE): _S.STARTING,
         (_S.SAVED, _C.DELETE): _S.DELETING,
         (_S.SAVED, _C.REMOVE): _S.DELETED,
         (_S.SAVED, _C.LOSE): _S.LOST,

@@ -34,7 +34,9 @@ _SLOW_BEGIN_S: Final = {"PullImage": 50.0}
 PAUSE_S_MAX: Final = 15.0
 _TIMEOUT_S_MAX: Final = 3600
 #: These calls copy disks or images. Others take as long as the client library allows.
-_SLOW: Final = frozenset({"CommitSandbox", "CreateSnapshot", "ForkSandbox", "PushImage"})
+_SLOW: Final = frozenset(
+    {"CommitSandbox", "CreateSnapshot", "ForkSandbox", "PushImage", "RestoreSandbox"}
+)
 _SLOW_TIMEOUT_S: Final = 600.0
 
 

@@ -296,6 +296,24 @@ async def move(cluster: ChaosCluster) -> float:
     return await _run_tests(cluster, "../../test_moves.py", "-k", "not a_drain and not a_group")
 
 
+@scenario("restore-agent", "the whole test", 90)
+async def restore_agent(cluster: ChaosCluster) -> float:
+    """Kill the agent at each step of a restore."""
+    return await _run_tests(cluster, "../../test_restores.py", "-k", "agent_is_killed")
+
+
+@scenario("restore-leader", "the whole test", 90)
+async def restore_leader(cluster: ChaosCluster) -> float:
+    """Kill the leader before and after the node has decided a restore."""
+    return await _run_tests(cluster, "../../test_restores.py", "-k", "leader_is_killed")
+
+
+@scenario("restore-source", "the whole test", 90)
+async def restore_source(cluster: ChaosCluster) -> float:
+    """Restore a snapshot whose only node is away."""
+    return await _run_tests(cluster, "../../test_restores.py", "-k", "of_another_node")
+
+
 @scenario("all-copies-lost", "the whole test", 60)
 async def all_copies_lost(cluster: ChaosCluster) -> float:
     """Lose the only node with a snapshot and an image that the object store has."""

@@ -261,6 +261,7 @@ class FakePrism(FakeFiles, grpc.GenericRpcHandler):
         return self._change(request, pb.SANDBOX_STATE_DELETED)
 
     ResumeSandbox, UpdateSandbox = StartSandbox, GetSandbox
+    RestoreSandbox = GetSandbox
 
     def BatchCreateSandboxes(self, request: Any) -> pb.BatchCreateSandboxesResponse:
         return pb.BatchCreateSandboxesResponse(results=self._each("CreateSandbox", request))

@@ -25,7 +25,9 @@ from tests.cli.conftest import Run, WebServer
 from tests.cli.fake_prism import FakePrism
 
 #: Commands that also work without the word `sandbox`.
-SHORT = ("run", "create", "exec", "shell", "ls", "logs", "cp", "start", "stop", "rm", "kill")
+SHORT = (
+    "run", "create", "exec", "shell", "ls", "logs", "cp", "start", "stop", "restore", "rm", "kill",
+)  # fmt: skip
 APP = "127.0.0.1:9/app:1"
 #: By command: arguments with which it succeeds, in this order.
 ARGUMENTS = {
@@ -34,7 +36,7 @@ ARGUMENTS = {
     "sandbox info": "web", "sandbox explain": "web", "sandbox execs": "web", "sandbox top": "",
     "sandbox url": "web 80", "sandbox update": "web --cpu 1", "sandbox pause": "web",
     "sandbox resume": "web", "sandbox snapshot": "web", "sandbox fork": "web",
-    "sandbox commit": f"web {APP}", "sandbox connections": "web",
+    "sandbox commit": f"web {APP}", "sandbox connections": "web", "restore": "web a",
     "image pull": APP, "image ls": "", "image info": APP, "image rm": APP, "image prune": "",
     "image import": "config.json", "image export": f"{APP} app.tar", "image push": APP,
     "image login": "-f config.json", "image logout": "127.0.0.1:9", "image logins": "",

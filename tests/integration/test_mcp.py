@@ -103,5 +103,10 @@ async def work(client: Client) -> None:
     assert isinstance(picture.content[0], ImageContent)
     assert picture.content[0].mime_type == "image/png"
 
+    assert await model.use("snapshot_sandbox", name="step") == "Saved snapshot step."
+    await model.use("write_file", path=path, content="broken")
+    assert "Restored" in await model.use("restore_sandbox", snapshot="step")
+    assert await model.use("read_file", path=path) == "x = 2\ny = 1\n"
+
     await model.use("delete_sandbox")
     assert "there is no sandbox" in await model.use("run_command", command="true")

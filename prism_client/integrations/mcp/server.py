@@ -95,6 +95,8 @@ def create_server(connect: Callable[[], Connection], expose: Expose) -> MCPServe
         (tools.list_files, _READS),
         (tools.search_files, _READS),
         (tools.expose_port, _WRITES),
+        (tools.snapshot_sandbox, _WRITES),
+        (tools.restore_sandbox, _DESTROYS),
         (tools.list_sandboxes, _READS),
         (tools.delete_sandbox, _DESTROYS),
     ):

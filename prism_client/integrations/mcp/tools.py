@@ -130,6 +130,34 @@ class Tools:
         await (await self._find(sandbox)).delete()
         return f"Deleted sandbox {sandbox}."
 
+    async def snapshot_sandbox(
+        self,
+        sandbox: SandboxName,
+        name: Annotated[str, Field(description="Of a-z, 0-9 and -. Default: a new name")] = "",
+        ttl_minutes: Annotated[
+            float, Field(ge=0, le=1440, description="Remove it after this time; 0: never")
+        ] = 1440,
+        labels: dict[str, str] | None = None,
+    ) -> str:
+        """Save the files of a sandbox, so that restore_sandbox can go back to them."""
+        found = await self._find(sandbox)
+        saved = await found.snapshot(
+            name,
+            ttl=ttl_minutes * 60 or None,
+            labels={**_LABELS, **(labels or {})},
+            with_memory=False,
+        )
+        return f"Saved snapshot {saved}."
+
+    async def restore_sandbox(
+        self,
+        sandbox: SandboxName,
+        snapshot: Annotated[str, Field(description="Name from snapshot_sandbox")],
+    ) -> str:
+        """Replace all files of a sandbox by those of a snapshot. Running commands are killed."""
+        await (await self._find(sandbox)).restore(snapshot)
+        return f"Restored sandbox {sandbox} from snapshot {snapshot}. Start servers again."
+
     async def expose_port(
         self, sandbox: SandboxName, port: Annotated[int, Field(ge=1, le=65535)]
     ) -> str:

@@ -9,7 +9,7 @@ import { Dialog, Field, Menu } from "../ui";
 const NAME = "[a-z0-9]([a-z0-9\\-]{0,61}[a-z0-9])?";
 const NAME_HINT = "a-z, 0-9 and “-”. If empty, Prism chooses one.";
 
-type Open = "delete" | "snapshot" | "fork";
+type Open = "delete" | "snapshot" | "restore" | "fork";
 
 const sandboxPath = (box: Sandbox): string => `/v1/sandboxes/${part(box.id)}`;
 
@@ -38,6 +38,7 @@ export function SandboxActions({ box, isShort, onChange }: {
     <>
       {canSave && <button type="button" onClick={() => call("pause", { toDisk: true })}>Pause to disk</button>}
       {hasDisk && <button type="button" onClick={() => setOpen("snapshot")}>Save a snapshot…</button>}
+      {hasDisk && <button type="button" onClick={() => setOpen("restore")}>Restore a snapshot…</button>}
       {hasDisk && <button type="button" onClick={() => setOpen("fork")}>Fork…</button>}
       <button type="button" class="danger" onClick={() => setOpen("delete")}>Delete…</button>
     </>
@@ -59,6 +60,21 @@ export function SandboxActions({ box, isShort, onChange }: {
         </Dialog>
       )}
       {open === "snapshot" && <Snapshot box={box} onClose={close} />}
+      {open === "restore" && (
+        <Dialog
+          title={`Restore ${box.name}?`} action="Restore" isDangerous onClose={close}
+          onSubmit={async (form) => {
+            const restored = await post<Sandbox>(`${sandboxPath(box)}:restore`, { snapshot: form.get("snapshot") });
+            onChange?.(restored);
+            tell(`${box.name} is restored.`);
+          }}
+        >
+          <p>Its programs end, and the files of the snapshot replace all its files. Volumes stay as they are.</p>
+          <Field label="Name of the snapshot">
+            {(id) => <input id={id} name="snapshot" pattern={NAME} required autocomplete="off" />}
+          </Field>
+        </Dialog>
+      )}
       {open === "fork" && <Fork box={box} onClose={close} />}
     </>
   );

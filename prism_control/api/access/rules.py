@@ -35,6 +35,7 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "UpdateSandbox": _USER,
         "StopSandbox": _USER,
         "StartSandbox": _USER,
+        "RestoreSandbox": _USER,
         "PauseSandbox": _USER,
         "ResumeSandbox": _USER,
         "DeleteSandbox": _USER,

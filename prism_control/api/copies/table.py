@@ -57,6 +57,7 @@ class CopyTable:
         sandboxes = machine.sandboxes_on(node_id)
         waiting = [(key, image) for key, (node, image) in self._pulls.items() if node == node_id]
         waiting += ((row.id, start_image(row)) for row in sandboxes if is_beginning(row))
+        waiting += ((row.id, row.restore.pin) for row in sandboxes if row.restore is not None)
         waiting += ((row.id, row.pin or row.spec.image) for row in sandboxes if with_started)
         # A sandbox reads its recording for as long as it runs.
         for text, key in {row.spec.downloads: row.id for row in sandboxes}.items():

@@ -37,6 +37,7 @@ COMMAND_BYTES: Final = 128
 #: Size of the cache for specs. Successive sandboxes usually share theirs, which saves time later.
 _SPECS_MAX: Final = 64
 _CHANGES_OF_STATE: Final = (
+    commands.RestoreSandbox,
     commands.StartSandbox,
     commands.StopSandbox,
     commands.PauseSandbox,

@@ -43,6 +43,7 @@ from prism_control.api.sandboxes.requests import (
     stop_command,
     update_command,
 )
+from prism_control.api.sandboxes.restores import check_restore, restore
 from prism_control.api.waiter import DEADLINE_MARGIN_S
 from prism_control.batching.quota_queue import QuotaQueue
 from prism_control.batching.rates import WatchRates
@@ -166,6 +167,16 @@ class SandboxServicer(DataPath):
     ) -> sandbox_pb2.Sandbox:
         """Start a stopped sandbox again."""
         return await self._change(request, context, start_command)
+
+    async def RestoreSandbox(
+        self, request: sandbox_pb2.RestoreSandboxRequest, context: Context
+    ) -> sandbox_pb2.Sandbox:
+        """Start a sandbox again with the files of a snapshot."""
+        check_restore(request)
+        await self._api.admission.admit_creates(1, current_project(), caller.client.get())
+        return await self._api.forwarder.call(
+            request, context, lambda request, _left_s: restore(self._api, request, context)
+        )
 
     async def PauseSandbox(
         self, request: sandbox_pb2.PauseSandboxRequest, context: Context

@@ -62,6 +62,7 @@ async def save_disk(
     wanted = pb.CreateSnapshotRequest()
     wanted.CopyFrom(request)
     wanted.sandbox = sandbox.id
+    wanted.ClearField("labels")
     wanted.name = object_reference(owner, lease, is_snapshot=True).removeprefix(SNAPSHOT)
     call = snapshots_of(api, node).CreateSnapshot(wanted, **call_options(timeout_s))
     with known_as(name):
@@ -72,6 +73,8 @@ async def save_disk(
     # The node describes the data. Everything else is the leader's word.
     snapshot.id, snapshot.kind = snapshot_id or generate_id("snap"), request.kind
     snapshot.origin = snapshot.parent = snapshot.previous = ""
+    snapshot.labels.clear()
+    snapshot.labels.update(request.labels)
     if not request.ttl.ToNanoseconds():
         snapshot.ClearField("expire_time")
     if sandbox.spec.image.startswith(SNAPSHOT):

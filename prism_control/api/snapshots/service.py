@@ -14,7 +14,7 @@ from prism_contract.errors import (
     NotFoundError,
 )
 from prism_contract.image_names import SNAPSHOT, add_owner
-from prism_contract.names import validate_name
+from prism_contract.names import validate_labels, validate_name
 from prism_control.api import records, validation
 from prism_control.api.agent_calls import (
     AGENT_TIMEOUT_S,
@@ -67,6 +67,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         validation.check_reference(request.sandbox, "sandbox")
         if request.name:
             validate_name(request.name, "name")
+        validate_labels(dict(request.labels), "labels")
         validation.parse_duration_ms(request.ttl, "ttl", 0.0, _TTL_S_MAX)
         is_template = request.kind == pb.SNAPSHOT_KIND_TEMPLATE and request.ttl.ToNanoseconds()
         if request.kind and not is_template:
@@ -126,6 +127,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         """List the snapshots of the catalogue, and those that only nodes have."""
         size = validation.parse_page_size(request.page_size)
         after = validation.parse_page_token(request.page_token)
+        labels = validate_labels(dict(request.label_selector), "label_selector").items()
         timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
 
         async def ask(node: NodeRow) -> Sequence[pb.Snapshot]:
@@ -146,9 +148,8 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             found.setdefault(each.name, each)
         for each in found.values():
             each.ClearField("spec")
-        snapshots = sorted(
-            (each for each in found.values() if position(each) > after), key=position
-        )
+        matching = (each for each in found.values() if labels <= dict(each.labels).items())
+        snapshots = sorted((each for each in matching if position(each) > after), key=position)
         page, token = validation.cut_page(snapshots, size, position)
         return pb.ListSnapshotsResponse(snapshots=page, next_page_token=token, failures=failures)
 
@@ -226,4 +227,5 @@ def _as_unknown(snapshot: pb.Snapshot) -> pb.Snapshot:
     name = unknown_name(SNAPSHOT + snapshot.name)
     snapshot.name, snapshot.parent, snapshot.spec.image = name.removeprefix(SNAPSHOT), "", name
     snapshot.ClearField("redundancy")
+    snapshot.ClearField("labels")
     return without_owners(snapshot)

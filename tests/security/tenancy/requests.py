@@ -20,6 +20,7 @@ _KINDS: Final[Mapping[str, str]] = {
     "name_part": "sandbox",
     "exec_id": "exec",
     "image": "image",
+    "snapshot": "snapshot",
     "token": "token",
     "project": "project",
     "request_id": "request",
@@ -66,7 +67,7 @@ _OPTIONAL: Final = frozenset(
     }
 )  # fmt: skip
 #: Requests for one thing with one of these fields are also sent for a sandbox of red.
-_ALSO_OWN: Final = frozenset({"exec_id", "image", "name", "argv"})
+_ALSO_OWN: Final = frozenset({"exec_id", "image", "name", "argv", "snapshot"})
 
 #: Begin the names of methods that give the caller a thing of its own with any free name. Others
 #: would find it, so these are called last, one after the other, and `CreateSandbox` after all.

@@ -478,6 +478,7 @@ class Assignment(_message.Message):
     PROJECT_FIELD_NUMBER: _builtins.int
     RESUMES_FIELD_NUMBER: _builtins.int
     PIN_FIELD_NUMBER: _builtins.int
+    RESTORE_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     generation: _builtins.int
@@ -514,6 +515,10 @@ class Assignment(_message.Message):
     def grace_period(self) -> _duration_pb2.Duration:
         """Time between SIGTERM and SIGKILL when the sandbox is stopped or deleted."""
 
+    @_builtins.property
+    def restore(self) -> Global___Restore:
+        """Set with `spec` until the agent has reported `start_count`, if that start is a restore."""
+
     def __init__(
         self,
         *,
@@ -528,14 +533,41 @@ class Assignment(_message.Message):
         project: _builtins.str = ...,
         resumes: _builtins.bool = ...,
         pin: _builtins.str = ...,
+        restore: Global___Restore | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "grace_period", b"grace_period", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "grace_period", b"grace_period", "restore", b"restore", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired", b"desired", "expire_time", b"expire_time", "generation", b"generation", "grace_period", b"grace_period", "name", b"name", "pin", b"pin", "project", b"project", "resumes", b"resumes", "sandbox_id", b"sandbox_id", "spec", b"spec", "start_count", b"start_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired", b"desired", "expire_time", b"expire_time", "generation", b"generation", "grace_period", b"grace_period", "name", b"name", "pin", b"pin", "project", b"project", "restore", b"restore", "resumes", b"resumes", "sandbox_id", b"sandbox_id", "spec", b"spec", "start_count", b"start_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Assignment: _TypeAlias = Assignment  # noqa: Y015
+
+@_typing.final
+class Restore(_message.Message):
+    """The snapshot whose files a sandbox is to get."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PIN_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
+    pin: _builtins.str
+    """The `pin` of the sandbox after the restore."""
+    image: _builtins.str
+    """Its `spec.image` after the restore. It then also has `spec.without_memory`."""
+    def __init__(
+        self,
+        *,
+        pin: _builtins.str = ...,
+        image: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "pin", b"pin"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Restore: _TypeAlias = Restore  # noqa: Y015
 
 @_typing.final
 class SandboxReport(_message.Message):
@@ -553,6 +585,8 @@ class SandboxReport(_message.Message):
     START_COUNT_FIELD_NUMBER: _builtins.int
     MEMORY_FORMAT_FIELD_NUMBER: _builtins.int
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
+    RESTORED_START_FIELD_NUMBER: _builtins.int
+    RESTORE_FAILURE_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     generation: _builtins.int
@@ -571,6 +605,10 @@ class SandboxReport(_message.Message):
     """The `memory_format` of a runtime that can go on with its programs. Empty: they cannot be saved."""
     image_digest: _builtins.str
     """Digest of its image, when the node has found that. Empty for "host"."""
+    restored_start: _builtins.int
+    """The `start_count` of the last restore that the agent has carried out. 0: there was none."""
+    restore_failure: _builtins.str
+    """Why the agent has not carried out the restore of `start_count`. Then it has not made that start either."""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp:
         """When the sandbox entered this state."""
@@ -588,10 +626,12 @@ class SandboxReport(_message.Message):
         start_count: _builtins.int = ...,
         memory_format: _builtins.str = ...,
         image_digest: _builtins.str = ...,
+        restored_start: _builtins.int = ...,
+        restore_failure: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "image_digest", b"image_digest", "memory_format", b"memory_format", "message", b"message", "reason", b"reason", "runtime", b"runtime", "sandbox_id", b"sandbox_id", "start_count", b"start_count", "state", b"state", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "image_digest", b"image_digest", "memory_format", b"memory_format", "message", b"message", "reason", b"reason", "restore_failure", b"restore_failure", "restored_start", b"restored_start", "runtime", b"runtime", "sandbox_id", b"sandbox_id", "start_count", b"start_count", "state", b"state", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

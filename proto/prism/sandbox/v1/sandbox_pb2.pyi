@@ -2189,6 +2189,36 @@ class StartSandboxRequest(_message.Message):
 Global___StartSandboxRequest: _TypeAlias = StartSandboxRequest  # noqa: Y015
 
 @_typing.final
+class RestoreSandboxRequest(_message.Message):
+    """Request for RestoreSandbox."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SANDBOX_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    sandbox: _builtins.str
+    """Id or exact name of the sandbox."""
+    snapshot: _builtins.str
+    """Name of a snapshot of the project in this region. It can be of another sandbox, and have another image."""
+    request_id: _builtins.str
+    """Optional idempotency key. A request with the same key does not replace the files a second time."""
+    def __init__(
+        self,
+        *,
+        sandbox: _builtins.str = ...,
+        snapshot: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "sandbox", b"sandbox", "snapshot", b"snapshot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreSandboxRequest: _TypeAlias = RestoreSandboxRequest  # noqa: Y015
+
+@_typing.final
 class PauseSandboxRequest(_message.Message):
     """Request for PauseSandbox."""
 

@@ -67,6 +67,11 @@ class SandboxServiceStub(object):
                 request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.StartSandboxRequest.SerializeToString,
                 response_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.Sandbox.FromString,
                 _registered_method=True)
+        self.RestoreSandbox = channel.unary_unary(
+                '/prism.sandbox.v1.SandboxService/RestoreSandbox',
+                request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RestoreSandboxRequest.SerializeToString,
+                response_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.Sandbox.FromString,
+                _registered_method=True)
         self.PauseSandbox = channel.unary_unary(
                 '/prism.sandbox.v1.SandboxService/PauseSandbox',
                 request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.PauseSandboxRequest.SerializeToString,
@@ -264,6 +269,17 @@ class SandboxServiceServicer(object):
     def StartSandbox(self, request, context):
         """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no room now, the
         sandbox is QUEUED until it has.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RestoreSandbox(self, request, context):
+        """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox by those of a snapshot, and starts it
+        again. It keeps its id, name, node, settings and volumes. Returns when the sandbox is READY.
+
+        Its programs are killed only when its node has the snapshot. With the error RESTORE_FAILED, the
+        sandbox is as it was before. A restore goes on if the caller leaves; repeat the request to wait for it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -515,6 +531,11 @@ def add_SandboxServiceServicer_to_server(servicer, server):
             'StartSandbox': grpc.unary_unary_rpc_method_handler(
                     servicer.StartSandbox,
                     request_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.StartSandboxRequest.FromString,
+                    response_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.Sandbox.SerializeToString,
+            ),
+            'RestoreSandbox': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreSandbox,
+                    request_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RestoreSandboxRequest.FromString,
                     response_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.Sandbox.SerializeToString,
             ),
             'PauseSandbox': grpc.unary_unary_rpc_method_handler(
@@ -908,6 +929,33 @@ class SandboxService(object):
             target,
             '/prism.sandbox.v1.SandboxService/StartSandbox',
             prism_dot_sandbox_dot_v1_dot_sandbox__pb2.StartSandboxRequest.SerializeToString,
+            prism_dot_sandbox_dot_v1_dot_sandbox__pb2.Sandbox.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreSandbox(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.sandbox.v1.SandboxService/RestoreSandbox',
+            prism_dot_sandbox_dot_v1_dot_sandbox__pb2.RestoreSandboxRequest.SerializeToString,
             prism_dot_sandbox_dot_v1_dot_sandbox__pb2.Sandbox.FromString,
             options,
             channel_credentials,

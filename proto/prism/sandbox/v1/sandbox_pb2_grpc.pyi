@@ -71,6 +71,13 @@ class SandboxServiceStub:
     """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no room now, the
     sandbox is QUEUED until it has.
     """
+    RestoreSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.RestoreSandboxRequest, _sandbox_pb2.Sandbox]
+    """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox by those of a snapshot, and starts it
+    again. It keeps its id, name, node, settings and volumes. Returns when the sandbox is READY.
+
+    Its programs are killed only when its node has the snapshot. With the error RESTORE_FAILED, the
+    sandbox is as it was before. A restore goes on if the caller leaves; repeat the request to wait for it.
+    """
     PauseSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.PauseSandboxRequest, _sandbox_pb2.Sandbox]
     """Freezes all processes of a READY sandbox. Returns when the request is stored; the sandbox
     becomes PAUSED when its node has frozen the processes. If the node cannot do this, the sandbox
@@ -194,6 +201,13 @@ class SandboxServiceAsyncStub(SandboxServiceStub):
     StartSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.StartSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
     """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no room now, the
     sandbox is QUEUED until it has.
+    """
+    RestoreSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.RestoreSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
+    """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox by those of a snapshot, and starts it
+    again. It keeps its id, name, node, settings and volumes. Returns when the sandbox is READY.
+
+    Its programs are killed only when its node has the snapshot. With the error RESTORE_FAILED, the
+    sandbox is as it was before. A restore goes on if the caller leaves; repeat the request to wait for it.
     """
     PauseSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.PauseSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
     """Freezes all processes of a READY sandbox. Returns when the request is stored; the sandbox
@@ -375,6 +389,19 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_sandbox_pb2.Sandbox, _abc.Awaitable[_sandbox_pb2.Sandbox]]:
         """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no room now, the
         sandbox is QUEUED until it has.
+        """
+
+    @_abc_1.abstractmethod
+    def RestoreSandbox(
+        self,
+        request: _sandbox_pb2.RestoreSandboxRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_sandbox_pb2.Sandbox, _abc.Awaitable[_sandbox_pb2.Sandbox]]:
+        """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox by those of a snapshot, and starts it
+        again. It keeps its id, name, node, settings and volumes. Returns when the sandbox is READY.
+
+        Its programs are killed only when its node has the snapshot. With the error RESTORE_FAILED, the
+        sandbox is as it was before. A restore goes on if the caller leaves; repeat the request to wait for it.
         """
 
     @_abc_1.abstractmethod

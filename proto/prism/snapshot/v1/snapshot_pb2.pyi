@@ -118,6 +118,26 @@ class Snapshot(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     IMAGE_FIELD_NUMBER: _builtins.int
@@ -147,6 +167,7 @@ class Snapshot(_message.Message):
     NEEDS_DISK_FIELD_NUMBER: _builtins.int
     ADDED_BYTES_FIELD_NUMBER: _builtins.int
     ADDED_TO_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "snap-0f3a…"."""
     name: _builtins.str
@@ -231,6 +252,10 @@ class Snapshot(_message.Message):
     def layers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotLayer]:
         """The layers with its files, the lowest first. Snapshots share them."""
 
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Labels of the snapshot. Those of its sandbox are in `spec`."""
+
     def __init__(
         self,
         *,
@@ -263,10 +288,11 @@ class Snapshot(_message.Message):
         needs_disk: _builtins.bool = ...,
         added_bytes: _builtins.int = ...,
         added_to: _builtins.str = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "redundancy", b"redundancy", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "added_to", b"added_to", "content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "has_disk", b"has_disk", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "kind", b"kind", "layers", b"layers", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "needs_disk", b"needs_disk", "origin", b"origin", "parent", b"parent", "previous", b"previous", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "added_to", b"added_to", "content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "has_disk", b"has_disk", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "kind", b"kind", "labels", b"labels", "layers", b"layers", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "needs_disk", b"needs_disk", "origin", b"origin", "parent", b"parent", "previous", b"previous", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -278,6 +304,26 @@ class CreateSnapshotRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SANDBOX_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     TTL_FIELD_NUMBER: _builtins.int
@@ -285,6 +331,7 @@ class CreateSnapshotRequest(_message.Message):
     DATA_BYTES_MAX_FIELD_NUMBER: _builtins.int
     WITHOUT_MEMORY_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or name of the sandbox."""
     name: _builtins.str
@@ -305,6 +352,10 @@ class CreateSnapshotRequest(_message.Message):
         restart of its node. If not set, it stays until DeleteSnapshot.
         """
 
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Labels for the snapshot, with the same limits as those of a sandbox."""
+
     def __init__(
         self,
         *,
@@ -315,10 +366,11 @@ class CreateSnapshotRequest(_message.Message):
         data_bytes_max: _builtins.int = ...,
         without_memory: _builtins.bool = ...,
         kind: Global___SnapshotKind.ValueType = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_bytes_max", b"data_bytes_max", "kind", b"kind", "name", b"name", "request_id", b"request_id", "sandbox", b"sandbox", "ttl", b"ttl", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_bytes_max", b"data_bytes_max", "kind", b"kind", "labels", b"labels", "name", b"name", "request_id", b"request_id", "sandbox", b"sandbox", "ttl", b"ttl", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -330,21 +382,47 @@ class ListSnapshotsRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LabelSelectorEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    LABEL_SELECTOR_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """Maximum number of snapshots to return. Default: 50. Maximum: 1,000."""
     page_token: _builtins.str
     """The `next_page_token` of the previous page."""
+    @_builtins.property
+    def label_selector(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Only snapshots with all of these labels."""
+
     def __init__(
         self,
         *,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        label_selector: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["label_selector", b"label_selector", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

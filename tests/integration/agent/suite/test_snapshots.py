@@ -157,3 +157,30 @@ async def test_copy_of_much_data_is_made_before_the_start(
     await wait_until_removed(agent, f"{sandbox}gone")
     assert (await agent.run(name, ["sha1sum", "/opt/data"])).stdout == written.stdout
     await remove(agent, "full")
+
+
+async def restore(control_plane: FakeControlPlane, sandbox: str, name: str, start: int) -> str:
+    """Restore a running sandbox as the leader does, and return why that has failed."""
+    image = f"snapshot://{name}"
+    wanted = agent_pb2.Restore(pin=image, image=image)
+    spec = control_plane.assignments[sandbox].spec
+    control_plane.assign(sandbox, spec=spec, start_count=start, restore=wanted)
+    await control_plane.wait(lambda: control_plane.reports[sandbox].start_count == start, 300)
+    report = await control_plane.wait_for(sandbox, READY, 300)
+    assert (report.restored_start == start) != bool(report.restore_failure)
+    return report.restore_failure
+
+
+async def test_a_restore_replaces_the_files_and_the_programs(
+    control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
+) -> None:
+    await write(agent, sandbox, "before")
+    await save(agent, sandbox, "step")
+    await write(agent, sandbox, "after")
+    await write(agent, sandbox, "in memory", "/dev/shm/file")
+    assert await restore(control_plane, sandbox, "missing", 2)
+    assert await read(agent, sandbox, "/dev/shm/file") == "in memory"
+    assert await restore(control_plane, sandbox, "step", 3) == ""
+    assert await read(agent, sandbox) == "before"
+    assert await read(agent, sandbox, "/dev/shm/file") == ""
+    await remove(agent, "step")

@@ -25,7 +25,7 @@ _ADDED = {
         RemoveFile MakeLink ReadArchive WriteArchive CreateSnapshot DeleteSnapshot CreateVolume
         DeleteRecording
         DeleteVolume ListSecrets PullImage ImportImage ExportImage CommitSandbox ListLogins
-        ForkSandbox
+        ForkSandbox RestoreSandbox
     """,
     Role.ADMIN: """
         ListTokens CreateToken RotateToken RevokeToken CreateSecret DeleteSecret DeleteImage

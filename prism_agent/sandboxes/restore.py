@@ -1,0 +1,183 @@
+"""Replaces the files of sandboxes by those of snapshots (docs/adr/0190).
+
+`prepare` gets the snapshot while the sandbox stays as it is, so it can fail without a loss.
+`discard` then removes the sandbox's programs and its disk. An ordinary start does the rest.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+from pathlib import Path
+from typing import Final
+
+from prism_agent import limits
+from prism_agent.data.disks.disk import DISK, is_guest_disk
+from prism_agent.data.disks.disk_copy import remove_disk
+from prism_agent.data.disks.saved_machine import link_of
+from prism_agent.data.images.image import Image
+from prism_agent.data.images.source import ImageSource
+from prism_agent.errors import StartError
+from prism_agent.reconciler.actions import PrepareRestore
+from prism_agent.reconciler.model import BUSY
+from prism_agent.runtime.base import Runtime
+from prism_agent.sandboxes import usage
+from prism_agent.sandboxes.handle import SandboxHandle, parse_spec
+from prism_agent.sandboxes.monitor import kill
+from prism_agent.sandboxes.state import AgentState, log_warning
+from prism_agent.storage.record import Record
+from prism_contract.errors import PrismError
+from prism_daemon_base import tracing
+from prism_daemon_base.capabilities import Capability
+from prism_daemon_base.objects import known_as
+
+logger = logging.getLogger(__name__)
+
+#: Time between two looks at a sandbox whose pause or resume must end before its restore.
+_LOOK_S: Final = 0.02
+#: The old disk stays open for so long. Freeing its blocks would delay the start.
+_FREE_AFTER_S: Final = 1.0
+_WHY: Final = "it was restored from a snapshot"
+
+
+class RestoreHandler:
+    """Performs `PrepareRestore` and `Discard` actions."""
+
+    def __init__(self, state: AgentState, images: ImageSource) -> None:
+        self._state = state
+        self._images = images
+        #: Preparations in progress, by sandbox ID.
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+
+    # ── before the decision ──
+
+    def prepare(self, action: PrepareRestore) -> None:
+        """Begin to get the snapshot of a restore."""
+        self.cancel(action.sandbox_id)
+        if (group := self._state.batch.group) is not None:
+            self._tasks[action.sandbox_id] = group.create_task(self._prepare(action))
+
+    def cancel(self, sandbox_id: str) -> None:
+        """Stop getting the snapshot for a sandbox, if that is in progress."""
+        if (task := self._tasks.pop(sandbox_id, None)) is not None:
+            task.cancel()
+
+    async def _prepare(self, action: PrepareRestore) -> None:
+        state, sandbox_id, pin = self._state, action.sandbox_id, action.restore.pin
+        failure = ""
+        try:
+            name = parse_spec(action.restore.spec).image
+            with tracing.sandbox_span("get snapshot", sandbox_id), known_as(name):
+                image = self._images.find(pin) or await self._images.pull(pin, lambda _: None)
+            await self._check(sandbox_id, image)
+        except (PrismError, StartError, OSError) as error:
+            failure = str(error) or type(error).__name__
+            logger.warning("restore failed", extra={"sandbox": sandbox_id, "error": failure})
+        sandboxes = state.reconciler.sandboxes
+        while sandbox_id in sandboxes and sandboxes[sandbox_id].phase in BUSY:  # noqa: ASYNC110
+            await asyncio.sleep(_LOOK_S)
+        del self._tasks[sandbox_id]
+        state.perform(state.reconciler.restore_prepared(sandbox_id, action.start_count, failure))
+
+    async def _check(self, sandbox_id: str, image: Image) -> None:
+        """Raise a StartError or an OSError if a sandbox could not start from a snapshot."""
+        state = self._state
+        handle = state.handles.get(sandbox_id)
+        runtime = None if handle is None else state.runtimes.get(handle.record.runtime)
+        if handle is None or runtime is None:
+            raise StartError("it has never run on its node: start it first")
+        state.journal.write(handle.record)  # fails if the node's disk is full
+        has_files = image.disk or image.saved or image.make_disk
+        if not has_files or Capability.PROGRAMS not in runtime.capabilities:
+            return
+        async with handle.disk:  # this also lets a snapshot that is being made end first
+            is_machine = await runtime.mark_disk(handle.record)
+        if is_machine != (image.disk is not None and is_guest_disk(image.disk)):
+            kind = "not " * is_machine + "of a virtual machine"
+            raise StartError(
+                f"the snapshot is {kind}, and the sandbox has the runtime {runtime.name}: create "
+                "a new sandbox from the snapshot"
+            )
+
+    # ── after the decision ──
+
+    def discard(self, sandbox_id: str) -> None:
+        """Write the journal record of a sandbox, then remove its programs and its files."""
+        handle = self._state.update_record(sandbox_id)
+        if handle is not None:
+            handle.spec = parse_spec(handle.record.wanted.spec)
+            handle.disk.interrupt_copy()  # the processes cannot end while they wait for their disk
+            self._state.batch.run_after_write(self._discard(handle))
+
+    async def _discard(self, handle: SandboxHandle) -> None:
+        """Retry until the old disk is gone. A restarted agent repeats all of this."""
+        state, record = self._state, handle.record
+        runtime = state.runtimes.get(record.runtime)
+        with tracing.sandbox_span("discard files", record.sandbox_id):
+            await self._disconnect(handle)
+            retry_s = limits.DELETE_RETRY_S
+            while True:
+                try:
+                    # After a crash of the machine, no older record may expect the old disk.
+                    state.journal.write(record)
+                    await asyncio.to_thread(state.journal.sync)
+                    async with handle.disk, handle.guest_lock:
+                        if runtime is not None:
+                            await self._kill(handle, runtime)
+                        await self._remove_disk(record)
+                    break
+                except OSError as error:
+                    log_warning("cannot discard the files of a sandbox yet", record, error)
+                    await asyncio.sleep(retry_s)
+                    retry_s = min(2 * retry_s, limits.DELETE_RETRY_MAX_S)
+        handle.execs.is_saved = False
+        _forget_files(record)
+        state.perform(state.reconciler.discarded(record.sandbox_id))
+
+    async def _disconnect(self, handle: SandboxHandle) -> None:
+        """End the calls and the commands that clients have in a sandbox."""
+        monitor_task = handle.monitor_task
+        handle.stop_monitoring()
+        if monitor_task is not None:
+            await asyncio.wait({monitor_task})  # it uses the guest
+        if handle.running is not None:
+            async with handle.disk:  # a copy uses the guest too
+                handle.execs.begin_stop(_WHY)
+                handle.lose_execs()
+                handle.running.guest.close()
+                handle.running = handle.end_reason = None
+        await handle.connections.close(_WHY)
+
+    async def _kill(self, handle: SandboxHandle, runtime: Runtime) -> None:
+        usage.count_end(self._state, handle)
+        await runtime.discard(handle.record)
+        await kill(runtime, handle)
+
+    async def _remove_disk(self, record: Record) -> None:
+        with contextlib.ExitStack() as stack:
+            disk = self._state.journal.directory(record.sandbox_id) / DISK
+            if disk.is_file():
+                descriptor = os.open(disk, os.O_RDONLY | os.O_CLOEXEC)
+                loop = asyncio.get_running_loop()
+                stack.callback(
+                    loop.call_later, _FREE_AFTER_S, loop.run_in_executor, None, os.close, descriptor
+                )
+            await asyncio.to_thread(_remove_for_good, disk)
+
+
+def _forget_files(record: Record) -> None:
+    """Clear all that a record says about the old files, so that the next start uses the pin."""
+    record.image, record.layers = "", ()
+    record.resuming_start = 0
+
+
+def _remove_for_good(disk: Path) -> None:
+    """Remove a disk, so that it does not come back after a crash of the machine."""
+    with contextlib.suppress(FileNotFoundError):  # a sandbox that has never run has no directory
+        link_of(disk).unlink(missing_ok=True)
+        remove_disk(disk)
+        directory = os.open(disk.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)

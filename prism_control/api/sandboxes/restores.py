@@ -1,0 +1,90 @@
+"""RestoreSandbox: gives a sandbox the files of a snapshot (docs/adr/0190)."""
+
+import asyncio
+
+from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.snapshot.v1 import snapshot_pb2
+
+from prism_contract.errors import WrongStateError
+from prism_contract.image_names import SNAPSHOT, add_owner
+from prism_contract.names import validate_name
+from prism_control.api import validation
+from prism_control.api.context import (
+    ApiContext,
+    current_project,
+    find_exact_sandbox,
+    image_owner,
+    latest_machine,
+)
+from prism_control.api.copies.sources import not_found
+from prism_control.api.forward import Context, time_left_s
+from prism_control.api.sandboxes.requests import COMMAND_BYTES, row_of
+from prism_control.api.waiter import SandboxWaiter
+from prism_control.encoding.rows import sandbox_proto
+from prism_control.state.commands import RestoreSandbox
+from prism_control.state.machine import Machine
+from prism_control.state.model import SandboxRow
+
+
+def check_restore(request: pb.RestoreSandboxRequest) -> None:
+    """Check what needs no state, and fill in the request id.
+
+    Raises:
+        InvalidArgumentError: A field is invalid.
+    """
+    validation.check_reference(request.sandbox, "sandbox")
+    validate_name(request.snapshot, "snapshot")
+    request.request_id = validation.check_request_id(request.request_id)
+
+
+async def restore(
+    api: ApiContext, request: pb.RestoreSandboxRequest, context: Context
+) -> pb.Sandbox:
+    """Serve RestoreSandbox on the leader. A repeated request only waits for the first one."""
+    machine = await latest_machine(api, context)
+    project, waiter = current_project(), SandboxWaiter(api)
+    deadline_s = asyncio.get_running_loop().time() + time_left_s(context)
+    pin = ""
+    if not machine.is_answered(request.request_id, project):
+        row = find_exact_sandbox(machine, request.sandbox)
+        pin = _find_snapshot(machine, request.snapshot, row)
+        await waiter.wait_if_starting(row, time_left_s(context))
+    fingerprint = validation.fingerprint(request)
+    command = RestoreSandbox(request.request_id, fingerprint, request.sandbox, pin, project)
+    asked = row_of(await api.submit(command, 2 * COMMAND_BYTES), command, api.machine())
+    row = await waiter.wait_restored(asked, deadline_s)
+    failed = row.failed_restore
+    if failed is not None and failed.revision != asked.revision:
+        failed = None  # it is about another restore
+    if failed is not None or row.restored_revision < asked.revision:
+        why = "" if failed is None else f": {failed.message}"
+        raise WrongStateError(
+            f"sandbox {row.name} was not restored, and has kept its files{why}",
+            reason="RESTORE_FAILED",
+            metadata={"sandbox": row.name},
+        )
+    return sandbox_proto(await waiter.wait_ready(row.id, deadline_s))
+
+
+def _find_snapshot(machine: Machine, name: str, row: SandboxRow) -> str:
+    """Return the reference of a snapshot of the current project.
+
+    Raises:
+        NotFoundError: This region has no such snapshot.
+        WrongStateError: It does not fit on the disk of the sandbox.
+    """
+    full_name = add_owner(image_owner(machine), SNAPSHOT + name)
+    if (saved := machine.catalogue.named(full_name)) is None:
+        error = not_found(full_name)
+        error.field = "snapshot"
+        raise error
+    disk_bytes = snapshot_pb2.Snapshot.FromString(saved.details).disk_bytes
+    if disk_bytes > row.spec.disk_bytes:
+        raise WrongStateError(
+            f"snapshot {name} has a disk of {validation.format_size(disk_bytes)}, and sandbox "
+            f"{row.name} only of {validation.format_size(row.spec.disk_bytes)}: raise its limit "
+            "with `prismctl sandbox update --disk`",
+            reason="RESTORE_FAILED",
+            metadata={"sandbox": row.name},
+        )
+    return saved.reference
