@@ -131,6 +131,24 @@ async def test_a_snapshot_of_another_node_and_image_replaces_the_files_or_nothin
         assert (await web.exec("cat /opt/file; echo -n $VERSION")).stdout == "savedv1"
 
 
+async def test_a_restored_sandbox_moves_with_its_new_files(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        web = await cluster.prism.create()
+        first, step = (await web.info()).node, await saved_step(web)
+        await web.restore(step)
+        await cluster.prism.snapshots.delete(step)
+        await web.files.write("/opt/new", "new")
+        await web.stop()
+        cluster.control.call("DrainNode", node=first)
+        await web.start()
+        assert (await web.info()).node != first
+        assert await is_restored(web)
+        step = await web.snapshot()
+        await web.exec("rm /opt/new", check=True)
+        await web.restore(step)
+        assert await web.files.read("/opt/new") == "new"
+
+
 async def test_the_disk_of_a_machine_does_not_replace_that_of_a_container(tmp_path: Path) -> None:
     async with start(tmp_path, "one", prelude=AS_MACHINES) as cluster:
         web = await cluster.prism.create()

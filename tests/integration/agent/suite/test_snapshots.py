@@ -165,8 +165,8 @@ async def restore(control_plane: FakeControlPlane, sandbox: str, name: str, star
     wanted = agent_pb2.Restore(pin=image, image=image)
     spec = control_plane.assignments[sandbox].spec
     control_plane.assign(sandbox, spec=spec, start_count=start, restore=wanted)
-    await control_plane.wait(lambda: control_plane.reports[sandbox].start_count == start, 300)
-    report = await control_plane.wait_for(sandbox, READY, 300)
+    await control_plane.wait(lambda: control_plane.reports[sandbox].start_count == start)
+    report = await control_plane.wait_for(sandbox, READY)
     assert (report.restored_start == start) != bool(report.restore_failure)
     return report.restore_failure
 
