@@ -91,10 +91,10 @@ class VolumeWriters:
     def _may_run(self, key: str, handle: SandboxHandle) -> bool:
         if handle.running is not None or key in self._launching:
             return True
-        if handle.record.phase is Phase.RESTORING:
-            return True
         # Its processes are killed after `running` is cleared.
         sandbox = self._state.reconciler.sandboxes.get(key)
+        if sandbox is not None and sandbox.phase is Phase.RESTORING:
+            return True
         return sandbox is not None and sandbox.phase in (Phase.STOPPING, Phase.DELETING)
 
     def _is_ending(self, handle: SandboxHandle) -> bool:

@@ -117,8 +117,10 @@ async def test_a_snapshot_of_another_node_and_image_replaces_the_files_or_nothin
         assert not await is_restored(web)
 
         await cluster.agents["two"].start()
-        await asyncio.to_thread(cluster.control.wait_for_nodes, 2)
-        await web.restore(step)
+        await harness.until_result(  # the leader connects to the node again after a pause
+            lambda: asyncio.gather(web.restore(step), return_exceptions=True),
+            lambda errors: not any(errors),
+        )
         assert await is_restored(web)
         assert (await web.exec("echo -n $VERSION")).stdout == "v1"
         assert (await prism.snapshots.get(await web.snapshot())).image.endswith("base:1")
