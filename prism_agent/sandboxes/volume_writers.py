@@ -93,6 +93,8 @@ class VolumeWriters:
             return True
         # Its processes are killed after `running` is cleared.
         sandbox = self._state.reconciler.sandboxes.get(key)
+        if sandbox is not None and sandbox.phase is Phase.RESTORING:
+            return True
         return sandbox is not None and sandbox.phase in (Phase.STOPPING, Phase.DELETING)
 
     def _is_ending(self, handle: SandboxHandle) -> bool:
