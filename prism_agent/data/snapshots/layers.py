@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import errno
-import functools
 import threading
 import time
 from collections import Counter
@@ -30,8 +29,8 @@ from prism_daemon_base.fairness import SharedSlots
 
 #: Threads that wait for sources, and that read disks. One project gets half of the turns.
 _LOADERS_MAX, _SAVES_MAX = 32, 8
-#: Layers whose files stay in memory for the next forks and diffs.
-_LEVELS_MAX: Final = 32
+#: Layers whose trees stay in memory for the next forks and diffs, and the files in these trees.
+_LEVELS_MAX, _LEVEL_FILES_MAX = 32, 1_000_000
 #: Files that all savers together remember. Those that were used least recently are given up.
 _REMEMBERED_MAX: Final = 1_000_000
 #: After this time without a save, the layers that only a saver has are removed.
@@ -72,7 +71,8 @@ class SnapshotLayers:
         self._whole: set[str] = set()
         #: By `SourceDisk.key`, with the monotonic time of its last use; the latest last.
         self._savers: dict[str, tuple[Saver, float]] = {}
-        self._level = functools.lru_cache(_LEVELS_MAX)(self._read_level)
+        #: By the ids of a layer and of those below it; the most recently used last.
+        self._levels: dict[tuple[str, ...], Level] = {}
 
     def open(self) -> None:
         """Remove what an earlier agent process has left, and serve the chunk servers. Blocking."""
@@ -243,8 +243,19 @@ class SnapshotLayers:
         """Return the files of some layers, the lowest first. Blocking. Raises an OSError."""
         return self._level(tuple(blobs)).tree if blobs else {}
 
-    def _read_level(self, blobs: tuple[str, ...]) -> Level:
-        return read_level(self.chunks, blobs[-1], self.tree(blobs[:-1]))
+    def _level(self, blobs: tuple[str, ...]) -> Level:
+        level = self._levels.get(blobs) or read_level(self.chunks, blobs[-1], self.tree(blobs[:-1]))
+        self._remember(blobs, level)
+        return level
+
+    def _remember(self, blobs: tuple[str, ...], level: Level) -> None:
+        with self._lock:
+            self._levels.pop(blobs, None)
+            self._levels[blobs], files = level, 0
+            for count, (key, each) in enumerate(reversed([*self._levels.items()])):
+                if count >= _LEVELS_MAX or files > _LEVEL_FILES_MAX:
+                    del self._levels[key]
+                files += each.weight
 
     def read(self, blobs: Sequence[str], piece: Piece) -> bytes:
         """Return a piece of a file in some layers. Blocking. Raises an OSError."""
@@ -307,7 +318,10 @@ class SnapshotLayers:
             if saver is None:
                 base = (source.layers[: end + 1] for end in range(len(source.layers)))
                 saver = Saver(self.chunks, source.key, [*map(self._level, base)])
-            return saver.save(source, self._notes, hold, check_room)
+            saved = saver.save(source, self._notes, hold, check_room)
+            for end, level in enumerate(saver.levels, 1):
+                self._remember(tuple(saver.blobs[:end]), level)
+            return saved
 
         for blob_id in (*source.layers, *(saver.blobs if saver else ())):
             hold(blob_id)

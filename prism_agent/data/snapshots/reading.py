@@ -14,6 +14,7 @@ If no file has a time after the beginning of a round, the round has seen the dis
 import contextlib
 import errno
 import hashlib
+import operator
 import os
 import stat
 import time
@@ -57,14 +58,23 @@ _AHEAD_NS: Final = 10**9
 _INDEXES: Final = frozenset(each.replace(b"upper", b"work/index") for each in UPPERS)
 _SAVED: Final = tuple(each + b"/" for each in (*UPPERS, MOUNTS))
 _OLD: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-#: Errors that mean that a program has removed or replaced a file.
-_GONE: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO, errno.EXDEV})
+#: Errors that mean that a program has changed, removed or replaced a file.
+_CHANGED: Final = frozenset(
+    {
+        errno.ESTALE,
+        errno.ENOENT,
+        errno.ENOTDIR,
+        errno.ELOOP,
+        errno.ENXIO,
+        errno.EXDEV,
+        errno.EISDIR,
+        errno.ESPIPE,
+        errno.EINVAL,
+    }
+)
+_OFFSET: Final = operator.attrgetter("offset")
 #: Times of files, which must fit into 64 bits.
 _TIME_NS_MIN, _TIME_NS_MAX = -(2**63), 2**64 - 1
-
-
-class _ChangedError(Exception):
-    """A file has changed since the round began."""
 
 
 @dataclass(slots=True)
@@ -76,7 +86,7 @@ class _Read:
         is_whole: Whether that is true for all of them, and for the directory.
         redirect: As overlayfs notes the old path of a renamed directory; None: it is opaque.
         replaces: Only in an index: by the name of a file, the `File.link` of its original.
-        merged: The last result of `_merge` for it, with the origin and the directory below it.
+        merged: Its name, the `_lower_path` of its parent and its own, and the result of `_merge`.
     """
 
     listing: Listing
@@ -86,7 +96,7 @@ class _Read:
     properties: File = WHITEOUT
     redirect: bytes | None = b""
     replaces: dict[bytes, int] = field(default_factory=dict)
-    merged: tuple[bytes | None, Directory | None, Directory] | None = None
+    merged: tuple[bytes, bytes | None, bytes | None, Directory] | None = None
 
 
 #: What is known of a disk: its directories by their inodes, each after its parent.
@@ -112,8 +122,10 @@ class Round:
         #: The chunk that small pieces go into, and for each the list that waits for its `Piece`.
         self._pack = bytearray()
         self._packed: list[tuple[list[Piece], int, int, int]] = []
-        #: The files that were read, with their pieces, and each name that they have.
-        self._files: dict[Status, tuple[File, list[Piece], list[tuple[_Read, bytes]]]] = {}
+        #: The result of `_read_file` for each file, and the names that the file has.
+        self._files: dict[
+            Status, tuple[Attributes, bytes, list[Piece], list[tuple[_Read, bytes]]]
+        ] = {}
         #: Whether it has seen the disk of one moment.
         self.is_exact = False
 
@@ -138,11 +150,16 @@ class Round:
             self.is_exact &= read.is_whole and listing.inode not in found
             found[listing.inode] = read
         self._close_pack()
-        for file, pieces, names in self._files.values():
-            ordered = tuple(sorted(pieces, key=lambda each: each.offset))
-            complete = msgspec.structs.replace(file, pieces=ordered)
+        for status, (attributes, target, pieces, names) in self._files.items():
+            link = 0
+            if status.links > 1 or names[0][0].listing.path in _INDEXES:
+                digest = hashlib.sha256(f"{self._salt} {status.inode}".encode()).digest()
+                link = int.from_bytes(digest[:7]) + 1
+            pieces.sort(key=_OFFSET)
+            size = status.size if stat.S_ISREG(status.mode) else 0
+            file = File(*self._properties(status), attributes, size, tuple(pieces), target, link)
             for read, name in names:
-                read.files[name] = complete
+                read.files[name] = file
         return found
 
     def _read_directory(self, listing: Listing, earlier: _Read | None) -> _Read:
@@ -164,7 +181,9 @@ class Round:
             directory = open_deep(self._disk, listing.path, os.O_RDONLY | os.O_DIRECTORY)
             try:
                 failed = [it for it in unread if not self._try_file(read, directory, *it)]
-                read.properties = self._properties(listing.status, self._attributes(directory))
+                read.properties = File(
+                    *self._properties(listing.status), self._attributes(directory)
+                )
                 is_opaque = overlay_attribute(directory, "opaque") == b"y"
                 read.redirect = None if is_opaque else overlay_attribute(directory, "redirect")
                 self._check(listing.status, os.fstat(directory))
@@ -174,19 +193,18 @@ class Round:
         return read
 
     def _try_file(self, read: _Read, directory: int, name: bytes, status: Status) -> bool:
-        with _unless_changed():
+        try:
             is_indexed = read.listing.path in _INDEXES
             if is_indexed and not self._note_original(read, directory, name):
                 return True
-            if status not in self._files:
-                file, pieces = self._read_file(directory, name, status)
-                if status.links > 1 or is_indexed:
-                    digest = hashlib.sha256(f"{self._salt} {status.inode}".encode()).digest()
-                    file = msgspec.structs.replace(file, link=int.from_bytes(digest[:7]) + 1)
-                self._files[status] = file, pieces, []
-            self._files[status][2].append((read, name))
-            return True
-        return False
+            if (found := self._files.get(status)) is None:
+                found = self._files[status] = *self._read_file(directory, name, status), []
+            found[3].append((read, name))
+        except OSError as error:
+            if error.errno not in _CHANGED:
+                raise
+            return False
+        return True
 
     def _note_original(self, index: _Read, directory: int, name: bytes) -> bool:
         """Note of which file an entry in an index is the copy. Return False if of the image's."""
@@ -200,36 +218,36 @@ class Round:
         index.replaces[name] = int.from_bytes(value)
         return True
 
-    def _read_file(self, directory: int, name: bytes, status: Status) -> tuple[File, list[Piece]]:
+    def _read_file(
+        self, directory: int, name: bytes, status: Status
+    ) -> tuple[Attributes, bytes, list[Piece]]:
+        """Return the attributes of a file, the target of a link, and the pieces so far."""
         pieces = list[Piece]()
         if not stat.S_ISREG(status.mode):
-            try:
-                target = os.readlink(name, dir_fd=directory) if stat.S_ISLNK(status.mode) else b""
-            finally:
-                self._check(status, os.stat(name, dir_fd=directory, follow_symlinks=False))
-            return msgspec.structs.replace(self._properties(status), target=target), pieces
+            target = os.readlink(name, dir_fd=directory) if stat.S_ISLNK(status.mode) else b""
+            self._check(status, os.stat(name, dir_fd=directory, follow_symlinks=False))
+            return (), target, pieces
         source = os.open(name, _OLD, dir_fd=directory)
         try:
-            if (found := os.fstat(source)).st_ino != status.inode or not stat.S_ISREG(
-                found.st_mode
-            ):
-                raise _ChangedError
             # A file that changes now is read too: a later round then only stores what differs.
-            # The search for data also waits for a write that has begun before this round.
-            for start, end in data_ranges(source, 0, status.size):
-                self._read_range(source, start, end, pieces)
-            file = self._properties(status, self._attributes(source))
+            # The search for holes also waits for a write that has begun before this round.
+            if status.size and os.lseek(source, 0, os.SEEK_HOLE) >= status.size:
+                self._read_range(source, 0, status.size, pieces)
+            elif status.size:
+                for start, end in data_ranges(source, 0, status.size):
+                    self._read_range(source, start, end, pieces)
+            attributes = self._attributes(source)
             self._check(status, os.fstat(source))
         finally:
             os.close(source)
-        return msgspec.structs.replace(file, size=status.size), pieces
+        return attributes, b"", pieces
 
     def _read_range(self, source: int, offset: int, end: int, pieces: list[Piece]) -> None:
         """Store a part of a file. Chunks end at fixed places, so a write changes only its own."""
         while offset < end:
             size = min(end - offset, CHUNK_BYTES - offset % CHUNK_BYTES)
             if len(data := os.pread(source, size, offset)) != size:
-                raise _ChangedError
+                raise OSError(errno.ESTALE, "it has changed")
             if size >= _OWN_CHUNK_BYTES:
                 self._on_part()
                 pieces.append(Piece(offset, size, self._store(data), size))
@@ -251,19 +269,20 @@ class Round:
     def _check(self, scanned: Status, found: os.stat_result) -> None:
         is_young = self._began_ns <= scanned.changed_ns <= time.time_ns() + _AHEAD_NS
         if is_young or not scanned.describes(found):
-            raise _ChangedError
+            raise OSError(errno.ESTALE, "it has changed")
 
     def _attributes(self, descriptor: int) -> Attributes:
         found = read_attributes(descriptor, lambda number: number - self._shift)
         return tuple(sorted(found.items()))
 
-    def _properties(self, status: Status, attributes: Attributes = ()) -> File:
+    def _properties(self, status: Status) -> tuple[int, int, int, int]:
+        """Return the first fields of a `File`."""
         time_ns = min(
             max(status.modified_s * 10**9 + status.modified_ns, _TIME_NS_MIN), _TIME_NS_MAX
         )
         # Without root, a few directories belong to the agent, which has no id in sandboxes.
         uid, gid = max(0, status.uid - self._shift), max(0, status.gid - self._shift)
-        return File(status.mode, uid, gid, time_ns, attributes)
+        return status.mode, uid, gid, time_ns
 
 
 def _next_tick() -> int:
@@ -280,10 +299,8 @@ def _unless_changed() -> Iterator[None]:
     """End a block early if a program changes or removes what it reads."""
     try:
         yield
-    except _ChangedError:
-        pass
     except OSError as error:
-        if error.errno not in _GONE:
+        if error.errno not in _CHANGED:
             raise
 
 
@@ -305,13 +322,16 @@ def build_tree(known: Known, base: Tree) -> Tree:
         if path in _INDEXES:
             replaced.update((link, read.files[name]) for name, link in read.replaces.items())
             continue
-        lower_path = lower_paths[path] = _lower_path(path, read.redirect, lower_paths)
-        lower = base.get(lower_path or b"")
-        origin = lower.origin if lower else _origin_in_image(base, lower_path)
-        if read.merged is None or read.merged[0] != origin or read.merged[1] is not lower:
-            read.merged = origin, lower, _merge(read, origin, lower)
-        tree[path] = merged = read.merged[2]
-        if lower_path and lower:
+        parent, _, name = path.rpartition(b"/")
+        above = lower_paths.get(parent)
+        if read.merged is None or read.merged[:2] != (name, above):
+            lower_path = _lower_path(path, read.redirect, above)
+            lower = base.get(lower_path or b"")
+            origin = lower.origin if lower else _origin_in_image(base, lower_path)
+            read.merged = name, above, lower_path, _merge(read, origin, lower)
+        _, _, lower_path, merged = read.merged
+        lower_paths[path], tree[path] = lower_path, merged
+        if lower_path and len(merged.directories) > len(read.directories):
             for name in merged.directories - read.directories:
                 for each in below(base, lower_path + b"/" + name):
                     tree[path + each[len(lower_path) :]] = base[each]
@@ -322,17 +342,14 @@ def build_tree(known: Known, base: Tree) -> Tree:
     return tree
 
 
-def _lower_path(
-    path: bytes, redirect: bytes | None, lower_paths: dict[bytes, bytes | None]
-) -> bytes | None:
+def _lower_path(path: bytes, redirect: bytes | None, above: bytes | None) -> bytes | None:
     if path.startswith(MOUNTS):
         return None
     if is_root(path):
         return path
     if redirect is None:
         return None
-    parent, _, name = path.rpartition(b"/")
-    above, old = lower_paths[parent], redirect or name
+    old = redirect or path.rpartition(b"/")[2]
     if old.startswith(b"/"):
         above, old = path[: len(UPPERS[0])], old[1:]
     if 0 in old or not {b"", b".", b".."}.isdisjoint(old.split(b"/")):

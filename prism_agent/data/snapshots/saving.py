@@ -90,6 +90,7 @@ def read_level(chunks: ChunkStore, blob_id: str, lower: Tree) -> Level:
     if sum(1 + len(each.files) for each in tree.values()) > 2 * FILES_MAX:
         raise OSError(errno.E2BIG, "it has too many files")
     sizes = {blob.index.name(number): blob.index.size(number) for number in range(blob.index.count)}
+    sizes[f"{INDEX} {blob_id}"] = len(blob.index.data)
     return Level(blob_id, tree, sizes, _weight(changes), _data_bytes(changes))
 
 
@@ -106,7 +107,7 @@ class Saver:
         self._chunks, self._key = chunks, key
         self._base: Tree = base[-1].tree if base else {}
         #: The layers of the last save. They have the chunks of all files in `_known`.
-        self._levels = [*base]
+        self.levels = [*base]
         self._known: Known = {}
         #: The number of files that it remembers.
         self.size = 0
@@ -114,7 +115,7 @@ class Saver:
     @property
     def blobs(self) -> list[str]:
         """The ids of the blobs that must stay as long as it is used."""
-        return [each.blob for each in self._levels]
+        return [each.blob for each in self.levels]
 
     def save(
         self,
@@ -136,16 +137,16 @@ class Saver:
             SandboxGoneError: `source.stop` was set.
             WrongStateError: The files keep changing, and nothing can make that wait.
         """
-        draft = _Draft(self._chunks, self._levels, check)
+        draft = _Draft(self._chunks, self.levels, check)
         try:
             known = self._read(source, notes, draft)
             tree = build_tree(known, self._base)
-            levels, changes = _plan(self._levels, tree)
+            levels, changes = _plan(self.levels, tree)
             if changes:
                 levels.append(draft.finish(changes, tree, hold))
         finally:
             self._chunks.remove(draft.directory)
-        earlier, self._levels, self._known = self._levels, levels, known
+        earlier, self.levels, self._known = self.levels, levels, known
         self.size = sum(1 + len(each.files) for each in tree.values())
         return _describe(levels, earlier)
 

@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.api.commits import thaw_disks
 from prism_agent.data.disks.disk import Disks
-from prism_agent.data.disks.freeze import frozen, share_mounted
+from prism_agent.data.disks.freeze import frozen, share_mounted, thaw_disks
 from prism_contract.limits import MIB
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount disks")
