@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import time
+from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
@@ -133,7 +134,12 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         for snapshot in snapshots:
             snapshot.ClearField("spec")
         users = self._sandboxes.users_of_snapshots()
-        removed = await asyncio.to_thread(self._store.measure_removed, users) if users else {}
+        removed = Counter[str]()
+        if users:
+            disks = [(owner, disk) for owner, disk, _ in users]
+            removed.update(await asyncio.to_thread(self._store.measure_removed, disks))
+            layers = [(owner, blobs) for owner, _, blobs in users]
+            removed.update(await asyncio.to_thread(self._store.measure_kept, layers))
         return snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots, removed_bytes=removed)
 
     async def GetSnapshot(

@@ -562,10 +562,14 @@ class SandboxManager:
             # A program can fail thousands of reads in a second.
             await asyncio.sleep(_READS_LOOK_S if is_new else 0)
 
-    def users_of_snapshots(self) -> list[tuple[str, Path]]:
-        """Return the owner and the disk of each sandbox that may share the memory of a snapshot."""
+    def users_of_snapshots(self) -> list[tuple[str, Path, tuple[str, ...]]]:
+        """Return the owner, disk and layers of each sandbox that may keep data of a snapshot."""
         return [
-            (split_owner(handle.spec.image)[0], self._state.journal.directory(sandbox_id) / DISK)
+            (
+                split_owner(handle.spec.image)[0],
+                self._state.journal.directory(sandbox_id) / DISK,
+                handle.record.layers,
+            )
             for sandbox_id, handle in self._state.handles.items()
             if handle.record.memory_format or handle.spec.image.startswith(SNAPSHOT)
         ]

@@ -314,7 +314,7 @@ class Tables:
         snapshot = self.catalogue.rows.get(row.pin)
         if snapshot is None or not snapshot.is_snapshot or may_begin_anew(row.spec):
             return False
-        is_maker = snapshot.node_id == row.node_id and not snapshot.origin
+        is_maker = snapshot.node_id == row.node_id and row.pin in self.catalogue.awaited
         has_all = is_maker or row.node_id in self.catalogue.holders(snapshot)
         return has_all and row.state in _STARTED
 

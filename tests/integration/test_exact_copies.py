@@ -3,6 +3,7 @@
 PRISM_COPY_ROUNDS sets the number of copies in each test, and PRISM_COPY_SEED the random changes.
 """
 
+import asyncio
 import os
 import random
 import time
@@ -140,3 +141,29 @@ async def test_a_second_write_to_a_mapped_page_is_in_the_next_snapshot(tmp_path:
         for word in ("one", "two", "six"):
             async with cluster.prism.create(snapshot=word) as copy:
                 assert (await copy.exec("head -c 3 mapped")).stdout == word
+
+
+#: One slow write that does not pass the page cache: each page of its source is read on its own.
+_WRITE_DIRECTLY = """
+import mmap, os
+source = os.open("source", os.O_RDONLY)
+os.posix_fadvise(source, 0, 0, os.POSIX_FADV_DONTNEED)
+pages = mmap.mmap(source, 0, prot=mmap.PROT_READ)
+pages.madvise(mmap.MADV_RANDOM)
+os.pwrite(os.open("database", os.O_WRONLY | os.O_DIRECT), pages, 0)
+"""
+
+
+async def test_a_direct_write_that_began_before_a_snapshot_is_in_the_next_one(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one") as cluster, cluster.prism.create() as sandbox:
+        fill = "head -c 64M /dev/zero > database; yes | head -c 64M > source; touch -d @0 database"
+        await sandbox.exec(f"{fill}; sync", check=True)
+        await sandbox.snapshot("before")
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(python(sandbox, _WRITE_DIRECTLY))
+            await sandbox.exec("while [ $(stat -c %Y database) = 0 ]; do :; done", check=True)
+            await sandbox.snapshot("during")
+        async with await copy_of(cluster, sandbox, "after", "one") as copy:
+            await copy.exec("cmp source database", check=True)

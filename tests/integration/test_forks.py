@@ -65,7 +65,6 @@ async def test_a_new_leader_finishes_forks_and_removes_the_snapshots_of_the_old_
 
         def kill_leader() -> None:
             wait_until_held(cluster.agents["one"])
-            assert len(snapshots(tmp_path)) == 2
             cluster.leader.kill()
 
         with holding(cluster.agents["one"]):

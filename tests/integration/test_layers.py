@@ -5,6 +5,7 @@ import contextlib
 import shutil
 import subprocess
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -156,6 +157,56 @@ async def test_a_stopped_copy_moves_with_the_layers_of_its_removed_snapshot(tmp_
         await copy.snapshot("moved")
         await copy.start()
         assert await run(copy, CHECK) == await output_in(cluster, "moved", CHECK, "two") == sums
+
+
+async def test_the_layers_that_only_forks_keep_count_for_the_quota(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        cluster.control.call("UpdateProject", name="default", quota={"snapshot_bytes": 30 * MIB})
+        (fork,) = await (await filled(cluster))[0].fork(1)
+        await run(fork, "true")
+        wait_for("its snapshot is gone", lambda: not [*tmp_path.glob("one/snapshots/*")])
+        with pytest.raises(PrismError, match="the quota of the project for snapshots"):
+            await (await filled(cluster))[0].fork(1)
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        "for n in range(3000): os.pwrite(file, b'a', n * 8192); os.link('file', str(n))",
+        "for n in range(9000): os.mkdir(str(n)); os.setxattr(str(n), 'user.a', bytes(4000))",
+    ],
+    ids=["links", "attributes"],
+)
+async def test_a_sandbox_cannot_take_much_memory_of_the_agent(tmp_path: Path, program: str) -> None:
+    prelude = "from prism_agent.data.snapshots import budget; budget.MEMORY_BYTES_MAX = 32 << 20"
+    async with start(tmp_path, "one", prelude=prelude) as cluster:
+        sandbox = await cluster.prism.create()
+        program = f"import os; file = os.open('file', os.O_CREAT | os.O_WRONLY)\n{program}"
+        await sandbox.exec(["python3", "-c", program], check=True)
+        with pytest.raises(PrismError, match="too many new files, hard links or attributes"):
+            await sandbox.snapshot()
+        assert not stored_bytes(cluster.agents["one"])
+
+
+async def test_a_fork_that_still_loads_its_files_survives_a_reboot_of_both_nodes(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one", "two", prelude=_ONLY_ON_DEMAND) as cluster:
+        sandbox, sums = await filled(cluster)
+        (fork,) = await sandbox.fork(1, node_selector={"n": "two"})
+        await run(fork, "true")
+        await fork.stop()
+        (record,) = tmp_path.glob("one/snapshots/*/snapshot")
+        wait_for("it is synced", lambda: b"boot_id" not in record.read_bytes())
+        for agent in cluster.agents.values():
+            await agent.kill()
+            reboot = "from prism_agent.data.snapshots import store; store.boot_id = lambda: 'next'"
+            agent.program = f"{reboot}\n{agent.program}"
+            await agent.start()
+        one = partial(cluster.control.call, "GetNode", node="one")
+        wait_for("it is back", lambda: one().address == cluster.agents["one"].address)
+        await fork.start()
+        assert await run(fork, CHECK) == sums
 
 
 # ── faults ──

@@ -231,7 +231,7 @@ class ChunkStore:
 
     def discard(self, blob_id: str) -> str:
         """Take a blob away at once. Return the directory to `remove`, which takes longer."""
-        directory = self.new_directory()
+        directory = f"{self._tmp}/{os.urandom(16).hex()}"  # a full disk takes no new directory
         os.rename(f"{self._blobs}/{blob_id}", directory)
         self._open.cache_clear()  # a mapped index would keep its disk space
         return directory

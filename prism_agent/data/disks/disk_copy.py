@@ -132,15 +132,16 @@ def check_space(directory: Path | int, size_bytes: int) -> None:
         )
 
 
-def check_reserve(directory: Path, done_bytes: int) -> None:
+def check_reserve(directory: Path, done_bytes: int | None = None) -> None:
     """Check during a copy that it leaves some space for all sandboxes.
 
     `check_space` is not enough for a copy from another node, which can lie about its size.
+    With `done_bytes`, a copy of up to 64 MiB may use the reserve.
 
     Raises:
         OSError: ENOSPC: It does not.
     """
-    if done_bytes > _PART_BYTES and _free_bytes(directory) < 0:
+    if (done_bytes is None or done_bytes > _PART_BYTES) and _free_bytes(directory) < 0:
         text = "the node's disk has no space left for the copy: free some, or use another node"
         raise OSError(errno.ENOSPC, text)
 

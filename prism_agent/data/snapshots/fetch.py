@@ -166,8 +166,10 @@ class SnapshotFetcher:
         if not snapshot.has_disk and layers_digest(snapshot.blobs) != found.content_digest:
             raise _described_wrongly(snapshot)
         await layers.prepare(snapshot.blobs)
-        # Another region sends only to a sandbox that waits.
-        if snapshot.layers and (found.sender or layers.has_all(snapshot.blobs)):
+        # Another region sends only to a sandbox that waits, and a disk may be gone after a reboot.
+        if snapshot.layers and (
+            found.sender or snapshot.has_disk or layers.has_all(snapshot.blobs)
+        ):
             async with self._fetches.turn(found.sender):
                 await layers.complete(snapshot.blobs, snapshot.owner, on_progress)
             await layers.sync()

@@ -19,7 +19,6 @@ from prism_agent.data.images.worker import erofs
 from prism_agent.data.images.worker import tree as nodes
 from prism_agent.data.snapshots.reading import LINK_ATTRIBUTE
 from prism_agent.data.snapshots.tree import (
-    FILES_MAX,
     MOUNTS,
     UPPERS,
     Change,
@@ -30,7 +29,8 @@ from prism_agent.data.snapshots.tree import (
 from prism_contract.archive.entry import Entry, Kind
 
 _SIZE: Final = struct.Struct("<Q")
-_MANIFEST_BYTES_MAX: Final = 256 * FILES_MAX
+#: That of a million files.
+_MANIFEST_BYTES_MAX: Final = 160 * 1024 * 1024
 _REDIRECT: Final = b"trusted.overlay.redirect"
 _PLAIN: Final = File(stat.S_IFDIR | 0o755)
 _NO_ENTRY: Final = Entry(b"", Kind.OTHER)

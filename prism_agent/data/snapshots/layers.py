@@ -22,17 +22,17 @@ from prism_agent.data.images.pull import OnProgress
 from prism_agent.data.snapshots.filling import fill, new_disk
 from prism_agent.data.snapshots.saving import Level, Saved, Saver, read_level
 from prism_agent.data.snapshots.snapshot import SourceDisk
-from prism_agent.data.snapshots.tree import Piece, Tree
+from prism_agent.data.snapshots.tree import Piece, Tree, memory_bytes_of
 from prism_agent.storage.directory import sync_path
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
 
 #: Threads that wait for sources, and that read disks. One project gets half of the turns.
 _LOADERS_MAX, _SAVES_MAX = 32, 8
-#: Layers whose trees stay in memory for the next forks and diffs, and the files in these trees.
-_LEVELS_MAX, _LEVEL_FILES_MAX = 32, 1_000_000
-#: Files that all savers together remember. Those that were used least recently are given up.
-_REMEMBERED_MAX: Final = 1_000_000
+#: Layers whose trees stay in memory for the next forks and diffs.
+_LEVELS_MAX: Final = 32
+#: Memory for these trees, and as much for all savers. The least recently used are given up.
+_REMEMBERED_BYTES: Final = 256 * 1024 * 1024
 #: After this time without a save, the layers that only a saver has are removed.
 _IDLE_S: Final = 600.0
 _Result = TypeVar("_Result")
@@ -71,8 +71,8 @@ class SnapshotLayers:
         self._whole: set[str] = set()
         #: By `SourceDisk.key`, with the monotonic time of its last use; the latest last.
         self._savers: dict[str, tuple[Saver, float]] = {}
-        #: By the ids of a layer and of those below it; the most recently used last.
-        self._levels: dict[tuple[str, ...], Level] = {}
+        #: By the ids of a layer and of those below it, with its memory; the latest last.
+        self._levels: dict[tuple[str, ...], tuple[Level, int]] = {}
 
     def open(self) -> None:
         """Remove what an earlier agent process has left, and serve the chunk servers. Blocking."""
@@ -135,11 +135,11 @@ class SnapshotLayers:
         kept, size, now_s = set(needed), 0, time.monotonic()
         for key, (saver, used_s) in reversed([*self._savers.items()]):
             is_idle = now_s - used_s > _IDLE_S and not all(it in needed for it in saver.blobs)
-            if key not in disks or is_idle or size > _REMEMBERED_MAX:
+            if key not in disks or is_idle or size > _REMEMBERED_BYTES:
                 del self._savers[key]
             else:
                 kept.update(saver.blobs)
-                size += saver.size
+                size += saver.memory_bytes
         directories = {}
         with self._lock:
             for blob_id in self._present - kept - self._held.keys():
@@ -147,6 +147,9 @@ class SnapshotLayers:
                     directories[blob_id] = self.chunks.discard(blob_id)
                 self._present.remove(blob_id)
                 self._whole.discard(blob_id)
+            if directories:
+                here = (each for each in self._levels.items() if self._present.issuperset(each[0]))
+                self._levels = dict(here)
 
         def remove() -> None:
             for blob_id, directory in directories.items():
@@ -226,6 +229,14 @@ class SnapshotLayers:
         """Make all layers survive a crash of the machine."""
         await asyncio.to_thread(sync_path, self.chunks.directory)
 
+    def size_bytes(self, blobs: Iterable[str]) -> int:
+        """Return the size of some layers. Those that are gone count nothing. Blocking."""
+        size_bytes = 0
+        for blob_id in blobs:
+            with contextlib.suppress(FileNotFoundError):
+                size_bytes += self.chunks.open(blob_id).index.stored_bytes
+        return size_bytes
+
     def stack(self, blobs: Sequence[str]) -> tuple[StoredLayer, ...]:
         """Return some layers as an overlay needs them, the topmost first."""
         return tuple(StoredLayer(each, self.files) for each in reversed(blobs))
@@ -244,18 +255,21 @@ class SnapshotLayers:
         return self._level(tuple(blobs)).tree if blobs else {}
 
     def _level(self, blobs: tuple[str, ...]) -> Level:
-        level = self._levels.get(blobs) or read_level(self.chunks, blobs[-1], self.tree(blobs[:-1]))
-        self._remember(blobs, level)
-        return level
+        if (known := self._levels.get(blobs)) is not None:
+            return self._remember(blobs, known[0])
+        return self._remember(blobs, read_level(self.chunks, blobs[-1], self.tree(blobs[:-1])))
 
-    def _remember(self, blobs: tuple[str, ...], level: Level) -> None:
+    def _remember(self, blobs: tuple[str, ...], level: Level) -> Level:
+        known = self._levels.get(blobs) or (level, memory_bytes_of(level.tree))
         with self._lock:
             self._levels.pop(blobs, None)
-            self._levels[blobs], files = level, 0
-            for count, (key, each) in enumerate(reversed([*self._levels.items()])):
-                if count >= _LEVELS_MAX or files > _LEVEL_FILES_MAX:
+            self._levels[blobs], sizes = known, dict[str, int]()
+            for count, (key, (_, size_bytes)) in enumerate(reversed([*self._levels.items()])):
+                if count >= _LEVELS_MAX or sum(sizes.values()) > _REMEMBERED_BYTES:
                     del self._levels[key]
-                files += each.weight
+                # Trees with the same lowest layer share most of their memory.
+                sizes[key[0]] = max(sizes.get(key[0], 0), size_bytes)
+        return level
 
     def read(self, blobs: Sequence[str], piece: Piece) -> bytes:
         """Return a piece of a file in some layers. Blocking. Raises an OSError."""
@@ -311,7 +325,7 @@ class SnapshotLayers:
 
         def check_room(size_bytes: int) -> None:
             check(size_bytes)
-            check_reserve(self.chunks.directory, size_bytes)
+            check_reserve(self.chunks.directory)
 
         def save() -> Saved:
             nonlocal saver
@@ -331,7 +345,7 @@ class SnapshotLayers:
                 saved = await join_thread(saving, source.stop.set)
             finally:
                 self._savers.pop(source.key, None)
-                if saver is not None and saver.size:
+                if saver is not None and saver.memory_bytes:
                     self._savers[source.key] = saver, time.monotonic()
         self._whole.update(blob_id for blob_id, _ in saved.layers)
         return saved

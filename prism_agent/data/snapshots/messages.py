@@ -64,6 +64,7 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
     if not is_valid or not (not proto.has_disk) <= len(blobs) <= SNAPSHOT_LAYERS_MAX:
         raise InvalidArgumentError("snapshot.layers: they are invalid", field="snapshot.layers")
     expire_time_s = _seconds(proto.expire_time) if proto.HasField("expire_time") else 0.0
+    is_temporary = expire_time_s or proto.kind == snapshot_pb2.SNAPSHOT_KIND_FORK
     return Snapshot(
         id=generate_id("snap"),
         name=proto.name,
@@ -82,7 +83,7 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
         create_time_s=_seconds(proto.create_time),
         expire_time_s=expire_time_s,
         spec=proto.spec.SerializeToString(deterministic=True),
-        boot_id=boot_id() if expire_time_s or proto.kind == snapshot_pb2.SNAPSHOT_KIND_FORK else "",
+        boot_id=boot_id() if proto.has_disk and is_temporary else "",
         kind=proto.kind,
         image_bytes=proto.image_bytes,
         image_object=image_object,

@@ -1,8 +1,9 @@
 """Reads what has changed on the disk of a sandbox since it was read last (docs/adr/0181).
 
 A file is unchanged if `stat` says the same as before. That includes the time of its last change,
-which no program can set. Two kinds of writes would not change this time:
+which no program can set. Three kinds of writes would not change this time:
 
+- One that has begun already. So a round waits for its end.
 - A second write within one tick of the kernel's clock. So a round waits for the next tick, and
   trusts no file with a later time.
 - A write to a mapped page that is dirty already. So a round first writes all dirty pages to the
@@ -20,6 +21,7 @@ import stat
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -27,9 +29,12 @@ import msgspec
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.disks.disk_copy import data_ranges
 from prism_agent.data.images.merged import overlay_attribute
+from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.scan import Listing, Status, scan
 from prism_agent.data.snapshots.tree import (
     MOUNTS,
+    NAME_BYTES,
+    PART_BYTES,
     UPPERS,
     WHITEOUT,
     Attributes,
@@ -48,6 +53,9 @@ from prism_contract.archive.attributes import read_attributes
 #: An attribute of the files with hard links in a layer, with their `File.link`. overlayfs copies it
 #: with the file, and no sandbox sees it.
 LINK_ATTRIBUTE: Final = b"trusted.prism.link"
+_NO_ATTRIBUTE: Final = "trusted.prism.none"
+#: A loop device that is never idle for this time has still finished its earlier writes.
+_DEVICE_WAIT_S, _LOOP_MAJOR = 1.0, 7
 #: Smaller pieces share a chunk with their neighbours.
 _OWN_CHUNK_BYTES: Final = 64 * 1024
 #: The clock with which the kernel stamps files.
@@ -111,11 +119,21 @@ class Round:
         salt: Makes the numbers of hard links different from those of other disks.
         store: Stores a chunk, and returns its digest.
         on_part: Called again and again. An error in it ends the round.
+        budget: Counts what the round reads.
+        is_frozen: Whether the disk is frozen.
     """
 
     def __init__(
-        self, disk: int, salt: str, store: Callable[[bytes], bytes], on_part: Callable[[], None]
+        self,
+        disk: int,
+        salt: str,
+        store: Callable[[bytes], bytes],
+        on_part: Callable[[], None],
+        budget: Budget,
+        *,
+        is_frozen: bool = False,
     ) -> None:
+        self._budget, self._is_frozen = budget, is_frozen
         self._disk, self._salt, self._store, self._on_part = disk, salt, store, on_part
         self._shift = owner_in_sandboxes(0)
         self._began_ns = 0
@@ -137,7 +155,8 @@ class Round:
         """
         self._began_ns = _next_tick()
         check(libc.syncfs(self._disk), "sync the sandbox's disk")
-        listings, self.is_exact = scan(self._disk)
+        _wait_for_device(self._disk)
+        listings, self.is_exact = scan(self._disk, self._budget)
         found: Known = {}
         for listing in listings:
             if not ((listing.path + b"/").startswith(_SAVED) or listing.path in _INDEXES):
@@ -177,6 +196,7 @@ class Round:
             elif not status.is_device:  # no sandbox can create or open one
                 unread.append((name, status))
         self._on_part()
+        self._budget.charge(NAME_BYTES * len(unread))
         with _unless_changed():
             directory = open_deep(self._disk, listing.path, os.O_RDONLY | os.O_DIRECTORY)
             try:
@@ -226,11 +246,13 @@ class Round:
         if not stat.S_ISREG(status.mode):
             target = os.readlink(name, dir_fd=directory) if stat.S_ISLNK(status.mode) else b""
             self._check(status, os.stat(name, dir_fd=directory, follow_symlinks=False))
+            self._budget.charge(len(target))
             return (), target, pieces
         source = os.open(name, _OLD, dir_fd=directory)
         try:
+            if status.size and not self._is_frozen:
+                _wait_for_writers(source)
             # A file that changes now is read too: a later round then only stores what differs.
-            # The search for holes also waits for a write that has begun before this round.
             if status.size and os.lseek(source, 0, os.SEEK_HOLE) >= status.size:
                 self._read_range(source, 0, status.size, pieces)
             elif status.size:
@@ -248,6 +270,7 @@ class Round:
             size = min(end - offset, CHUNK_BYTES - offset % CHUNK_BYTES)
             if len(data := os.pread(source, size, offset)) != size:
                 raise OSError(errno.ESTALE, "it has changed")
+            self._budget.charge(PART_BYTES)
             if size >= _OWN_CHUNK_BYTES:
                 self._on_part()
                 pieces.append(Piece(offset, size, self._store(data), size))
@@ -273,6 +296,8 @@ class Round:
 
     def _attributes(self, descriptor: int) -> Attributes:
         found = read_attributes(descriptor, lambda number: number - self._shift)
+        for name, value in found.items():
+            self._budget.charge(PART_BYTES + len(name) + len(value))
         return tuple(sorted(found.items()))
 
     def _properties(self, status: Status) -> tuple[int, int, int, int]:
@@ -294,6 +319,27 @@ def _next_tick() -> int:
     return tick_ns
 
 
+def _wait_for_writers(file: int) -> None:
+    """Wait for the writes to a file that have begun, also with O_DIRECT.
+
+    They hold its lock. So does the removal of an attribute, which then fails and changes nothing.
+    """
+    try:  # noqa: SIM105 - `suppress` would take as long as the call
+        os.removexattr(file, _NO_ATTRIBUTE)
+    except OSError:
+        pass
+
+
+def _wait_for_device(disk: int) -> None:
+    """Wait for the asynchronous writes that have begun. They hold no lock."""
+    device, end_s = os.fstat(disk).st_dev, time.monotonic() + _DEVICE_WAIT_S
+    if os.major(device) == _LOOP_MAJOR:
+        in_flight = Path(f"/sys/dev/block/{_LOOP_MAJOR}:{os.minor(device)}/inflight")
+        with contextlib.suppress(FileNotFoundError):
+            while int(in_flight.read_bytes().split()[1]) and time.monotonic() < end_s:
+                time.sleep(0.001)
+
+
 @contextlib.contextmanager
 def _unless_changed() -> Iterator[None]:
     """End a block early if a program changes or removes what it reads."""
@@ -304,15 +350,16 @@ def _unless_changed() -> Iterator[None]:
             raise
 
 
-def build_tree(known: Known, base: Tree) -> Tree:
+def build_tree(known: Known, base: Tree, budget: Budget) -> Tree:
     """Return the files that overlayfs shows if a disk lies on the layers of a snapshot.
 
     Args:
         known: The result of a round that was exact.
         base: The tree of these layers; empty if there are none.
+        budget: Counts the tree.
 
     Raises:
-        OSError: An attribute of overlayfs is invalid.
+        OSError: An attribute of overlayfs is invalid, or the tree is too large.
     """
     tree, replaced = dict[bytes, Directory](), dict[int, File]()
     #: By its path: the path in `base` at which overlayfs looks for the lower part of a directory.
@@ -331,14 +378,17 @@ def build_tree(known: Known, base: Tree) -> Tree:
             read.merged = name, above, lower_path, _merge(read, origin, lower)
         _, _, lower_path, merged = read.merged
         lower_paths[path], tree[path] = lower_path, merged
+        budget.charge(len(path) + len(lower_path or b"") + merged.memory_bytes)
         if lower_path and len(merged.directories) > len(read.directories):
             for name in merged.directories - read.directories:
                 for each in below(base, lower_path + b"/" + name):
+                    budget.charge(len(path) + len(each) + base[each].memory_bytes)
                     tree[path + each[len(lower_path) :]] = base[each]
     for path, directory in tree.items() if replaced else ():
         if not directory.links.isdisjoint(replaced):
             files = {name: replaced.get(file.link, file) for name, file in directory.files.items()}
             tree[path] = msgspec.structs.replace(directory, files=files)
+            budget.charge(max(0, tree[path].memory_bytes - directory.memory_bytes))
     return tree
 
 

@@ -13,16 +13,17 @@ from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.disk import Disks, mount_again, wait_until_released
 from prism_agent.data.disks.freeze import noting_freeze
 from prism_agent.data.snapshots import layer
+from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX, Budget
 from prism_agent.data.snapshots.reading import Known, Round, build_tree
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import (
-    FILES_MAX,
     MOUNTS,
     UPPERS,
     Change,
     Tree,
     apply,
     changes_between,
+    memory_bytes_of,
 )
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB, SNAPSHOT_LAYERS_MAX
@@ -87,9 +88,12 @@ def read_level(chunks: ChunkStore, blob_id: str, lower: Tree) -> Level:
         tree = apply(lower, changes)
     except ValueError as error:
         raise OSError(errno.EIO, f"a layer is damaged: {error}") from None
-    if sum(1 + len(each.files) for each in tree.values()) > 2 * FILES_MAX:
+    if memory_bytes_of(tree) > MEMORY_BYTES_MAX:
         raise OSError(errno.E2BIG, "it has too many files")
     sizes = {blob.index.name(number): blob.index.size(number) for number in range(blob.index.count)}
+    files = (file for each in changes for file in each.directory.files.values())
+    if any(sizes.get(it.chunk.hex()) != it.chunk_bytes for file in files for it in file.pieces):
+        raise OSError(errno.EIO, "a layer is damaged: it lacks a chunk of a file")
     sizes[f"{INDEX} {blob_id}"] = len(blob.index.data)
     return Level(blob_id, tree, sizes, _weight(changes), _data_bytes(changes))
 
@@ -109,8 +113,8 @@ class Saver:
         #: The layers of the last save. They have the chunks of all files in `_known`.
         self.levels = [*base]
         self._known: Known = {}
-        #: The number of files that it remembers.
-        self.size = 0
+        #: About the memory of what it remembers; 0: it has saved nothing yet.
+        self.memory_bytes = 0
 
     @property
     def blobs(self) -> list[str]:
@@ -137,31 +141,41 @@ class Saver:
             SandboxGoneError: `source.stop` was set.
             WrongStateError: The files keep changing, and nothing can make that wait.
         """
-        draft = _Draft(self._chunks, self.levels, check)
-        try:
-            known = self._read(source, notes, draft)
-            tree = build_tree(known, self._base)
-            levels, changes = _plan(self.levels, tree)
-            if changes:
-                levels.append(draft.finish(changes, tree, hold))
-        finally:
-            self._chunks.remove(draft.directory)
-        earlier, self.levels, self._known = self.levels, levels, known
-        self.size = sum(1 + len(each.files) for each in tree.values())
-        return _describe(levels, earlier)
-
-    def _read(self, source: SourceDisk, notes: Path, draft: "_Draft") -> Known:
-        """Read the disk until a round has seen it at one moment."""
-        known, can_freeze = self._known, source.path.is_file()
 
         def check_stop() -> None:
             if source.stop.is_set():
                 raise SandboxGoneError("the sandbox was stopped during the snapshot")
 
-        def is_exact() -> bool:
+        draft = _Draft(self._chunks, self.levels, check)
+        try:
+            with Budget(check_stop) as budget:
+                known = self._read(source, notes, draft, check_stop, budget)
+                tree = build_tree(known, self._base, budget)
+                levels, changes = _plan(self.levels, tree)
+                if changes:
+                    levels.append(draft.finish(changes, tree, hold))
+        finally:
+            self._chunks.remove(draft.directory)
+        earlier, self.levels, self._known = self.levels, levels, known
+        self.memory_bytes = budget.used_bytes
+        return _describe(levels, earlier)
+
+    def _read(
+        self,
+        source: SourceDisk,
+        notes: Path,
+        draft: "_Draft",
+        check_stop: Callable[[], None],
+        budget: Budget,
+    ) -> Known:
+        """Read the disk until a round has seen it at one moment."""
+        known, can_freeze = self._known, source.path.is_file()
+
+        def is_exact(*, is_frozen: bool = False) -> bool:
             nonlocal known
             check_stop()
-            known = (this := Round(disk, self._key, draft.store, check_stop)).read(known)
+            this = Round(disk, self._key, draft.store, check_stop, budget, is_frozen=is_frozen)
+            known, budget.used_bytes = this.read(known), 0
             return this.is_exact
 
         with _opened(source) as disk:
@@ -173,7 +187,7 @@ class Saver:
                     break
             if source.guest is not None and can_freeze:
                 with noting_freeze(notes, source.path), source.guest.freeze_disk():
-                    if is_exact():
+                    if is_exact(is_frozen=True):
                         return known
             rounds, end_s = 0, time.monotonic() + _QUIET_WAIT_S
             while (rounds := rounds + 1) <= _QUIET_ROUNDS or time.monotonic() < end_s:

@@ -7,7 +7,8 @@ import subprocess
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from prism_agent.data.snapshots.tree import PATHS_BYTES_MAX, join
+from prism_agent.data.snapshots.budget import Budget
+from prism_agent.data.snapshots.tree import join
 from prism_agent.paths import SUPERVISOR
 
 _FILE: Final = struct.Struct("=QqqqIIIIII")
@@ -64,7 +65,7 @@ class Listing(NamedTuple):
         return zip(self.data[end:].split(b"\0"), files, strict=False)
 
 
-def scan(disk: int) -> tuple[list[Listing], bool]:
+def scan(disk: int, budget: Budget) -> tuple[list[Listing], bool]:
     """Return the directories below one, each after its parent, and whether all could be read.
 
     Raises:
@@ -82,20 +83,20 @@ def scan(disk: int) -> tuple[list[Listing], bool]:
         if done.returncode not in (0, _CHANGED):
             reason = done.stderr.decode(errors="replace").strip()
             raise OSError(errno.EIO, reason or "its files cannot be listed")
+        budget.charge(output.tell())
         output.seek(0)
-        return _parse(output.readall()), not done.returncode
+        return _parse(output.readall(), budget), not done.returncode
 
 
-def _parse(data: bytes) -> list[Listing]:
-    listings, way, at, paths_bytes = list[Listing](), list[bytes](), 0, 0
+def _parse(data: bytes, budget: Budget) -> list[Listing]:
+    listings, way, at = list[Listing](), list[bytes](), 0
     while at < len(data):
         depth, name_bytes, count, names_bytes, inode = _DIRECTORY.unpack_from(data, at)
         name_at = at + _SELF_AT + _FILE.size
         entries_at = name_at + name_bytes
         end = entries_at + _FILE.size * count + names_bytes
         way[depth:] = [join(way[depth - 1], data[name_at:entries_at]) if depth else b""]
-        if (paths_bytes := paths_bytes + len(way[-1])) > PATHS_BYTES_MAX:
-            raise OSError(errno.E2BIG, "it has too many directories with long paths")
+        budget.charge(len(way[-1]))
         own = data[at + _SELF_AT : name_at] + data[entries_at:end]
         listings.append(Listing(way[-1], inode, count, own))
         at = end

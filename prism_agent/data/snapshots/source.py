@@ -57,7 +57,9 @@ class ImagesAndSnapshots:
             if (found := self._images.find(reference)) is not None:
                 self._data.check_use(found, split_owner(reference)[0])
             return found
-        return self._find_snapshot(reference)
+        found, snapshot = self._find_snapshot(reference), self._snapshots.find(key_of(reference))
+        # `make_disk` needs all data, which `pull` gets.
+        return None if found and found.make_disk and snapshot and snapshot.is_partial else found
 
     def _find_snapshot(self, reference: str) -> Image | None:
         name = key_of(reference)

@@ -131,6 +131,7 @@ class SnapshotStore:
                 remove_tree(path)
             else:
                 self._snapshots[snapshot.name] = snapshot
+                self._is_unsynced |= bool(snapshot.boot_id) and not snapshot.has_disk
 
     def find(self, name: str) -> Snapshot | None:
         """Return a snapshot; None if it is not on this node."""
@@ -175,6 +176,19 @@ class SnapshotStore:
         for owner, size_bytes in kept.values():
             sizes[owner] += size_bytes
         return sizes
+
+    def measure_kept(self, users: Iterable[tuple[str, Sequence[str]]]) -> dict[str, int]:
+        """Return the size of the layers that only sandboxes keep, by owner. Blocking.
+
+        Args:
+            users: The owner and the layers of each sandbox.
+        """
+        kept: dict[str, set[str]] = {}
+        for owner, blobs in users:
+            kept.setdefault(owner, set()).update(blobs)
+        for snapshot in self.all():
+            kept.get(snapshot.owner, set()).difference_update(snapshot.blobs)
+        return {owner: self.layers.size_bytes(blobs) for owner, blobs in kept.items() if blobs}
 
     # ── as blobs ──
 
@@ -305,10 +319,11 @@ class SnapshotStore:
                 needs_disk=saved.needs_disk,
                 added_bytes=saved.added_bytes,
                 added_to=layers_digest(saved.added_to) if saved.added_to else "",
+                # Forks do not wait for the disk. `_sync_forks` follows within a second.
+                boot_id=snapshot.boot_id if snapshot.kind == SNAPSHOT_KIND_FORK else "",
             )
-            # The forks need the layers after a reboot, but should not wait for the disk.
-            self._is_unsynced |= bool(snapshot.boot_id)
             await join_thread(asyncio.get_running_loop().run_in_executor(None, self.put, snapshot))
+            self._is_unsynced |= bool(snapshot.boot_id)
         return snapshot
 
     def put(self, snapshot: Snapshot) -> None:
@@ -393,25 +408,33 @@ class SnapshotStore:
         Raises:
             SnapshotError: No source has some of them, or they cannot be stored.
         """
-
-        def write(whole: Snapshot) -> None:
-            path = self._directory / whole.id / _RECORD
-            write_atomically(path, msgspec.json.encode(whole), not whole.boot_id)
-
         try:
             await self.layers.complete(snapshot.blobs, snapshot.owner, report, can_wait=can_wait)
             if snapshot.is_partial and self.find(snapshot.name) is snapshot:
                 await self.layers.sync()
-                whole = msgspec.structs.replace(snapshot, is_partial=False)
-                async with self._writing:
-                    if self.find(snapshot.name) is snapshot:
-                        await asyncio.to_thread(write, whole)
-                        self._snapshots[snapshot.name] = whole
+                await self._rewrite(snapshot, is_partial=False)
                 self.on_change()
         except DataUnavailableError as error:
             raise SnapshotError(f"snapshot {plain_name(snapshot.name)}: {error.message}") from None
         except OSError as error:
             raise explain(snapshot.name, error) from None
+
+    async def _rewrite(self, snapshot: Snapshot, **changes: object) -> None:
+        """Change the record of a snapshot, unless it was changed or removed meanwhile."""
+        fresh, path = msgspec.structs.replace(snapshot, **changes), self._directory / snapshot.id
+        async with self._writing:
+            if self.find(snapshot.name) is snapshot:
+                data = msgspec.json.encode(fresh)
+                await asyncio.to_thread(write_atomically, path / _RECORD, data, not fresh.boot_id)
+                self._snapshots[snapshot.name] = fresh
+
+    async def _sync_forks(self) -> None:
+        """Let the layers of forks survive a reboot, here and as the source of other nodes."""
+        unsynced = [each for each in self.all() if each.boot_id and not each.has_disk]
+        self._is_unsynced = False
+        await self.layers.sync()
+        for each in unsynced:
+            await self._rewrite(each, boot_id="")
 
     # ── remove ──
 
@@ -434,8 +457,7 @@ class SnapshotStore:
             try:
                 await self._collect()
                 if self._is_unsynced:
-                    self._is_unsynced = False
-                    await self.layers.sync()
+                    await self._sync_forks()
             except OSError as error:
                 logger.warning("cannot tidy the layers of snapshots", extra={"error": str(error)})
 

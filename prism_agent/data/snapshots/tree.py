@@ -16,10 +16,8 @@ import msgspec
 
 from prism_contract.archive.attributes import is_copied
 
-#: Files and directories of a tree. Each takes about 500 bytes of the agent's memory.
-FILES_MAX: Final = 1_500_000
-#: Size of the paths of all its directories.
-PATHS_BYTES_MAX: Final = 128 * 1024 * 1024
+#: About what a name, and a piece or an attribute, take of the agent's memory.
+NAME_BYTES, PART_BYTES = 350, 150
 #: The directories that are the upper ones of overlays, and that with the sandbox's own mounts.
 UPPERS: Final = tuple(b"%d/upper" % number for number in range(8))
 MOUNTS: Final = b"mounts"
@@ -60,6 +58,14 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     target: bytes = b""
     link: int = 0
 
+    @property
+    def memory_bytes(self) -> int:
+        """About what it takes of the agent's memory, with a name."""
+        size = NAME_BYTES + PART_BYTES * len(self.pieces) + len(self.target)
+        for name, value in self.attributes:
+            size += PART_BYTES + len(name) + len(value)
+        return size
+
 
 #: Stands for a removed file or directory. It hides what the image has under its name, if anything.
 WHITEOUT: Final = File(stat.S_IFCHR)
@@ -91,6 +97,12 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
         """Size of the data of its files."""
         return sum(piece.size for file in self.files.values() for piece in file.pieces)
 
+    @cached_property
+    def memory_bytes(self) -> int:
+        """About what it takes of the agent's memory. Each hard link counts, as in a manifest."""
+        files = sum(len(name) + file.memory_bytes for name, file in self.files.items())
+        return files + self.properties.memory_bytes + len(self.origin or b"")
+
     def origin_of(self, name: bytes) -> bytes | None:
         """Return the origin of a directory in it that was neither renamed nor replaced."""
         return None if self.origin is None else join(self.origin, name)
@@ -121,6 +133,11 @@ def join(path: bytes, name: bytes) -> bytes:
 def is_root(path: bytes) -> bool:
     """Return whether a path is one of those that have no parent in a tree."""
     return path == MOUNTS or path in UPPERS
+
+
+def memory_bytes_of(tree: Tree) -> int:
+    """Return about what a tree takes of the agent's memory."""
+    return sum(len(path) + each.memory_bytes for path, each in tree.items())
 
 
 def below(tree: Tree, top: bytes) -> Iterator[bytes]:

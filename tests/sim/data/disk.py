@@ -184,7 +184,7 @@ class Mounts:
 class Saver:
     """Replaces `Saver`. All that a sandbox has written is one layer, on top of those it had."""
 
-    size, levels = 1, ()
+    memory_bytes, levels = 1, ()
 
     def __init__(self, chunks: Chunks, key: str, base: list[Any]) -> None:
         self._chunks = chunks

@@ -85,7 +85,7 @@ def _replacements(
             "index_layer": disk.index_layer,
             "LayerFiles": disk.Mounts,
             "Saver": disk.Saver,
-            "read_level": lambda _chunks, blob_id, _lower: Fake(blob=blob_id, tree={}, weight=1),
+            "read_level": lambda _chunks, blob_id, _lower: Fake(blob=blob_id, tree={}),
             "check_kernel_directories": _do_nothing,
             "configure": lambda config, *_: json.loads(config),
             # The disks of sandboxes.

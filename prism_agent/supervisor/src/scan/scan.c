@@ -14,7 +14,7 @@
 
 /* Each level keeps a descriptor. No path that a program can open has more parts. */
 #define DEPTH_MAX 2048
-/* Like FILES_MAX in data/snapshots/tree.py. */
+/* data/snapshots/budget.py allows no more either. */
 #define FILES_MAX 1500000
 
 struct buffer {

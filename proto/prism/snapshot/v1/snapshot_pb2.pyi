@@ -348,7 +348,7 @@ class CreateSnapshotRequest(_message.Message):
     """What it is for. Clients can only set TEMPLATE, together with `ttl`."""
     @_builtins.property
     def ttl(self) -> _duration_pb2.Duration:
-        """Time after which the snapshot is removed, at most a day. Such a snapshot is also removed after a
+        """Time after which the snapshot is removed, at most a day. With `has_disk`, it is also removed after a
         restart of its node. If not set, it stays until DeleteSnapshot.
         """
 
@@ -470,7 +470,7 @@ class ListSnapshotsResponse(_message.Message):
 
     @_builtins.property
     def removed_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """Agents set this for control nodes: the size of the removed snapshots whose memory virtual machines still use,
+        """Agents set this for control nodes: the size of the removed snapshots whose data sandboxes still use,
         in bytes, by the owner in their names.
         """
 

@@ -9,9 +9,11 @@ from msgspec.structs import replace
 from prism.image.v1 import image_pb2
 
 from prism_agent.data.chunks.disks import index_disk
+from prism_agent.data.images.source import HostImage
 from prism_agent.data.snapshots.fetch import SnapshotFetcher
 from prism_agent.data.snapshots.messages import to_proto
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
+from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_contract.limits import MIB
 from tests.unit.agent.data.chunks.test_disks import NEVER, Sender
 from tests.unit.agent.data.snapshots.conftest import open_store, snapshot
@@ -34,3 +36,12 @@ async def test_a_snapshot_that_claims_to_be_empty_does_not_fill_the_node(
     monkeypatch.setattr(os, "statvfs", lambda _: Mock(f_frsize=MIB, f_blocks=10_000, f_bavail=100))
     with pytest.raises(SnapshotDiskFullError):
         await fetcher.fetch("ready", lambda _: None)
+
+
+def test_a_snapshot_that_needs_a_disk_is_found_only_with_all_its_data(tmp_path: Path) -> None:
+    store, host = open_store(tmp_path / "snapshots"), HostImage()
+    images = ImagesAndSnapshots(host, store, AsyncMock(), Mock())
+    for number, is_partial in enumerate((True, False)):
+        fields = {"has_disk": False, "needs_disk": True, "is_partial": is_partial}
+        store.put(snapshot(f"s{number}", number, **fields))
+        assert (images.find(f"snapshot://s{number}") is None) == is_partial

@@ -4,9 +4,12 @@ import os
 import stat
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.data.snapshots.filling import fill
+from prism_agent.data.snapshots.saving import read_level
 from prism_agent.data.snapshots.tree import (
     WHITEOUT,
     Change,
@@ -90,3 +93,15 @@ def test_a_link_in_a_layer_leads_nowhere_when_its_files_are_written(tmp_path: Pa
         0,
         0o700,
     )
+
+
+def test_a_layer_must_have_the_chunks_of_its_files(tmp_path: Path) -> None:
+    chunks, piece = ChunkStore(tmp_path), Piece(0, 1, bytes(32), 1)
+    manifest = msgspec.msgpack.encode(
+        [new(b"", {b"f": File(stat.S_IFREG, size=1, pieces=(piece,))})]
+    )
+    draft = Draft(chunks)
+    draft.add(len(manifest).to_bytes(8, "little") + manifest)
+    chunks.keep(draft.directory, blob_id := draft.finish(draft.size_bytes))
+    with pytest.raises(OSError, match="lacks a chunk"):
+        read_level(chunks, blob_id, {})

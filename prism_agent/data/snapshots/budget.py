@@ -1,0 +1,48 @@
+"""Limits the agent's memory for the files of one snapshot, which a sandbox chooses."""
+
+import errno
+import threading
+from collections.abc import Callable
+from typing import Final, Self
+
+from prism_contract.limits import MIB
+
+#: As `Directory.memory_bytes` counts. That is enough for a million files.
+MEMORY_BYTES_MAX: Final = 512 * MIB
+#: Only one save at a time may take more than this, which is enough for 100,000 files.
+_LARGE_BYTES: Final = 64 * MIB
+_LOOK_S: Final = 0.1
+_large: Final = threading.Lock()
+
+
+class Budget:
+    """Counts memory before it is taken. Use it in a `with` block, in one thread.
+
+    Args:
+        on_wait: Called again and again while another large save runs. An error ends the wait.
+    """
+
+    def __init__(self, on_wait: Callable[[], None]) -> None:
+        self._on_wait = on_wait
+        self._is_large = False
+        self.used_bytes = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._is_large:
+            _large.release()
+
+    def charge(self, size_bytes: int) -> None:
+        """Count more memory. Blocking. Raises an OSError if that is too much."""
+        self.used_bytes += size_bytes
+        if self.used_bytes > MEMORY_BYTES_MAX:
+            raise OSError(
+                errno.E2BIG,
+                "the sandbox has too many new files, hard links or attributes, or too long paths: "
+                "remove some, or put them into a volume",
+            )
+        while self.used_bytes > _LARGE_BYTES and not self._is_large:
+            self._on_wait()
+            self._is_large = _large.acquire(timeout=_LOOK_S)
