@@ -20,6 +20,8 @@ PROGRAMS = {
 #: The same for libraries, with what they are linked to.
 LIBRARIES = {
     "prism_grpc_server/http2/libprism-http2.so": ("prism_grpc_server/http2", "-lnghttp2"),
+    # Answers the kernel's reads of images.
+    "prism_agent/data/chunks/reads/libprism-reads.so": ("prism_agent/data/chunks/reads", "-lc"),
     # Lets virtual machines share saved memory.
     "prism_agent/runtime/vm/preload/libprism-memory.so": ("prism_agent/runtime/vm/preload", "-lc"),
 }

@@ -13,7 +13,7 @@ from typing import Final
 
 from bench.images import content
 from bench.images.content import COMMAND
-from bench.images.lab import TIMEOUT_S, Lab, Node, Podman
+from bench.images.lab import TIMEOUT_S, Lab, Node, Podman, evict
 from prism_cli.bench.runner import Size
 from prism_client import AsyncPrism, AsyncSandbox
 
@@ -156,10 +156,14 @@ async def present(lab: Lab, size: Size) -> Figures:
         async def start_one() -> None:
             await (await prism.create(reference)).exec("true", check=True)
 
+        async def first_read_s() -> float:
+            await asyncio.to_thread(evict, node.agent.data_dir / "images/chunks/blobs")
+            return await _time_s(sandbox.exec(_READ_ALL, check=True))
+
         return {
             "start_ms": await _median_ms(start_one, count),
             "command_ms": await _median_ms(partial(sandbox.exec, COMMAND, check=True), count),
-            "first_read_s": await _time_s(sandbox.exec(_READ_ALL, check=True)),
+            "first_read_s": await first_read_s(),
             "read_again_ms": await _median_ms(partial(sandbox.exec, _READ_ALL, check=True), 3),
             "plain_read_s": await lab.run_unpacked(content.ordinary(), _READ_ALL),
         }

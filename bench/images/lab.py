@@ -52,6 +52,16 @@ class Node:
             task.cancel()
 
 
+def evict(directory: Path) -> None:
+    """Remove the data of all files below a directory from the page cache."""
+    os.sync()
+    for parent, _, names in os.walk(directory):
+        for path in (Path(parent, name) for name in names):
+            if not path.is_symlink() and path.is_file():
+                with path.open("rb", buffering=0) as file:
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def _memory_mb(pid: int) -> float:
     with contextlib.suppress(OSError):
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
@@ -159,11 +169,11 @@ class Lab:
             await asyncio.gather(*(node.agent.end() for node in nodes))
 
     async def run_unpacked(self, image: Image, command: Sequence[str]) -> float:
-        """Return the time of a command in a plain directory with the files of an image."""
+        """Return the time of a command in a plain directory with the uncached files of an image."""
         directory = tempfile.mkdtemp(dir=self.directory)
         for digest in image.layers:
             await _run("tar", "-xzf", str(image.blob(digest)), "-C", directory)
-        await asyncio.to_thread(os.sync)
+        await asyncio.to_thread(evict, Path(directory))
         began_s = time.monotonic()
         await _run("chroot", directory, *command)
         return time.monotonic() - began_s

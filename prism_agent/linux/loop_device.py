@@ -13,7 +13,7 @@ from typing import Final
 
 #: Numbers of ioctl requests, and flags, from <linux/loop.h>.
 _LOOP_CTL_GET_FREE, _LOOP_CONFIGURE, _LOOP_GET_STATUS64 = 0x4C82, 0x4C0A, 0x4C05
-_BLKRASET: Final = 0x1262
+_LOOP_SET_DIRECT_IO, _BLKRASET = 0x4C08, 0x1262
 #: How far the kernel reads ahead in files. A device would keep the value of its last user.
 AHEAD_BYTES: Final = 2560 * 1024
 #: Size of struct loop_info64, which begins with the device and the inode of the file.
@@ -81,6 +81,11 @@ def attach(path: Path, *, read_only: bool = False) -> int:
 def set_read_ahead(device: int, size_bytes: int) -> None:
     """Set how far the kernel reads ahead in the files of a device that are opened from now on."""
     fcntl.ioctl(device, _BLKRASET, size_bytes // _SECTOR_BYTES)
+
+
+def use_page_cache(device: int) -> None:
+    """Let a device read its file through the page cache, in place of direct I/O."""
+    fcntl.ioctl(device, _LOOP_SET_DIRECT_IO, 0)
 
 
 @functools.cache

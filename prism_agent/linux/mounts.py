@@ -16,7 +16,7 @@ _MNT_DETACH: Final = 2
 _SYS_OPEN_TREE: Final = 428
 _SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT, _SYS_FSPICK = 430, 431, 432, 433
 _CLOEXEC: Final = 1
-_AT_FDCWD, _OPEN_TREE_CLONE = -100, 1
+_AT_FDCWD, _AT_EMPTY_PATH, _OPEN_TREE_CLONE = -100, 0x1000, 1
 _FSPICK_EMPTY_PATH: Final = 8
 _OVERLAY: Final = 0x794C7630
 _FSCONFIG_SET_FLAG, _FSCONFIG_SET_STRING, _FSCONFIG_CREATE, _FSCONFIG_RECONFIGURE = 0, 1, 6, 7
@@ -61,6 +61,16 @@ def clone_mount(path: Path) -> int:
     """
     flags = _OPEN_TREE_CLONE | os.O_CLOEXEC
     return syscall(f"mount {path}", _SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(path), flags)
+
+
+def copy_mount(mount: int) -> int:
+    """Return a descriptor of another mount of the same file system as a result of `create_mount`.
+
+    Raises:
+        OSError: The mount failed. It always does before Linux 6.15.
+    """
+    flags = _OPEN_TREE_CLONE | _AT_EMPTY_PATH | os.O_CLOEXEC
+    return syscall("copy a mount", _SYS_OPEN_TREE, mount, b"", flags)
 
 
 def change_option(mount: int, name: str, value: str) -> None:

@@ -33,6 +33,7 @@ PROGRAMS = {
     "bridge": _Program(
         (f"{_SUPERVISOR}/*.c", f"{_SUPERVISOR}/*/*.c"), "exit", "bridge.c channel.c streams.c"
     ),
+    "chunk_reads": _Program(replaced="open"),
     "http2": _Program(),
     "packets": _Program(
         (f"{_RELAY}/packet.c", f"{_RELAY}/tcp.c", f"{_RELAY}/datagrams.c"),

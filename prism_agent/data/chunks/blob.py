@@ -36,7 +36,7 @@ _EXTENTS_MAX: Final = 4096
 #: The modification time of the chunks that were written or checked since the machine has started.
 #: Others may have lost their data in a power failure. After one, the clock can be wrong too.
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
-_CHECKED_S: Final = int(_BOOT_ID[:8], 16) // 4 + 1
+CHECKED_S: Final = int(_BOOT_ID[:8], 16) // 4 + 1
 
 
 def name_of(data: bytes | memoryview) -> str:
@@ -253,7 +253,7 @@ def read_failure(directory: str) -> tuple[float, str]:
 
 def mark_checked(descriptor: int) -> None:
     """Note that the file of a chunk has the right data, until the machine starts again."""
-    os.utime(descriptor, (_CHECKED_S, _CHECKED_S))
+    os.utime(descriptor, (CHECKED_S, CHECKED_S))
 
 
 def open_chunk(path: str, size: int) -> int | None:
@@ -271,7 +271,7 @@ def open_chunk(path: str, size: int) -> int | None:
         return None
     try:
         status = os.fstat(descriptor)
-        if status.st_size == size and status.st_mtime == _CHECKED_S:
+        if status.st_size == size and status.st_mtime == CHECKED_S:
             return descriptor
         data = os.pread(descriptor, CHUNK_BYTES + 1, 0)
         if len(data) == size and name_of(data) == os.path.basename(path):

@@ -1,4 +1,10 @@
-"""Mounts the file systems in blobs: EROFS, on a loop device, on a file of the chunk server.
+"""Mounts the file systems in blobs: EROFS, on a file of the chunk server.
+
+A blob that lacks chunks is read through a loop device with direct I/O, so that the server gets only
+the reads of programs, and only a limited number at a time. A complete blob is read through the page
+cache of its file. The kernel then reads ahead across the small files in it, and most of them need
+no request. From Linux 6.15 on, a complete blob needs no loop device, whose threads a program would
+have to wait for at each file.
 
 No mount is attached to a path. So there is nothing to clean up: when the agent and the last sandbox
 are gone, the kernel frees the mounts and the devices, and then the chunk server ends. An agent
@@ -13,13 +19,14 @@ import subprocess
 import sys
 import threading
 import time
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from prism_agent.data.chunks import server
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.linux import loop_device
-from prism_agent.linux.mounts import create_mount
+from prism_agent.linux.mounts import copy_mount, create_mount
 from prism_agent.linux.user_namespace import has_root
 
 #: File systems that stay mounted for later sandboxes, which then share the kernel's cache of them.
@@ -27,14 +34,78 @@ _KEPT_MAX: Final = 512
 #: How far the kernel reads ahead in a blob that lacks chunks. It reads this much around each page
 #: of a program, so more would multiply the data that a start needs.
 _AHEAD_BYTES: Final = 128 * 1024
+#: How far it reads ahead in the file of a complete blob, across the files in the blob. More is
+#: hardly faster, and would add to the first reads, which other nodes fetch in advance.
+_ACROSS_FILES_BYTES: Final = 256 * 1024
 #: How long `close` waits for the end of a server that no sandbox needs.
 _END_S: Final = 2.0
 _READ_ONLY: Final = {"ro": None}
 
 
-class _Mounted(NamedTuple):
-    device: str
-    mount: int
+@dataclass(slots=True)
+class _OpenBlob:
+    """The file of a blob, with the loop device and the mount that were needed so far."""
+
+    path: Path
+    is_complete: bool
+    #: Descriptors; -1: there is none.
+    device: int = -1
+    mount: int = -1
+    #: Whether `mount` reads the file itself, and not the device.
+    is_file_backed: bool = False
+
+    def new_mount(self) -> int:
+        """Return a descriptor of a mount. All of them share the kernel's cache."""
+        if self.mount < 0 and not (self.is_complete and self._mount_file()):
+            self.mount = create_mount("erofs", self.device_path(), _READ_ONLY)
+        if self.is_file_backed:
+            return copy_mount(self.mount)
+        # The kernel finds that the device is mounted, and shares the file system.
+        return create_mount("erofs", self.device_path(), _READ_ONLY)
+
+    def device_path(self) -> str:
+        if self.device < 0:
+            self.device = loop_device.attach(self.path, read_only=True)
+            self._configure_device()
+        return loop_device.device_path(self.device)
+
+    def note_complete(self) -> None:
+        if self.is_complete:
+            return
+        self.is_complete = True
+        if self.device >= 0:
+            self._configure_device()
+        if self.mount >= 0:
+            self._mount_file()  # for later sandboxes
+
+    def close(self) -> None:
+        for descriptor in (self.mount, self.device):
+            if descriptor >= 0:
+                os.close(descriptor)
+
+    def _configure_device(self) -> None:
+        if self.is_complete:
+            loop_device.set_read_ahead(self.device, loop_device.AHEAD_BYTES)
+            loop_device.use_page_cache(self.device)
+        else:
+            loop_device.set_read_ahead(self.device, _AHEAD_BYTES)
+
+    def _mount_file(self) -> bool:
+        """Replace `mount` by one without a device. Return False if the kernel cannot do that."""
+        try:
+            mount = create_mount("erofs", str(self.path), _READ_ONLY)
+        except OSError:
+            return False
+        try:
+            # A second mount of the file would have a cache of its own, so sandboxes need copies.
+            os.close(copy_mount(mount))
+        except OSError:
+            os.close(mount)
+            return False
+        if self.mount >= 0:
+            os.close(self.mount)
+        self.mount, self.is_file_backed = mount, True
+        return True
 
 
 def problem() -> str:
@@ -65,7 +136,7 @@ class BlobMounts:
         self._store = store
         self._lock = threading.Lock()
         #: By the id of the blob; the most recently used last.
-        self._mounted: dict[str, _Mounted] = {}
+        self._mounted: dict[str, _OpenBlob] = {}
         #: The mount of the server's files, and a pipe that ends with the server; -1: there is none.
         self._files = self._alive = -1
         #: Wall clock time at which the server was started.
@@ -89,44 +160,45 @@ class BlobMounts:
             OSError: It cannot be mounted.
         """
         with self._lock:
-            mounted = self._find_or_mount(blob_id)
-            # The kernel finds that the device is mounted, and shares the file system.
-            return create_mount("erofs", mounted.device, _READ_ONLY)
+            return self._find_or_open(blob_id).new_mount()
 
     def open_device(self, blob_id: str) -> int:
-        """Return a descriptor of the read-only device that `open` would mount."""
+        """Return a descriptor of the read-only device with the file system of a blob."""
         with self._lock:
-            return os.open(self._find_or_mount(blob_id).device, os.O_RDONLY | os.O_CLOEXEC)
+            return os.open(self._find_or_open(blob_id).device_path(), os.O_RDONLY | os.O_CLOEXEC)
 
-    def _find_or_mount(self, blob_id: str) -> _Mounted:
+    def _find_or_open(self, blob_id: str) -> _OpenBlob:
         if self._alive < 0 or _has_ended(self._alive, 0):
             if self._alive >= 0:
                 self._lost.append((self._started_s, time.time()))
             self._started_s = time.time()
             self._close_all()
             self._start_server()
-        mounted = self._mounted.pop(blob_id, None) or self._mount(blob_id)
+        mounted = self._mounted.pop(blob_id, None) or _OpenBlob(
+            Path(f"/proc/self/fd/{self._files}/{blob_id}"),
+            is_complete=not self._store.open(blob_id).missing(),
+        )
         self._mounted[blob_id] = mounted
         if len(self._mounted) > _KEPT_MAX:
-            os.close(self._mounted.pop(next(iter(self._mounted))).mount)
+            self._mounted.pop(next(iter(self._mounted))).close()
         return mounted
 
     def has(self, blob_id: str) -> bool:
         """Return whether a blob is mounted already."""
-        return blob_id in self._mounted
+        found = self._mounted.get(blob_id)
+        return found is not None and max(found.mount, found.device) >= 0
 
     def note_complete(self, blob_id: str) -> None:
         """Let the kernel read further ahead in a blob, because all its chunks are here now."""
         with self._lock:
             if (mounted := self._mounted.get(blob_id)) is not None:
-                with open(mounted.device, "rb", buffering=0) as device:
-                    loop_device.set_read_ahead(device.fileno(), loop_device.AHEAD_BYTES)
+                mounted.note_complete()
 
     def forget(self, blob_id: str) -> None:
         """Unmount a blob that no sandbox uses."""
         with self._lock:
             if (mounted := self._mounted.pop(blob_id, None)) is not None:
-                os.close(mounted.mount)
+                mounted.close()
 
     def close(self, *, is_needed: bool) -> None:
         """Give up all mounts.
@@ -139,23 +211,13 @@ class BlobMounts:
 
     def _close_all(self, wait_s: float = 0) -> None:
         for mounted in self._mounted.values():
-            os.close(mounted.mount)
+            mounted.close()
         self._mounted.clear()
         if self._alive >= 0:
             os.close(self._files)
             _has_ended(self._alive, wait_s)
             alive, self._files, self._alive = self._alive, -1, -1
             os.close(alive)
-
-    def _mount(self, blob_id: str) -> _Mounted:
-        device = loop_device.attach(Path(f"/proc/self/fd/{self._files}/{blob_id}"), read_only=True)
-        try:
-            if self._store.open(blob_id).missing():
-                loop_device.set_read_ahead(device, _AHEAD_BYTES)
-            path = loop_device.device_path(device)
-            return _Mounted(path, create_mount("erofs", path, _READ_ONLY))
-        finally:
-            os.close(device)
 
     def _start_server(self) -> None:
         with contextlib.ExitStack() as always, contextlib.ExitStack() as undo:
@@ -188,6 +250,13 @@ class BlobMounts:
                 raise OSError(errno.EIO, f"the chunk server has ended with status {status}")
             undo.pop_all()
         self._files, self._alive = files, alive
+        # In a container, /sys can be read-only. The kernel then reads 128 KiB ahead.
+        with contextlib.suppress(OSError):
+            # `fstat` waits for the server's first answer, after which the kernel keeps the value.
+            number = os.minor(os.fstat(files).st_dev)
+            Path(f"/sys/class/bdi/0:{number}/read_ahead_kb").write_text(
+                str(_ACROSS_FILES_BYTES // 1024), encoding="ascii"
+            )
 
 
 def _has_ended(pipe: int, wait_s: float) -> bool:

@@ -7,12 +7,17 @@ only the disk. For a chunk that is missing, it asks the agent and waits.
 
 One process answers the kernel, and another one only replaces it if it ends or hangs. Requests are
 read into memory that both share, so the next process answers those that were in progress.
+Its threads wait for requests in `reads`, which returns only those that it cannot answer itself.
 The protocol is that of <linux/fuse.h>, version 7.31.
 """
 
 import contextlib
+import ctypes
 import errno
+import functools
+import itertools
 import mmap
+import operator
 import os
 import select
 import signal
@@ -25,7 +30,8 @@ import time
 from collections import Counter, deque
 from typing import Final
 
-from prism_agent.data.chunks.blob import FIRST_READS, FIRST_READS_MAX, Blob, note_failure
+from prism_agent.data.chunks import reads
+from prism_agent.data.chunks.blob import CHECKED_S, FIRST_READS, FIRST_READS_MAX, Blob, note_failure
 from prism_agent.linux.missing_calls import add_missing_calls
 
 #: The agent's socket, in the directory of the store.
@@ -37,20 +43,22 @@ WAIT_S: Final = 60.0
 #: After that, reads of the blob that would wait fail at once for this time. The kernel repeats each
 #: read, and would double the wait.
 FAILED_S: Final = 2.0
-#: Size of a read, at most.
-READ_BYTES_MAX: Final = 1024 * 1024
 
 _TOO_LATE: Final = (
     f"no data has come in {WAIT_S:.0f} s: the agent was away, or its sources are slow"
 )
-_THREADS: Final = 4
+#: Reads of the disk at the same time.
+_THREADS: Final = 8
+#: Where the kernel divides CPU time among sessions, that of the server gets three times the share
+#: of another one: many programs wait for it.
+_SESSION_NICENESS: Final = b"-5"
 #: The reads of this time, after the first read of a file's data, are noted in `FIRST_READS`.
 _FIRST_READS_S: Final = 10.0
 #: Pause between two attempts to reach the agent, and between two signs of life.
 _TICK_S: Final = 0.1
 #: The process is replaced if it gives no sign of life in this time.
 _HANGS_S: Final = 10
-#: Requests in progress. Each loop device sends up to 128 at a time.
+#: Requests in progress. A blob that lacks chunks has a loop device, which sends up to 128.
 _SLOTS: Final = 32_768
 #: The kernel sends no more reads, of any blob, while this many are in progress.
 _READS_MAX: Final = _SLOTS // 2
@@ -59,16 +67,14 @@ _READS_MAX: Final = _SLOTS // 2
 _WAITING_MAX: Final = _READS_MAX * 3 // 4
 #: Enough for a header with a name of 64 characters. The first slot has the sign of life.
 _SLOT_BYTES: Final = 128
-#: The kernel refuses smaller buffers.
-_BUFFER_BYTES: Final = 16 * 1024
 
 _LOOKUP, _FORGET, _GETATTR, _OPEN, _READ, _STATFS, _RELEASE = 1, 2, 3, 14, 15, 17, 18
 _INIT, _INTERRUPT, _BATCH_FORGET = 26, 36, 42
 _ROOT: Final = 1
 #: FUSE_ASYNC_READ, FUSE_ASYNC_DIO and FUSE_MAX_PAGES: a read that waits does not delay others.
 _FEATURES: Final = 1 << 0 | 1 << 15 | 1 << 22
-#: FOPEN_DIRECT_IO. The kernel caches the files of the file system above, and need not do it twice.
-_DIRECT: Final = 1
+#: FOPEN_KEEP_CACHE: a blob never changes.
+_KEEP_CACHE: Final = 2
 _FOREVER_S: Final = 1 << 31
 #: Length, operation, id of the request, file; then for a read: handle, offset and size.
 _REQUEST: Final = struct.Struct("<IIQQ16xQQI")
@@ -81,27 +87,39 @@ _ID_BYTES: Final = 64
 
 
 class _OpenBlob:
-    """A blob that the kernel uses, and the notes of its first reads."""
+    """A blob that the kernel uses, and the notes of its first reads.
 
-    def __init__(self, blob_id: str) -> None:
+    The library answers the reads of a chunk only if nothing is left to note about this chunk.
+    """
+
+    def __init__(self, blob_id: str, file: int, library: ctypes.CDLL) -> None:
         self.blob = Blob(f"blobs/{blob_id}")
         self._path = f"{self.blob.path}/{FIRST_READS}"
         self._content_chunks = self.blob.index.content_chunks
         #: None: nothing more is noted.
-        self._noted: set[int] | None = None if os.path.exists(self._path) else set()
+        self._noted: set[int] | None = set()
         self._end_s = 0.0
+        self._allow = functools.partial(library.reads_allow, file)
+        library.reads_add(file, self.blob.path.encode(), CHECKED_S)
+        if os.path.exists(self._path):
+            self._end_notes()
 
     def note(self, number: int) -> None:
+        self._allow(number)
         noted = self._noted
         if noted is None or number in noted or number >= self._content_chunks:
             return
         self._end_s = self._end_s or time.monotonic() + _FIRST_READS_S
         if time.monotonic() > self._end_s or len(noted) >= FIRST_READS_MAX:
-            self._noted = None
+            self._end_notes()
             return
         noted.add(number)
         with contextlib.suppress(OSError), open(self._path, "ab", buffering=0) as file:
             file.write(number.to_bytes(4, "little"))
+
+    def _end_notes(self) -> None:
+        self._noted = None
+        self._allow(reads.ALL_CHUNKS)
 
 
 class _Server:
@@ -112,16 +130,20 @@ class _Server:
         slots: The requests in progress. A slot is free if its request has the length 0.
         names: Descriptor of a file with the id of each blob that the kernel has looked up. The
             position of an id gives the number of its file.
+        library: The result of `reads.load`.
     """
 
-    def __init__(self, device: int, slots: mmap.mmap, names: int) -> None:
+    def __init__(self, device: int, slots: mmap.mmap, names: int, library: ctypes.CDLL) -> None:
         self._device = device
         self._slots = memoryview(slots)
         self._names = names
         known = os.pread(names, os.fstat(names).st_size, 0).decode()
         self._ids = [known[at : at + _ID_BYTES] for at in range(0, len(known), _ID_BYTES)]
         self._files = {blob_id: _ROOT + 1 + at for at, blob_id in enumerate(self._ids)}
+        self._library = library
+        #: The library has the same blobs. Both change only with `_open_lock`.
         self._open: dict[int, _OpenBlob] = {}
+        self._open_lock = threading.Lock()
         self._free = deque[int]()
         self._lock = threading.Lock()
         #: For each missing chunk: when the wait for it ends, and the slots that wait.
@@ -158,14 +180,14 @@ class _Server:
     # ── the kernel ──
 
     def _read_requests(self) -> None:
-        rest = bytearray(_BUFFER_BYTES)
+        buffer = mmap.mmap(-1, _ANSWER.size + reads.READ_BYTES_MAX, mmap.MAP_PRIVATE)
+        slots_at, buffer_at = _address(self._slots), _address(memoryview(buffer))
         while True:
             slot = self._free.pop()
-            try:
-                os.readv(self._device, [self._slots[slot : slot + _SLOT_BYTES], rest])
-            except OSError as error:
-                if error.errno in (errno.ENODEV, errno.ECONNABORTED):
-                    os._exit(0)
+            error = self._library.reads_serve(self._device, slots_at + slot, _SLOT_BYTES, buffer_at)
+            if error in (errno.ENODEV, errno.ECONNABORTED):
+                os._exit(0)
+            if error:
                 self._free.append(slot)
             else:
                 self._handle(slot)
@@ -192,8 +214,11 @@ class _Server:
     def _describe(self, operation: int, file: int, slot: int) -> bytes:
         """Return the answer to a request that is no read."""
         if operation == _INIT:
-            background, pages = _READS_MAX, READ_BYTES_MAX // mmap.PAGESIZE
-            return _INIT_ANSWER.pack(7, 31, 0, _FEATURES, background, background, 4096, 1, pages)
+            background, pages = _READS_MAX, reads.READ_BYTES_MAX // mmap.PAGESIZE
+            # No limit for reading ahead: the agent sets it.
+            return _INIT_ANSWER.pack(
+                7, 31, 0xFFFF_FFFF, _FEATURES, background, background, 4096, 1, pages
+            )
         if operation == _LOOKUP:
             name = bytes(self._slots[slot + _HEADER_BYTES : slot + _HEADER_BYTES + _ID_BYTES])
             file = self._file_of(bytes.fromhex(name.decode()).hex())
@@ -201,11 +226,13 @@ class _Server:
         if operation == _GETATTR:
             return struct.pack("<Q8x", _FOREVER_S) + self._attributes(file)
         if operation == _OPEN:
-            return struct.pack("<QI4x", 0, _DIRECT)
+            return struct.pack("<QI4x", 0, _KEEP_CACHE)
         if operation == _STATFS:
             return bytes(80)
         if operation == _RELEASE:
-            self._open.pop(file, None)
+            with self._open_lock:
+                self._open.pop(file, None)
+                self._library.reads_remove(file)
             return b""
         raise NotImplementedError
 
@@ -219,10 +246,12 @@ class _Server:
             return self._files[blob_id]
 
     def _blob(self, file: int) -> _OpenBlob:
-        found = self._open.get(file)
-        if found is None:
-            found = self._open[file] = _OpenBlob(self._ids[file - _ROOT - 1])
-        return found
+        if (found := self._open.get(file)) is not None:
+            return found
+        with self._open_lock:
+            if file not in self._open:
+                self._open[file] = _OpenBlob(self._ids[file - _ROOT - 1], file, self._library)
+            return self._open[file]
 
     def _attributes(self, file: int) -> bytes:
         if file == _ROOT:
@@ -235,15 +264,18 @@ class _Server:
         blob, missing = opened.blob, []
         data = bytearray(max(0, min(size, blob.index.device_bytes - start)))
         view = memoryview(data)
-        for position, number, offset, taken in blob.index.on_device(start, len(data)):
+        # Many small files share a chunk, which is opened only once.
+        parts = blob.index.on_device(start, len(data))
+        for number, of_chunk in itertools.groupby(parts, operator.itemgetter(1)):
             opened.note(number)
             descriptor = blob.open(number)
             if descriptor is None:
                 missing.append((blob.id.encode(), number))
                 continue
             try:
-                if os.preadv(descriptor, [view[position : position + taken]], offset) != taken:
-                    raise OSError(errno.EIO, "a chunk is too short")
+                for position, _, offset, taken in of_chunk:
+                    if os.preadv(descriptor, [view[position : position + taken]], offset) != taken:
+                        raise OSError(errno.EIO, "a chunk is too short")
             finally:
                 os.close(descriptor)
         if not missing:
@@ -340,6 +372,10 @@ class _Server:
                 self._answer_late(slot, key[0])
 
 
+def _address(memory: memoryview) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
+
+
 def _watch(pid: int, slots: mmap.mmap) -> int:
     """Return the status of the process that serves, when it has ended. Kill it if it hangs."""
     process = os.pidfd_open(pid)
@@ -355,15 +391,19 @@ def _watch(pid: int, slots: mmap.mmap) -> int:
 def main() -> None:
     """Leave the agent, and keep a process running that serves."""
     add_missing_calls()
-    device = int(sys.argv[1])
+    device, first_pid = int(sys.argv[1]), os.getpid()
     os.chdir(sys.argv[2])
+    library = reads.load()  # now, because an upgrade can replace its file
     if os.fork():
         return
+    if os.getsid(0) == first_pid:
+        with contextlib.suppress(OSError), open("/proc/self/autogroup", "wb", buffering=0) as file:
+            file.write(_SESSION_NICENESS)
     slots, names = mmap.mmap(-1, _SLOTS * _SLOT_BYTES), os.memfd_create("blobs")
     while True:
         if not (pid := os.fork()):
             try:
-                _Server(device, slots, names).run()
+                _Server(device, slots, names, library).run()
             finally:
                 os._exit(1)
         if not _watch(pid, slots):

@@ -210,7 +210,8 @@ async def test_what_the_first_command_has_read_comes_first_on_the_next_node(
         await wait_until(lambda: node.store.chunks.used_bytes > MIB)
         other.fault = "fail"
         assert await read_file(image, "f") == FILES["f"]
-        assert node.received() == {"neighbour": 1}
+        # The first node has read a little ahead, into the next file.
+        assert node.received() in ({"neighbour": 1}, {"neighbour": 2})
 
 
 @pytest.mark.parametrize(("fault", "reason"), [("lie", "wrong data"), ("fail", "does not answer")])

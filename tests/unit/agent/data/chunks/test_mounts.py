@@ -1,0 +1,124 @@
+"""The kernel reads blobs through a real chunk server: the right data, with few requests."""
+
+import contextlib
+import errno
+import os
+import random
+import shutil
+from array import array
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+from unittest.mock import Mock
+
+import psutil
+import pytest
+
+from prism_agent.data.chunks import mounts
+from prism_agent.data.chunks.blob import CHUNK_BYTES, FIRST_READS, Blob
+from prism_agent.data.chunks.store import ChunkStore, Draft
+from prism_agent.data.images.layers import index_layer
+from tests.image_builder import file, layer
+
+pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem())
+
+FILES: Final = {f"{number:04}": random.Random(number).randbytes(3000) for number in range(1000)}
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> ChunkStore:
+    return ChunkStore(tmp_path)
+
+
+@pytest.fixture
+def blob_mounts(store: ChunkStore) -> Iterator[mounts.BlobMounts]:
+    made = mounts.BlobMounts(store)
+    yield made
+    made.close(is_needed=False)
+
+
+@pytest.fixture(params=["this kernel", "before Linux 6.15"])
+def kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param != "this kernel":
+        monkeypatch.setattr(mounts, "copy_mount", Mock(side_effect=OSError(errno.EINVAL, "")))
+
+
+@pytest.fixture
+def small_files(store: ChunkStore) -> Blob:
+    draft, archive = Draft(store), layer(file(*each) for each in FILES.items())
+    blob_id = index_layer(draft, (each for each in [archive]), lambda _: None).blob
+    store.keep(draft.directory, blob_id)
+    Path(store.open(blob_id).path, FIRST_READS).touch()  # notes would count as answers
+    return store.open(blob_id)
+
+
+@contextlib.contextmanager
+def mounted(blob_mounts: mounts.BlobMounts, blob: Blob) -> Iterator[Path]:
+    mount = blob_mounts.open(blob.id)
+    try:
+        yield Path(f"/proc/self/fd/{mount}")
+    finally:
+        os.close(mount)
+
+
+def requests_to_read(store: ChunkStore, root: Path, names: list[str]) -> int:
+    """Check some of the small files, and return how many answers the server has written."""
+    servers = [
+        each
+        for each in psutil.process_iter(["cmdline"])
+        if str(store.directory) in (each.info["cmdline"] or ())
+    ]
+    assert servers
+    before = sum(each.io_counters().write_count for each in servers)
+    assert all((root / name).read_bytes() == FILES[name] for name in names)
+    return sum(each.io_counters().write_count for each in servers) - before
+
+
+@pytest.mark.usefixtures("kernel")
+def test_small_files_of_a_complete_blob_need_few_requests_and_mounts_share_them(
+    store: ChunkStore, blob_mounts: mounts.BlobMounts, small_files: Blob
+) -> None:
+    with mounted(blob_mounts, small_files) as first, mounted(blob_mounts, small_files) as second:
+        assert requests_to_read(store, first, [*FILES]) < len(FILES) / 10
+        assert first.stat().st_dev == second.stat().st_dev
+
+
+@pytest.mark.usefixtures("kernel")
+def test_kernel_reads_across_files_only_after_the_last_chunk_has_come(
+    store: ChunkStore, blob_mounts: mounts.BlobMounts, small_files: Blob, tmp_path: Path
+) -> None:
+    last = Path(small_files.path, small_files.index.name(small_files.index.content_chunks - 1))
+    shutil.move(last, tmp_path / "away")
+    names = [*FILES]
+    with mounted(blob_mounts, small_files) as early:
+        assert requests_to_read(store, early, names[:100]) >= 100
+        shutil.move(tmp_path / "away", last)
+        blob_mounts.note_complete(small_files.id)
+        assert requests_to_read(store, early, names[100:]) < len(FILES) / 10
+        with mounted(blob_mounts, small_files) as late:
+            assert requests_to_read(store, late, names) < len(FILES) / 10
+
+
+@pytest.mark.parametrize("has_notes", [False, True])
+def test_extents_can_point_anywhere_into_the_chunks(
+    store: ChunkStore, blob_mounts: mounts.BlobMounts, has_notes: bool
+) -> None:
+    chance, draft = random.Random(1), Draft(store)
+    chunks = [chance.randbytes(chance.choice([1, 5000, 40_000, CHUNK_BYTES])) for _ in range(40)]
+    for chunk in chunks:
+        draft.add(chunk)
+    stream, expected, extents = b"".join(chunks), bytearray(), array("Q")
+    for _ in range(200):
+        expected += bytes(chance.choice([0, 0, 7, 4096, 600_000]))
+        size = chance.choice([1, 4096, 33_000, 33_000, 700_000])
+        start = chance.randrange(len(stream) - size)
+        extents.extend((len(expected), start, size))
+        expected += stream[start : start + size]
+    expected += bytes(4096 + -len(expected) % 4096)
+    blob_id = draft.finish(len(stream), len(expected), extents.tobytes())
+    store.keep(draft.directory, blob_id)
+    if has_notes:
+        Path(store.open(blob_id).path, FIRST_READS).touch()
+    with open(blob_mounts.open_device(blob_id), "rb") as device:
+        is_same = device.read() == expected
+    assert is_same
