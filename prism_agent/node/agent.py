@@ -83,6 +83,8 @@ Background: TypeAlias = Callable[[], Coroutine[None, None, None]]
 _DRAIN_S: Final = 1.0
 #: Time to delete the sandboxes with --on-exit=delete. The next agent process deletes the rest.
 _DELETE_S: Final = 30.0
+#: For this time after the start, reads of missing data wait for the session. They look this often.
+_FIRST_SESSION_S, _LOOK_S = 20.0, 0.05
 
 
 class Agent:
@@ -91,6 +93,7 @@ class Agent:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._stop = asyncio.Event()
+        self._began_s = time.monotonic()
         self.listening: Address | None = None
         #: Closed at the end, also after a failed start: that removes the agent's cgroup if empty.
         self._cgroups: Cgroups | None = None
@@ -149,8 +152,9 @@ class Agent:
         try:
             metrics_server = MetricsServer(settings.metrics, "--metrics", registry, self._ready)
             try:
-                images = self._settings.images
-                async with ImageStore(data.path / "images", images, self._images_in_use) as store:
+                store = ImageStore(data.path / "images", self._settings.images, self._images_in_use)
+                store.fetcher.wait_for_sources = self._wait_for_session
+                async with store:
                     store.cache.uses = self._image_uses
                     await self._build_and_serve(data, registry, server, metrics_server, store)
             finally:
@@ -261,6 +265,7 @@ class Agent:
         # First, because an earlier agent process may have left the disk of a sandbox frozen.
         await asyncio.to_thread(thaw_disks, data.frozen)
         layers = SnapshotLayers(data.layers, data.path / "image", data.frozen)
+        layers.fetcher.wait_for_sources = self._wait_for_session
         await asyncio.to_thread(layers.open)
         self._snapshots = SnapshotStore(data.snapshots, layers, data.frozen, self._report_images)
         await asyncio.to_thread(self._snapshots.recover)
@@ -465,6 +470,13 @@ class Agent:
 
     def _leader_address(self) -> str:
         return "" if self.session is None else self.session.connected_to
+
+    def _wait_for_session(self) -> None:
+        """Let a read that has waited for this process wait until it knows other nodes. Blocking."""
+        while self._settings.control and not self._leader_address() and not self._stop.is_set():
+            if time.monotonic() > self._began_s + _FIRST_SESSION_S:
+                return
+            time.sleep(_LOOK_S)
 
     def _ready(self) -> tuple[bool, str]:
         if self._stop.is_set():

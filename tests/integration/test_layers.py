@@ -136,10 +136,13 @@ async def test_a_copy_starts_before_its_data_and_survives_the_loss_of_any_one_so
         await cluster.prism.snapshots.delete("ready")
         await cluster.agents[lost].kill()
         assert await run(copy, "head -c 8M large | wc -c") == f"{8 * MIB}\n"
-        # The next agent process does not know the sources yet.
+        # A read waits for the next agent process, which does not know the sources yet.
+        await run(copy, f"(while [ ! -e /run/go ]; do sleep 0.05; done; {CHECK}) >sums 2>&1 &")
+        pid = cluster.agents["three"].traces(copy.id).pid
         await cluster.agents["three"].kill()
+        subprocess.run(["nsenter", "-t", str(pid), "-a", "touch", "/run/go"], check=True)  # noqa: ASYNC221
         await cluster.agents["three"].start()
-        assert await run(copy, CHECK) == sums
+        assert await run(copy, "until grep -e - sums; do sleep 0.05; done") == sums
 
 
 async def test_a_stopped_copy_moves_with_the_layers_of_its_removed_snapshot(tmp_path: Path) -> None:
@@ -196,7 +199,7 @@ async def test_a_fork_that_still_loads_its_files_survives_a_reboot_of_both_nodes
         (fork,) = await sandbox.fork(1, node_selector={"n": "two"})
         await run(fork, "true")
         await fork.stop()
-        (record,) = tmp_path.glob("one/snapshots/*/snapshot")
+        (record,) = cluster.agents["one"].data_dir.glob("snapshots/*/snapshot")
         wait_for("it is synced", lambda: b"boot_id" not in record.read_bytes())
         for agent in cluster.agents.values():
             await agent.kill()

@@ -113,6 +113,8 @@ class Fetcher:
         self.on_failure: Callable[[str, str], None] = lambda _blob, _reason: None
         #: Called in any thread before sources are asked. Raises a PrismError if there is no room.
         self.need_room: Callable[[], None] = lambda: None
+        #: Called in any thread before a read of a program is served. May wait for the start.
+        self.wait_for_sources: Callable[[], None] = lambda: None
 
     def __enter__(self) -> Self:
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -405,6 +407,7 @@ class Fetcher:
                     return
             began_s, blob, problem = time.monotonic(), None, ""
             try:
+                self.wait_for_sources()
                 blob = self._store.open(blob_id)
                 self.fetch(blob, [number for number, _ in taken])
             except PrismError as error:
