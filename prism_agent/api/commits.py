@@ -7,6 +7,7 @@ from collections.abc import Generator, Sequence
 from functools import partial
 from pathlib import Path
 
+from prism_agent.api.snapshots import hold_files
 from prism_agent.data.disks.disk import (
     Disks,
     discard,
@@ -15,11 +16,15 @@ from prism_agent.data.disks.disk import (
 )
 from prism_agent.data.disks.freeze import noting_freeze
 from prism_agent.data.images import imports
-from prism_agent.data.images.changes import read_changes
+from prism_agent.data.images.changes import not_copied, read_changes
 from prism_agent.data.images.image import Image, OwnedName, StoredImage
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.worker.process import configure
 from prism_agent.data.snapshots.snapshot import SourceDisk
+from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.views.archives import write_layer
+from prism_agent.data.views.image import ImageFiles
+from prism_agent.data.views.view import Layout, View
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.secrets.trust import TRUST_DIRECTORY
 from prism_contract.errors import SandboxGoneError, WrongStateError
@@ -32,12 +37,20 @@ class Committer:
 
     Args:
         store: The images of this node.
-        sandboxes: The sandboxes of this node.
+        snapshots: Its snapshots.
+        sandboxes: Its sandboxes.
         directory: Directory for the names of frozen disks; created if necessary.
     """
 
-    def __init__(self, store: ImageStore, sandboxes: SandboxManager, directory: Path) -> None:
+    def __init__(
+        self,
+        store: ImageStore,
+        snapshots: SnapshotStore,
+        sandboxes: SandboxManager,
+        directory: Path,
+    ) -> None:
         self._store = store
+        self._snapshots = snapshots
         self._sandboxes = sandboxes
         self._directory = directory
 
@@ -74,7 +87,8 @@ class Committer:
         store, name = self._store, OwnedName.parse(reference)
         async with store.begin(name, 0) as transfer, contextlib.AsyncExitStack() as stack:
             self._sandboxes.require(sandbox_id, Capability.COMMIT)
-            async with self._sandboxes.hold_disk(sandbox_id, for_files=True) as (record, disk):
+            holding = hold_files(self._sandboxes, self._snapshots, sandbox_id, for_files=True)
+            async with holding as (record, disk):
                 base = store.load(record.image, name.owner) if record.image else None
                 if base is None and record.image not in ("", HOST_IMAGE):
                     raise WrongStateError("the image of the sandbox was removed from its node")
@@ -92,8 +106,35 @@ class Committer:
                 )
                 transfer.size_bytes_max, transfer.is_cache = size_bytes_max, is_cache
                 read = partial(self._read, disk, base, exclude)
+                if disk.layers:  # the disk has only a part of the changes
+                    layers = self._snapshots.layers
+                    hold = stack.enter_context(layers.holding())
+                    saved = await layers.save(disk, record.wanted.project, hold)
+                    blobs = [blob_id for blob_id, _ in saved.layers]
+                    read = partial(self._read_saved, blobs, disk, base, exclude)
                 layer = await store.transfers.store(transfer, read, is_of_guest=disk.is_of_guest)
             return await imports.commit(store, transfer, base, config, layer)
+
+    def _read_saved(
+        self, blobs: Sequence[str], disk: SourceDisk, base: Image, exclude: Sequence[str]
+    ) -> Generator[bytes, None, None]:
+        """Yield the archive with the changes in a sandbox, from the layers of its last save."""
+
+        def check_stop() -> None:
+            if disk.stop.is_set():
+                raise SandboxGoneError("the sandbox was stopped meanwhile")
+
+        layers = self._snapshots.layers
+        left_out = [os.fsencode(path.strip("/")) for path in (*exclude, TRUST_DIRECTORY)]
+        with contextlib.closing(ImageFiles()) as files:
+            read = partial(layers.read, blobs)
+            view = View(files, base, layers.tree(blobs), read, Layout(), check_stop)
+            try:
+                yield from write_layer(view, left_out)
+            except OSError as error:
+                if not isinstance(error.filename, bytes):
+                    raise
+                raise not_copied(error.filename, error) from None
 
     def _read(
         self, disk: SourceDisk, base: Image, exclude: Sequence[str]

@@ -37,14 +37,14 @@ _INDEX_WAIT_S: Final = 1.0
 
 @contextlib.asynccontextmanager
 async def hold_files(
-    sandboxes: SandboxManager, store: SnapshotStore, sandbox_id: str
+    sandboxes: SandboxManager, store: SnapshotStore, sandbox_id: str, *, for_files: bool = False
 ) -> AsyncIterator[tuple[Record, SourceDisk]]:
     """Do what `SandboxManager.hold_disk` does, when all layers below the disk are on this node.
 
     So a new snapshot is whole on its node, and does not depend on the one that its sandbox has.
     """
     while True:
-        async with sandboxes.hold_disk(sandbox_id) as (record, disk):
+        async with sandboxes.hold_disk(sandbox_id, for_files=for_files) as (record, disk):
             if store.layers.has_all(disk.layers):
                 yield record, disk
                 return

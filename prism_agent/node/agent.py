@@ -219,7 +219,7 @@ class Agent:
             server,
             AgentService(sandboxes, direct, machine.networks.connections),
             NodeService(resources, health),
-            self._image_service(data, store, sandboxes, images),
+            self._image_service(data, store, snapshots, sandboxes, images),
             SnapshotService(snapshots, sandboxes, images, (node_id, settings.name)),
             transfers,
             ObjectStoreService(self._bucket, store, snapshots),
@@ -327,12 +327,17 @@ class Agent:
         return self._sandboxes
 
     def _image_service(
-        self, data: DataDirectory, store: ImageStore, sandboxes: SandboxManager, objects: Objects
+        self,
+        data: DataDirectory,
+        store: ImageStore,
+        snapshots: SnapshotStore,
+        sandboxes: SandboxManager,
+        objects: Objects,
     ) -> ImageService:
         return ImageService(
             store,
             (data.state.node_id, self._settings.name),
-            Committer(store, sandboxes, data.frozen),
+            Committer(store, snapshots, sandboxes, data.frozen),
             objects,
         )
 

@@ -34,13 +34,13 @@ from prism_contract.names import shorten
 
 #: The directory with all changes in the root directory, on the disk of a sandbox.
 _UPPER: Final = "0/upper"
-_REMOVED: Final = b".wh."
-_REPLACED: Final = b".wh..wh..opq"
+REMOVED: Final = b".wh."
+REPLACED: Final = b".wh..wh..opq"
 #: What the launcher writes for each sandbox (supervisor/src/launcher/create.c), as Docker does. The
 #: next sandbox or container has other values.
-_OF_THE_SANDBOX: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/resolv.conf"})
+OF_THE_SANDBOX: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/resolv.conf"})
 #: Other file systems are mounted there.
-_MOUNT_POINTS: Final = frozenset({b"dev", b"proc", b"sys"})
+MOUNT_POINTS: Final = frozenset({b"dev", b"proc", b"sys"})
 #: Programs cannot open longer paths, so Docker could not unpack such an image.
 _PATH_BYTES_MAX: Final = 4095
 #: Files that are opened before their turn, so that the kernel reads many of them at once. A copied
@@ -115,7 +115,7 @@ class _Changes:
             origin = None  # no layer has such a path
         is_replaced = parent.is_replaced or origin != path
         if is_replaced and not parent.is_replaced:
-            yield encode(Entry(path + b"/" + _REPLACED, Kind.FILE))
+            yield encode(Entry(path + b"/" + REPLACED, Kind.FILE))
         seen = set[bytes]() if origin and is_replaced else None
         waiting = yield from self._files(walk.descriptor, path + b"/", seen)
         if origin and seen is not None:
@@ -179,7 +179,7 @@ class _Changes:
                 if source >= 0:
                     yield from self._file(source, path)
                 elif found.is_dir(follow_symlinks=False):
-                    if path not in _MOUNT_POINTS:
+                    if path not in MOUNT_POINTS:
                         self._count(name, 1)
                         directories.append(name)
                 else:
@@ -188,7 +188,7 @@ class _Changes:
                         target = system.readlink(name, dir_fd=directory)
                         yield encode(self._entry(path, Kind.SYMLINK, status, target))
                     elif stat.S_ISCHR(status.st_mode) and status.st_rdev == 0 and seen is None:
-                        yield encode(Entry(prefix + _REMOVED + name, Kind.FILE))
+                        yield encode(Entry(prefix + REMOVED + name, Kind.FILE))
         return directories
 
     def _entries(
@@ -200,7 +200,7 @@ class _Changes:
                 name = os.fsencode(found.name)
                 self.path = path = prefix + name
                 # A name with the prefix would remove another file.
-                if path in _OF_THE_SANDBOX or path in self._exclude or name.startswith(_REMOVED):
+                if path in OF_THE_SANDBOX or path in self._exclude or name.startswith(REMOVED):
                     continue
                 if seen is not None:
                     if name in seen:
@@ -266,16 +266,21 @@ def read_changes(
     try:
         yield from changes.archive()
     except OSError as error:
-        path = shorten(f"/{os.fsdecode(changes.path)}")
-        if error.errno == errno.ENAMETOOLONG:
-            raise ImageError(
-                f"the sandbox's file {path} has a path of {len(changes.path)} bytes, and an "
-                f"image can have at most {_PATH_BYTES_MAX}: remove the file, or move it"
-            ) from None
-        raise ImageError(f"the sandbox's file {path} cannot be copied: {error.strerror}") from None
+        raise not_copied(changes.path, error) from None
     finally:
         image.close()
         system.close(root)
+
+
+def not_copied(path: bytes, error: OSError) -> ImageError:
+    """Return the error for a file, with a relative path, that cannot go into a layer."""
+    shown = shorten(f"/{os.fsdecode(path)}")
+    if error.errno == errno.ENAMETOOLONG:
+        return ImageError(
+            f"the sandbox's file {shown} has a path of {len(path)} bytes, and an "
+            f"image can have at most {_PATH_BYTES_MAX}: remove the file, or move it"
+        )
+    return ImageError(f"the sandbox's file {shown} cannot be copied: {error.strerror}")
 
 
 def _on_node(parts: Generator[bytes, None, None]) -> Iterator[bytes]:

@@ -127,7 +127,7 @@ class Agent(Process):
         }
         async with self.store as store:
             transfers = ImageTransferService(store, snapshots, node.bucket, node.name)
-            committer = _Committer(store, self, None)
+            committer = _Committer(store, snapshots, self, None)
             committer.read_layer = self._read_layer
             self.services = {
                 "ImageService": _ImageService(store, me, committer, self._images),

@@ -1,0 +1,1 @@
+"""Reads and compares the files of snapshots and sandboxes, and runs nothing of them."""

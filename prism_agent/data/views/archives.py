@@ -1,0 +1,101 @@
+"""Writes files of a view as tar archives: for clients, and as the layer of an image."""
+
+import stat
+from array import array
+from collections.abc import Collection, Iterable, Iterator
+from typing import Final
+
+from prism_agent.data.images.changes import MOUNT_POINTS, OF_THE_SANDBOX, REMOVED, REPLACED
+from prism_agent.data.snapshots.tree import join
+from prism_agent.data.views.view import Node, View
+from prism_contract.archive.entry import END, Entry, Kind, encode, padding
+
+_KINDS: Final = {stat.S_IFREG: Kind.FILE, stat.S_IFDIR: Kind.DIRECTORY, stat.S_IFLNK: Kind.SYMLINK}
+_SECOND_NS: Final = 10**9
+#: A file with more parts is written with zeros between the last of them. Readers have a limit.
+_AREAS_MAX: Final = 10_000
+
+
+class _Writer:
+    """Writes the entries of one archive. Sockets, pipes and devices are left out.
+
+    Args:
+        view: Has the files.
+        is_layer: Write as Docker does: times in whole seconds, and holes as zeros.
+    """
+
+    def __init__(self, view: View, *, is_layer: bool) -> None:
+        self._view, self._is_layer = view, is_layer
+        #: By `File.link`: the first path of the file in the archive.
+        self._linked: dict[int, bytes] = {}
+
+    def write(self, path: bytes, node: Node) -> Iterator[bytes]:
+        file = node.file
+        if (kind := _KINDS.get(stat.S_IFMT(file.mode))) is None:
+            return
+        time_ns = file.modified_ns - file.modified_ns % _SECOND_NS * self._is_layer
+        entry = Entry(path, kind, stat.S_IMODE(file.mode), file.uid, file.gid, time_ns)
+        entry.target = file.target
+        if kind is Kind.FILE and file.link and self._linked.setdefault(file.link, path) != path:
+            entry.kind, entry.target = Kind.HARD_LINK, self._linked[file.link]
+        else:
+            entry.attributes = dict(self._view.attributes(node))
+        if entry.kind is not Kind.FILE:
+            yield encode(entry)
+            return
+        entry.size = file.size
+        with self._view.open(node) as content:
+            areas = [(0, file.size)]
+            if not self._is_layer and sum(size for _, size in content.areas) < file.size:
+                areas = _joined(content.areas, file.size)
+                entry.areas = array("q", (number for area in areas for number in area))
+            yield encode(entry)
+            for area in areas:
+                yield from content.blocks(*area)
+        yield padding(entry.data_bytes)
+
+
+def _joined(areas: Iterable[tuple[int, int]], size_bytes: int) -> list[tuple[int, int]]:
+    """Return the areas of a sparse file as GNU tar expects them: the last ends with the file."""
+    joined: list[tuple[int, int]] = []
+    for offset, size in (*areas, (size_bytes, 0)):
+        if joined and (sum(joined[-1]) == offset or len(joined) == _AREAS_MAX):
+            joined[-1] = joined[-1][0], offset + size - joined[-1][0]
+        else:
+            joined.append((offset, size))
+    return joined
+
+
+def write_archive(view: View, files: Iterable[tuple[bytes, Node]]) -> Iterator[bytes]:
+    """Yield an archive with some files, each under the path that comes with it."""
+    writer = _Writer(view, is_layer=False)
+    for path, node in files:
+        yield from writer.write(path, node)
+    yield END
+
+
+def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
+    """Yield what `read_changes` does, for a view without mounts or further overlays."""
+    writer, left_out = _Writer(view, is_layer=True), {*exclude, *OF_THE_SANDBOX}
+    #: Each directory, and whether the layer hides all that the image has at its path.
+    waiting = [(view.root, False)]
+    while waiting:
+        directory, is_replaced = waiting.pop()
+        if directory.path:
+            yield from writer.write(directory.path, directory)
+            saved = view.saved(directory)
+            if not is_replaced and saved is not None and saved.origin != directory.path:
+                is_replaced = True
+                yield encode(Entry(join(directory.path, REPLACED), Kind.FILE))
+        for name in sorted(view.names(directory) if is_replaced else view.saved_names(directory)):
+            # A name with the prefix would remove another file.
+            if (path := join(directory.path, name)) in left_out or name.startswith(REMOVED):
+                continue
+            if (found := view.find(directory, name)) is None:
+                if not is_replaced and view.find_in_image(directory, name) is not None:
+                    yield encode(Entry(join(directory.path, REMOVED + name), Kind.FILE))
+            elif not found.is_directory:
+                yield from writer.write(path, found)
+            elif path not in MOUNT_POINTS:
+                waiting.append((found, is_replaced))
+    yield END

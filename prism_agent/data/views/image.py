@@ -1,0 +1,130 @@
+"""Reads single files in the layers of images, by the rules of overlayfs. It follows no link."""
+
+import contextlib
+import errno
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple, TypeAlias
+
+from prism_agent.data.images.image import MountedLayer
+from prism_agent.data.images.merged import is_opaque
+from prism_agent.data.snapshots.tree import WHITEOUT, Attributes, File, join
+from prism_agent.linux.mounts import clone_mount
+from prism_agent.linux.open_inside import open_deep
+from prism_agent.linux.user_namespace import owner_in_sandboxes
+from prism_contract.archive.attributes import read_attributes
+
+Layer: TypeAlias = Path | MountedLayer
+_READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
+#: A sandbox has the users below this id.
+_IDS = 65_536
+#: Names in one directory. They are all in memory, to be sorted.
+_NAMES_MAX = 1_000_000
+
+
+class Place(NamedTuple):
+    """Where an image has a file or a directory. Equal places have equal contents.
+
+    Attributes:
+        path: Relative to the root of each layer.
+        layers: The layer with the file, or those that are merged in the directory, topmost first.
+    """
+
+    path: bytes
+    layers: tuple[Layer, ...]
+
+
+class ImageFiles:
+    """Mounts layers at their first use, until `close`. For one thread at a time.
+
+    Methods block, and raise an OSError or a PrismError if a layer cannot be read.
+    """
+
+    def __init__(self) -> None:
+        self._mounts: dict[Layer, int] = {}
+        self._shift = owner_in_sandboxes(0)
+
+    def close(self) -> None:
+        """Unmount the layers."""
+        while self._mounts:
+            os.close(self._mounts.popitem()[1])
+
+    def find(self, directory: Place, name: bytes) -> tuple[File, Place] | None:
+        """Return what a directory has under a name, which can be `WHITEOUT`.
+
+        The file has neither attributes nor pieces. Its `link` is not positive, unlike in a tree.
+        """
+        path, top, merged = join(directory.path, name), None, list[Layer]()
+        for layer in directory.layers:
+            try:
+                found = self._open(layer, path, os.O_PATH | os.O_NOFOLLOW)
+            except FileNotFoundError:
+                continue
+            try:
+                status = os.fstat(found)
+                is_directory = stat.S_ISDIR(status.st_mode)
+                if top is None or is_directory:
+                    merged.append(layer)
+                top = top or self._describe(found, status)
+            finally:
+                os.close(found)
+            if not is_directory or layer is directory.layers[-1]:
+                break
+            with self.open(Place(path, (layer,))) as opened:
+                if is_opaque(opened):
+                    break
+        return None if top is None else (top, Place(path, tuple(merged)))
+
+    def names(self, directory: Place) -> set[bytes]:
+        """Return the names in a directory, with those of whiteouts."""
+        names = set[bytes]()
+        for layer in directory.layers:
+            with self.open(Place(directory.path, (layer,))) as opened, os.scandir(opened) as found:
+                for entry in found:
+                    names.add(os.fsencode(entry.name))
+                    if len(names) > _NAMES_MAX:
+                        raise OSError(errno.E2BIG, "the directory has too many files")
+        return names
+
+    def attributes(self, place: Place) -> Attributes:
+        """Return the extended attributes of a regular file or a directory."""
+        with self.open(place) as opened:
+            found = read_attributes(opened, lambda number: number - self._shift)
+        return tuple(sorted(found.items()))
+
+    @contextlib.contextmanager
+    def open(self, place: Place) -> Iterator[int]:
+        """Return a descriptor with which to read a regular file or a directory."""
+        opened = self._open(place.layers[0], place.path or b".", _READ)
+        try:
+            # The image `host` has files of the node. No sandbox can act as some of their owners.
+            status = os.fstat(opened)
+            is_foreign = not 0 <= status.st_uid - self._shift < _IDS
+            if is_foreign and isinstance(place.layers[0], Path) and not status.st_mode & 0o004:
+                raise OSError(errno.EACCES, os.strerror(errno.EACCES))
+            yield opened
+        finally:
+            os.close(opened)
+
+    def _open(self, layer: Layer, path: bytes, flags: int) -> int:
+        if (mount := self._mounts.get(layer)) is None:
+            mount = clone_mount(layer) if isinstance(layer, Path) else layer.mount()
+            self._mounts[layer] = mount
+        return open_deep(mount, path, flags)
+
+    def _describe(self, found: int, status: os.stat_result) -> File:
+        mode = status.st_mode
+        if stat.S_ISCHR(mode) and status.st_rdev == 0:
+            return WHITEOUT
+        is_regular = stat.S_ISREG(mode)
+        return File(
+            mode,
+            max(0, status.st_uid - self._shift),
+            max(0, status.st_gid - self._shift),
+            status.st_mtime_ns,
+            size=status.st_size if is_regular else 0,
+            target=os.readlink(b"", dir_fd=found) if stat.S_ISLNK(mode) else b"",
+            link=-(status.st_dev << 64 | status.st_ino) * (is_regular and status.st_nlink > 1),
+        )
