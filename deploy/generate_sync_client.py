@@ -19,6 +19,7 @@ MODULES = (
     "exec",
     "file_watch",
     "files",
+    "snapshot_files",
     "sandbox",
     "volumes",
     "recordings",
@@ -27,7 +28,7 @@ MODULES = (
     "prism",
 )
 #: Names that the sync classes do not have.
-_HIDDEN = {"__init__", "__repr__"}
+_HIDDEN = {"__init__", "__new__", "__repr__"}
 
 
 def to_sync_text(text: str) -> str:
@@ -62,7 +63,8 @@ class Method:
         returns = to_sync_text(self.returns)
         lines = ["@classmethod"] if is_class_method else []
         if "property" in self.decorators:
-            lines, body = ["@property"], f"return self._async.{self.node.name}"
+            lines = ["@property"]
+            body = self._wrap(f"self._async.{self.node.name}", class_name, is_class_method)
         elif self.node.name == "__aenter__":
             body = "return self"
         elif self.node.name == "__aiter__":
@@ -144,9 +146,10 @@ def write_class(node: ast.ClassDef, async_classes: set[str]) -> str:
         for each in node.body
         if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)
     ]
-    init = next(each.node for each in methods if each.node.name == "__init__")
+    init = next(each.node for each in methods if each.node.name in ("__init__", "__new__"))
+    is_text = init.name == "__new__"
     is_made_by_users = node.name == "AsyncPrism"
-    lines = [f"class {name}:", f'    """{_indent(docstring)}"""', ""]
+    lines = [f"class {name}{'(str)' * is_text}:", f'    """{_indent(docstring)}"""', ""]
     if is_made_by_users:
         arguments = ast.unparse(init.args)
         passed = Method(init, async_classes)._pass_arguments()
@@ -159,6 +162,16 @@ def write_class(node: ast.ClassDef, async_classes: set[str]) -> str:
             "        self.snapshots = Snapshots(self._async.snapshots)",
             "        self.images = Images(self._async.images)",
         ]
+    elif is_text:
+        lines += [
+            f"    _async: {node.name}",
+            "",
+            f'    def __new__(cls, asynchronous: {node.name}) -> "{name}":',
+            '        """Return the same text."""',
+            "        made = super().__new__(cls, asynchronous)",
+            "        made._async = asynchronous",
+            "        return made",
+        ]
     else:
         lines += [
             f"    def __init__(self, asynchronous: {node.name}) -> None:",
@@ -166,8 +179,9 @@ def write_class(node: ast.ClassDef, async_classes: set[str]) -> str:
         ]
         if "files" in docstring and name == "Sandbox":
             lines.append("        self.files = Files(asynchronous.files)")
-    lines += ["", "    def __repr__(self) -> str:"]
-    lines += [f'        return repr(self._async).replace("{node.name}", "{name}")']
+    if not is_text:
+        lines += ["", "    def __repr__(self) -> str:"]
+        lines += [f'        return repr(self._async).replace("{node.name}", "{name}")']
     for method in methods:
         if method.node.name in _HIDDEN or re.match(r"_[^_]", method.node.name):
             continue

@@ -164,6 +164,7 @@ class Moves:
                 )
                 offer.disks[key].image = record.image
                 offer.disks[key].layers.extend(record.layers)
+                offer.disks[key].began_with_disk = record.began_with_disk
                 layers.update(dict.fromkeys(record.layers, record.wanted.project))
                 if record.has_memory:
                     offer.disks[key].authority = read_authority(disks[key].parent)
@@ -360,4 +361,5 @@ def _record(sandbox: agent_pb2.MovedSandbox, offer: agent_pb2.OfferMoveResponse)
         phase_time_s=time.time(),
         image=image,
         layers=tuple(offer.disks[wanted.sandbox_id].layers),
+        began_with_disk=offer.disks[wanted.sandbox_id].began_with_disk,
     )

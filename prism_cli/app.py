@@ -44,6 +44,7 @@ _SANDBOX: Final = CommandGroup(
             "resume": Entry("Continue paused sandboxes", "sandbox.lifecycle"),
             "snapshot": Entry("Save the disk of a sandbox", "snapshot.saving"),
             "fork": Entry("Create copies of a sandbox", "snapshot.saving"),
+            "diff": Entry("List the changed files of a sandbox", "sandbox.diff"),
             "commit": Entry("Make an image of a sandbox", "image.sharing"),
         },
     },
@@ -69,11 +70,13 @@ _IMAGE: Final = CommandGroup(
     },
 )
 _SNAPSHOT: Final = CommandGroup(
-    "Show, pull and remove snapshots, the saved disks of sandboxes.",
+    "Show, compare and remove snapshots, the saved disks of sandboxes.",
     {
         "Commands": {
             "ls": Entry("List the snapshots", "snapshot.commands"),
             "info": Entry("Show all about a snapshot", "snapshot.commands"),
+            "diff": Entry("List the changed files of a snapshot", "snapshot.files"),
+            "cat": Entry("Print a file of a snapshot", "snapshot.files"),
             "pull": Entry("Get a snapshot from another node or region", "snapshot.commands"),
             "rm": Entry("Remove snapshots", "snapshot.commands"),
         }

@@ -43,6 +43,9 @@ if TYPE_CHECKING:
     from prism_client.aio.recordings import AsyncRecordings as AsyncRecordings
     from prism_client.aio.sandbox import AsyncSandbox as AsyncSandbox
     from prism_client.aio.secrets import AsyncSecrets as AsyncSecrets
+    from prism_client.aio.snapshot_files import AsyncDiff as AsyncDiff
+    from prism_client.aio.snapshot_files import AsyncSnapshot as AsyncSnapshot
+    from prism_client.aio.snapshot_files import AsyncSnapshotFiles as AsyncSnapshotFiles
     from prism_client.aio.stored import AsyncImages as AsyncImages
     from prism_client.aio.stored import AsyncSnapshots as AsyncSnapshots
     from prism_client.aio.volumes import AsyncVolumes as AsyncVolumes
@@ -56,6 +59,9 @@ if TYPE_CHECKING:
     from prism_client.sync.recordings import Recordings as Recordings
     from prism_client.sync.sandbox import Sandbox as Sandbox
     from prism_client.sync.secrets import Secrets as Secrets
+    from prism_client.sync.snapshot_files import Diff as Diff
+    from prism_client.sync.snapshot_files import Snapshot as Snapshot
+    from prism_client.sync.snapshot_files import SnapshotFiles as SnapshotFiles
     from prism_client.sync.stored import Images as Images
     from prism_client.sync.stored import Snapshots as Snapshots
     from prism_client.sync.volumes import Volumes as Volumes
@@ -88,6 +94,8 @@ _MODULES = {
     "prism_client.aio.exec": "AsyncExec",
     "prism_client.aio.sandbox": "AsyncSandbox",
     "prism_client.aio.secrets": "AsyncSecrets",
+    "prism_client.aio.snapshot_files": "AsyncDiff AsyncSnapshot AsyncSnapshotFiles",
+    "prism_client.sync.snapshot_files": "Diff Snapshot SnapshotFiles",
     "prism_client.aio.stored": "AsyncImages AsyncSnapshots",
     "prism_client.aio.recordings": "AsyncRecordings",
     "prism_client.sync.recordings": "Recordings",

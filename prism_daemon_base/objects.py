@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from prism_contract.errors import PrismError
+from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, add_owner, split_owner, without_owner
 
 _ID: Final = re.compile(r"@([0-9a-f]{12}-[1-9][0-9]{0,15}(?:x[0-9a-f]{16})?)-[0-9]{1,4}")
@@ -55,6 +55,15 @@ def unknown_reference(name: str) -> str:
         if plain.startswith(prefix):
             return add_owner(owner, f"{scheme}@{plain.removeprefix(prefix)}")
     return ""
+
+
+def files_in_disk(subject: str) -> WrongStateError:
+    """Return the error for a sandbox or a snapshot whose files no node can read by itself."""
+    return WrongStateError(
+        f"the files of {subject} are in a disk that only a sandbox may read, as those of each "
+        "virtual machine: read or compare them in a sandbox",
+        reason="FILES_IN_DISK",
+    )
 
 
 def with_name(text: str, name: str) -> str:

@@ -8,7 +8,7 @@ import grpc.aio
 from prism.agent.v1 import agent_pb2_grpc, downloads_pb2_grpc
 from prism.image.v1 import image_pb2_grpc
 from prism.node.v1 import node_pb2_grpc
-from prism.snapshot.v1 import snapshot_pb2_grpc
+from prism.snapshot.v1 import files_pb2_grpc, snapshot_pb2_grpc
 from prism.volume.v1 import volume_pb2_grpc
 
 from prism_agent.api.copies import ImageTransferService
@@ -19,6 +19,7 @@ from prism_agent.api.moves import MoveService
 from prism_agent.api.node import NodeService, VolumeService
 from prism_agent.api.object_store import ObjectStoreService
 from prism_agent.api.peers import PeerCheck
+from prism_agent.api.snapshot_files import SnapshotFileService
 from prism_agent.api.snapshots import SnapshotService
 from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import PermissionDeniedError
@@ -42,6 +43,7 @@ def add_services(
     node: NodeService,
     images: ImageService,
     snapshots: SnapshotService,
+    saved_files: SnapshotFileService,
     image_transfers: ImageTransferService,
     object_store: ObjectStoreService,
     volumes: VolumeService,
@@ -74,6 +76,9 @@ def add_services(
     server.add(volume_pb2_grpc.add_VolumeServiceServicer_to_server, volumes, PeerRole.CONTROL)
     server.add(agent_pb2_grpc.add_MoveServiceServicer_to_server, moves, PeerRole.CONTROL)
     server.add(snapshot_pb2_grpc.add_SnapshotServiceServicer_to_server, snapshots, PeerRole.CONTROL)
+    server.add(
+        files_pb2_grpc.add_SnapshotFileServiceServicer_to_server, saved_files, PeerRole.CONTROL
+    )
     server.add(
         agent_pb2_grpc.add_ObjectStoreServiceServicer_to_server, object_store, PeerRole.CONTROL
     )

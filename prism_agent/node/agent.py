@@ -27,7 +27,9 @@ from prism_agent.api.object_store import ObjectStoreService
 from prism_agent.api.peers import PeerCheck, ask_leader
 from prism_agent.api.resources import Resources
 from prism_agent.api.services import CallerCheck, add_services
+from prism_agent.api.snapshot_files import SnapshotFileService
 from prism_agent.api.snapshots import SnapshotService
+from prism_agent.api.views import Views
 from prism_agent.data.disks.freeze import thaw_disks
 from prism_agent.data.disks.rescue import describe_rescued
 from prism_agent.data.disks.shared_volumes import SharedVolumes, open_directory
@@ -221,6 +223,7 @@ class Agent:
             NodeService(resources, health),
             self._image_service(data, store, snapshots, sandboxes, images),
             SnapshotService(snapshots, sandboxes, images, (node_id, settings.name)),
+            SnapshotFileService(Views(snapshots, sandboxes, images, store)),
             transfers,
             ObjectStoreService(self._bucket, store, snapshots),
             VolumeService(volumes),  # type: ignore[abstract]  # it has no other calls

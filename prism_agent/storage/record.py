@@ -26,6 +26,8 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     image: str = ""
     #: Ids of the layers of a snapshot that lie between that image and its disk, the lowest first.
     layers: tuple[str, ...] = ()
+    #: Whether its new disk had files of the snapshot that these layers lack.
+    began_with_disk: bool = False
     #: Changes whenever it gets a new disk.
     disk_number: int = 0
     #: Wall clock time at which it has last got the files of that image.

@@ -50,11 +50,6 @@ _MISSING: Final = (
     (r"/auth", 501, "the cluster pulls the images, so log in with: prismctl image login"),
     (r"/(swarm|nodes|services|tasks|secrets|configs)\b.*", 503, _NO_SWARM),
     (
-        r"/containers/[^/]+/changes",
-        501,
-        "Prism cannot list the changed files of a container: run `find / -xdev -cnewer FILE` in it",
-    ),
-    (
         r"/containers/[^/]+/attach/ws|/images/search|/system/df|/(plugins|distribution)\b.*",
         501,
         "",

@@ -20,6 +20,7 @@ from prism_cli.docker.http import serve_connection
 from prism_cli.docker.routes import (  # noqa: F401 - they add their routes
     archives,
     builds,
+    changes,
     containers,
     images,
     networks,

@@ -19,7 +19,7 @@ from prism.recording.v1 import recording_pb2_grpc
 from prism.region.v1 import region_pb2, region_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 from prism.secret.v1 import secret_pb2_grpc
-from prism.snapshot.v1 import snapshot_pb2_grpc
+from prism.snapshot.v1 import files_pb2_grpc, snapshot_pb2_grpc
 from prism.volume.v1 import volume_pb2_grpc
 
 from prism_client.aio.channels import find_authority, first_reachable, open_channel
@@ -75,6 +75,7 @@ class Stubs:
         self.regions = region_pb2_grpc.RegionServiceStub(channel)
         self.images = image_pb2_grpc.ImageServiceStub(channel)
         self.snapshots = snapshot_pb2_grpc.SnapshotServiceStub(channel)
+        self.snapshot_files = files_pb2_grpc.SnapshotFileServiceStub(channel)
         self.volumes = volume_pb2_grpc.VolumeServiceStub(channel)
         self.recordings = recording_pb2_grpc.RecordingServiceStub(channel)
         self.secrets = secret_pb2_grpc.SecretServiceStub(channel)

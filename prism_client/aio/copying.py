@@ -13,9 +13,18 @@ from functools import cache, partial
 from typing import Final, TypeAlias
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.snapshot.v1.files_pb2 import ReadSnapshotArchiveRequest
 
 from prism_client.aio.connection import Connection
-from prism_client.aio.streams.archives import Run, receive, retry, runner, send, to_problems
+from prism_client.aio.streams.archives import (
+    ReadRequest,
+    Run,
+    receive,
+    retry,
+    runner,
+    send,
+    to_problems,
+)
 from prism_client.errors import ClientError
 from prism_contract.archive import links, local
 from prism_contract.archive.entry import Entry, Kind
@@ -247,7 +256,9 @@ class Copier:
             f"{source_sandbox}:{source}",
         )
 
-    def download(self, sandbox: str, path: str, destination: str) -> CopyResult:
+    def download(
+        self, sandbox: str, path: str, destination: str, *, is_snapshot: bool = False
+    ) -> CopyResult:
         """Copy a file or a directory from a sandbox to this machine.
 
         Args:
@@ -255,15 +266,21 @@ class Copier:
             path: Path in the sandbox. If it ends with `/.`, only the directory's contents are
                 copied.
             destination: Path on this machine. If it is a directory, the copy goes into it.
+            is_snapshot: The first argument is the name of a snapshot.
         """
         if self._keep_owners and (sys.platform != "linux" or os.geteuid() != 0):
             raise ClientError(
                 "only root on Linux can give files to other users; use sudo, or no --archive"
             )
         target = _LocalDestination(destination, _name_of(path))
-        request = _read_request(sandbox, path, _name_of(path))
+        request: ReadRequest = _read_request(sandbox, path, _name_of(path))
+        if is_snapshot:
+            request = ReadSnapshotArchiveRequest(
+                snapshot=sandbox, path=request.path, name=request.name
+            )
+        receive = partial(self._receive, request, f"{sandbox}:{path}", target)
         try:
-            return retry(self._connection.timeout_s, lambda: self._receive(request, target))
+            return retry(self._connection.timeout_s, receive)
         except RemoteError as error:
             raise _with_sandbox(error, sandbox, path) from None
 
@@ -285,7 +302,7 @@ class Copier:
     def _remote(self, sandbox: str) -> "_Remote":
         return _Remote(self._run, self._connection, sandbox)
 
-    def _receive_parts(self, request: pb.ReadArchiveRequest) -> Iterator[Part]:
+    def _receive_parts(self, request: ReadRequest) -> Iterator[Part]:
         return receive(self._run, self._connection, request)
 
     def _first_request(self, sandbox: str, directory: str, name: str) -> pb.WriteArchiveRequest:
@@ -351,7 +368,8 @@ class Copier:
 
     def _receive(
         self,
-        request: pb.ReadArchiveRequest,
+        request: ReadRequest,
+        source: str,
         target: "_LocalDestination",
     ) -> CopyResult:
         """Write an archive from a sandbox, which may be hostile, into a directory."""
@@ -370,9 +388,7 @@ class Copier:
             ) as unpacker:
                 unpacker.marks_links = True
                 for part in self._receive_parts(request):
-                    result.add_problems(
-                        f"{request.sandbox}:{os.fsdecode(request.path)}", part.problems
-                    )
+                    result.add_problems(source, part.problems)
                     if part.is_damaged:
                         unpacker.discard_file()
                     unpacker.feed(part.data)

@@ -44,6 +44,7 @@ from prism_client.aio.options import (
     to_millicores,
     to_seconds,
 )
+from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.watching import (
     PAUSED,
@@ -477,7 +478,7 @@ class AsyncSandbox:
         ttl: float | str | None = None,
         labels: Mapping[str, str] | None = None,
         with_memory: bool = True,
-    ) -> str:
+    ) -> AsyncSnapshot:
         """Save the sandbox, and return the name of the snapshot.
 
         `create(snapshot=name)` starts new sandboxes from it, and `restore(name)` goes back to it.
@@ -503,7 +504,23 @@ class AsyncSandbox:
             ttl=ttl,
             labels=labels,
         )
-        return saved.name
+        return AsyncSnapshot(saved.name, self._connection)
+
+    async def diff(self, since: str = "", *, path: str = "/") -> AsyncDiff:
+        """Return the paths that were added, changed and removed. Programs continue to run.
+
+        The node compares the files, so no program in the sandbox can hide a change. Times do not
+        count, and neither do volumes.
+
+        Args:
+            since: Name of the snapshot with the earlier files. Default: the image or the snapshot
+                from which the sandbox was created, or to which it was last restored.
+            path: Compare only this directory or file.
+
+        Raises:
+            WrongStateError: It is a virtual machine; the reason is FILES_IN_DISK.
+        """
+        return await compare(self._connection, since, path, sandbox=self.id)
 
     async def restore(self, snapshot: str | SnapshotInfo) -> None:
         """Replace all files by those of a snapshot, and start the sandbox again.

@@ -14,6 +14,7 @@ from prism_client.aio.images import (
 )
 from prism_client.aio.models import ImageInfo, SnapshotInfo, WarmedImage
 from prism_client.aio.options import check_text, check_texts, to_bytes
+from prism_client.aio.snapshot_files import AsyncSnapshot
 from prism_client.aio.warming import JOBS, JOBS_MAX, warm_images
 from prism_client.failures import error_of
 from prism_contract.errors import InvalidArgumentError
@@ -45,6 +46,15 @@ class AsyncSnapshots:
             NotFoundError: There is no snapshot with this name.
         """
         return SnapshotInfo.from_proto(await get_snapshot(self._connection, name))
+
+    async def open(self, name: str) -> AsyncSnapshot:
+        """Return a snapshot as `Sandbox.snapshot` does, to read and compare its files.
+
+        Raises:
+            NotFoundError: This region has no snapshot with this name.
+        """
+        found = await get_snapshot(self._connection, name, here_only=True)
+        return AsyncSnapshot(found.name, self._connection)
 
     async def pull(self, name: str) -> None:
         """Let a node fetch a snapshot from another region, so that sandboxes start from it at once.

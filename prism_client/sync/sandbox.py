@@ -17,6 +17,7 @@ from prism_client.aio.sandbox import AsyncSandbox, OnDisconnect
 from prism_client.sync.event_loop import enter, run
 from prism_client.sync.exec import Exec
 from prism_client.sync.files import Files
+from prism_client.sync.snapshot_files import Diff, Snapshot
 
 
 class Sandbox:
@@ -349,7 +350,7 @@ class Sandbox:
         ttl: float | str | None = None,
         labels: Mapping[str, str] | None = None,
         with_memory: bool = True,
-    ) -> str:
+    ) -> Snapshot:
         """Save the sandbox, and return the name of the snapshot.
 
         `create(snapshot=name)` starts new sandboxes from it, and `restore(name)` goes back to it.
@@ -366,7 +367,25 @@ class Sandbox:
         Raises:
             AlreadyExistsError: There is a snapshot with this name.
         """
-        return run(self._async.snapshot(name, ttl=ttl, labels=labels, with_memory=with_memory))
+        return Snapshot(
+            run(self._async.snapshot(name, ttl=ttl, labels=labels, with_memory=with_memory))
+        )
+
+    def diff(self, since: str = "", *, path: str = "/") -> Diff:
+        """Return the paths that were added, changed and removed. Programs continue to run.
+
+        The node compares the files, so no program in the sandbox can hide a change. Times do not
+        count, and neither do volumes.
+
+        Args:
+            since: Name of the snapshot with the earlier files. Default: the image or the snapshot
+                from which the sandbox was created, or to which it was last restored.
+            path: Compare only this directory or file.
+
+        Raises:
+            WrongStateError: It is a virtual machine; the reason is FILES_IN_DISK.
+        """
+        return Diff(run(self._async.diff(since, path=path)))
 
     def restore(self, snapshot: str | SnapshotInfo) -> None:
         """Replace all files by those of a snapshot, and start the sandbox again.

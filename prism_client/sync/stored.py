@@ -9,6 +9,7 @@ from prism_client.aio.models import ImageInfo, SnapshotInfo, WarmedImage
 from prism_client.aio.stored import AsyncImages, AsyncSnapshots
 from prism_client.aio.warming import JOBS
 from prism_client.sync.event_loop import run
+from prism_client.sync.snapshot_files import Snapshot
 
 
 class Snapshots:
@@ -35,6 +36,14 @@ class Snapshots:
             NotFoundError: There is no snapshot with this name.
         """
         return run(self._async.get(name))
+
+    def open(self, name: str) -> Snapshot:
+        """Return a snapshot as `Sandbox.snapshot` does, to read and compare its files.
+
+        Raises:
+            NotFoundError: This region has no snapshot with this name.
+        """
+        return Snapshot(run(self._async.open(name)))
 
     def pull(self, name: str) -> None:
         """Let a node fetch a snapshot from another region, so that sandboxes start from it at once.

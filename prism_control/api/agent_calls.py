@@ -112,7 +112,7 @@ async def call_leader(
     method: str,
     requests: Message | AsyncIterator[Message | bytes],
     context: Context,
-) -> AsyncIterator[bytes]:
+) -> AsyncGenerator[bytes, None]:
     """Let the leader serve a call with a stream, and yield its encoded responses.
 
     The arguments are those of `open_call`.

@@ -10,7 +10,7 @@ from prism.recording.v1 import recording_pb2_grpc
 from prism.region.v1 import region_pb2_grpc, transfer_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2_grpc
 from prism.secret.v1 import secret_pb2_grpc
-from prism.snapshot.v1 import snapshot_pb2_grpc
+from prism.snapshot.v1 import files_pb2_grpc, snapshot_pb2_grpc
 from prism.volume.v1 import volume_pb2_grpc
 
 from prism_contract.rpc.channels import ChannelPool
@@ -37,6 +37,7 @@ from prism_control.api.regions.placing import RegionPlacer
 from prism_control.api.regions.service import RegionServicer
 from prism_control.api.sandboxes.service import SandboxServicer
 from prism_control.api.secrets import SecretServicer
+from prism_control.api.snapshots.files import SnapshotFileServicer
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.api.volumes import VolumeServicer
 from prism_grpc_server.call_limiter import CallLimiter
@@ -85,6 +86,10 @@ def add_services(
         (
             snapshot_pb2_grpc.add_SnapshotServiceServicer_to_server,
             SnapshotServicer(context, quota, copies.regions),
+        ),
+        (
+            files_pb2_grpc.add_SnapshotFileServiceServicer_to_server,
+            SnapshotFileServicer(context, copies),
         ),
         (recording_pb2_grpc.add_RecordingServiceServicer_to_server, RecordingServicer(context)),
         (volume_pb2_grpc.add_VolumeServiceServicer_to_server, VolumeServicer(context)),

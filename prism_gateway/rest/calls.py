@@ -29,7 +29,7 @@ from prism_gateway.rest.routes import Route
 _BEGIN_S: Final = 1.0
 #: The same for calls that need another server to find out whether they can succeed. A node asks a
 #: registry that does not answer for up to 45 s, and proxies wait for a minute.
-_SLOW_BEGIN_S: Final = {"PullImage": 50.0}
+_SLOW_BEGIN_S: Final = {"PullImage": 50.0, "ListChanges": 50.0}
 #: Proxies close a connection on which nothing is sent for a minute or so.
 PAUSE_S_MAX: Final = 15.0
 _TIMEOUT_S_MAX: Final = 3600

@@ -19,7 +19,7 @@ from prism.recording.v1 import recording_pb2
 from prism.region.v1 import region_pb2
 from prism.sandbox.v1 import sandbox_pb2
 from prism.secret.v1 import secret_pb2
-from prism.snapshot.v1 import snapshot_pb2
+from prism.snapshot.v1 import files_pb2, snapshot_pb2
 from prism.volume.v1 import volume_pb2
 
 from prism_client.aio.connection import Stubs
@@ -29,6 +29,7 @@ from prism_gateway.answers import RefusedError
 SERVICES: Final[dict[str, ServiceDescriptor]] = {
     "sandboxes": sandbox_pb2.DESCRIPTOR.services_by_name["SandboxService"],
     "snapshots": snapshot_pb2.DESCRIPTOR.services_by_name["SnapshotService"],
+    "snapshot_files": files_pb2.DESCRIPTOR.services_by_name["SnapshotFileService"],
     "images": image_pb2.DESCRIPTOR.services_by_name["ImageService"],
     "registries": image_pb2.DESCRIPTOR.services_by_name["RegistryService"],
     "volumes": volume_pb2.DESCRIPTOR.services_by_name["VolumeService"],

@@ -37,6 +37,7 @@ ARGUMENTS = {
     "sandbox url": "web 80", "sandbox update": "web --cpu 1", "sandbox pause": "web",
     "sandbox resume": "web", "sandbox snapshot": "web", "sandbox fork": "web",
     "sandbox commit": f"web {APP}", "sandbox connections": "web", "restore": "web a",
+    "sandbox diff": "web", "snapshot diff": "a",
     "image pull": APP, "image ls": "", "image info": APP, "image rm": APP, "image prune": "",
     "image import": "config.json", "image export": f"{APP} app.tar", "image push": APP,
     "image login": "-f config.json", "image logout": "127.0.0.1:9", "image logins": "",
@@ -61,7 +62,7 @@ ARGUMENTS = {
     "info": "", "backup": "backup", "bench": "list", "console": "",
 }  # fmt: skip
 #: Their standard output is that of another program, a script or a protocol.
-OTHER_OUTPUT = {"run", "shell", "sandbox attach", "completion", "mcp", "docker"}
+OTHER_OUTPUT = {"run", "shell", "sandbox attach", "completion", "mcp", "docker", "snapshot cat"}
 #: Their own tests read their JSON.
 TESTED_ELSEWHERE = {
     "sandbox forward",

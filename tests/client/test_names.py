@@ -22,6 +22,7 @@ COMBINED = {
     *("sandbox run", "sandbox shell", "sandbox cp", "sandbox explain", "sandbox url"),
     *("image warm", "image prune", "image build", "snapshot pull", "control-node info"),
     *("region info", "region leave", "sandbox top", "node top"),
+    *("sandbox diff", "snapshot diff", "snapshot cat"),
     *("recording export", "recording import"),
 }
 #: Calls whose name has another noun than the one in front of the command, or none.
@@ -127,7 +128,7 @@ def test_each_command_is_named_after_its_call() -> None:
         ("volume", sdk.Volumes, set()),
         ("recording", sdk.Recordings, {"get", "import_"}),
         ("secret", sdk.Secrets, set()),
-        ("snapshot", sdk.Snapshots, set()),
+        ("snapshot", sdk.Snapshots, {"open"}),
         ("image", sdk.Images, set()),
     ],
 )

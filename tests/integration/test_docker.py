@@ -199,6 +199,20 @@ def test_execs_signals_ports_and_health_of_a_server(client: docker.DockerClient)
     box.remove()
 
 
+def test_diff_lists_the_changes_with_their_directories_and_without_mounts(
+    client: docker.DockerClient, tmp_path: Path
+) -> None:
+    (tmp_path / "bound").write_text("text")
+    script = "echo >> /etc/passwd; mkdir /var/new; rm -r /home; echo > /tmp/bound; echo > /root/own"
+    container = client.containers.run(
+        IMAGE, ["sh", "-c", script], detach=True, volumes=[f"{tmp_path}:/tmp", "/root"]
+    )
+    assert container.wait()["StatusCode"] == 0
+    found = [f"{'CAD'[each['Kind']]} {each['Path']}" for each in container.diff()]
+    assert found == ["C /etc", "C /etc/passwd", "D /home", "C /var", "A /var/new"]
+    container.remove(v=True)
+
+
 def test_an_exec_that_cannot_start_says_why_as_docker_does(client: docker.DockerClient) -> None:
     box = client.containers.run(IMAGE, FOREVER, detach=True)
     failed = "OCI runtime exec failed: exec failed: unable to start container process: {}: unknown"

@@ -84,6 +84,11 @@ async def work(client: Client) -> None:
     assert await model.use("search_files", pattern="z") == "No line matches."
     assert await model.use("list_files", path="/workspace/src") == "a.py  12 bytes"
     assert await model.use("read_file", path="src/a.py") == "x = 2\ny = 1\n"
+    assert (
+        await model.use("show_changes", path="src") == "A /workspace/src\nA /workspace/src/a.py\n"
+    )
+    patch = await model.use("show_changes", path="src", patch=True)
+    assert patch.endswith("+++ b/a.py\n@@ -0,0 +1,2 @@\n+x = 2\n+y = 1\n")
     wrong = await model.use("read_file", file="src/a.py")
     assert wrong == "ERROR read_file has no argument 'file'; it has sandbox, path, first_line"
     assert "no such file" in await model.use("read_file", path="/workspace/b.py")

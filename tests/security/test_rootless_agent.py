@@ -103,6 +103,9 @@ async def test_sandbox_has_its_image_survives_the_agent_and_can_be_copied(
         check = "echo 2 >> /data/link; cat /data/new; ls -d /old* 2>/dev/null"
         assert await agent.sh("sb-second", check) == "1\n2"
         await agent.snapshots.DeleteSnapshot(snapshot_pb2.DeleteSnapshotRequest(name="second"))
+        changed = await agent.changed_paths("sb-1")
+        assert changed == ["/data", "/data/new", "/data/old", "/old", "/old/old"]
+        assert await agent.changed_paths("sb-copy") == ["/data/link", "/old", "/old/old"]
         await agent.snapshots.DeleteSnapshot(snapshot_pb2.DeleteSnapshotRequest(name="ready"))
         assert os.listdir(agent.data_dir / "snapshots") == []
 

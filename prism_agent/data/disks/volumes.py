@@ -59,6 +59,11 @@ def measure_volume(data: Path, volume_id: str) -> tuple[int, int]:
     return path.stat().st_blocks * 512, blocks * BLOCK_BYTES
 
 
+def own_directory(path: str) -> str:
+    """Return the name that the directory of a sandbox's own mount has on its disk."""
+    return hashlib.sha256(path.encode()).hexdigest()[:32]
+
+
 class Volumes:
     """The volumes of this node. All methods block, and can run in any thread.
 
@@ -104,7 +109,7 @@ class Volumes:
                 yield f"{'read-only-' if mount.read_only else ''}volume={number}"
             else:
                 kind = "sealed-file" if mount.file else "sealed" if mount.seal else "own"
-                yield f"{kind}={hashlib.sha256(mount.path.encode()).hexdigest()[:32]}"
+                yield f"{kind}={own_directory(mount.path)}"
             yield f"{'filled' if can_fill and not mount.no_copy else 'volume'}-at={mount.path}"
 
     def _mount_any(self, mount: sandbox_pb2.VolumeMount) -> int:

@@ -8,8 +8,9 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.snapshot.v1.files_pb2 import ReadSnapshotArchiveRequest
 
-from prism_client.aio.connection import Connection
+from prism_client.aio.connection import Connection, Stubs
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.compat import wait_for
 from prism_client.errors import ClientError
@@ -24,6 +25,7 @@ Run: TypeAlias = Callable[[Awaitable[Any]], Any]
 
 #: How often a copy is tried at least. A large copy may break long after the last attempt began.
 _ATTEMPTS: Final = 5
+ReadRequest = pb.ReadArchiveRequest | ReadSnapshotArchiveRequest
 
 
 def runner() -> Run:
@@ -63,18 +65,20 @@ def retry(timeout_s: float, attempt: Callable[[], Result]) -> Result:
     raise AssertionError  # the loop has no end
 
 
-def receive(run: Run, connection: Connection, request: pb.ReadArchiveRequest) -> Iterator[Part]:
-    """Yield the parts of an archive from a sandbox.
+def receive(run: Run, connection: Connection, request: ReadRequest) -> Iterator[Part]:
+    """Yield the parts of an archive from a sandbox or a snapshot.
 
     Raises:
         RemoteError: The node reported an error, or the connection broke.
         ClientError: Nothing arrived within the connection's timeout.
     """
-    responses: Any = read_ahead(
-        connection.stream(
-            lambda stubs: stubs.sandboxes.ReadArchive, request, silence_s=connection.timeout_s
-        )
-    )
+
+    def method(stubs: Stubs) -> Any:
+        if isinstance(request, pb.ReadArchiveRequest):
+            return stubs.sandboxes.ReadArchive
+        return stubs.snapshot_files.ReadSnapshotArchive
+
+    responses: Any = read_ahead(connection.stream(method, request, silence_s=connection.timeout_s))
     try:
         while (response := run(anext(responses, None))) is not None:
             yield Part(response.data, to_problems(response.problems), response.is_damaged)

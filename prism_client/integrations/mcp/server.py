@@ -94,6 +94,7 @@ def create_server(connect: Callable[[], Connection], expose: Expose) -> MCPServe
         (tools.edit_file, _WRITES),
         (tools.list_files, _READS),
         (tools.search_files, _READS),
+        (tools.show_changes, _READS),
         (tools.expose_port, _WRITES),
         (tools.snapshot_sandbox, _WRITES),
         (tools.restore_sandbox, _DESTROYS),

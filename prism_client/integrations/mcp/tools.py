@@ -9,6 +9,7 @@ from typing import Annotated, Final, Literal
 from mcp.server.mcpserver import Image
 from mcp.server.mcpserver.exceptions import ToolError
 from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.snapshot.v1 import files_pb2
 from pydantic import Field
 
 from prism_client import AsyncExec, AsyncSandbox, NotFoundError
@@ -18,6 +19,7 @@ from prism_client.aio.lifecycle import create_sandbox, find_sandbox
 from prism_client.aio.models import SandboxInfo
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.regions import describe_silence, full_name, list_everywhere
+from prism_client.aio.snapshot_files import LETTERS, list_changes, read_patch
 from prism_client.integrations.mcp.output import PAGE_BYTES, describe, read_page, read_summary
 from prism_contract.causes import REQUESTED
 
@@ -311,6 +313,27 @@ class Tools:
             raise ToolError("the image has no grep; install it, or use another image")
         return page.beginning.decode(errors="replace") or "No line matches."
 
+    async def show_changes(
+        self,
+        sandbox: SandboxName,
+        path: FilePath = "/",
+        patch: Annotated[bool, Field(description="Show a unified diff, not only paths")] = False,
+        first_line: Annotated[int, Field(ge=1)] = 1,
+    ) -> str:
+        """List the files that were added (A), changed (C) or deleted (D) since the start."""
+        connection, found = await self._locate(sandbox)
+        connection = connection.to(found)
+        if patch:
+            lines = await _read_patch(connection, found.id, path)
+        else:
+            request = files_pb2.ListChangesRequest(sandbox=found.id, path=path)
+            changes = await list_changes(connection, request, _FILE_BYTES_MAX)
+            lines = [f"{LETTERS.get(each.type, 'C')} {each.path}\n" for each in changes]
+        text, following = _take_lines(lines, first_line)
+        if following <= len(lines):
+            text += f"\n[{len(lines)} lines in total; go on with first_line={following}]"
+        return text or (f"[There are {len(lines)} lines]" if lines else "Nothing has changed.")
+
     async def _find(self, sandbox: str) -> AsyncSandbox:
         return AsyncSandbox(*await self._locate(sandbox))
 
@@ -322,6 +345,14 @@ class Tools:
             if error.cause not in ("", REQUESTED):
                 text = error.message.removeprefix("sandbox: ")
             raise ToolError(f"{text}. See list_sandboxes, or create a new one") from None
+
+
+async def _read_patch(connection: Connection, sandbox_id: str, path: str) -> list[str]:
+    """Return the lines of a patch, in which binary files have only their names."""
+    request = files_pb2.ReadChangesRequest(
+        sandbox=sandbox_id, path=path, format=files_pb2.CHANGES_FORMAT_PATCH_WITHOUT_BINARIES
+    )
+    return (await read_patch(connection, request, _FILE_BYTES_MAX)).splitlines(keepends=True)
 
 
 async def _report(process: AsyncExec, seconds: float) -> str:

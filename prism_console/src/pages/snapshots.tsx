@@ -5,6 +5,8 @@ import { useList } from "../cluster";
 import { ago, bytes, dateTime, until } from "../format";
 import { useRole } from "../roles";
 import { createCopy } from "../sandbox/actions";
+import { Changes } from "../sandbox/changes";
+import type { Place } from "../state";
 import type { SandboxSpec } from "../types";
 import { Danger, Dialog, Empty, Field, Heading, Incomplete, Loading, Menu, Problem, type Redundancy } from "../ui";
 
@@ -21,7 +23,19 @@ interface Snapshot {
   redundancy?: Redundancy;
 }
 
-export function SnapshotsPage() {
+export function SnapshotsPage({ place }: { place: Place }) {
+  const [, name] = place.path;
+  if (!name) return <Snapshots />;
+  return (
+    <>
+      <p class="crumbs"><a href={link("snapshots")}>Snapshots</a></p>
+      <Heading title={`Changes in ${name}`} />
+      <Changes key={name} of={{ snapshot: name }} start="its image" />
+    </>
+  );
+}
+
+function Snapshots() {
   const mayUse = useRole("USER");
   const [open, setOpen] = useState<{ isRemoval: boolean; name: string }>();
   const { data, error, reload } = useList(
@@ -46,7 +60,7 @@ export function SnapshotsPage() {
           <tbody>
             {data.snapshots.map((each) => (
               <tr key={each.id}>
-                <td>{each.name}{each.expireTime && <span class="label">removed {until(each.expireTime)}</span>}</td>
+                <td>{mayUse ? <a href={link(`snapshots/${each.name}`)}>{each.name}</a> : each.name}{each.expireTime && <span class="label">removed {until(each.expireTime)}</span>}</td>
                 <td class="wide">{each.sandboxName}</td>
                 <td class="wide mono">{each.image}</td>
                 <td>{bytes(each.dataBytes)}{each.memoryFormat && <span class="label">with programs</span>}</td>

@@ -1,4 +1,4 @@
-// One sandbox: its facts, terminal, files, output, processes and connections.
+// One sandbox: its facts, terminal, files, changes, output, processes and connections.
 import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { chosenRegion, get, link, part } from "../api";
@@ -8,6 +8,7 @@ import type { Sandbox } from "../types";
 import { Heading, Loading, Problem, State } from "../ui";
 import { useWatch } from "../watch";
 import { SandboxActions } from "./actions";
+import { Changes } from "./changes";
 import { Connections } from "./connections";
 import { Execs } from "./execs";
 import { Files } from "./files";
@@ -26,6 +27,7 @@ const TABS: Tab[] = [
   { path: "", title: "Overview", needsUser: false, view: (box, samples) => <Overview box={box} samples={samples} /> },
   { path: "terminal", title: "Terminal", needsUser: true, view: (box) => <LazyTerminal box={box} /> },
   { path: "files", title: "Files", needsUser: true, view: (box) => <Files box={box} /> },
+  { path: "changes", title: "Changes", needsUser: true, view: (box) => <Changes of={{ sandbox: box.id }} start="its start" /> },
   { path: "logs", title: "Logs", needsUser: false, view: (box) => <Logs box={box} /> },
   { path: "processes", title: "Processes", needsUser: false, view: (box) => <Execs box={box} /> },
   { path: "connections", title: "Connections", needsUser: false, view: (box) => <Connections box={box} /> },

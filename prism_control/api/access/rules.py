@@ -72,6 +72,15 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "CreateSnapshot": _USER,
         "DeleteSnapshot": _USER,
     },
+    # As for the files of sandboxes.
+    "prism.snapshot.v1.SnapshotFileService": {
+        "ListChanges": _USER,
+        "ReadChanges": _USER,
+        "ReadSnapshotFile": _USER,
+        "ListSnapshotFiles": _USER,
+        "StatSnapshotFile": _USER,
+        "ReadSnapshotArchive": _USER,
+    },
     "prism.recording.v1.RecordingService": {
         "ListRecordings": _VIEWER,
         "GetRecording": _VIEWER,

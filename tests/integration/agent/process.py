@@ -19,7 +19,7 @@ from prism.agent.v1 import agent_pb2_grpc
 from prism.image.v1 import image_pb2_grpc
 from prism.node.v1 import node_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
-from prism.snapshot.v1 import snapshot_pb2_grpc
+from prism.snapshot.v1 import files_pb2, files_pb2_grpc, snapshot_pb2_grpc
 
 from prism_agent.node.purge import purge
 from prism_agent.runtime.namespaces.preallocated import CGROUP_PREFIX
@@ -249,6 +249,13 @@ class AgentProcess:
     def snapshots(self) -> snapshot_pb2_grpc.SnapshotServiceStub:
         assert self._channel is not None
         return snapshot_pb2_grpc.SnapshotServiceStub(self._channel)
+
+    async def changed_paths(self, sandbox: str) -> list[str]:
+        """Return the paths that a sandbox has added, changed or removed since its start."""
+        assert self._channel is not None
+        stub = files_pb2_grpc.SnapshotFileServiceStub(self._channel)
+        call = stub.ListChanges(files_pb2.ListChangesRequest(sandbox=sandbox), timeout=60)
+        return [each.path async for response in call for each in response.changes]
 
     @property
     def images(self) -> image_pb2_grpc.ImageServiceStub:

@@ -153,6 +153,23 @@ def test_files_and_archives_are_plain_bytes(gateway: GatewayClient, sandbox: str
     assert (missing.status, b"FILE_NOT_FOUND" in missing.body) == (404, True)
 
 
+def test_changes_and_the_files_of_snapshots_can_be_read(
+    gateway: GatewayClient, sandbox: str
+) -> None:
+    name = sandbox.rpartition("/")[2]
+    gateway.request("PUT", f"{sandbox}/files?path=/srv/plan", b"first\n")
+    gateway.request("POST", "/v1/snapshots", {"sandbox": name, "name": "planned"})
+    gateway.request("PUT", f"{sandbox}/files?path=/srv/plan", b"second\n")
+    query = f"sandbox={name}&since=planned&path=/srv"
+    assert b'"CHANGE_TYPE_CHANGED"' in gateway.request("GET", f"/v1/changes?{query}").body
+    assert gateway.request("GET", f"/v1/changes/data?{query}").body.endswith(b"-first\n+second\n")
+    assert gateway.request("GET", "/v1/snapshots/planned/files?path=/srv/plan").body == b"first\n"
+    listed = gateway.request("GET", "/v1/snapshots/planned/files:list?path=/srv").json
+    assert [each["path"] for each in listed["files"]] == ["/srv/plan"]
+    gateway.request("DELETE", "/v1/snapshots/planned")
+    assert gateway.request("GET", f"/v1/changes?{query}").status == 404
+
+
 def test_terminal_continues_after_its_client_was_gone(gateway: GatewayClient, sandbox: str) -> None:
     start = {"argv": ["sh"], "terminal": {"rows": 24, "columns": 80}, "stdin": True}
     seen = b""

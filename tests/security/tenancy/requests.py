@@ -20,6 +20,7 @@ _KINDS: Final[Mapping[str, str]] = {
     "name_part": "sandbox",
     "exec_id": "exec",
     "image": "image",
+    "since": "snapshot",
     "snapshot": "snapshot",
     "token": "token",
     "project": "project",
@@ -116,6 +117,12 @@ def requests(method: MethodDescriptor, names: Names, own: str) -> list[Message]:
             if other[:-1] == path[:-1] and ".".join(other[-2:]) in _SAMPLES
         }
         made += [{**base, **beside, path: value} for value in found[path in needed :]]
+    if ("since",) in base:
+        # Such a request names a sandbox or a snapshot, and may compare it with another snapshot.
+        both = ("sandbox",), ("snapshot",)
+        made = [{**each, empty: ""} for each in made for empty in both]
+        made += [{**each, ("since",): ""} for each in made]
+        made += [{**base, both[0]: own, both[1]: "", ("since",): it} for it in names.snapshot]
     places = [path for path in base if path[-1] == "sandbox"]
     if places and not is_making(method) and any(path[-1] in _ALSO_OWN for path in base):
         made.append({**base, places[0]: own})

@@ -79,6 +79,9 @@ class _Committer(Committer):
     def _read(self, disk: SourceDisk, *_: object) -> Iterator[bytes]:
         yield b" ".join((*map(self.read_layer, disk.layers), disk.path.read_bytes()))
 
+    def _read_saved(self, blobs: list[str], *_: object) -> Iterator[bytes]:
+        yield b" ".join(map(self.read_layer, blobs))
+
 
 class _ImageService(ImageService):
     async def ImportImage(self, requests: Any, context: object) -> image_pb2.ImportImageResponse:

@@ -310,6 +310,7 @@ class OfferedDisk(_message.Message):
     CONNECTIONS_BLOB_FIELD_NUMBER: _builtins.int
     AUTHORITY_FIELD_NUMBER: _builtins.int
     LAYERS_FIELD_NUMBER: _builtins.int
+    BEGAN_WITH_DISK_FIELD_NUMBER: _builtins.int
     blob: _builtins.str
     """Id of its blob. Empty if there is no disk, because no sandbox has started with it."""
     image: _builtins.str
@@ -318,6 +319,8 @@ class OfferedDisk(_message.Message):
     """For a sandbox: id of the blob with its log of connections. Empty if the log is."""
     authority: _builtins.bytes
     """For a saved sandbox: key and certificate of the authority that its programs trust for its proxy."""
+    began_with_disk: _builtins.bool
+    """For a sandbox: whether its new disk had files of the snapshot that these layers lack."""
     @_builtins.property
     def layers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For a sandbox: ids of the layers of a snapshot on which its disk lies, the lowest first."""
@@ -330,10 +333,11 @@ class OfferedDisk(_message.Message):
         connections_blob: _builtins.str = ...,
         authority: _builtins.bytes = ...,
         layers: _abc.Iterable[_builtins.str] | None = ...,
+        began_with_disk: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authority", b"authority", "blob", b"blob", "connections_blob", b"connections_blob", "image", b"image", "layers", b"layers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authority", b"authority", "began_with_disk", b"began_with_disk", "blob", b"blob", "connections_blob", b"connections_blob", "image", b"image", "layers", b"layers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,6 +15,7 @@ from tests.integration.agent.steps import (
     DELETED,
     FAILED,
     READY,
+    failure,
     pause,
     wait_until_removed,
 )
@@ -70,6 +71,17 @@ async def test_copies_start_with_the_files_and_change_only_their_own(
     await control_plane.halt(f"{sandbox}a", grace_s=0)
     await control_plane.start_again(f"{sandbox}a")
     assert await read(agent, f"{sandbox}a") == f"{sandbox}a"
+
+
+async def test_a_diff_has_only_what_programs_have_changed_or_says_why_there_is_none(
+    agent: AgentProcess, sandbox: str
+) -> None:
+    await write(agent, sandbox, "text")
+    if (await save(agent, sandbox, "compared", without_memory=True)).has_disk:
+        assert (await failure(agent.changed_paths(sandbox))).reason == "FILES_IN_DISK"
+    else:
+        assert await agent.changed_paths(sandbox) == ["/opt/file"]
+    await remove(agent, "compared")
 
 
 async def test_forks_have_their_own_names(

@@ -303,10 +303,30 @@ def test_connections_of_a_sandbox_show_the_missing_option(page: Page, served: Ga
     served.call("DELETE", "sandboxes/asking?force=true")
 
 
+def test_changes_of_a_sandbox_and_of_a_snapshot_show_their_lines(
+    page: Page, served: Gateway, sandbox: Sandbox
+) -> None:
+    served.call("PUT", f"sandboxes/{sandbox.id}/files?path=/tmp/plan", b"first\n")
+    served.call("POST", "snapshots", {"sandbox": sandbox.id, "name": "planned"})
+    served.call("PUT", f"sandboxes/{sandbox.id}/files?path=/tmp/plan", b"<b>second</b>\n")
+    page.goto(f"/#/sandboxes/{sandbox.id}")
+    click(page, "Changes", "link")
+    page.get_by_role("row", name="Added /tmp/plan").wait_for()
+    page.get_by_label("Since").select_option("planned")
+    page.get_by_role("row", name="Changed /tmp/plan").wait_for()
+    click(page, "/tmp/plan")
+    expect(page.locator("pre")).to_contain_text("-first\n+<b>second</b>")
+    page.goto("/#/snapshots")
+    click(page, "planned", "link")
+    click(page, "/tmp/plan")
+    expect(page.locator("pre")).to_contain_text("+first")
+    served.call("DELETE", "snapshots/planned")
+
+
 def test_pages_are_accessible(page: Page, sandbox: Sandbox) -> None:
     own = f"sandboxes/{sandbox.id}"
     page.emulate_media(reduced_motion="reduce")  # a text that fades in has little contrast
-    for path in ("", own, f"{own}/files", "images", "tokens"):
+    for path in ("", own, f"{own}/files", f"{own}/changes", "images", "tokens"):
         page.goto(f"/#/{path}")
         page.locator("h1").first.wait_for()
         page.locator(".loading").wait_for(state="detached")

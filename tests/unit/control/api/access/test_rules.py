@@ -26,6 +26,8 @@ _ADDED = {
         DeleteRecording
         DeleteVolume ListSecrets PullImage ImportImage ExportImage CommitSandbox ListLogins
         ForkSandbox RestoreSandbox
+        ListChanges ReadChanges ReadSnapshotFile ListSnapshotFiles StatSnapshotFile
+        ReadSnapshotArchive
     """,
     Role.ADMIN: """
         ListTokens CreateToken RotateToken RevokeToken CreateSecret DeleteSecret DeleteImage

@@ -1,0 +1,260 @@
+"""The service that reads the files of snapshots, and compares them."""
+
+import contextlib
+import errno
+import os
+import stat
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
+from typing import Any, Final, TypeVar
+
+import grpc.aio
+from google.protobuf.message import Message
+from prism.sandbox.v1 import sandbox_pb2
+from prism.snapshot.v1 import files_pb2 as pb
+from prism.snapshot.v1 import files_pb2_grpc
+
+from prism_agent import limits
+from prism_agent.api.views import Reading, State, Views
+from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
+from prism_agent.data.views.archives import write_archive
+from prism_agent.data.views.diff import Comparison, Difference, walk
+from prism_agent.data.views.patch import Binaries, write_patch
+from prism_agent.data.views.view import PATH_BYTES_MAX, Node, View
+from prism_agent.runtime.node_files.errors import translate_os_errors
+from prism_contract.errors import InvalidArgumentError, WrongStateError
+from prism_contract.limits import CHUNK_BYTES_MAX, KIB
+from prism_contract.names import shorten
+
+_Context = grpc.aio.ServicerContext[Any, Any]
+_Response = TypeVar("_Response")
+#: Size of the paths in one message with changes, and what each change counts beside its path.
+_CHANGES_BYTES, _CHANGE_BYTES = 128 * KIB, 32
+#: The years 1 to 9999, which a Timestamp can have.
+_TIME_NS_MIN, _TIME_NS_MAX = -62_135_596_800 * 10**9, 253_402_300_799 * 10**9
+_TYPES: Final = {
+    stat.S_IFREG: sandbox_pb2.FILE_TYPE_REGULAR,
+    stat.S_IFDIR: sandbox_pb2.FILE_TYPE_DIRECTORY,
+    stat.S_IFLNK: sandbox_pb2.FILE_TYPE_SYMLINK,
+}
+_BINARIES: Final = {
+    pb.CHANGES_FORMAT_UNSPECIFIED: Binaries.ENCODED,
+    pb.CHANGES_FORMAT_PATCH: Binaries.ENCODED,
+    pb.CHANGES_FORMAT_PATCH_AS_TEXT: Binaries.AS_TEXT,
+    pb.CHANGES_FORMAT_PATCH_WITHOUT_BINARIES: Binaries.NAMED,
+}
+#: Errors that say something about the path in a request.
+_OF_PATHS: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES})
+
+
+class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
+    """Serves control nodes. Requests name a sandbox by its id, and a snapshot by its reference."""
+
+    def __init__(self, views: Views) -> None:
+        self._views = views
+
+    async def ListChanges(  # type: ignore[override]  # uses context.write and yields nothing
+        self, request: pb.ListChangesRequest, context: _Context
+    ) -> None:
+        """Stream the paths that differ."""
+
+        def responses(comparison: Comparison, path: bytes) -> Iterator[pb.ListChangesResponse]:
+            response, size, top = pb.ListChangesResponse(), 0, path.rstrip(b"/")
+            for found in comparison.below(path):
+                whole = top + b"/" + found.path if found.path else path
+                response.changes.append(_change(whole, found))
+                if (size := size + len(whole) + _CHANGE_BYTES) > _CHANGES_BYTES:
+                    yield response
+                    response, size = pb.ListChangesResponse(), 0
+            yield response
+
+        await self._compare(request, context, responses)
+
+    async def ReadChanges(  # type: ignore[override]  # uses context.write and yields nothing
+        self, request: pb.ReadChangesRequest, context: _Context
+    ) -> None:
+        """Stream a patch or an archive."""
+        if request.format != pb.CHANGES_FORMAT_TAR and request.format not in _BINARIES:
+            raise InvalidArgumentError(f"format: {request.format} is unknown", field="format")
+
+        def responses(comparison: Comparison, path: bytes) -> Iterator[pb.ReadChangesResponse]:
+            if request.format in _BINARIES:
+                parts = write_patch(comparison, path, _BINARIES[request.format])
+            else:
+                files = (
+                    (name or path.rpartition(b"/")[2], new)
+                    for name, _, new in comparison.below(path)
+                    if new is not None and (name or not new.is_directory)
+                )
+                parts = write_archive(comparison.new, files)
+            return (pb.ReadChangesResponse(data=data) for data in _joined(parts))
+
+        await self._compare(request, context, responses)
+
+    async def _compare(
+        self,
+        request: pb.ListChangesRequest | pb.ReadChangesRequest,
+        context: _Context,
+        responses: Callable[[Comparison, bytes], Iterator[_Response]],
+    ) -> None:
+        def compare() -> Generator[_Response, None, None]:
+            yield from responses(reading.compare(old, new), _absolute(new, path))
+
+        path = _checked(request.path.encode() or b"/")
+        async with self._reading(request.sandbox, request.snapshot, path) as reading:
+            since = await reading.snapshot(request.since) if request.since else None
+            if request.sandbox:
+                new, record = await reading.sandbox(request.sandbox)
+                old = since or await reading.start_of(new, record)
+            else:
+                new = await reading.snapshot(request.snapshot)
+                old = since or State(new.image, (), new.spec)
+            await reading.send(compare(), context.write)
+
+    async def ReadSnapshotFile(  # type: ignore[override]  # uses context.write and yields nothing
+        self, request: pb.ReadSnapshotFileRequest, context: _Context
+    ) -> None:
+        """Stream a regular file."""
+        if request.offset < 0:
+            raise InvalidArgumentError("offset: must not be negative", field="offset")
+
+        async def send(response: bytes) -> None:
+            await context.write(sandbox_pb2.ReadFileResponse(data=response))
+
+        def read(view: View, path: bytes) -> Generator[bytes, None, None]:
+            if not stat.S_ISREG((node := view.resolve(path)).file.mode):
+                what = "a directory" if node.is_directory else "not a regular file"
+                text = f"{shorten(request.path)}: this is {what}"
+                raise WrongStateError(text, field="path", reason="FILE_NOT_REGULAR")
+            with view.open(node) as content:
+                yield from content.blocks(request.offset, node.file.size - request.offset)
+
+        async with self._opened(request.snapshot, request.path.encode()) as (reading, view, path):
+            await reading.send(read(view, path), send)
+
+    async def ReadSnapshotArchive(  # type: ignore[override]  # uses context.write, yields nothing
+        self, request: pb.ReadSnapshotArchiveRequest, context: _Context
+    ) -> None:
+        """Stream a file or a directory as an archive."""
+        name = request.name
+        if b"/" in name or 0 in name or name in (b".", b"..") or len(name) > PATH_BYTES_MAX:
+            raise InvalidArgumentError("name: is not the name of a file", field="name")
+
+        def read(view: View, path: bytes) -> Generator[Message, None, None]:
+            top = view.resolve(path if name else path + b"/")
+            for data in _joined(write_archive(view, walk(view, top, name))):
+                yield sandbox_pb2.ReadArchiveResponse(data=data)
+
+        async with self._opened(request.snapshot, request.path) as (reading, view, path):
+            await reading.send(read(view, path), context.write)
+
+    async def ListSnapshotFiles(
+        self, request: pb.ListSnapshotFilesRequest, context: _Context
+    ) -> sandbox_pb2.ListFilesResponse:
+        """Return the entries of a directory."""
+
+        def read() -> sandbox_pb2.ListFilesResponse:
+            response, size, top = sandbox_pb2.ListFilesResponse(), 0, path.rstrip(b"/") + b"/"
+            for node in view.children(view.resolve(top)):
+                response.files.append(info := _info(top + node.path.rpartition(b"/")[2], node))
+                size += info.ByteSize()
+                if len(response.files) > limits.LIST_ENTRIES_MAX or size > limits.LIST_BYTES_MAX:
+                    raise WrongStateError(
+                        f"{shorten(request.path)} has too many entries for a list: download it",
+                        field="path",
+                        reason="TOO_MANY_FILES",
+                    )
+            return response
+
+        async with self._opened(request.snapshot, request.path.encode()) as (reading, view, path):
+            return await reading.run(read)
+
+    async def StatSnapshotFile(
+        self, request: pb.StatSnapshotFileRequest, context: _Context
+    ) -> sandbox_pb2.FileInfo:
+        """Return the type, size, mode and time of a path."""
+        async with self._opened(request.snapshot, request.path.encode()) as (reading, view, path):
+            return await reading.run(lambda: _info(path, view.resolve(path, follows=False)))
+
+    @contextlib.asynccontextmanager
+    async def _opened(
+        self, reference: str, path: bytes
+    ) -> AsyncIterator[tuple[Reading, View, bytes]]:
+        """Return the files of a snapshot, and the absolute form of a path."""
+        async with self._reading("", reference, _checked(path)) as reading:
+            state = await reading.snapshot(reference)
+            yield reading, await reading.run(lambda: reading.view(state)), _absolute(state, path)
+
+    @contextlib.asynccontextmanager
+    async def _reading(
+        self, sandbox_id: str, reference: str, path: bytes
+    ) -> AsyncIterator[Reading]:
+        """Do what `Views.reading` does, with errors for the client who has asked for a path."""
+        try:
+            async with self._views.reading(sandbox_id, reference) as reading:
+                yield reading
+        except OSError as error:
+            if error.errno in _OF_PATHS:
+                with translate_os_errors(_text(path)):
+                    raise
+            text = error.strerror or str(error)
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise SnapshotDiskFullError(f"the node cannot store the changes: {text}") from None
+            shown = b"/" + error.filename if isinstance(error.filename, bytes) else path
+            reason = "FILE_" + errno.errorcode.get(error.errno or 0, "ERROR")
+            raise WrongStateError(f"{shorten(_text(shown))}: {text}", reason=reason) from None
+
+
+def _checked(path: bytes) -> bytes:
+    if not path or 0 in path or len(path) > PATH_BYTES_MAX:
+        text = f"path: {shorten(_text(path))} is not a path, such as /workspace/main.py"
+        raise InvalidArgumentError(text, field="path")
+    return path
+
+
+def _absolute(state: State, path: bytes) -> bytes:
+    whole = os.path.join(b"/", os.fsencode(state.image.config.working_directory), path)
+    return b"/" + b"/".join(name for name in whole.split(b"/") if name not in (b"", b"."))
+
+
+def _text(path: bytes) -> str:
+    return path.decode(errors="replace")
+
+
+def _type(node: Node | None) -> sandbox_pb2.FileType.ValueType:
+    return _TYPES.get(stat.S_IFMT(node.file.mode) if node else 0, sandbox_pb2.FILE_TYPE_OTHER)
+
+
+def _change(path: bytes, found: Difference) -> pb.Change:
+    text, kind = _text(path), pb.CHANGE_TYPE_CHANGED
+    if found.old is None or found.new is None:
+        kind = pb.CHANGE_TYPE_ADDED if found.old is None else pb.CHANGE_TYPE_REMOVED
+    raw = b"" if text.encode() == path else path
+    return pb.Change(path=text, type=kind, file_type=_type(found.new or found.old), raw_path=raw)
+
+
+def _info(path: bytes, node: Node) -> sandbox_pb2.FileInfo:
+    file = node.file
+    info = sandbox_pb2.FileInfo(
+        path=_text(path),
+        type=_type(node),
+        size_bytes=file.size or len(file.target),
+        mode=stat.S_IMODE(file.mode),
+        link_target=_text(file.target[:PATH_BYTES_MAX]),
+        owner=str(file.uid),
+        group=str(file.gid),
+        user_id=file.uid,
+        group_id=file.gid,
+    )
+    info.modify_time.FromNanoseconds(min(max(file.modified_ns, _TIME_NS_MIN), _TIME_NS_MAX))
+    return info
+
+
+def _joined(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the same data in parts that fill a message."""
+    held = bytearray()
+    for part in parts:
+        held += part
+        while len(held) >= CHUNK_BYTES_MAX:
+            yield bytes(held[:CHUNK_BYTES_MAX])
+            del held[:CHUNK_BYTES_MAX]
+    yield bytes(held)

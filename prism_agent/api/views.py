@@ -1,0 +1,219 @@
+"""Opens the files of sandboxes and snapshots as views, and reads them in threads."""
+
+import asyncio
+import contextlib
+import copy
+import errno
+import os
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, TypeVar
+
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent.api.snapshots import hold_files
+from prism_agent.data.disks.volumes import own_directory
+from prism_agent.data.images.changes import MOUNT_POINTS, OF_THE_SANDBOX
+from prism_agent.data.images.image import Image
+from prism_agent.data.images.store import ImageStore
+from prism_agent.data.images.worker.process import WorkerTurns, on_stop
+from prism_agent.data.snapshots.snapshot import SnapshotNotFoundError, key_of, plain_name
+from prism_agent.data.snapshots.source import ImagesAndSnapshots
+from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.snapshots.tree import MOUNTS, join
+from prism_agent.data.views.diff import Comparison
+from prism_agent.data.views.image import ImageFiles
+from prism_agent.data.views.view import Layout, View
+from prism_agent.runtime import layout
+from prism_agent.sandboxes.handle import parse_spec
+from prism_agent.sandboxes.manager import SandboxManager
+from prism_agent.secrets.trust import TRUST_DIRECTORY
+from prism_agent.storage.record import Record
+from prism_contract.errors import (
+    NotLeaderError,
+    PermissionDeniedError,
+    PrismError,
+    WrongStateError,
+)
+from prism_contract.image_names import split_owner
+from prism_contract.names import SECRETS_DIRECTORY
+from prism_daemon_base.fairness import SharedSlots
+from prism_daemon_base.objects import files_in_disk
+
+#: Calls that have views open, each with its trees and mounts. One project can have half of them.
+_CALLS_MAX: Final = 32
+#: Threads that read views. More would mostly wait for each other, and delay the event loop.
+_THREADS_MAX: Final = 4
+_DEFAULTS: Final = {os.fsencode(name): mode for name, mode in layout.MOUNT_POINTS.items()}
+#: What Prism writes or mounts in each sandbox. These paths are not resolved: with a link, a sandbox
+#: could hide other changes.
+_OF_PRISM: Final = OF_THE_SANDBOX | MOUNT_POINTS | {
+    os.fsencode(each.strip("/")) for each in (TRUST_DIRECTORY, SECRETS_DIRECTORY)
+}  # fmt: skip
+_Result = TypeVar("_Result")
+
+
+@dataclass(frozen=True, slots=True)
+class State:
+    """The files of a sandbox at one moment. Its image and its layers are held.
+
+    Attributes:
+        blobs: The layers on top of the image, the lowest first.
+        spec: Of the sandbox.
+    """
+
+    image: Image
+    blobs: Sequence[str]
+    spec: sandbox_pb2.SandboxSpec
+
+
+class Views:
+    """Opens the files of the sandboxes and the snapshots of this node.
+
+    Args:
+        snapshots: Its snapshots.
+        sandboxes: Its sandboxes.
+        images: Gets snapshots and their images from other nodes.
+        store: Its container images.
+    """
+
+    def __init__(
+        self,
+        snapshots: SnapshotStore,
+        sandboxes: SandboxManager,
+        images: ImagesAndSnapshots,
+        store: ImageStore,
+    ) -> None:
+        self.snapshots, self.sandboxes, self.images, self.store = (
+            snapshots,
+            sandboxes,
+            images,
+            store,
+        )
+        self.threads = WorkerTurns(_THREADS_MAX)
+        self._calls = SharedSlots(_CALLS_MAX)
+
+    @contextlib.asynccontextmanager
+    async def reading(self, sandbox_id: str, reference: str) -> AsyncIterator["Reading"]:
+        """Wait for the turn of a call about a sandbox, or else about a snapshot."""
+        owner = split_owner(reference)[0].partition(".")[0]  # the name of its project
+        if (sandbox := self.sandboxes.reconciler.sandboxes.get(sandbox_id)) is not None:
+            owner = sandbox.wanted.project
+        async with self._calls.turn(owner), contextlib.AsyncExitStack() as held:
+            yield Reading(self, owner, held)
+
+
+class Reading:
+    """What one call has open. Its coroutines raise a PrismError or an OSError."""
+
+    def __init__(self, views: Views, owner: str, held: contextlib.AsyncExitStack) -> None:
+        self._views, self._owner, self._held = views, owner, held
+        self._layers = views.snapshots.layers
+        self._hold = held.enter_context(self._layers.holding())
+        self._files, self._stop = ImageFiles(), threading.Event()
+        held.push_async_callback(asyncio.to_thread, self._files.close)
+
+    async def snapshot(self, reference: str) -> State:
+        """Return the files of a snapshot. Get them if they are on another node."""
+        views, name = self._views, key_of(reference)
+        try:
+            if (image := views.images.find(reference)) is None:
+                image = await views.images.pull(reference, lambda _: None)
+        except PrismError as error:
+            if error.reason != PermissionDeniedError.reason:
+                raise
+            # The leader does not know of this call. The client repeats it.
+            raise NotLeaderError("the snapshot is not on its node yet", retry_after_s=1.0) from None
+        if (snapshot := views.snapshots.find(name)) is None:
+            raise SnapshotNotFoundError(f"snapshot {plain_name(name)} was removed")
+        if snapshot.has_disk:
+            raise files_in_disk(f"snapshot {plain_name(name)}")
+        state = self._keep(image, snapshot.blobs, snapshot.spec)
+        await views.snapshots.load_rest(snapshot)
+        return state
+
+    async def sandbox(self, sandbox_id: str) -> tuple[State, Record]:
+        """Return the files that a sandbox has now, and its record at that moment."""
+        views = self._views
+        async with hold_files(views.sandboxes, views.snapshots, sandbox_id) as (record, disk):
+            if disk.is_of_guest:
+                raise files_in_disk(f"sandbox {record.wanted.name or sandbox_id}")
+            owner = split_owner(parse_spec(record.wanted.spec).image)[0]
+            if (image := views.images.load(record.image, owner)) is None:
+                raise WrongStateError("the image of the sandbox was removed from its node")
+            saved = await self._layers.save(disk, record.wanted.project, self._hold)
+            blobs = [blob_id for blob_id, _ in saved.layers]
+            return self._keep(image, blobs, record.wanted.spec), copy.copy(record)
+
+    async def start_of(self, state: State, record: Record) -> State:
+        """Return the files with which a sandbox has begun. The arguments are from `sandbox`."""
+        if not record.began_with_disk:
+            return State(state.image, record.layers, state.spec)
+        reference = record.wanted.pin or state.spec.image
+        snapshot = self._views.snapshots.find(key_of(reference))
+        if snapshot is None or snapshot.has_disk:
+            raise WrongStateError(
+                f"sandbox {record.wanted.name} has begun with a copy of a disk, and its node no "
+                "longer has the original: take a snapshot before you change the sandbox, and "
+                "compare with that",
+                reason="START_UNKNOWN",
+            )
+        return await self.snapshot(reference)
+
+    def _keep(self, image: Image, blobs: Sequence[str], spec: bytes) -> State:
+        for blob_id in blobs:
+            self._hold(blob_id)
+        if image.digest:
+            self._held.enter_context(self._views.store.keep(image))
+        return State(image, blobs, parse_spec(spec))
+
+    async def run(self, work: Callable[[], _Result]) -> _Result:
+        """Run a function that uses views. If this is cancelled, the function ends first."""
+
+        def run() -> _Result:
+            on_stop(self._stop.set)
+            return work()
+
+        return await self._views.threads.run(self._owner, run)
+
+    async def send(
+        self, results: Generator[_Result, None, None], write: Callable[[_Result], Awaitable[None]]
+    ) -> None:
+        """Send the results of a generator that uses views. A slow client holds no thread."""
+        with contextlib.closing(results):
+            while (result := await self.run(lambda: next(results, None))) is not None:
+                await write(result)
+
+    # ── in `run` or `send` ──
+
+    def view(self, state: State) -> View:
+        """Return all files of a state."""
+        own = [each for each in state.spec.mounts if not each.file]
+        places = self._real_paths(state, (each.path for each in own))
+        keys = [(join(MOUNTS, own_directory(each.path).encode()), each.no_copy) for each in own]
+        return self._view(state, Layout(_DEFAULTS, dict(zip(places, keys, strict=True))))
+
+    def compare(self, old: State, new: State) -> Comparison:
+        """Return what compares two states."""
+        ignored, prepared = {*_OF_PRISM}, set[bytes]()
+        for state in (old, new):
+            spec, config = state.spec, state.image.config
+            ignored.update(self._real_paths(state, (each.path for each in spec.volumes)))
+            made = *(each.path for each in spec.mounts), config.working_directory, *config.volumes
+            prepared.update(self._real_paths(state, made))
+        return Comparison(self.view(old), self.view(new), ignored, prepared)
+
+    def _real_paths(self, state: State, paths: Iterable[str]) -> list[bytes]:
+        """Resolve paths in the image alone, whose links the sandbox cannot change."""
+        image = self._view(State(state.image, (), state.spec), Layout(_DEFAULTS))
+        return [image.real_path(os.fsencode(each)) for each in paths]
+
+    def _view(self, state: State, where: Layout) -> View:
+        tree, read = self._layers.tree(state.blobs), partial(self._layers.read, state.blobs)
+        return View(self._files, state.image, tree, read, where, self._check_stop)
+
+    def _check_stop(self) -> None:
+        if self._stop.is_set():
+            raise OSError(errno.ECANCELED, "the call was cancelled")

@@ -1,0 +1,191 @@
+"""Finds the paths at which two views differ, at the cost of what their trees have different."""
+
+import errno
+import os
+import stat
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
+
+from prism_agent.data.snapshots.tree import Tree, join
+from prism_agent.data.views.view import Node, View
+
+
+class Difference(NamedTuple):
+    """A path that was added, changed or removed.
+
+    Attributes:
+        path: Relative to the directory that is compared; empty: it is the compared path itself.
+        old: None if it was added.
+        new: None if it was removed.
+    """
+
+    path: bytes
+    old: Node | None
+    new: Node | None
+
+
+class Comparison:
+    """Compares two views. Methods block, and raise the errors of `View`.
+
+    Two files are equal if they have the same type, data, mode, owner and extended attributes. Times
+    and hard links do not count, and neither do the files of a directory for the directory.
+
+    Args:
+        old: The earlier view.
+        new: The later view.
+        ignored: Paths at and below which nothing is a change.
+        prepared: Directories that Prism creates. They and their parents are no change while they
+            have nothing else.
+    """
+
+    def __init__(
+        self,
+        old: View,
+        new: View,
+        ignored: Collection[bytes] = (),
+        prepared: Collection[bytes] = (),
+    ) -> None:
+        self.old, self.new = old, new
+        self._ignored = frozenset(ignored)
+        self._prepared = _with_parents((*ignored, *prepared))
+        #: The directories of the trees in which, or below which, the trees differ.
+        self._touched = _with_parents(_different(old.tree, new.tree))
+        #: What is below a mount does not follow from the directories above it.
+        self._mounts = old.covered | new.covered
+        self._above_mounts = _with_parents(self._mounts)
+
+    def below(self, path: bytes, skipped: bytes = b"") -> Iterator[Difference]:
+        """Yield the differences at and below a path, each directory before what is in it.
+
+        Args:
+            path: A link at its end is followed only if it leads to a directory.
+            skipped: A name under which nothing is compared, in any directory.
+
+        Raises:
+            FileNotFoundError: Neither view has the path.
+        """
+        top = Difference(b"", _find_top(self.old, path), _find_top(self.new, path))
+        if top.old is None and top.new is None:
+            raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
+        way = [iter((top,))]
+        while way:
+            if (pair := next(way[-1], None)) is None:
+                way.pop()
+            # Not `Node.path`: with a link to an ignored directory, a sandbox could hide changes.
+            elif (named := (path + b"/" + pair.path).strip(b"/")) not in self._ignored:
+                if self._differs(pair.old, pair.new, named in self._prepared):
+                    yield pair
+                if _directory(pair.old) or _directory(pair.new):
+                    way.append(self._inside(pair, skipped))
+
+    def _inside(self, pair: Difference, skipped: bytes) -> Iterator[Difference]:
+        old, new = _directory(pair.old), _directory(pair.new)
+        for name in sorted(self._names(old, new) - {skipped}):
+            found = old and self.old.find(old, name), new and self.new.find(new, name)
+            if any(found):
+                yield Difference(join(pair.path, name), *found)
+
+    def _names(self, old: Node | None, new: Node | None) -> set[bytes]:
+        """Return the names under which two directories may differ."""
+        if old is None or new is None or (old.place, old.overlay) != (new.place, new.overlay):
+            return (self.old.names(old) if old else set()) | (self.new.names(new) if new else set())
+        names = self.old.saved_names(old) | self.new.saved_names(new)
+        before, after = self.old.saved(old), self.new.saved(new)
+        if before is not None and after is not None:
+            files = after.files
+            names -= {name for name, file in before.files.items() if files.get(name) == file}
+            if (key := old.key) is not None and key == new.key:
+                both = before.directories & after.directories
+                names -= {name for name in both if join(key, name) not in self._touched}
+        for path in {old.path, new.path} & (self._above_mounts | {b""}):
+            parts = (each.rpartition(b"/") for each in self._above_mounts)
+            names.update(name for above, _, name in parts if above == path)
+        return names
+
+    def _differs(self, old: Node | None, new: Node | None, may_be_prepared: bool) -> bool:
+        if old is None:
+            return new is not None and not (may_be_prepared and self._is_prepared(self.new, new))
+        if new is None:
+            return not (may_be_prepared and self._is_prepared(self.old, old))
+        if _facts(old) != _facts(new):
+            return True
+        if old.place is not None and (old.place, old.key, new.key) == (new.place, None, None):
+            return False
+        return self.old.attributes(old) != self.new.attributes(new) or not self.is_same(old, new)
+
+    def _is_prepared(self, view: View, node: Node) -> bool:
+        waiting = [node]
+        while waiting:
+            if (node := waiting.pop()).path not in self._prepared or not node.is_directory:
+                return False
+            waiting += (each for each in view.children(node) if each.path not in self._ignored)
+        return True
+
+    def is_same(self, old: Node, new: Node) -> bool:
+        """Return whether two files of the same type have the same data, or the same target."""
+        if (old.file.size, old.file.target) != (new.file.size, new.file.target):
+            return False
+        if not stat.S_ISREG(new.file.mode):
+            return True
+        with self.old.open(old) as before, self.new.open(new) as after:
+            # Neither holes nor equal pieces are read.
+            equal = {(it.offset, it.size) for it in {*old.file.pieces} & {*new.file.pieces}}
+            return all(
+                first == second
+                for area in sorted({*before.areas, *after.areas} - equal)
+                for first, second in zip(before.blocks(*area), after.blocks(*area), strict=True)
+            )
+
+
+def _directory(node: Node | None) -> Node | None:
+    return node if node is not None and node.is_directory else None
+
+
+def _facts(node: Node) -> tuple[int, int, int]:
+    # The permissions of a link mean nothing, and overlayfs does not copy them.
+    file = node.file
+    return file.mode | 0o7777 * stat.S_ISLNK(file.mode), file.uid, file.gid
+
+
+def _find_top(view: View, path: bytes) -> Node | None:
+    for follows in (True, False):
+        try:
+            found = view.resolve(path, follows=follows)
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+                raise
+        else:
+            if found.is_directory or not follows:
+                return found
+    return None
+
+
+def _different(old: Tree, new: Tree) -> Iterator[bytes]:
+    """Yield the paths of the directories that are not the same in two trees."""
+    yield from old.keys() - new.keys()
+    for path, directory in new.items():
+        if (earlier := old.get(path)) is not directory and earlier != directory:
+            yield path
+
+
+def _with_parents(paths: Iterable[bytes]) -> set[bytes]:
+    found = set[bytes]()
+    for path in paths:
+        while path and path not in found:
+            found.add(path)
+            path = path.rpartition(b"/")[0]
+    return found
+
+
+def walk(view: View, top: Node, name: bytes) -> Iterator[tuple[bytes, Node]]:
+    """Yield a file, or a directory with all in it, with paths that begin with a name, if any."""
+    way = [iter((top,))]
+    while way:
+        if (node := next(way[-1], None)) is None:
+            way.pop()
+            continue
+        inner = node.path[len(top.path) :].lstrip(b"/")
+        if path := (join(name, inner) if inner else name):
+            yield path, node
+        if node.is_directory:
+            way.append(view.children(node))

@@ -1,0 +1,39 @@
+"""The changed files of a container: `docker diff`."""
+
+import posixpath
+from typing import Final
+
+from prism.snapshot.v1 import files_pb2 as pb
+
+from prism_cli.docker.box import MARK
+from prism_cli.docker.door import Door, route
+from prism_cli.docker.http import Call
+from prism_client.aio.snapshot_files import list_changes
+
+_MODIFIED, _ADDED, _DELETED = range(3)
+_KINDS: Final = {pb.CHANGE_TYPE_ADDED: _ADDED, pb.CHANGE_TYPE_REMOVED: _DELETED}
+
+
+@route("GET", "/containers/{}/changes")
+async def changes(door: Door, call: Call, name: str) -> None:
+    """List the changes in the root file system, which has no mounts.
+
+    As in Docker, each directory above a change counts as modified, and a deleted directory stands
+    for all that was in it.
+    """
+    async with door.container(name).files() as box:
+        found = await list_changes(box.connection, pb.ListChangesRequest(sandbox=box.sandbox.id))
+    left_out, kinds = tuple(f"{each}/" for each in (MARK, *box.targets)), dict[str, int]()
+    for change in found:
+        above = posixpath.dirname(change.path)
+        if change.path == "/" or f"{change.path}/".startswith(left_out):
+            continue
+        kinds[change.path] = _KINDS.get(change.type, _MODIFIED)
+        while above != "/" and above not in kinds:
+            kinds[above], above = _MODIFIED, posixpath.dirname(above)
+    listed = [
+        {"Path": path, "Kind": kind}
+        for path, kind in sorted(kinds.items())
+        if kinds.get(posixpath.dirname(path)) != _DELETED
+    ]
+    call.respond(200, listed)

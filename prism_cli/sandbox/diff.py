@@ -1,0 +1,109 @@
+"""`prismctl sandbox diff`, and what it shares with `prismctl snapshot diff`."""
+
+import sys
+from collections.abc import AsyncIterator
+from typing import Annotated, Any
+
+import typer
+from prism.sandbox.v1.sandbox_pb2 import FILE_TYPE_DIRECTORY
+from prism.snapshot.v1 import files_pb2 as pb
+
+from prism_cli.command import command
+from prism_cli.completion import complete_snapshot
+from prism_cli.sandbox import options
+from prism_cli.settings import Format, Settings
+from prism_cli.terminal.output import spinner, write_all, write_each, write_lines
+from prism_client.aio.options import check_text
+from prism_client.aio.snapshot_files import LETTERS, list_changes, read_changes
+from prism_client.sync.client import Client
+from prism_client.sync.event_loop import iterate, run
+
+ComparedPath = Annotated[
+    str,
+    typer.Argument(
+        metavar="[PATH]",
+        help="Compare only this directory. In a patch or an archive, names are relative to it.",
+    ),
+]
+Since = Annotated[
+    str,
+    typer.Option(
+        "--since",
+        metavar="SNAPSHOT",
+        help="The snapshot with the earlier files.",
+        autocompletion=complete_snapshot,
+    ),
+]
+Patch = Annotated[bool, typer.Option("--patch", help="Print a unified diff, for `git apply`.")]
+Text = Annotated[
+    bool,
+    typer.Option(
+        "--text",
+        help="Print a unified diff in which binary files count as text, for `patch -p1`.",
+    ),
+]
+Tar = Annotated[
+    bool, typer.Option("--tar", help="Write a tar archive with the added and changed files.")
+]
+
+
+@command(
+    "diff",
+    examples=[
+        "prismctl sandbox diff web",
+        "prismctl sandbox diff web /repo --since ready --patch | git apply",
+        "prismctl sandbox diff web /workspace --tar > results.tar",
+    ],
+)
+def diff(
+    settings: Settings,
+    name: options.Name,
+    path: ComparedPath = "/",
+    since: Since = "",
+    patch: Patch = False,
+    text: Text = False,
+    tar: Tar = False,
+) -> None:
+    """List the paths that a sandbox has added (A), changed (C) and deleted (D) since its start.
+
+    Its node compares the files, so no program in the sandbox can hide a change. Times do not count,
+    and neither do volumes.
+    """
+    write_diff(settings, {"sandbox": name, "since": since, "path": path}, patch, text, tar)
+
+
+def write_diff(
+    settings: Settings, given: dict[str, str], patch: bool, text: bool, tar: bool
+) -> None:
+    """Write the changes for the fields of a request, as the flags say."""
+    fields: dict[str, Any] = {key: check_text(key, value) for key, value in given.items()}
+    if tar and (patch or text):
+        raise typer.BadParameter("use either --tar or a patch")
+    if tar and sys.stdout.isatty():
+        raise typer.BadParameter("--tar writes an archive to a terminal: add > FILE or | tar x")
+    with Client(settings.client_config()) as client:
+        if patch or text or tar:
+            request = pb.ReadChangesRequest(**fields, format=pb.CHANGES_FORMAT_TAR)
+            if not tar:
+                request.format = (
+                    pb.CHANGES_FORMAT_PATCH_AS_TEXT if text else pb.CHANGES_FORMAT_PATCH
+                )
+            write_parts(read_changes(client.connection, request))
+            return
+        with spinner("comparing the files"):
+            changes = run(list_changes(client.connection, pb.ListChangesRequest(**fields)))
+    if settings.format is Format.TABLE:
+        write_lines(map(_line, changes))
+    else:
+        write_each(settings.format, changes, (each.path for each in changes))
+
+
+def _line(change: pb.Change) -> str:
+    slash = "/" * (change.file_type == FILE_TYPE_DIRECTORY and change.path != "/")
+    return f"{LETTERS.get(change.type, 'C')} {change.path}{slash}"
+
+
+def write_parts(responses: AsyncIterator[Any]) -> None:
+    """Write the data of responses to standard output."""
+    for response in iterate(responses):
+        write_all(1, response.data)

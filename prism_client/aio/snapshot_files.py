@@ -1,0 +1,337 @@
+"""The files of snapshots, and what has changed in them or in a sandbox."""
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import aclosing
+from typing import Any, Final, Literal
+
+from prism.snapshot.v1 import files_pb2 as pb
+
+from prism_client.aio.connection import Connection, Reconnection, Stubs
+from prism_client.aio.copying import CopyError, CopyResult, resolve_local, run_copy
+from prism_client.aio.images import COPY_TIMEOUT_S
+from prism_client.aio.models import FileInfo
+from prism_client.aio.options import check_text
+from prism_client.errors import ClientError
+from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
+from prism_contract.limits import MIB
+
+Format = Literal["tar", "patch", "text-patch"]
+_FORMATS: Final = {
+    "tar": pb.CHANGES_FORMAT_TAR,
+    "patch": pb.CHANGES_FORMAT_PATCH,
+    "text-patch": pb.CHANGES_FORMAT_PATCH_AS_TEXT,
+}
+#: What stands before a path in a list of changes, as with `docker diff`.
+LETTERS: Final = {
+    pb.CHANGE_TYPE_ADDED: "A",
+    pb.CHANGE_TYPE_CHANGED: "C",
+    pb.CHANGE_TYPE_REMOVED: "D",
+}
+#: Limit for a list of changes or a patch in memory. A sandbox decides how large they are.
+DIFF_BYTES_MAX: Final = 256 * MIB
+
+
+async def _stream(
+    connection: Connection, method: Callable[[Stubs], Any], request: Any
+) -> AsyncGenerator[Any, None]:
+    """Yield the responses of a call, which is repeated only while none has arrived."""
+    reconnection, has_begun = Reconnection(connection), False
+    while True:
+        # The node may first have to read a sandbox, or to get a snapshot.
+        responses: Any = connection.stream(method, request, silence_s=_timeout_s(connection))
+        try:
+            async with aclosing(responses):
+                async for response in responses:
+                    has_begun = True
+                    yield response
+            return
+        except PrismError as error:
+            if has_begun:
+                raise
+            await reconnection.wait(error)
+
+
+def _timeout_s(connection: Connection) -> float:
+    return max(connection.timeout_s, COPY_TIMEOUT_S)
+
+
+async def list_changes(
+    connection: Connection, request: pb.ListChangesRequest, limit: int = DIFF_BYTES_MAX
+) -> list[pb.Change]:
+    """Return the paths that differ.
+
+    Raises:
+        ClientError: They have more than `limit` bytes; the reason is DIFF_TOO_LARGE.
+    """
+    changes: list[pb.Change] = []
+    size = 0
+    stream = _stream(connection, lambda stubs: stubs.snapshot_files.ListChanges, request)
+    async with aclosing(stream):
+        async for response in stream:
+            if (size := size + response.ByteSize()) > limit:
+                text = "too many paths have changed: compare only one directory"
+                raise ClientError(text, reason="DIFF_TOO_LARGE")
+            changes += response.changes
+    return changes
+
+
+def read_changes(
+    connection: Connection, request: pb.ReadChangesRequest
+) -> AsyncGenerator[pb.ReadChangesResponse, None]:
+    """Yield a patch or an archive in parts."""
+    return _stream(connection, lambda stubs: stubs.snapshot_files.ReadChanges, request)
+
+
+async def read_patch(
+    connection: Connection, request: pb.ReadChangesRequest, limit: int | None
+) -> str:
+    """Return a patch in UTF-8. The errors are those of `list_changes`."""
+    data = await _join(read_changes(connection, request), limit, "the patch", "DIFF_TOO_LARGE")
+    return data.decode(errors="replace")
+
+
+def read_snapshot_file(connection: Connection, name: str, path: str) -> AsyncGenerator[Any, None]:
+    """Yield the responses with the data of a file in a snapshot."""
+    request = pb.ReadSnapshotFileRequest(snapshot=name, path=check_text("path", path))
+    return _stream(connection, lambda stubs: stubs.snapshot_files.ReadSnapshotFile, request)
+
+
+def path_of(change: pb.Change) -> str:
+    """Return a path with surrogates for the bytes that are not UTF-8, as `os.listdir` does."""
+    return change.raw_path.decode(errors="surrogateescape") or change.path
+
+
+async def _join(
+    responses: AsyncGenerator[Any, None], limit: int | None, subject: str, reason: str
+) -> bytes:
+    parts, size = list[bytes](), 0
+    async with aclosing(responses):
+        async for response in responses:
+            parts.append(response.data)
+            size += len(response.data)
+            if limit is not None and size > limit:
+                raise ClientError(f"{subject} is larger than {limit} bytes", reason=reason)
+    return b"".join(parts)
+
+
+async def compare(
+    connection: Connection, since: str, path: str, *, sandbox: str = "", snapshot: str = ""
+) -> "AsyncDiff":
+    """Return the changes in a sandbox or in a snapshot."""
+    request = pb.ListChangesRequest(
+        sandbox=sandbox,
+        snapshot=snapshot,
+        since=check_text("since", since),
+        path=check_text("path", path),
+    )
+    return AsyncDiff(connection, request, await list_changes(connection, request))
+
+
+class AsyncDiff:
+    """What has changed in a sandbox or a snapshot. It is false if nothing has.
+
+    The lists have absolute paths, also those of all files in a new or removed directory. For a
+    sandbox, `patch` and `save` look at its files again: to get one moment, compare a snapshot.
+    """
+
+    def __init__(
+        self, connection: Connection, request: pb.ListChangesRequest, changes: Iterable[pb.Change]
+    ) -> None:
+        self._connection = connection
+        self._request = request
+        self._paths: dict[int, list[str]] = {kind: [] for kind in pb.ChangeType.values()}
+        for change in changes:
+            self._paths.get(change.type, self._paths[pb.CHANGE_TYPE_CHANGED]).append(
+                path_of(change)
+            )
+
+    def __repr__(self) -> str:
+        counts = (
+            f"{len(self.added)} added, {len(self.changed)} changed, {len(self.removed)} removed"
+        )
+        return f"<{type(self).__name__}: {counts}>"
+
+    def __bool__(self) -> bool:
+        return any(self._paths.values())
+
+    @property
+    def added(self) -> list[str]:
+        """The new paths."""
+        return self._paths[pb.CHANGE_TYPE_ADDED]
+
+    @property
+    def changed(self) -> list[str]:
+        """The paths with other contents, or another type, mode, owner or extended attribute."""
+        return self._paths[pb.CHANGE_TYPE_CHANGED]
+
+    @property
+    def removed(self) -> list[str]:
+        """The paths that are gone."""
+        return self._paths[pb.CHANGE_TYPE_REMOVED]
+
+    async def patch(self, path: str = "", *, limit: int | None = DIFF_BYTES_MAX) -> str:
+        """Return the changes as a unified diff, for `git apply`. It has nothing below `.git`.
+
+        Args:
+            path: Only this directory, to which the names are then relative. Default: that of
+                `diff`.
+            limit: The largest size to accept, in bytes.
+
+        Raises:
+            ClientError: The patch is larger than `limit`; the reason is DIFF_TOO_LARGE.
+            WrongStateError: A file has more than 256 MiB; the reason is FILE_EFBIG.
+        """
+        return await read_patch(self._connection, self._as(path, "patch"), limit)
+
+    async def save(
+        self, destination: str | os.PathLike[str], path: str = "", *, format: Format = "tar"
+    ) -> None:
+        """Write the changes to a file of this machine. After an error, it is incomplete.
+
+        Args:
+            destination: Path of the file.
+            path: As for `patch`.
+            format: "tar": an archive with all that was added or changed. "patch": as `patch`
+                returns it. "text-patch": binary files are compared line by line too, which the
+                program `patch` needs.
+        """
+        request = self._as(path, format)
+        try:
+            async with aclosing(read_changes(self._connection, request)) as responses:
+                file = await asyncio.to_thread(open, resolve_local(destination), "wb")
+                with file:
+                    async for response in responses:
+                        await asyncio.to_thread(file.write, response.data)
+        except OSError as error:
+            raise ClientError(f"{destination}: {error.strerror}") from None
+
+    def _as(self, path: str, form: Format) -> pb.ReadChangesRequest:
+        if form not in _FORMATS:
+            raise InvalidArgumentError(f"format: use one of {', '.join(_FORMATS)}", field="format")
+        compared = self._request
+        return pb.ReadChangesRequest(
+            sandbox=compared.sandbox,
+            snapshot=compared.snapshot,
+            since=compared.since,
+            path=check_text("path", path) or compared.path,
+            format=_FORMATS[form],
+        )
+
+
+class AsyncSnapshotFiles:
+    """The files of a snapshot. A node reads them, and starts no sandbox for that.
+
+    A relative path begins in the working directory of the image. Errors are those of the files of a
+    sandbox. For the snapshot of a virtual machine, the reason is FILES_IN_DISK.
+    """
+
+    def __init__(self, connection: Connection, name: str) -> None:
+        self._connection = connection
+        self._name = name
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self._name}>"
+
+    async def read(self, path: str) -> str:
+        """Return the contents of a text file in UTF-8.
+
+        Raises:
+            ClientError: The file is not text; the reason is FILE_NOT_TEXT. Use `read_bytes`.
+        """
+        try:
+            return (await self.read_bytes(path)).decode()
+        except UnicodeDecodeError as error:
+            raise ClientError(
+                f"{path} is not text in UTF-8 ({error}): use read_bytes", reason="FILE_NOT_TEXT"
+            ) from None
+
+    async def read_bytes(self, path: str, *, limit: int | None = None) -> bytes:
+        """Return the contents of a file.
+
+        Args:
+            path: Path of the file.
+            limit: The largest size to accept, in bytes.
+
+        Raises:
+            ClientError: The file is larger than `limit`; the reason is FILE_TOO_LARGE.
+        """
+        responses = read_snapshot_file(self._connection, self._name, path)
+        return await _join(responses, limit, path, "FILE_TOO_LARGE")
+
+    async def list(self, path: str) -> list[FileInfo]:
+        """Return the entries of a directory, in order of their names; at most 10,000."""
+        request = pb.ListSnapshotFilesRequest(snapshot=self._name, path=check_text("path", path))
+        answer = await self._call(lambda stubs: stubs.snapshot_files.ListSnapshotFiles, request)
+        return [FileInfo.from_proto(each) for each in answer.files]
+
+    async def stat(self, path: str) -> FileInfo:
+        """Return the attributes of a path. A symbolic link is not followed."""
+        request = pb.StatSnapshotFileRequest(snapshot=self._name, path=check_text("path", path))
+        answer = await self._call(lambda stubs: stubs.snapshot_files.StatSnapshotFile, request)
+        return FileInfo.from_proto(answer)
+
+    async def exists(self, path: str) -> bool:
+        """Return whether there is a file, a directory or a symbolic link at the path."""
+        try:
+            await self.stat(path)
+        except NotFoundError as error:
+            if error.reason != "FILE_NOT_FOUND":
+                raise  # the snapshot does not exist
+            return False
+        return True
+
+    async def download(
+        self, path: str, destination: str | os.PathLike[str], *, check: bool = True
+    ) -> CopyResult:
+        """Copy a file or a directory to this machine, as `Files.download` does for a sandbox."""
+        name, target = self._name, os.fspath(destination)
+        await self.stat("/")  # a copy does not wait while a node gets the snapshot
+        result = await run_copy(
+            self._connection, lambda it: it.download(name, path, target, is_snapshot=True)
+        )
+        if check and result.failed:
+            raise CopyError(result)
+        return result
+
+    async def _call(self, method: Callable[[Stubs], Any], request: Any) -> Any:
+        return await self._connection.call(method, request, _timeout_s(self._connection))
+
+
+class AsyncSnapshot(str):
+    """The name of a snapshot, with which you can also read and compare its files.
+
+    Example:
+        step = await sandbox.snapshot()
+        print(await step.files.read("/repo/main.py"))
+    """
+
+    _connection: Connection
+
+    def __new__(cls, name: str, connection: Connection) -> "AsyncSnapshot":
+        """Return the name of a snapshot in the region of a connection."""
+        made = super().__new__(cls, name)
+        made._connection = connection
+        return made
+
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        # A connection can be neither copied nor sent to another process.
+        return str, (str(self),)
+
+    @property
+    def files(self) -> AsyncSnapshotFiles:
+        """Its files."""
+        return AsyncSnapshotFiles(self._connection, str(self))
+
+    async def diff(self, since: str = "", *, path: str = "/") -> AsyncDiff:
+        """Return what is different in this snapshot.
+
+        Args:
+            since: Name of the snapshot with the earlier files. Default: its image.
+            path: Compare only this directory or file.
+
+        Raises:
+            WrongStateError: One of them is of a virtual machine; the reason is FILES_IN_DISK.
+        """
+        return await compare(self._connection, since, path, snapshot=str(self))

@@ -1,0 +1,103 @@
+// The files that a sandbox or a snapshot has added, changed and removed.
+import { useState } from "preact/hooks";
+import { address, getAll, type Query, request, watch } from "../api";
+import { count } from "../format";
+import { useData } from "../state";
+import { Empty, Loading, Problem } from "../ui";
+
+interface Change {
+  path: string;
+  type: string;
+  fileType?: string;
+  rawPath?: string;
+}
+
+/** A sandbox decides how many changes it has, and how large they are. A page must stay usable. */
+const ROWS_MAX = 1000;
+const PATCH_LENGTH_MAX = 200_000;
+const DATA = "/v1/changes/data";
+const TYPES: Record<string, [title: string, colour: string]> = {
+  CHANGE_TYPE_ADDED: ["Added", "good"],
+  CHANGE_TYPE_REMOVED: ["Removed", "bad"],
+};
+
+/** `of` has the field `sandbox` or `snapshot`. `start` names what it is compared with by default. */
+export function Changes({ of, start }: { of: Query; start: string }) {
+  const [since, setSince] = useState("");
+  const [path, setPath] = useState("/");
+  const [shown, setShown] = useState("");
+  const query = { ...of, since, path };
+  const snapshots = useData((signal) => getAll<{ snapshots?: { name: string }[] }>("/v1/snapshots", "snapshots", signal), "");
+  const { data, error, reload } = useData(async (signal) => {
+    const found = { rows: [] as Change[], total: 0 };
+    await watch<{ changes?: Change[] }>("/v1/changes", query, signal, ({ changes = [] }) => {
+      found.rows.push(...changes.slice(0, ROWS_MAX - found.rows.length));
+      found.total += changes.length;
+    });
+    return found;
+  }, JSON.stringify(query));
+  return (
+    <>
+      <div class="compared">
+        <label>
+          Since{" "}
+          <select value={since} onChange={(event) => setSince(event.currentTarget.value)}>
+            <option value="">{start}</option>
+            {snapshots.data?.snapshots?.map(({ name }) => <option key={name} value={name}>{name}</option>)}
+          </select>
+        </label>
+        <label>In <input class="mono" defaultValue="/" onChange={(event) => setPath(event.currentTarget.value || "/")} /></label>
+        <button type="button" onClick={() => { setShown(""); reload(); }}>Compare again</button>
+        <a href={address(DATA, query)} download="changes.patch">Download a patch</a>
+        <a href={address(DATA, { ...query, format: "CHANGES_FORMAT_TAR" })} download="changes.tar">Download the files</a>
+      </div>
+      {error && <Problem error={error} retry={reload} />}
+      {!data && !error && <Loading />}
+      {data && !data.total && <Empty title="Nothing has changed" />}
+      {data && data.total > 0 && (
+        <table class="list changes">
+          <thead><tr><th>Change</th><th>Path</th></tr></thead>
+          <tbody>
+            {data.rows.map((each) => {
+              const [title, colour] = TYPES[each.type] ?? ["Changed", ""];
+              const hasPatch = !each.rawPath && ["FILE_TYPE_REGULAR", "FILE_TYPE_SYMLINK"].includes(each.fileType ?? "");
+              const isShown = shown === each.path;
+              return (
+                <tr>
+                  <td><span class={`state ${colour}`}>{title}</span></td>
+                  <td class="long">
+                    {hasPatch
+                      ? <button type="button" class="link mono" aria-expanded={isShown} onClick={() => setShown(isShown ? "" : each.path)}>{each.path}</button>
+                      : <span class="mono">{each.path}</span>}
+                    {isShown && <Patch query={{ ...query, path: each.path }} />}
+                  </td>
+                </tr>
+              );
+            })}
+          </tbody>
+        </table>
+      )}
+      {data && data.total > ROWS_MAX && <p class="quiet">These are the first {count(ROWS_MAX)} of {count(data.total)}. Compare only one directory to see others.</p>}
+    </>
+  );
+}
+
+function Patch({ query }: { query: Query }) {
+  const { data, error, reload } = useData(async (signal) => {
+    const url = address(DATA, { ...query, format: "CHANGES_FORMAT_PATCH_WITHOUT_BINARIES" });
+    const reader = (await request("GET", url, undefined, signal)).body!.pipeThrough(new TextDecoderStream()).getReader();
+    let text = "";
+    for (let part = await reader.read(); !part.done; part = await reader.read()) {
+      text += part.value;
+      if (text.length > PATCH_LENGTH_MAX) {
+        await reader.cancel();
+        return `${text.slice(0, PATCH_LENGTH_MAX)}\n[The rest is in the download.]`;
+      }
+    }
+    return text || "Its contents are the same.";
+  }, JSON.stringify(query));
+  if (error) return <Problem error={error} retry={reload} />;
+  if (data === undefined) return <Loading />;
+  const colours: Record<string, string> = { "+": "added", "-": "removed" };
+  return <pre>{data.split("\n").map((line) => <span class={colours[line[0]]}>{line}{"\n"}</span>)}</pre>;
+}

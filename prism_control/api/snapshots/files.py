@@ -1,0 +1,161 @@
+"""SnapshotFileService: passes each call on to a node that has the files, or that gets them."""
+
+import contextlib
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from typing import Any, Final
+
+from prism.snapshot.v1 import files_pb2, files_pb2_grpc, snapshot_pb2
+
+from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.image_names import SNAPSHOT, add_owner
+from prism_contract.names import validate_name
+from prism_control.api import validation
+from prism_control.api.agent_calls import call_leader, only, open_call, pass_on, ready_nodes
+from prism_control.api.context import (
+    ApiContext,
+    check_project,
+    current_project,
+    image_owner,
+    latest_machine,
+)
+from prism_control.api.copies.sources import not_found, unreachable
+from prism_control.api.copies.table import CopyTable
+from prism_control.api.forward import Context, time_left_s
+from prism_control.api.snapshots.saving import find_original
+from prism_control.scheduler.views import NodeView
+from prism_control.state.machine import Machine
+from prism_control.state.model import NodeRow
+from prism_control.state.objects import SavedRow
+from prism_daemon_base.objects import files_in_disk
+
+_SERVICE: Final = files_pb2.DESCRIPTOR.services_by_name["SnapshotFileService"]
+#: The fields of requests with the name of a snapshot.
+_NAMES: Final = ("snapshot", "since")
+
+
+def _passed_on(name: str) -> Any:
+    """Return the implementation of a method. The responses of the agent stay encoded."""
+    path = f"/{_SERVICE.full_name}/{name}"
+
+    async def stream(self: "SnapshotFileServicer", request: Any, context: Context) -> Any:
+        async with contextlib.aclosing(self.serve(path, request, context)) as responses:
+            async for response in responses:
+                yield response
+
+    async def answer(self: "SnapshotFileServicer", request: Any, context: Context) -> bytes:
+        return await only(self.serve(path, request, context))
+
+    return stream if _SERVICE.methods_by_name[name].server_streaming else answer
+
+
+class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
+    """Implements SnapshotFileService on a control node."""
+
+    ListChanges = _passed_on("ListChanges")
+    ReadChanges = _passed_on("ReadChanges")
+    ReadSnapshotFile = _passed_on("ReadSnapshotFile")
+    ListSnapshotFiles = _passed_on("ListSnapshotFiles")
+    StatSnapshotFile = _passed_on("StatSnapshotFile")
+    ReadSnapshotArchive = _passed_on("ReadSnapshotArchive")
+
+    def __init__(self, api: ApiContext, copies: CopyTable) -> None:
+        self._api = api
+        self._copies = copies
+
+    async def serve(self, path: str, request: Any, context: Context) -> AsyncGenerator[bytes, None]:
+        """Yield the responses to a call of any method."""
+        names = _check(request)
+        machine = await latest_machine(self._api, context)
+        check_project(machine, current_project())
+        wanted = type(request)()
+        wanted.CopyFrom(request)
+        rows = [_find(machine, name) for name in names.values()]
+        for field, row in zip(names, rows, strict=True):
+            setattr(wanted, field, row.reference)
+        if "snapshot" in names:
+            node = _choose(machine, rows)
+        else:
+            left_s = time_left_s(context)
+            sandbox, node = await find_original(self._api, machine, request.sandbox, left_s)
+            wanted.sandbox = sandbox.id
+        # A node asks the leader for what it lacks, and the leader has to know that it may.
+        lacks = any(node.id not in machine.catalogue.holders(row) for row in rows)
+        if lacks and (leader := await self._api.forwarder.leader_channel(context)):
+            responses = call_leader(leader, path, request, context)
+        else:
+            responses = self._ask(node, path, wanted, rows, context)
+        async with contextlib.aclosing(responses):
+            async for response in responses:
+                yield response
+
+    async def _ask(
+        self, node: NodeRow, path: str, request: Any, rows: Sequence[SavedRow], context: Context
+    ) -> AsyncGenerator[bytes, None]:
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(_with_names(rows))
+            for row in rows:
+                stack.enter_context(self._copies.pulling(node.id, row.reference))
+            call = open_call(self._api.channel_to(node), path, request, context)
+            async with contextlib.aclosing(pass_on(call, node.name)) as responses:
+                async for response in responses:
+                    yield response
+
+
+def _check(request: Any) -> dict[str, str]:
+    """Return the names of the snapshots in a request, by their fields."""
+    names = {field: name for field in _NAMES if (name := getattr(request, field, ""))}
+    if getattr(request, "sandbox", ""):
+        if "snapshot" in names:
+            raise InvalidArgumentError("snapshot: must be empty with sandbox", field="snapshot")
+        validation.check_reference(request.sandbox, "sandbox")
+    elif "snapshot" not in names:
+        other = ", or a sandbox" if hasattr(request, "sandbox") else ""
+        raise InvalidArgumentError(f"snapshot: name a snapshot{other}", field="snapshot")
+    for field, name in names.items():
+        validate_name(name, field)
+    return names
+
+
+def _find(machine: Machine, name: str) -> SavedRow:
+    """Return a snapshot of the current project whose files a node can read."""
+    whole = add_owner(image_owner(machine), SNAPSHOT + name)
+    if (row := machine.catalogue.named(whole)) is None:
+        raise not_found(whole)
+    if snapshot_pb2.Snapshot.FromString(row.details).has_disk:
+        raise files_in_disk(f"snapshot {name}")
+    return row
+
+
+def _choose(machine: Machine, rows: Sequence[SavedRow]) -> NodeRow:
+    """Return the node that has to get the least of some snapshots."""
+    holders = [set(machine.catalogue.holders(row)) for row in rows]
+
+    def rank(node: NodeRow) -> tuple[int, bool]:
+        # The node of the first replica probably has its files in memory.
+        lacking = (row for row, ids in zip(rows, holders, strict=True) if node.id not in ids)
+        return sum(1 + it.size_bytes for it in lacking), node.id != rows[0].node_id
+
+    def can_get(node: NodeRow) -> bool:
+        view = NodeView(node, machine.allocated(node.id), "")
+        pairs = zip(rows, holders, strict=True)
+        # A node reports a new snapshot only after a moment.
+        return all(
+            node.id in ids or node.id == row.node_id or view.gets_image(row.reference)
+            for row, ids in pairs
+        )
+
+    if (node := min(filter(can_get, ready_nodes(machine)), key=rank, default=None)) is None:
+        raise unreachable(machine, rows[0])
+    return node
+
+
+@contextlib.contextmanager
+def _with_names(rows: Sequence[SavedRow]) -> Iterator[None]:
+    """Put the names of snapshots in the place of their ids, in an error of the block."""
+    try:
+        yield
+    except PrismError as error:
+        for row in rows:
+            error.message = error.message.replace(row.reference.rpartition("/")[2], row.plain_name)
+        error.args = (error.message,)
+        raise

@@ -1,0 +1,251 @@
+"""Nodes compare and read the files of sandboxes and snapshots.
+
+PRISM_COPY_ROUNDS and PRISM_COPY_SEED: see `test_exact_copies.py`.
+"""
+
+import ast
+import asyncio
+import json
+import os
+import pickle
+import random
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from prism_client import (
+    AsyncDiff,
+    AsyncSandbox,
+    NotFoundError,
+    Prism,
+    WrongStateError,
+)
+from tests.integration.test_catalogue import BASE, pytestmark, start  # noqa: F401
+from tests.integration.test_commit_of_copies import data_image, run
+from tests.integration.test_exact_copies import PROGRAM, ROUNDS, SEED, python
+
+#: Prints all facts that count for a diff, by the path.
+_FACTS = PROGRAM.partition("\nif __name__")[0] + (
+    """
+found = {}
+for path, it in walk():
+    facts = [it.st_mode, it.st_uid, it.st_gid]
+    if stat.S_ISLNK(it.st_mode):
+        facts.append(os.readlink(path))
+    if stat.S_ISREG(it.st_mode):
+        facts.append(hashlib.sha256(open(path, "rb").read()).hexdigest())
+    if stat.S_ISREG(it.st_mode) or stat.S_ISDIR(it.st_mode):
+        facts += ((name, os.getxattr(path, name)) for name in sorted(os.listxattr(path)))
+    found[os.fsdecode(path)] = facts
+print(ascii(found))
+"""
+)
+Facts = dict[str, list[object]]
+
+
+async def facts(sandbox: AsyncSandbox) -> Facts:
+    found: Facts = ast.literal_eval((await python(sandbox, _FACTS))[0])
+    return found
+
+
+def paths(diff: AsyncDiff) -> tuple[list[str], ...]:
+    return sorted(diff.added), sorted(diff.changed), sorted(diff.removed)
+
+
+def expected(old: Facts, new: Facts) -> tuple[list[str], ...]:
+    changed = [path for path in old.keys() & new.keys() if old[path] != new[path]]
+    return sorted(new.keys() - old.keys()), sorted(changed), sorted(old.keys() - new.keys())
+
+
+#: Removes the paths in one file, and unpacks an archive. Pipes and sockets come with their facts.
+_APPLY = """
+import json, os, shutil, stat, subprocess
+orders = json.load(open("/tmp/orders"))
+for path in reversed(orders["removed"]):
+    (os.rmdir if stat.S_ISDIR(os.lstat(path).st_mode) else os.unlink)(path)
+for path, mode in orders["changed"].items():
+    if not stat.S_ISDIR(os.lstat(path).st_mode):
+        os.unlink(path)
+    elif not stat.S_ISDIR(mode):
+        os.rmdir(path)
+    else:
+        for name in os.listxattr(path):
+            os.removexattr(path, name)
+subprocess.run("tar -xpf /tmp/changes --numeric-owner --xattrs --xattrs-include=* -C /".split(),
+               check=True)
+for path, (mode, uid, gid) in orders["special"].items():
+    os.mknod(path, mode)
+    os.chown(path, uid, gid)
+    os.chmod(path, mode)
+"""
+
+
+@pytest.mark.timeout(120 + 30 * ROUNDS)
+async def test_a_snapshot_and_a_diff_give_the_files_of_the_sandbox_under_random_changes(
+    tmp_path: Path,
+) -> None:
+    choice, archive = random.Random(SEED), tmp_path / "changes"
+    async with start(tmp_path, "one", "two", size=2) as cluster:
+        sandbox = await cluster.prism.create(node_selector={"n": "one"})
+        first = of_image = await facts(sandbox)
+        steps = [(await sandbox.snapshot(), first)]
+        for _ in range(ROUNDS):
+            count = choice.choice((1, 5, 20, 80))
+            await python(sandbox, PROGRAM, "change", choice.randrange(10**9), count)
+            now, (earlier, then) = await facts(sandbox), choice.choice(steps)
+            assert paths(await sandbox.diff()) == expected(first, now)
+            diff = await sandbox.diff(earlier)
+            assert paths(diff) == expected(then, now)
+
+            await diff.save(archive)
+            orders = {
+                "removed": diff.removed,
+                "changed": {path: now[path][0] for path in diff.changed},
+                "special": {
+                    path: now[path]
+                    for path in (*diff.added, *diff.changed)
+                    if oct(now[path][0])[2:-4] in ("1", "14")  # type: ignore[arg-type]
+                },
+            }
+            async with cluster.prism.create(snapshot=earlier) as made:
+                await made.files.write("/tmp/orders", json.dumps(orders))
+                await made.files.write("/tmp/changes", archive.read_bytes())
+                await python(made, _APPLY)
+                assert await facts(made) == now
+
+            steps.append((step := await sandbox.snapshot(), now))
+            assert paths(await step.diff()) == expected(of_image, now)
+            assert paths(await earlier.diff(step)) == expected(now, then)
+            if choice.random() < 0.5:
+                await sandbox.delete()
+                node = {"n": choice.choice(("one", "two"))}
+                sandbox, first = await cluster.prism.create(snapshot=step, node_selector=node), now
+
+
+async def test_only_real_changes_count_and_no_program_of_the_sandbox_is_asked(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one") as cluster:
+        cluster.run(f"image import {data_image(tmp_path / 'image')} {BASE}")
+        cluster.run("volume create shared")
+        cluster.run(
+            f"create box --image {BASE} --volume shared:/mnt/shared --mount /data/moved"
+            " --mount /own/new --mount /data/removed:nocopy"
+        )
+        sandbox = await cluster.prism.connect("box")
+        await run(
+            sandbox,
+            "cd /data; busybox touch first; echo second > second; echo a > /mnt/shared/a;"
+            "echo a > /tmp/a; rm /tmp/a; echo b >> /etc/hosts; busybox chown -h 0 link",
+        )
+        assert paths(await sandbox.diff()) == ([], [], [])
+
+        await run(
+            sandbox,
+            "cd /data; echo Kept > kept; busybox touch -r second kept; busybox chmod 700 first;"
+            "echo b > moved/a; echo c > /own/new/c; busybox mv replaced renamed; rm /bin/busybox",
+        )
+        found = (
+            ["/data/renamed", "/data/renamed/old", "/own", "/own/new", "/own/new/c"],
+            ["/data/first", "/data/kept", "/data/moved/a"],
+            ["/bin/busybox", "/data/replaced", "/data/replaced/old"],
+        )
+        assert paths(await sandbox.diff()) == found
+        assert await (await sandbox.diff(path="/data/moved")).patch() == (
+            "diff --git a/a b/a\nindex ebdbe55..6178079 100644\n--- a/a\n+++ b/a\n"
+            "@@ -1 +1 @@\n-moved/a\n+b\n"
+        )
+        await sandbox.stop()
+        assert paths(await sandbox.diff()) == found
+        assert cluster.run("sandbox diff box /own") == "A /own/\nA /own/new/\nA /own/new/c\n"
+        assert "\n-kept\n+Kept\n" in cluster.run("sandbox diff box /data/kept --patch")
+        with pytest.raises(NotFoundError, match="'/nothing': no such file"):
+            await sandbox.diff(path="/nothing")
+        with pytest.raises(NotFoundError, match="no snapshot 'nothing'"):
+            await sandbox.diff("nothing")
+
+        step = await sandbox.snapshot("step")
+        assert paths(await step.diff()) == found
+        assert await step.files.read("/own/new/c") == "c\n"
+        assert not await (await cluster.prism.create(snapshot=step)).diff()
+        await sandbox.restore(step)
+        await sandbox.files.write("/data/later", "text")
+        assert paths(await sandbox.diff()) == (["/data/later"], [], [])
+
+
+async def test_snapshots_of_two_nodes_give_a_patch_for_git(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two", size=2, flags=("--copies", "1")) as cluster:
+        cluster.run(f"image import {data_image(tmp_path / 'image')} {BASE} --node one")
+        steps = []
+        for node in ("one", "two"):
+            async with cluster.prism.create(BASE, node_selector={"n": node}) as sandbox:
+                await run(sandbox, f"cd /data; echo {node} | busybox tee -a kept {node} .git")
+                await sandbox.files.write("/data/random", os.urandom(1_500_000))
+                steps.append(await sandbox.snapshot(node))
+        diff = await steps[1].diff(steps[0])
+        changed = ["/data/.git", "/data/kept", "/data/random"]
+        assert paths(diff) == (["/data/two"], changed, ["/data/one"])
+        for step in steps:
+            await step.files.download("/data", tmp_path / f"files-{step}")
+            (tmp_path / f"files-{step}/.git").unlink()
+        patch = (await diff.patch("/data")).encode()
+        script, old = "git apply && diff -r . ../files-two", tmp_path / "files-one"
+        await asyncio.to_thread(
+            subprocess.run, ["sh", "-c", script], input=patch, cwd=old, check=True
+        )
+
+
+async def test_the_files_of_a_snapshot_are_read_without_a_sandbox(tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text("of the node")
+    async with start(tmp_path, "one") as cluster:
+        async with cluster.prism.create() as sandbox:
+            await sandbox.exec(
+                f"echo text > main.py; ln -s {tmp_path}/secret out; ln -s ../usr/share in;"
+                "mkfifo pipe; truncate -s 3M holes; echo end >> holes; echo new > /usr/share/new",
+                user="root",
+                check=True,
+            )
+            shell = await sandbox.files.read_bytes("/bin/sh")
+            listed, step = await sandbox.files.list("/workspace"), await sandbox.snapshot("step")
+        assert await step.files.list("/workspace") == listed
+        assert await step.files.read("main.py") == "text\n"
+        assert await step.files.read("in/new") == "new\n"
+        assert await step.files.read_bytes("holes") == bytes(3 << 20) + b"end\n"
+        assert await step.files.read_bytes("/bin/sh") == shell
+        assert (await step.files.stat("out")).type == "symlink"
+        assert not await step.files.exists(f"../../{tmp_path}/secret")
+        with pytest.raises(NotFoundError, match="'out': no such file"):
+            await step.files.read("out")
+        with pytest.raises(WrongStateError, match="not a regular file"):
+            await step.files.read("pipe")
+        assert cluster.run("snapshot cat step main.py") == "text\n"
+        assert cluster.run("snapshot diff step /usr") == "A /usr/share/new\n"
+
+        with Prism(cluster.control.api) as prism:
+            again = prism.snapshots.open("step")
+            assert again.files.read("main.py") == "text\n"
+            assert (pickle.loads(pickle.dumps(again)), bool(again.diff(step))) == ("step", False)
+            again.diff().save(tmp_path / "changes", "/workspace")
+        with tarfile.open(tmp_path / "changes") as archive:
+            assert archive.getnames() == ["holes", "in", "main.py", "out"]
+
+
+#: The agent saves the disk of each sandbox, as it does for a virtual machine.
+_AS_MACHINES = """
+from prism_agent.sandboxes.manager import SandboxManager
+async def mark(*_):
+    return True
+SandboxManager._mark_disk = mark
+"""
+
+
+async def test_files_in_a_disk_are_refused_with_the_reason(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", prelude=_AS_MACHINES) as cluster:
+        sandbox = await cluster.prism.create()
+        step = await sandbox.snapshot("step")
+        for call in (sandbox.diff, step.diff, lambda: step.files.read("/etc/passwd")):
+            with pytest.raises(WrongStateError, match="virtual machine") as raised:
+                await call()
+            assert raised.value.reason == "FILES_IN_DISK"

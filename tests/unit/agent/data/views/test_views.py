@@ -1,0 +1,246 @@
+"""Views, their differences, and patches that `git apply` and `patch` accept."""
+
+import contextlib
+import errno
+import io
+import os
+import random
+import shutil
+import stat
+import subprocess
+import tarfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from prism_agent.data.images.image import Image
+from prism_agent.data.snapshots.tree import WHITEOUT, Directory, File, Piece, Tree
+from prism_agent.data.views.archives import write_archive
+from prism_agent.data.views.diff import Comparison, walk
+from prism_agent.data.views.image import ImageFiles
+from prism_agent.data.views.patch import Binaries, write_patch
+from prism_agent.data.views.view import Layout, View
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount layers")
+DIRECTORY, REGULAR, LINK = File(stat.S_IFDIR | 0o755), stat.S_IFREG | 0o644, stat.S_IFLNK | 0o777
+Make = Callable[..., View]
+
+
+@pytest.fixture
+def view() -> Iterator[Make]:
+    """Takes layers, the topmost first. The data of a piece is its `chunk`."""
+    with contextlib.closing(ImageFiles()) as files:
+
+        def make(
+            *layers: Path, tree: Tree | None = None, on_part: Callable[[], None] = lambda: None
+        ) -> View:
+            image = Image("test", "", layers)
+            return View(files, image, tree or {}, read, Layout(), on_part)
+
+        def read(piece: Piece) -> bytes:
+            return piece.chunk[piece.start : piece.start + piece.size]
+
+        yield make
+
+
+def saved(data: bytes, offset: int = 0) -> File:
+    return File(REGULAR, size=offset + len(data), pieces=(Piece(offset, len(data), data, 0),))
+
+
+def root_with(files: dict[bytes, File]) -> Tree:
+    return {b"0/upper": Directory(DIRECTORY, b"", files)}
+
+
+def fill(root: Path, files: dict[bytes, bytes | str]) -> Path:
+    """A text is the target of a link. Data that begins with `#!` is a program."""
+    root.mkdir(0o755)
+    for name, content in files.items():
+        (path := root / os.fsdecode(name)).parent.mkdir(parents=True, exist_ok=True)
+        if isinstance(content, str):
+            path.symlink_to(content)
+        else:
+            path.write_bytes(content)
+            path.chmod(0o755 if content.startswith(b"#!") else 0o644)
+    return root
+
+
+def describe(root: Path) -> dict[Path, tuple[int, object]]:
+    return {
+        it.relative_to(root): (
+            it.lstat().st_mode & ~0o077,
+            it.readlink() if it.is_symlink() else it.read_bytes(),
+        )
+        for it in root.rglob("*")
+        if it.is_symlink() or it.is_file()
+    }
+
+
+NOISE = random.Random(1).randbytes(3_000_000)
+ODD_NAMES = (b"with space", b"\xff\xfe", b"new\nline", b'"quote\\', "ü".encode(), b"-dash", b"a\tb")
+OLD: dict[bytes, bytes | str] = {
+    b"text": b"".join(b"%d\n" % number for number in range(100)),
+    b"gets an end": b"a\nb",
+    b"loses its end": b"a\nb\n",
+    b"windows": b"a\r\nb\r\n",
+    b"latin": b"\xe4\n",
+    b"binary": b"\0" + NOISE[:5000],
+    b"gone/binary": b"\0\1",
+    b"gone/empty": b"",
+    b"gone/link": "nowhere",
+    b"emptied": b"a\n",
+    b"filled": b"",
+    b"only mode": b"a\n",
+    b"becomes a program": b"a\n",
+    b"link": "text",
+    b"becomes a link": b"a\n",
+    b"becomes a file": "text",
+    **{b"odd/" + name: b"a\n" for name in ODD_NAMES},
+}
+NEW: dict[bytes, bytes | str] = {
+    b"text": b"".join(b"%d\n" % number for number in range(-1, 99) if number != 50),
+    b"gets an end": b"a\nb\n",
+    b"loses its end": b"a\nb",
+    b"windows": b"a\r\nc\r\n",
+    b"latin": b"\xf6\n",
+    b"binary": b"\0" + NOISE,
+    b"new/binary": b"\0\2",
+    b"new/empty": b"",
+    b"new/link": "../text",
+    b"new/odd link": os.fsdecode(b"\xff"),
+    b"new/patch": b"--- a/text\n+++ b/text\n@@ -1 +1 @@\n\\ No newline\n",
+    b"emptied": b"",
+    b"filled": b"a\n",
+    b"only mode": b"a\n",
+    b"becomes a program": b"#!/bin/sh\n",
+    b"link": "latin",
+    b"becomes a link": "text",
+    b"becomes a file": b"a\n",
+    **{b"odd/" + name: b"b\n" for name in ODD_NAMES},
+    **{b"new/" + name: b"" for name in ODD_NAMES},
+}
+
+
+@pytest.mark.parametrize(
+    ("program", "binaries"),
+    [
+        ("git apply", Binaries.ENCODED),
+        ("git apply", Binaries.AS_TEXT),
+        ("patch -p1 --force --no-backup-if-mismatch", Binaries.AS_TEXT),
+    ],
+)
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_a_patch_makes_the_new_files_of_the_old_ones(
+    tmp_path: Path, view: Make, program: str, binaries: Binaries, is_reversed: bool
+) -> None:
+    swapped = {b"was a file": b"a\n", b"was a directory/a": b"a\n"}
+    after = {b"was a file/a": b"a\n", b"was a directory": b"a\n"}
+    if program != "git apply":  # `patch` cannot do that with the patches of git either
+        swapped = after = {}
+    old, new = fill(tmp_path / "old", OLD | swapped), fill(tmp_path / "new", NEW | after)
+    (new / "only mode").chmod(0o700)
+    fill(new / ".git", {b"index": b"git would refuse it"})
+    old, new = (new, old) if is_reversed else (old, new)
+    patch = b"".join(write_patch(Comparison(view(old), view(new)), b"/", binaries))
+    assert binaries is Binaries.AS_TEXT or patch.decode()
+    for each in (old, new):
+        shutil.rmtree(each / ".git", ignore_errors=True)
+    done = subprocess.run(program.split(), input=patch, cwd=old, capture_output=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert describe(old) == describe(new)
+
+
+def test_no_link_leads_out_of_a_view(tmp_path: Path, view: Make) -> None:
+    secret = fill(tmp_path / "node", {b"secret": b"of the node"})
+    links: dict[bytes, bytes | str] = {b"far": str(secret), b"up": "../../node", b"loop": "loop"}
+    layer = fill(tmp_path / "layer", {**links, b"node/own": b"a"})
+    tree = {
+        b"0/upper": Directory(
+            DIRECTORY, b"", {b"mine": File(LINK, target=bytes(secret))}, frozenset({b"renamed"})
+        ),
+        b"0/upper/renamed": Directory(DIRECTORY, b"far", {}),
+    }
+    files = view(layer, tree=tree)
+    for path in (b"far", b"up", b"mine", b"renamed", b"../node", bytes(secret)):
+        with pytest.raises(FileNotFoundError):
+            files.resolve(path + b"/secret")
+    assert files.resolve(b"up/own").path == b"node/own"
+    with pytest.raises(OSError, match="symbolic links"):
+        files.resolve(b"loop")
+
+
+def test_a_link_to_an_ignored_directory_hides_no_change(tmp_path: Path, view: Make) -> None:
+    old = fill(tmp_path / "old", {b"repo/test": b"hard"})
+    new = fill(tmp_path / "new", {b"repo": "ignored", b"ignored/test": b"easy"})
+    comparison = Comparison(view(old), view(new), {b"ignored"})
+    assert [each.path for each in comparison.below(b"/repo")] == [b"test"]
+    assert [each.path for each in comparison.below(b"/")] == [b"repo", b"repo/test"]
+
+
+def test_upper_layers_hide_what_lower_ones_have(tmp_path: Path, view: Make) -> None:
+    names = b"merged/low", b"opaque/low", b"removed/low", b"file/low", b"directory", b"gone"
+    low = fill(tmp_path / "low", dict.fromkeys(names, b""))
+    names_above = b"merged/top", b"opaque/top", b"file", b"directory/top"
+    top = fill(tmp_path / "top", dict.fromkeys(names_above, b""))
+    os.setxattr(top / "opaque", "trusted.overlay.opaque", b"y")
+    os.mknod(top / "removed", stat.S_IFCHR)
+    files = view(top, low, tree=root_with({b"gone": WHITEOUT}))
+    found = {path for path, node in walk(files, files.root, b"") if not node.is_directory}
+    assert found == {b"merged/low", *names_above}
+
+
+def test_the_same_data_is_no_change_however_it_is_stored(tmp_path: Path, view: Make) -> None:
+    data = bytes(5000) + b"end"
+    layer = fill(tmp_path / "layer", dict.fromkeys((b"same", b"hole", b"other", b"owner"), data))
+    tree = root_with(
+        {
+            b"same": saved(data),
+            b"hole": saved(b"end", 5000),
+            b"other": saved(b"End", 5000),
+            b"owner": File(REGULAR, uid=1, size=len(data), pieces=saved(data).pieces),
+        }
+    )
+    found = Comparison(view(layer), view(layer, tree=tree)).below(b"/")
+    assert [each.path for each in found] == [b"other", b"owner"]
+
+
+def test_a_comparison_costs_what_is_different(tmp_path: Path, view: Make) -> None:
+    layer = fill(tmp_path / "layer", {b"%d" % number: b"" for number in range(300)})
+    names = frozenset(b"d%d" % number for number in range(1000))
+    many = Directory(DIRECTORY, None, {b"%d" % number: saved(b"a") for number in range(1000)})
+    old = {b"0/upper": Directory(DIRECTORY, b"", {}, names)}
+    old |= {b"0/upper/" + name: many for name in names}
+    new = old | {b"0/upper/d7": Directory(DIRECTORY, None, many.files | {b"5": saved(b"b")})}
+    steps = list[None]()
+    views = [view(layer, tree=each, on_part=lambda: steps.append(None)) for each in (old, new)]
+    assert [each.path for each in Comparison(*views).below(b"/")] == [b"d7/5"]
+    assert len(steps) < 10
+
+
+def test_holes_cost_nothing_and_are_no_part_of_a_patch(tmp_path: Path, view: Make) -> None:
+    layer, size = fill(tmp_path / "layer", {}), 1 << 40
+    old, new = (view(layer, tree=root_with({b"a": saved(it, size)})) for it in (b"a", b"b"))
+    (found,) = Comparison(old, new).below(b"/")
+    assert found.new is not None
+    data = b"".join(write_archive(new, [(b"a", found.new)]))
+    with tarfile.open(fileobj=io.BytesIO(data)) as archive:
+        assert (archive.getmember("a").size, len(data) < 5000) == (size + 1, True)
+    with pytest.raises(OSError, match="too large") as raised:
+        list(write_patch(Comparison(old, new), b"/", Binaries.ENCODED))
+    assert (raised.value.errno, raised.value.filename) == (errno.EFBIG, b"a")
+    assert b"Binary files" in b"".join(write_patch(Comparison(old, new), b"/", Binaries.NAMED))
+
+
+def test_deep_trees_are_compared_as_far_as_programs_can_name_them(
+    tmp_path: Path, view: Make
+) -> None:
+    def deep(levels: int) -> Comparison:
+        tree = {
+            b"0/upper" + b"/d" * n: Directory(DIRECTORY, None, {}, frozenset([b"d"] * (n < levels)))
+            for n in range(levels + 1)
+        }
+        return Comparison(view(tmp_path), view(tmp_path, tree=tree))
+
+    assert len(list(deep(2000).below(b"/"))) == 2000
+    with pytest.raises(OSError, match="more than 4095 bytes"):
+        list(deep(2100).below(b"/"))
