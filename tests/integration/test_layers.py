@@ -196,7 +196,7 @@ async def test_a_fork_that_still_loads_its_files_survives_a_reboot_of_both_nodes
         (fork,) = await sandbox.fork(1, node_selector={"n": "two"})
         await run(fork, "true")
         await fork.stop()
-        (record,) = tmp_path.glob("one/snapshots/*/snapshot")
+        (record,) = (tmp_path / "one").glob("snapshots/*/snapshot")
         wait_for("it is synced", lambda: b"boot_id" not in record.read_bytes())
         for agent in cluster.agents.values():
             await agent.kill()
