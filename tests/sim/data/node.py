@@ -79,6 +79,9 @@ class _Committer(Committer):
     def _read(self, disk: SourceDisk, *_: object) -> Iterator[bytes]:
         yield b" ".join((*map(self.read_layer, disk.layers), disk.path.read_bytes()))
 
+    def _read_saved(self, blobs: list[str], *_: object) -> Iterator[bytes]:
+        yield b" ".join(map(self.read_layer, blobs))
+
 
 class _ImageService(ImageService):
     async def ImportImage(self, requests: Any, context: object) -> image_pb2.ImportImageResponse:
@@ -127,7 +130,7 @@ class Agent(Process):
         }
         async with self.store as store:
             transfers = ImageTransferService(store, snapshots, node.bucket, node.name)
-            committer = _Committer(store, self, None)
+            committer = _Committer(store, snapshots, self, None)
             committer.read_layer = self._read_layer
             self.services = {
                 "ImageService": _ImageService(store, me, committer, self._images),
