@@ -142,6 +142,9 @@ class DownloadManager:
             return
         scope, recording = user.downloads.scope, user.recording
         if user.downloads.mode is Mode.RECORD and recording is not None and self._is_running:
+            # The proxy is another process, and may close their links only after the save.
+            for request in list(user.unfinished):
+                request.log_interruption()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_END_S):
                     await self._is_recovered.wait()

@@ -61,6 +61,8 @@ class User:
     #: When its replay has last asked for later versions; None: never.
     looked_s: float | None = None
     slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LINKS_MAX))
+    #: Its requests whose bodies the proxy is downloading for its recording.
+    unfinished: set["Request"] = field(default_factory=set)
     _finder: tuple[list[str], rules.SecretFinder] | None = None
 
     def finder(self, secrets: SecretStore) -> rules.SecretFinder:
@@ -395,6 +397,8 @@ class Request:
         if not isinstance(head, Head) or not isinstance(start, bytes):
             raise EOFError
         body = self._receive(start)
+        if self._mode is Mode.RECORD:
+            self._user.unfinished.add(self)
         try:
             stored = self._check(head, start, known.head if known else None)
             if head.status == 304 and known is not None:
@@ -414,10 +418,19 @@ class Request:
                     del passed[next(iter(passed))]
             raise _PassError(str(error)) from None
         except (OSError, EOFError):
-            # A program that needs only the beginning succeeds now, and would fail in a replay.
-            if self._mode is Mode.RECORD:
-                self._log_missing("the download was interrupted")
+            self.log_interruption()
             raise
+        finally:
+            self._user.unfinished.discard(self)
+
+    def log_interruption(self) -> None:
+        """Add a gap to the recording if the download is unfinished. A second call does nothing.
+
+        A program that needs only the beginning succeeds now, and would fail in a replay.
+        """
+        if self in self._user.unfinished:
+            self._user.unfinished.remove(self)
+            self._log_missing("the download was interrupted")
 
     def _check(self, head: Head, start: bytes, known: Head | None) -> Head:
         """Return the head to store. Raises a _PassError."""

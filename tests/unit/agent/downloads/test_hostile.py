@@ -191,6 +191,24 @@ async def test_answers_are_saved_while_their_sandbox_runs(
         await asyncio.sleep(0)
 
 
+async def test_an_unfinished_download_is_a_gap_even_if_the_proxy_closes_its_link_late(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gaps: list[Gap] = []
+    monkeypatch.setattr(recording.Recording, "add_gap", lambda _, gap: gaps.append(gap))
+    node.cluster.save.return_value = VERSIONS
+    node.cluster.find.return_value = pb.FindAnswerResponse(versions=VERSIONS)
+    node.add("one")
+    async with node.ask("one") as proxy:
+        assert isinstance(await proxy.receive(), link.Turn)
+        await proxy.send(Head(200, [], 2, "1.0.0.1"))
+        await proxy.send(b"a")
+        assert isinstance(await proxy.receive(), link.Accepted)
+        await node.downloads.remove("one")
+    assert [each.text for each in gaps] == ["a.org: the download was interrupted"]
+    assert node.logs.add.call_count == 1
+
+
 async def test_the_log_tells_of_answers_for_which_there_was_no_room(node: Node) -> None:
     is_full = asyncio.Event()
 
