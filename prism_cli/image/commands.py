@@ -176,7 +176,8 @@ def rm(
         request = image_pb2.DeleteImageRequest(image=image, node=node, shared=shared)
         timeout_s = max(client.connection.timeout_s, REMOVE_TIMEOUT_S)
         response = client.call(lambda stubs: stubs.images.DeleteImage, request, timeout_s)
-        return bool(response.node_names), response.failures
+        # No node is named for an image that only the object store had.
+        return bool(response.node_names or not response.failures), response.failures
 
     remove_each(settings, images, remove)
 

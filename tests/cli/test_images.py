@@ -29,6 +29,12 @@ def test_nodes_that_fail_are_listed_after_the_result(inline: Run, fake: FakePris
         assert APP in result.stdout.decode()
 
 
+def test_rm_names_an_image_that_only_the_object_store_had(inline: Run, fake: FakePrism) -> None:
+    fake.answers["DeleteImage"] = image_pb2.DeleteImageResponse()
+    result = inline("image", "rm", APP)
+    assert (result.returncode, result.stdout.decode()) == (0, f"{APP}\n")
+
+
 def test_pull_shows_its_progress_the_reference_and_the_nodes_that_failed(
     fake: FakePrism, start_terminal: StartTerminal
 ) -> None:
