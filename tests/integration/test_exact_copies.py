@@ -167,3 +167,37 @@ async def test_a_direct_write_that_began_before_a_snapshot_is_in_the_next_one(
             await sandbox.snapshot("during")
         async with await copy_of(cluster, sandbox, "after", "one") as copy:
             await copy.exec("cmp source database", check=True)
+
+
+_POSTGRES = next(Path("/usr/lib/postgresql").glob("*/bin"), None)
+#: Each transaction of pgbench adds the same amount to an account and to the history.
+_BALANCE = (
+    "select (select sum(abalance) from pgbench_accounts) = coalesce(sum(delta), 0), count(*)"
+    " from pgbench_history"
+)
+
+
+@pytest.mark.skipif(_POSTGRES is None, reason="needs PostgreSQL: apt install postgresql")
+@pytest.mark.timeout(120 + 30 * ROUNDS)
+async def test_postgresql_under_load_recovers_in_each_copy(tmp_path: Path) -> None:
+    async def sh(sandbox: AsyncSandbox, script: str) -> str:
+        settings = f"export PATH={_POSTGRES}:$PATH PGDATA=db PGHOST=/tmp PGDATABASE=postgres"
+        return (
+            await sandbox.exec(f"set -e; {settings}; {script}", user="sandbox", check=True)
+        ).stdout
+
+    options = "-k /tmp -c max_wal_size=32MB -c min_wal_size=32MB -c shared_buffers=4MB"
+    serve = f"rm -f db/postmaster.pid /tmp/.s.*; pg_ctl -s -w -l log -o '{options}' start"
+    async with start(tmp_path, "one") as cluster, cluster.prism.create() as sandbox:
+        await sh(sandbox, f"initdb --no-sync --data-checksums; {serve}; pgbench -iq")
+        await sh(sandbox, "pgbench -c 4 -R 100 -T 9999 >/dev/null 2>&1 &")
+        count = 0
+        for number in range(ROUNDS):
+            committed = int(await sh(sandbox, "psql -Atc 'select count(*) from pgbench_history'"))
+            async with await copy_of(cluster, sandbox, f"copy-{number}", "one") as copy:
+                is_balanced, _, rows = (
+                    await sh(copy, f"{serve}; psql -Atc '{_BALANCE}'")
+                ).partition("|")
+                assert is_balanced == "t"
+                assert (count := int(rows)) >= committed
+        assert count

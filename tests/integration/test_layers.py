@@ -39,6 +39,16 @@ def read_bytes(agent: AgentProcess) -> int:
     return int(Path(f"/proc/{agent.pid}/io").read_text(encoding="ascii").split()[1])
 
 
+@contextlib.contextmanager
+def mounted(path: Path, *arguments: str | Path) -> Iterator[None]:
+    path.mkdir(parents=True)
+    subprocess.run(["mount", *arguments, path], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", path], check=False)  # a purge can do it too
+
+
 async def run(sandbox: AsyncSandbox, command: str) -> str:
     return (await sandbox.exec(command, check=True, user="root")).stdout
 
@@ -117,6 +127,40 @@ async def test_a_copy_has_the_mounts_the_holes_and_the_root_directory_of_its_ori
         assert cluster.control.call("GetSnapshot", name="ready").data_bytes < 4 * MIB
         check = "echo b >> /own/b; cat /own/a; stat -c %a /; tail -c 4 sparse; find . | wc -l"
         assert await output_in(cluster, "ready", check, "two") == await run(sandbox, check)
+
+
+async def test_an_older_kernel_gets_large_sparse_files_before_the_start(tmp_path: Path) -> None:
+    prelude = "from prism_agent.data.snapshots import filling; filling._COPIES_HOLES_SINCE = (99,)"
+    async with start(tmp_path, "one", prelude=prelude) as cluster:
+        sandbox = await cluster.prism.create(disk="1Gi")
+        await run(sandbox, "mv /etc/apt /opt; cd /opt/apt; echo a > plain; truncate -s 5G sparse")
+        await run(sandbox, "cd /opt/apt; ln sparse /linked")
+        await sandbox.snapshot("ready")
+        # Only a file on the sandbox's own disk shows that its holes take no space.
+        check = "cd /opt/apt; du -m sparse; echo end >> sparse; tail -c 4 /linked; ls -R"
+        assert await output_in(cluster, "ready", check) == await run(sandbox, check)
+
+
+@pytest.mark.skipif(not shutil.which("mkfs.xfs"), reason="needs mkfs.xfs")
+async def test_on_xfs_the_first_fork_of_much_data_is_a_clone(tmp_path: Path) -> None:
+    with (image := tmp_path / "xfs").open("wb") as file:
+        file.truncate(2048 * MIB)
+    subprocess.run(["mkfs.xfs", "-q", image], check=True)  # noqa: ASYNC221
+    with mounted(tmp_path / "one", "-o", "loop", image):
+        async with start(tmp_path, "one", "two") as cluster:
+            sandbox, _ = await filled(cluster)
+            await sandbox.snapshot("ready")
+            copy = await cluster.prism.create(snapshot="ready")
+            await run(copy, "head -c 40M /dev/urandom > small/more")
+            sums, before_bytes = await run(copy, CHECK), read_bytes(cluster.agents["one"])
+            (near,) = await copy.fork(1)
+            assert await run(near, CHECK) == sums
+            assert read_bytes(cluster.agents["one"]) - before_bytes < 8 * MIB
+            with pytest.raises(PrismError, match="take a snapshot before you change"):
+                await near.diff()
+            (far,) = await copy.fork(1, node_selector={"n": "two"})
+            await far.snapshot("later")
+            assert await run(far, CHECK) == await output_in(cluster, "later", CHECK) == sums
 
 
 @pytest.mark.parametrize("lost", ["one", "two"])
@@ -273,18 +317,8 @@ async def test_the_leader_is_killed_during_a_snapshot(tmp_path: Path) -> None:
         await check_recovery(cluster, sandbox, sums)
 
 
-@contextlib.contextmanager
-def small_file_system(path: Path) -> Iterator[None]:
-    path.mkdir(parents=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=30m", "tmpfs", path], check=True)
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "--lazy", path], check=False)  # a purge does it too
-
-
 async def test_a_full_disk_fails_the_snapshot_and_leaves_nothing(tmp_path: Path) -> None:
-    with small_file_system(layers := tmp_path / "one/layers"):
+    with mounted(layers := tmp_path / "one/layers", "-t", "tmpfs", "-o", "size=30m", "tmpfs"):
         async with start(tmp_path, "one") as cluster:
             sandbox, sums = await filled(cluster)
             await sandbox.snapshot("first")

@@ -167,13 +167,21 @@ class BlobMounts:
         with self._lock:
             return os.open(self._find_or_open(blob_id).device_path(), os.O_RDONLY | os.O_CLOEXEC)
 
-    def _find_or_open(self, blob_id: str) -> _OpenBlob:
+    def prepare(self) -> None:
+        """Start the chunk server, so that the first mount need not wait for it."""
+        with self._lock, contextlib.suppress(OSError):  # that mount reports it
+            self._need_server()
+
+    def _need_server(self) -> None:
         if self._alive < 0 or _has_ended(self._alive, 0):
             if self._alive >= 0:
                 self._lost.append((self._started_s, time.time()))
             self._started_s = time.time()
             self._close_all()
             self._start_server()
+
+    def _find_or_open(self, blob_id: str) -> _OpenBlob:
+        self._need_server()
         mounted = self._mounted.pop(blob_id, None) or _OpenBlob(
             Path(f"/proc/self/fd/{self._files}/{blob_id}"),
             is_complete=not self._store.open(blob_id).missing(),

@@ -342,6 +342,16 @@ def mount_again(path: Path) -> int:
     return create_mount("ext4", device, OPTIONS)
 
 
+def mounted_data_bytes(path: Path) -> int:
+    """Return the space of the files on a mounted disk. The errors are those of `mount_again`."""
+    mount = mount_again(path)
+    try:
+        status = os.fstatvfs(mount)
+    finally:
+        os.close(mount)
+    return (status.f_blocks - status.f_bfree) * status.f_frsize
+
+
 def discard(mount: int) -> None:
     """Close the last mount of a disk, without writing data that is not on the disk yet.
 

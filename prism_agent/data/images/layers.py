@@ -119,6 +119,11 @@ class LayerFiles:
         for path in (*others, *self._directory.glob("*.new")):
             remove_tree(path)
 
+    def prepare(self) -> None:
+        """Do what `BlobMounts.prepare` does, if this node mounts layers."""
+        if not self.problem:
+            self._mounts.prepare()
+
     def open_device(self, blob_id: str) -> int:
         """Return a descriptor of a read-only device with the EROFS file system of a layer.
 

@@ -2,7 +2,9 @@
 
 import contextlib
 import errno
+import functools
 import os
+import re
 import stat
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -10,11 +12,22 @@ from typing import Final
 
 from prism_agent.data.disks.disk import Disks, wait_until_released
 from prism_agent.data.images.merged import overlay_prefix
-from prism_agent.data.snapshots.tree import MOUNTS, UPPERS, WHITEOUT, File, Piece, Tree, is_root
+from prism_agent.data.snapshots.tree import (
+    MOUNTS,
+    UPPERS,
+    WHITEOUT,
+    Directory,
+    File,
+    Piece,
+    Tree,
+    is_root,
+)
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import has_root, owner_in_sandboxes
 from prism_contract.archive.attributes import write_attributes
 
+#: The version of Linux from which overlayfs finds the holes of files in EROFS.
+_COPIES_HOLES_SINCE: Final = (6, 13)
 _NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
@@ -35,7 +48,33 @@ def new_disk(disks: Disks, path: Path, size_bytes: int) -> Iterator[int]:
         yield top
 
 
-def fill(disk: int, tree: Tree, read: Callable[[Piece], bytes], *, is_whole: bool) -> None:
+@functools.cache
+def kernel_fills_holes() -> bool:
+    """Return whether the first write to a file of a layer also writes its holes to the disk."""
+    return tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < _COPIES_HOLES_SINCE
+
+
+def beside_layers(tree: Tree) -> Tree:
+    """Return the part of a tree that a disk must have although it lies on the tree's layers."""
+    sparse = set[bytes]()
+    for path in (it for it in tree if tree[it].hole_bytes) if kernel_fills_holes() else ():
+        while not (is_root(path) or path in sparse):
+            sparse.add(path)
+            path = path.rpartition(b"/")[0]
+    part = dict[bytes, Directory]()
+    for path, directory in tree.items():
+        if path.startswith(MOUNTS):
+            part[path] = directory
+        elif is_root(path) or path in sparse:
+            files = directory.files.items() if kernel_fills_holes() else ()
+            # Without an origin of its own, overlayfs merges it with the same path in the layers.
+            part[path] = Directory(
+                directory.properties, None, {name: it for name, it in files if it.hole_bytes}
+            )
+    return part
+
+
+def fill(disk: int, tree: Tree, read: Callable[[Piece], bytes]) -> None:
     """Write files to a new disk that nothing else uses. Blocking.
 
     Each file is new, and is in a directory that was created here. So no link leads outside.
@@ -44,20 +83,16 @@ def fill(disk: int, tree: Tree, read: Callable[[Piece], bytes], *, is_whole: boo
         disk: The result of `new_disk`.
         tree: The files.
         read: Returns the data of a piece. An error in it ends the call.
-        is_whole: Write all files, and not only those that no layer can show.
 
     Raises:
         OSError: They cannot be written.
     """
     linked: dict[int, tuple[bytes, bytes]] = {}
-    paths = [it for it in tree if is_whole or is_root(it) or it.startswith(MOUNTS)]
-    for path in paths:
+    for path in tree:
         above, _, name = path.rpartition(b"/")
         if path not in UPPERS:
             with _opened(disk, above or b".") as parent:
                 os.mkdir(name, 0o700, dir_fd=parent)
-        if not is_whole and path in UPPERS:
-            continue
         with _opened(disk, path) as directory:
             if not is_root(path) and tree[path].origin != tree[above].origin_of(name):
                 _set_origin(directory, tree[path].origin)
@@ -73,7 +108,7 @@ def fill(disk: int, tree: Tree, read: Callable[[Piece], bytes], *, is_whole: boo
                 if file.link:
                     linked[file.link] = path, name
     # Last, because new files change the times of directories, and inherit their ACLs.
-    for path in paths:
+    for path in tree:
         with _opened(disk, path) as directory:
             _set_properties(directory, b".", tree[path].properties)
 

@@ -19,7 +19,7 @@ from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.images.layers import LayerFiles, StoredLayer
 from prism_agent.data.images.loading import fetch_all, fetch_first_reads
 from prism_agent.data.images.pull import OnProgress
-from prism_agent.data.snapshots.filling import fill, new_disk
+from prism_agent.data.snapshots.filling import beside_layers, fill, new_disk
 from prism_agent.data.snapshots.saving import Level, Saved, Saver, read_level
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import Piece, Tree, memory_bytes_of
@@ -195,6 +195,8 @@ class SnapshotLayers:
 
         for blob_id in blobs:
             self.fetcher.try_again(blob_id)
+        if blobs:
+            self._loaders.submit(self.files.prepare)
         calls = (self.run(prepare, each) for each in blobs)
         for result in await asyncio.gather(*calls, return_exceptions=True):
             if isinstance(result, BaseException):
@@ -298,7 +300,8 @@ class SnapshotLayers:
             return self.read(blobs, piece)
 
         with new_disk(self._disks, path, size_bytes) as disk:
-            fill(disk, self.tree(blobs), read, is_whole=bool(self.files.problem))
+            tree = self.tree(blobs)
+            fill(disk, tree if self.files.problem else beside_layers(tree), read)
 
     # ── save ──
 
@@ -339,6 +342,8 @@ class SnapshotLayers:
 
         for blob_id in (*source.layers, *(saver.blobs if saver else ())):
             hold(blob_id)
+        if saver is None:
+            self._loaders.submit(self.files.prepare)
         async with self._save_turns.turn(owner):
             saving = asyncio.get_running_loop().run_in_executor(self._readers, save)
             try:

@@ -43,6 +43,7 @@ def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
         ],
         has_disk=snapshot.has_disk,
         needs_disk=snapshot.needs_disk,
+        hole_bytes=snapshot.hole_bytes,
         added_bytes=snapshot.added_bytes,
         added_to=snapshot.added_to,
         content_digest="" if snapshot.has_disk else layers_digest(snapshot.blobs),
@@ -91,6 +92,7 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
         layers=tuple((each.blob, each.size_bytes) for each in proto.layers),
         has_disk=proto.has_disk,
         needs_disk=proto.needs_disk,
+        hole_bytes=proto.hole_bytes,
         is_partial=bool(blobs),
     )
 

@@ -67,6 +67,7 @@ class Saved(NamedTuple):
         data_bytes: Size of all their chunks. Equal ones count once.
         added_bytes: Size of those that the layers `added_to` do not have.
         needs_disk: Whether a sandbox must get some of the files on its disk before it starts.
+        hole_bytes: Size of the holes in its sparse files.
     """
 
     layers: tuple[tuple[str, int], ...]
@@ -74,6 +75,7 @@ class Saved(NamedTuple):
     added_bytes: int
     added_to: tuple[str, ...]
     needs_disk: bool
+    hole_bytes: int = 0
 
 
 def read_level(chunks: ChunkStore, blob_id: str, lower: Tree) -> Level:
@@ -282,6 +284,7 @@ def _describe(levels: Sequence[Level], earlier: Sequence[Level]) -> Saved:
         sum(chunks[name] for name in added if not any(name in each.chunks for each in earlier)),
         tuple(each.blob for each in earlier),
         has_own_root or MOUNTS in top.tree,
+        min(sum(each.hole_bytes for each in top.tree.values()), 2**62),
     )
 
 

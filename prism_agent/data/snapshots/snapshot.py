@@ -74,6 +74,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_disk: bool = True
     #: As in `saving.Saved`; `added_to` is a `content_digest`.
     needs_disk: bool = False
+    hole_bytes: int = 0
     added_bytes: int = 0
     added_to: str = ""
     #: Whether some chunks of its layers may be only on other nodes.

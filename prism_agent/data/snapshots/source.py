@@ -3,12 +3,13 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.pull import PullProgress
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.images.store import ImageStore
+from prism_agent.data.snapshots import filling
 from prism_agent.data.snapshots.snapshot import (
     SnapshotNotFoundError,
     SnapshotUnusableError,
@@ -17,8 +18,11 @@ from prism_agent.data.snapshots.snapshot import (
 )
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_contract.image_names import split_owner, without_owner
+from prism_contract.limits import MIB
 from prism_daemon_base.objects import known_as
 
+#: Holes that may take space in a copy. With more, an older kernel gets the sparse files in advance.
+_FILLED_BYTES_MAX: Final = 64 * MIB
 #: Gets a snapshot from another node.
 Fetch: TypeAlias = Callable[[str, Callable[[PullProgress], None]], Awaitable[None]]
 
@@ -91,7 +95,8 @@ class ImagesAndSnapshots:
                     f"{layers.files.problem}: use another node"
                 )
             return replace(image, disk=self._snapshots.disk(snapshot))
-        if snapshot.needs_disk or layers.files.problem:
+        is_sparse = snapshot.hole_bytes > _FILLED_BYTES_MAX and filling.kernel_fills_holes()
+        if snapshot.needs_disk or is_sparse or layers.files.problem:
             return replace(image, make_disk=partial(layers.make_disk, blobs))
         return image
 

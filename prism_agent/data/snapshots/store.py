@@ -23,7 +23,7 @@ from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK
 
 from prism_agent.data.chunks.disks import DiskBlob, index_disk
 from prism_agent.data.chunks.fetcher import DataUnavailableError
-from prism_agent.data.disks.disk import wait_until_released
+from prism_agent.data.disks.disk import mounted_data_bytes, wait_until_released
 from prism_agent.data.disks.disk_copy import can_share, copy_disk, disk_data_bytes, run_copy
 from prism_agent.data.disks.freeze import noting_freeze
 from prism_agent.data.disks.saved_machine import copy_without_memory, find_saved, find_shared
@@ -286,7 +286,7 @@ class SnapshotStore:
 
         is_fork = snapshot.kind == SNAPSHOT_KIND_FORK
         try:
-            if source.is_of_guest or (is_fork and self._is_cloned(source)):
+            if source.is_of_guest or (is_fork and await self._is_cloned(source)):
                 copy = functools.partial(
                     self._save_disk, snapshot, source, with_memory, check_quota
                 )
@@ -299,11 +299,15 @@ class SnapshotStore:
             # Also after a cancellation, at which the copy may have been complete.
             asyncio.get_running_loop().call_later(_REPORT_DELAY_S * is_fork, self.on_change)
 
-    def _is_cloned(self, source: SourceDisk) -> bool:
+    async def _is_cloned(self, source: SourceDisk) -> bool:
         """Return whether a fork would notice that its data is read, in place of a clone."""
         if self.layers.has_saved(source) or not source.path.is_file():
             return False
-        return disk_data_bytes(source.path) > _CLONED_BYTES_MIN and can_share(self._directory)
+        if not can_share(self._directory):
+            return False
+        # The file of a mounted disk lacks what is only in memory.
+        measure = disk_data_bytes if source.guest is None else mounted_data_bytes
+        return await asyncio.to_thread(measure, source.path) > _CLONED_BYTES_MIN
 
     async def _save_layers(
         self, snapshot: Snapshot, source: SourceDisk, check_quota: Callable[[int], None]
@@ -317,6 +321,7 @@ class SnapshotStore:
                 layers=saved.layers,
                 has_disk=False,
                 needs_disk=saved.needs_disk,
+                hole_bytes=saved.hole_bytes,
                 added_bytes=saved.added_bytes,
                 added_to=layers_digest(saved.added_to) if saved.added_to else "",
                 # Forks do not wait for the disk. `_sync_forks` follows within a second.

@@ -21,6 +21,8 @@ NAME_BYTES, PART_BYTES = 350, 150
 #: The directories that are the upper ones of overlays, and that with the sandbox's own mounts.
 UPPERS: Final = tuple(b"%d/upper" % number for number in range(8))
 MOUNTS: Final = b"mounts"
+#: A file with this much in holes counts as sparse.
+_SPARSE_BYTES: Final = 1024 * 1024
 _KINDS: Final = frozenset({stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK})
 _ID_MAX: Final = 2**32 - 2
 _DIGEST_BYTES, _NAME_BYTES_MAX = 32, 255
@@ -57,6 +59,14 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pieces: tuple[Piece, ...] = ()
     target: bytes = b""
     link: int = 0
+
+    @property
+    def hole_bytes(self) -> int:
+        """Size of its holes if it is sparse, and otherwise 0."""
+        if self.size < _SPARSE_BYTES:
+            return 0
+        size = self.size - sum(piece.size for piece in self.pieces)
+        return size if size >= _SPARSE_BYTES else 0
 
     @property
     def memory_bytes(self) -> int:
@@ -96,6 +106,11 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
     def data_bytes(self) -> int:
         """Size of the data of its files."""
         return sum(piece.size for file in self.files.values() for piece in file.pieces)
+
+    @cached_property
+    def hole_bytes(self) -> int:
+        """Size of the holes in its sparse files."""
+        return sum(file.hole_bytes for file in self.files.values())
 
     @cached_property
     def memory_bytes(self) -> int:

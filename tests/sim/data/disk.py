@@ -172,7 +172,7 @@ class Mounts:
     def __init__(self, *_: object) -> None:
         pass
 
-    recover = release = note_complete = __init__
+    recover = release = prepare = note_complete = __init__
 
     def stack(self, layers: Iterable[Layer]) -> tuple[str, ...]:
         return tuple(each.blob for each in layers)

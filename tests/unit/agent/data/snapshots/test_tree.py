@@ -85,7 +85,7 @@ def test_a_link_in_a_layer_leads_nowhere_when_its_files_are_written(tmp_path: Pa
     (tmp_path / "disk/0/upper").mkdir(parents=True)
     disk = os.open(tmp_path / "disk", os.O_RDONLY)
     try:
-        fill(disk, files, lambda _: b"", is_whole=True)
+        fill(disk, files, lambda _: b"")
     finally:
         os.close(disk)
     assert (os.listdir(outside), outside.stat().st_uid, outside.stat().st_mode & 0o777) == (
