@@ -147,7 +147,7 @@ async def test_on_xfs_the_first_fork_of_much_data_is_a_clone(tmp_path: Path) -> 
         file.truncate(2048 * MIB)
     subprocess.run(["mkfs.xfs", "-q", image], check=True)  # noqa: ASYNC221
     with mounted(tmp_path / "one", "-o", "loop", image):
-        async with start(tmp_path, "one", "two") as cluster:
+        async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
             sandbox, _ = await filled(cluster)
             await sandbox.snapshot("ready")
             copy = await cluster.prism.create(snapshot="ready")

@@ -30,7 +30,8 @@ async def target(path: Path) -> AsyncIterator[tuple[Node, Moves, agent_pb2.Recei
     store = Mock(fetcher=Fetcher(ChunkStore(path / "chunks"), lambda _: ()))
     cluster = Mock(sources_of_move=lambda *_: [sender], find=lambda _: Mock(directories=()))
     async with Node(path).running() as node:
-        moves = Moves(Mock(path=path), node.sandboxes, Volumes(path), store, cluster, Mock())
+        stores = Volumes(path), store, Mock()
+        moves = Moves(Mock(path=path), node.sandboxes, *stores, cluster, Mock())
         moves.update(["m"], ())
         yield node, moves, request
 
