@@ -81,6 +81,7 @@ _SNAPSHOT: Final = CommandGroup(
             "rm": Entry("Remove snapshots", "snapshot.commands"),
         }
     },
+    advice="To take a snapshot, run: prismctl sandbox snapshot SANDBOX",
 )
 _RECORDING: Final = CommandGroup(
     "Show, move and remove recordings: the saved downloads of sandboxes.",

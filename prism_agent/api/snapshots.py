@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import time
-from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
@@ -134,13 +133,16 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         for snapshot in snapshots:
             snapshot.ClearField("spec")
         users = self._sandboxes.users_of_snapshots()
-        removed = Counter[str]()
-        if users:
-            disks = [(owner, disk) for owner, disk, _ in users]
-            removed.update(await asyncio.to_thread(self._store.measure_removed, disks))
-            layers = [(owner, blobs) for owner, _, blobs in users]
-            removed.update(await asyncio.to_thread(self._store.measure_kept, layers))
-        return snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots, removed_bytes=removed)
+        response = snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots)
+        if disks := [(owner, disk) for owner, disk, _ in users]:
+            removed = await asyncio.to_thread(self._store.measure_removed, disks)
+            response.removed_bytes.update(removed)
+        if request.HasField("measured_owner"):
+            used = [it for owner, _, its in users if owner == request.measured_owner for it in its]
+            sizes, kept_bytes = await asyncio.to_thread(self._store.measure, request.measured, used)
+            response.new_bytes.update(sizes)
+            response.kept_bytes = kept_bytes
+        return response
 
     async def GetSnapshot(
         self, request: snapshot_pb2.GetSnapshotRequest, context: _Context

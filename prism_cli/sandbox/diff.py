@@ -1,7 +1,8 @@
 """`prismctl sandbox diff`, and what it shares with `prismctl snapshot diff`."""
 
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from typing import Annotated, Any
 
 import typer
@@ -17,6 +18,7 @@ from prism_client.aio.options import check_text
 from prism_client.aio.snapshot_files import LETTERS, list_changes, read_changes
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
+from prism_contract.errors import NotFoundError
 
 ComparedPath = Annotated[
     str,
@@ -81,7 +83,7 @@ def write_diff(
         raise typer.BadParameter("use either --tar or a patch")
     if tar and sys.stdout.isatty():
         raise typer.BadParameter("--tar writes an archive to a terminal: add > FILE or | tar x")
-    with Client(settings.client_config()) as client:
+    with Client(settings.client_config()) as client, _suggesting_since(given["path"]):
         if patch or text or tar:
             request = pb.ReadChangesRequest(**fields, format=pb.CHANGES_FORMAT_TAR)
             if not tar:
@@ -96,6 +98,18 @@ def write_diff(
         write_lines(map(_line, changes))
     else:
         write_each(settings.format, changes, (each.path for each in changes))
+
+
+@contextmanager
+def _suggesting_since(path: str) -> Iterator[None]:
+    """Explain the error for a path that may be meant as the name of a snapshot."""
+    try:
+        yield
+    except NotFoundError as error:
+        if error.reason != "FILE_NOT_FOUND" or "/" in path:
+            raise
+        text = f"{error.message}; to compare with a snapshot, write --since before its name"
+        raise NotFoundError(text, reason=error.reason) from None
 
 
 def _line(change: pb.Change) -> str:

@@ -54,7 +54,7 @@ def snapshot(
     ] = None,
     without_memory: _WithoutMemory = False,
 ) -> None:
-    """Save a running or stopped sandbox, and print the snapshot's name.
+    """Save a running, paused or stopped sandbox, and print the snapshot's name.
 
     `sandbox create --snapshot` starts a new sandbox from it. With the runtime vm, the running
     programs are saved too, and go on there. Otherwise the snapshot has what a power failure would

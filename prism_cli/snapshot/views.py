@@ -37,7 +37,7 @@ def facts(snapshot: pb.Snapshot) -> list[tuple[str, str]]:
         ("Started from", snapshot.parent or "its image"),
         ("Created", format_time(snapshot.create_time)),
         ("Data", f"{format_bytes(snapshot.data_bytes)} of {format_bytes(snapshot.disk_bytes)}"),
-        ("Saved memory", _describe_memory(snapshot)),
+        ("Saved memory", _describe_memory(snapshot) or "none"),
         ("CPU", f"{limits.cpu_millicores / 1000:g}"),
         ("Memory", format_bytes(limits.memory_bytes)),
     ]

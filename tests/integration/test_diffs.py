@@ -222,6 +222,8 @@ async def test_the_files_of_a_snapshot_are_read_without_a_sandbox(tmp_path: Path
             await step.files.read("pipe")
         assert cluster.run("snapshot cat step main.py") == "text\n"
         assert cluster.run("snapshot diff step /usr") == "A /usr/share/new\n"
+        with pytest.raises(AssertionError, match="write --since before its name"):
+            cluster.run("snapshot diff step step")
 
         with Prism(cluster.control.api) as prism:
             again = prism.snapshots.open("step")

@@ -206,6 +206,32 @@ async def test_a_stopped_copy_moves_with_the_layers_of_its_removed_snapshot(tmp_
         assert await run(copy, CHECK) == await output_in(cluster, "moved", CHECK, "two") == sums
 
 
+async def test_the_quota_counts_data_once_after_restores_forks_and_removals(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two", "three") as cluster:
+        sandbox = await cluster.prism.create()
+        await run(sandbox, "head -c 10M /dev/urandom > large")
+        for name in "abcde":
+            await run(sandbox, f"echo {name} | dd of=large conv=notrunc")
+            await sandbox.snapshot(name)
+        await sandbox.restore("a")
+        await sandbox.snapshot("f")
+        sandboxes = [sandbox]
+        for node in ("one", "two", "three"):
+            sandboxes += await sandboxes[-1].fork(1, node_selector={"n": node})
+        for name in "bda":
+            await cluster.prism.snapshots.delete(name)
+        size_bytes = cluster.control.call("GetProject", name="default").usage.snapshot_bytes
+        # A node that has no replica cannot tell that the snapshots have the data of its forks.
+        assert 10 * MIB < size_bytes < 22 * MIB
+        await cluster.prism.delete_many(sandboxes)
+        wait_for(
+            "only snapshots count",
+            lambda: (
+                cluster.control.call("GetProject", name="default").usage.snapshot_bytes < 12 * MIB
+            ),
+        )
+
+
 async def test_the_layers_that_only_forks_keep_count_for_the_quota(tmp_path: Path) -> None:
     async with start(tmp_path, "one") as cluster:
         cluster.control.call("UpdateProject", name="default", quota={"snapshot_bytes": 30 * MIB})

@@ -231,12 +231,22 @@ class SnapshotLayers:
         """Make all layers survive a crash of the machine."""
         await asyncio.to_thread(sync_path, self.chunks.directory)
 
-    def size_bytes(self, blobs: Iterable[str]) -> int:
-        """Return the size of some layers. Those that are gone count nothing. Blocking."""
+    def new_bytes(self, blobs: Iterable[str], counted: set[str]) -> int:
+        """Return the size of the chunks of some layers that were not counted yet. Blocking.
+
+        Args:
+            blobs: The layers. Those that are gone count nothing.
+            counted: The ids of layers, and the digests of chunks. This adds the new ones.
+        """
         size_bytes = 0
-        for blob_id in blobs:
+        for blob_id in (each for each in blobs if each not in counted):
             with contextlib.suppress(FileNotFoundError):
-                size_bytes += self.chunks.open(blob_id).index.stored_bytes
+                index = self.chunks.open(blob_id).index
+                counted.add(blob_id)
+                for number in range(index.count):
+                    if (name := index.name(number)) not in counted:
+                        counted.add(name)
+                        size_bytes += index.size(number)
         return size_bytes
 
     def stack(self, blobs: Sequence[str]) -> tuple[StoredLayer, ...]:

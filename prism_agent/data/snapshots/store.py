@@ -177,18 +177,24 @@ class SnapshotStore:
             sizes[owner] += size_bytes
         return sizes
 
-    def measure_kept(self, users: Iterable[tuple[str, Sequence[str]]]) -> dict[str, int]:
-        """Return the size of the layers that only sandboxes keep, by owner. Blocking.
+    def measure(self, names: Iterable[str], used: Iterable[str]) -> tuple[dict[str, int], int]:
+        """Count each chunk of a project once, for the first snapshot that has it. Blocking.
 
         Args:
-            users: The owner and the layers of each sandbox.
+            names: Its snapshots, the oldest first.
+            used: The layers of its sandboxes.
+
+        Returns:
+            The size for each snapshot that is here as layers, and that of the remaining chunks.
         """
-        kept: dict[str, set[str]] = {}
-        for owner, blobs in users:
-            kept.setdefault(owner, set()).update(blobs)
-        for snapshot in self.all():
-            kept.get(snapshot.owner, set()).difference_update(snapshot.blobs)
-        return {owner: self.layers.size_bytes(blobs) for owner, blobs in kept.items() if blobs}
+        sizes, counted = dict[str, int](), set[str]()
+        for name in names:
+            with contextlib.suppress(KeyError):
+                snapshot = self._snapshots[name]
+                size_bytes = self.layers.new_bytes(snapshot.blobs, counted)
+                if not snapshot.has_disk and counted.issuperset(snapshot.blobs):
+                    sizes[name] = size_bytes
+        return sizes, self.layers.new_bytes(used, counted)
 
     # ── as blobs ──
 

@@ -78,13 +78,16 @@ class StoredAmounts:
     #: Size of each image that has no name but is still used, by its digest.
     unnamed: dict[str, int] = field(default_factory=dict)
 
+    #: What nodes have measured as the new data of snapshots, by reference without `snapshot://`.
+    measured: dict[str, int] = field(default_factory=dict)
     #: The `content_digest` of each snapshot that was counted, and the ids of their layers.
     _counted: set[str] = field(default_factory=set)
 
     def _new_bytes(self, row: SavedRow) -> int:
         """Return the size of a snapshot, without the data that earlier ones are known to have."""
         snapshot = snapshot_pb2.Snapshot.FromString(row.details)
-        size_bytes = row.size_bytes
+        measured = self.measured.get(row.reference.removeprefix(SNAPSHOT), row.size_bytes)
+        size_bytes = min(row.size_bytes, max(0, measured))
         if not snapshot.has_disk and snapshot.layers:
             new = (each for each in snapshot.layers if each.blob not in self._counted)
             size_bytes = min(size_bytes, sum(max(0, each.size_bytes) for each in new))
@@ -148,6 +151,13 @@ class StoredQuota:
         catalogue = machine.catalogue
         owner, found = image_owner(machine, project), StoredAmounts()
 
+        rows, kept_bytes = [*catalogue.of_owner(owner), *new], [0]
+        counting = (row for row in rows if row.is_snapshot and row.kind is not Kind.PAUSED)
+        request = snapshot_pb2.ListSnapshotsRequest(
+            measured_owner=owner,
+            measured=[row.reference.removeprefix(SNAPSHOT) for row in counting if snapshots],
+        )
+
         async def ask(node: NodeRow) -> None:
             channel, options = self._api.channel_to(node), call_options(AGENT_TIMEOUT_S)
             if images:
@@ -162,8 +172,11 @@ class StoredQuota:
                         found.references |= dict.fromkeys(own, image.digest)
             if snapshots:
                 list_snapshots = snapshot_pb2_grpc.SnapshotServiceStub(channel).ListSnapshots
-                snapshot_call = list_snapshots(snapshot_pb2.ListSnapshotsRequest(), **options)
-                answer = await call_agent(snapshot_call, node.name)
+                answer = await call_agent(list_snapshots(request, **options), node.name)
+                kept_bytes.append(answer.kept_bytes)
+                # A node that lacks some of the earlier snapshots counts too much.
+                for name, size_bytes in answer.new_bytes.items():
+                    found.measured[name] = min(size_bytes, found.measured.get(name, size_bytes))
                 found.removed_bytes += max(0, answer.removed_bytes.get(owner, 0))
                 for each in answer.snapshots:
                     is_unknown = catalogue.status(SNAPSHOT + each.name) is Status.UNKNOWN
@@ -171,6 +184,8 @@ class StoredQuota:
                         found.snapshots[each.name] = each.data_bytes
 
         await ask_nodes(machine, "", ask)
+        # The forks on several nodes keep the same data.
+        found.removed_bytes += max(kept_bytes)
         rows = [*catalogue.of_owner(owner), *new]
         left_out = uncounted(rows)
         for row in rows:
