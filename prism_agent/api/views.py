@@ -26,7 +26,7 @@ from prism_agent.data.snapshots.tree import MOUNTS, join
 from prism_agent.data.views.diff import Comparison
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import Layout, View
-from prism_agent.runtime import layout
+from prism_agent.runtime.base import MOUNT_POINTS as OF_RUNTIMES
 from prism_agent.sandboxes.handle import parse_spec
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.secrets.trust import TRUST_DIRECTORY
@@ -46,7 +46,7 @@ from prism_daemon_base.objects import files_in_disk
 _CALLS_MAX: Final = 32
 #: Threads that read views. More would mostly wait for each other, and delay the event loop.
 _THREADS_MAX: Final = 4
-_DEFAULTS: Final = {os.fsencode(name): mode for name, mode in layout.MOUNT_POINTS.items()}
+_DEFAULTS: Final = {os.fsencode(name): mode for name, mode in OF_RUNTIMES.items()}
 #: What Prism writes or mounts in each sandbox. These paths are not resolved: with a link, a sandbox
 #: could hide other changes.
 _OF_PRISM: Final = OF_THE_SANDBOX | MOUNT_POINTS | {

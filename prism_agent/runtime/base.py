@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import Final, Protocol
 
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -13,6 +13,16 @@ from prism_agent.limits import FILL_TIMEOUT_S, START_TIMEOUT_S
 from prism_agent.runtime.guest import Guest, Usage
 from prism_agent.storage.record import Record
 from prism_daemon_base.capabilities import Capability
+
+#: Directories that the runtimes need, with their modes.
+MOUNT_POINTS: Final = {
+    "dev": 0o755,
+    "etc": 0o755,
+    "proc": 0o755,
+    "sys": 0o755,
+    "tmp": 0o1777,
+    "workspace": 0o1777,
+}
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from typing import Final
 from prism_agent.data.images.image import Image
 from prism_agent.linux.mounts import create_mount
 from prism_agent.linux.user_namespace import owner_in_sandboxes
+from prism_agent.runtime.base import MOUNT_POINTS
 from prism_contract.limits import SECRET_BYTES_MAX, SECRETS_PER_SANDBOX_MAX
 from prism_contract.names import SECRETS_DIRECTORY
 
@@ -20,15 +21,6 @@ from prism_contract.names import SECRETS_DIRECTORY
 #: the sandbox's kernel: elsewhere they would stay visible in the root file system.
 SHARED: Final = "/dev/.prism"
 SUPERVISOR_INSIDE: Final = "/dev/.prism-supervisor"
-#: Directories that the runtimes need, with their modes.
-MOUNT_POINTS: Final = {
-    "dev": 0o755,
-    "etc": 0o755,
-    "proc": 0o755,
-    "sys": 0o755,
-    "tmp": 0o1777,
-    "workspace": 0o1777,
-}
 _OPTIONS: Final = {"mode": "0755", "size": str(2 * SECRETS_PER_SANDBOX_MAX * SECRET_BYTES_MAX)}
 
 

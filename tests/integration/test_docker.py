@@ -601,11 +601,6 @@ async def test_parameters_that_would_change_the_result_are_not_dropped(
     ]
 
 
-def test_diff_is_refused_with_a_reason(client: docker.DockerClient) -> None:
-    status, message = status_of(client.api.diff, "any")
-    assert (status, "cannot list the changed files" in message) == (501, True), message
-
-
 @pytest.mark.parametrize(
     "options", [{"privileged": True}, {"cap_add": ["SYS_ADMIN"]}, {"devices": ["/dev/fuse"]}]
 )

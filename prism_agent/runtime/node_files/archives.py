@@ -4,8 +4,8 @@ import os
 import stat
 from collections.abc import Generator
 
+from prism_agent.files.errors import translate_os_errors
 from prism_agent.runtime.node_files.description import refuse_memory
-from prism_agent.runtime.node_files.errors import translate_os_errors
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_contract.archive.pack import Packer

@@ -11,9 +11,9 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.files.base import Files, NewFile, NewTree
+from prism_agent.files.errors import translate_os_errors
 from prism_agent.runtime.node_files import archives
 from prism_agent.runtime.node_files.call import FileCall
-from prism_agent.runtime.node_files.errors import translate_os_errors
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.watch import DirectoryWatch
 from prism_agent.runtime.node_files.writing import PendingFile

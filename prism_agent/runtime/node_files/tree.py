@@ -29,11 +29,11 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.files.checks import split_path
+from prism_agent.files.errors import translate_os_errors
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.runtime.guest import User
 from prism_agent.runtime.node_files.attributes import read_attributes
 from prism_agent.runtime.node_files.description import file_info, refuse_memory
-from prism_agent.runtime.node_files.errors import translate_os_errors
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.rights import FileRights
 from prism_agent.runtime.node_files.user_database import OwnerNames, find_user

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from prism_agent import limits
+from prism_agent.files.errors import translate_os_errors
 from prism_agent.linux import inotify
-from prism_agent.runtime.node_files.errors import translate_os_errors
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.watch_events import (
     CREATED,

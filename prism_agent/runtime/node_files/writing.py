@@ -11,8 +11,8 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.files.errors import translate_os_errors
 from prism_agent.runtime.node_files.attributes import set_attributes
-from prism_agent.runtime.node_files.errors import translate_os_errors
 from prism_agent.runtime.node_files.tree import MODE_NEW, SandboxFiles
 from prism_contract.archive.system import system
 from prism_contract.limits import MIB

@@ -13,8 +13,8 @@ from prism_agent.errors import StartError
 from prism_agent.network import namespace
 from prism_agent.network.policy import PROXY_ADDRESS
 from prism_agent.network.private_networks import listen_on_all_ports
+from prism_agent.runtime.base import MOUNT_POINTS
 from prism_agent.runtime.launcher import LaunchDescriptors
-from prism_agent.runtime.layout import MOUNT_POINTS
 from prism_agent.runtime.namespaces.sandbox_directory import CONTROL_SOCKET, listen
 from prism_agent.runtime.vm import qemu
 from prism_agent.runtime.vm.guest import STATUS, STREAMS_SOCKET

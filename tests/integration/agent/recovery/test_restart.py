@@ -269,22 +269,25 @@ from prism_agent.data.snapshots import store
 def copy_half(source, target, on_part):
     target.write_bytes(b"half")
     os.kill(os.getpid(), signal.SIGKILL)
-store.copy_without_memory = copy_half
+async def is_cloned(*_):
+    return True
+store.copy_without_memory, store.SnapshotStore._is_cloned = copy_half, is_cloned
 from prism_agent.main import main
 main()
 """
 
 
 @needs_root
-async def test_next_agent_lets_the_sandbox_write_again_after_half_a_snapshot(
+async def test_next_agent_lets_the_sandbox_write_again_after_half_a_clone(
     control_plane: FakeControlPlane, tmp_path: Path
 ) -> None:
     agent = AgentProcess(tmp_path / "data", control_plane.address, "--runtime=namespaces")
     agent.program = _KILLED
     async with running(agent):
         await control_plane.create("sb-1")
+        fork = pb.CreateSnapshotRequest(sandbox="sb-1", name="x", kind=pb.SNAPSHOT_KIND_FORK)
         with pytest.raises(grpc.aio.AioRpcError):
-            await agent.snapshots.CreateSnapshot(pb.CreateSnapshotRequest(sandbox="sb-1", name="x"))
+            await agent.snapshots.CreateSnapshot(fork)
         await agent.wait()
         assert len(os.listdir(tmp_path / "data/snapshots")) == 1
         agent.program = MAIN

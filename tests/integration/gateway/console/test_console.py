@@ -247,7 +247,7 @@ def test_sandbox_can_be_forked_with_the_keyboard(
     click(page, "Make it public")
     page.get_by_text("public", exact=True).wait_for()
     page.get_by_label(f"Actions for {sandbox.name}").focus()
-    for key in ("ArrowDown", "ArrowDown", "Enter"):
+    for key in ("ArrowDown", "ArrowDown", "ArrowDown", "Enter"):
         page.keyboard.press(key)
     page.get_by_role("heading", name=f"Fork {sandbox.name}").wait_for()
     page.keyboard.type("copied\n")

@@ -28,7 +28,6 @@ from prism_agent.data.images.source import NodeImages
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.replicas.cluster_images import ClusterImages
 from prism_agent.data.replicas.originals import originals_to_report
-from prism_agent.data.snapshots.store import SnapshotStore
 from prism_contract.errors import CopyInProgressError, PrismError
 from prism_contract.image_names import BUILD_CACHE
 from prism_contract.limits import MIB
@@ -46,6 +45,7 @@ from tests.unit.agent.data.images.conftest import (
     small_image,
 )
 from tests.unit.agent.data.images.servers import run_proxy
+from tests.unit.agent.data.snapshots.conftest import open_store
 
 FILES: Final = {name: random.Random(name).randbytes(MIB) for name in "abcdefgh"}
 LOCAL: Final = "registry.invalid/app:v1"
@@ -91,7 +91,7 @@ async def other(store: ImageStore, tmp_path: Path) -> AsyncIterator[OtherNode]:
     await import_layout(store, layout, LOCAL)
     server, service = (
         grpc.aio.server(),
-        OtherNode(store, SnapshotStore(Path("none")), None, "other"),
+        OtherNode(store, open_store(tmp_path / "snapshots"), None, "other"),
     )
     image_pb2_grpc.add_ImageTransferServiceServicer_to_server(service, server)
     image_pb2_grpc.add_ChunkServiceServicer_to_server(service, server)
@@ -147,7 +147,7 @@ def servers(directory: Path) -> list[psutil.Process]:
 async def test_only_objects_are_kept_and_reported_and_a_node_waits_while_another_gets_one(
     store: ImageStore, other: OtherNode, tmp_path: Path
 ) -> None:
-    reference, snapshots = "@0123456789ab-1-0", SnapshotStore(Path("none"))
+    reference, snapshots = "@0123456789ab-1-0", open_store(tmp_path / "snapshots")
     await store.save_as(store.list()[0].image, reference)
     async with run_node(tmp_path, other) as node:
         record = node.store.record(image := await node.fetch())
