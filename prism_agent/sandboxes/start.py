@@ -109,10 +109,9 @@ class StartHandler:
         record.runtime = runtime.name
         directory = state.journal.directory(record.sandbox_id)
         disk = directory / DISK
-        is_new = not disk.exists()
-        record.disk_number += is_new
         # The sandbox needs the record of a snapshot only until it has its disk and its layers.
-        is_copy = handle.spec.image.startswith(SNAPSHOT) and is_new
+        is_copy = handle.spec.image.startswith(SNAPSHOT) and not disk.exists()
+        record.disk_number += is_copy
         image = self._choose_image(handle, is_copy)
         if image is None:
             return False

@@ -28,7 +28,7 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     layers: tuple[str, ...] = ()
     #: Whether its new disk had files of the snapshot that these layers lack.
     began_with_disk: bool = False
-    #: Changes whenever it gets a new disk.
+    #: Changes whenever it gets a new disk from a snapshot.
     disk_number: int = 0
     #: Wall clock time at which it has last got the files of that image.
     mounted_s: float = 0.0
